@@ -259,9 +259,9 @@ def gather(world: int, sizes: Sequence[str], quick: bool, say: Callable[[str], N
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--quick", action="store_true", help="a round of three sizes, fewer settings, under a minute")
-    parser.add_argument("--worlds", nargs="+", type=int, choices=[2, 4], default=[2, 4], help="numbers of ranks")
-    parser.add_argument("--rounds", type=int, help="repeats of everything (default 7; 1 with --quick)")
+    parser.add_argument("--quick", action="store_true", help="one round, three sizes, fewer settings (under a minute)")
+    parser.add_argument("--worlds", nargs="+", type=int, choices=[2, 4], default=[2, 4], help="world sizes")
+    parser.add_argument("--rounds", type=int, help="number of rounds (default 7; 1 with --quick)")
     parser.add_argument("--save", action="store_true", help="write bench/results")
     args = parser.parse_args()
     rounds = args.rounds or (1 if args.quick else 7)

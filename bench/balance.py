@@ -42,9 +42,9 @@ class Run(NamedTuple):
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--quick", action="store_true", help="one short round, about a minute: shows that it works")
+    parser.add_argument("--quick", action="store_true", help="smoke test: one short round (about a minute)")
     parser.add_argument("--factor", type=float, default=3.0, help="how much slower the last worker is (default 3)")
-    parser.add_argument("--rounds", type=int, help="repeats of everything (default 5; 1 with --quick)")
+    parser.add_argument("--rounds", type=int, help="number of rounds (default 5; 1 with --quick)")
     parser.add_argument("--save", action="store_true", help="write bench/results/balance.json and .md")
     args = parser.parse_args()
     rounds, steps = args.rounds or (1 if args.quick else 5), 120 if args.quick else 200

@@ -42,7 +42,7 @@ def train(host: Host, run_dir: str, steps: int, env: dict[str, str]) -> dict[str
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--quick", action="store_true", help="one short round: shows that it works")
+    parser.add_argument("--quick", action="store_true", help="smoke test: one short round")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--save", action="store_true", help="write bench/results/bucket.json and .md")
     args = parser.parse_args()

@@ -54,9 +54,9 @@ class Trained:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--quick", action="store_true", help="a short run of some of them, under a minute")
+    parser.add_argument("--quick", action="store_true", help="short runs of a few codecs (under a minute)")
     parser.add_argument("--save", action="store_true", help="write bench/results and docs/compression.svg")
-    parser.add_argument("--runs", type=Path, help="keep the runs here, and take from here those that are done")
+    parser.add_argument("--runs", type=Path, help="store runs in this folder and reuse finished ones")
     args = parser.parse_args()
     where = machine()
     lines: list[str] = []

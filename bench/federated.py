@@ -330,7 +330,7 @@ def deployment(
     return figures, {"training_s": training, "round_s": found}
 
 
-def learnt(level: float | None, part: float, algorithm: str, seed: int, rounds: int) -> float:
+def score(level: float | None, part: float, algorithm: str, seed: int, rounds: int) -> float:
     """Return the validation accuracy on Synthetic(level, level), or on two-label digits clients if ``level`` is None.
 
     As in their papers, FedProx and FedNova use the partial work of stragglers, and the other algorithms drop it.
@@ -354,7 +354,7 @@ def accuracy(
     with ProcessPoolExecutor(mp_context=get_context("spawn")) as pool:  # each run uses one core
         asked = {
             case: {
-                name: [pool.submit(learnt, *case, name, seed, rounds) for seed in range(turns)] for name in ALGORITHMS
+                name: [pool.submit(score, *case, name, seed, rounds) for seed in range(turns)] for name in ALGORITHMS
             }
             for case in cases
         }
@@ -374,8 +374,8 @@ USUAL = ["speed", "job", "growth"]
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--quick", action="store_true", help="one short turn: shows that it works")
-    parser.add_argument("--rounds", type=int, help="turns of everything (default 3; 1 with --quick)")
+    parser.add_argument("--quick", action="store_true", help="smoke test: one short round")
+    parser.add_argument("--rounds", type=int, help="repetitions of each measurement (default 3; 1 with --quick)")
     parser.add_argument("--only", nargs="+", choices=PARTS, default=USUAL)
     parser.add_argument("--save", action="store_true", help="write bench/results/federated.json and .md")
     args = parser.parse_args()

@@ -32,7 +32,7 @@ TASKS: list[tuple[str, str, dict[str, Any]]] = [
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--quick", action="store_true", help="one task, half a minute: shows that it works")
+    parser.add_argument("--quick", action="store_true", help="smoke test: one task (half a minute)")
     parser.add_argument("--save", action="store_true", help="write bench/results/forecast.json and .md")
     args = parser.parse_args()
     where, lines, off = machine(), list[str](), list[float]()

@@ -83,9 +83,9 @@ class Finished(NamedTuple):
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--quick", action="store_true", help="one round with 3M parameters: shows that it works")
+    parser.add_argument("--quick", action="store_true", help="smoke test: one round with 3M parameters")
     parser.add_argument("--sizes", nargs="+", choices=peer.SIZES, help="parameters (default 30M and 300M)")
-    parser.add_argument("--rounds", type=int, help="repeats of everything (default 2 at 30M, otherwise 1)")
+    parser.add_argument("--rounds", type=int, help="number of rounds (default 2 at 30M, otherwise 1)")
     parser.add_argument("--save", action="store_true", help="write bench/results/large.json and .md")
     args = parser.parse_args()
     where = machine()

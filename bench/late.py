@@ -99,12 +99,12 @@ class Case:
     seeds: int
     others: int
 
-    def is_own(self, arm: str) -> bool:
+    def is_primary(self, arm: str) -> bool:
         return arm in ("allreduce", *(f"{bound}_{self.correction}" for bound in BOUNDS))
 
-    def gap(self, value: float, truth: float) -> float:
-        """Return how much worse ``value`` is than ``truth``, as a fraction of ``truth``."""
-        return (truth - value if self.metric == "accuracy" else value - truth) / truth
+    def gap(self, value: float, baseline: float) -> float:
+        """Return how much worse ``value`` is than ``baseline``, as a fraction of ``baseline``."""
+        return (baseline - value if self.metric == "accuracy" else value - baseline) / baseline
 
 
 CASES = {
@@ -133,7 +133,7 @@ def measure(case: Case, pattern: Pattern, seed: int, quick: bool) -> dict[str, A
     }
 
 
-def mean_late(late: dict[str, int]) -> float:
+def mean_staleness(late: dict[str, int]) -> float:
     return sum(int(tau) * count for tau, count in late.items()) / sum(late.values())
 
 
@@ -144,12 +144,12 @@ def median_curve(runs: Sequence[dict[str, Any]]) -> list[tuple[int, float]]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument(
-        "--quick", action="store_true", help="few steps of one seed, with a task's own correction: shows that it works"
+        "--quick", action="store_true", help="smoke test: a few steps, one seed and only the task's intended correction"
     )
     parser.add_argument("--tasks", nargs="+", choices=CASES, default=list(CASES))
-    parser.add_argument("--seeds", nargs="+", type=int, help="how many, of each of the tasks with its own correction")
-    parser.add_argument("--others", nargs="+", type=int, help="how many, with other corrections; 0: none of these")
-    parser.add_argument("--kept", type=Path, help="a JSON file of finished runs: kept here, and taken from here")
+    parser.add_argument("--seeds", nargs="+", type=int, help="seeds per task for its intended correction")
+    parser.add_argument("--others", nargs="+", type=int, help="seeds per task for other corrections (0 skips them)")
+    parser.add_argument("--kept", type=Path, help="JSON file that caches finished runs")
     parser.add_argument("--save", action="store_true", help="write bench/results and docs/late.svg")
     args = parser.parse_args()
     seeds = args.seeds or [1 if args.quick else CASES[name].seeds for name in args.tasks]
@@ -173,7 +173,7 @@ def main() -> None:
         with weft.warm():
             for seed in range(count):
                 for arm, pattern in PATTERNS.items():
-                    if seed >= fewer and not case.is_own(arm):
+                    if seed >= fewer and not case.is_primary(arm):
                         continue
                     key = f"{name} {arm} {seed}"
                     if key not in kept:
@@ -190,7 +190,7 @@ def main() -> None:
             if arm != "allreduce":
                 gaps = [case.gap(*pair) for pair in zip(ends[arm].values, ends["allreduce"].values, strict=False)]
                 figures[f"{name}_{arm}_gap"] = round(statistics.median(gaps), 4)
-                mean = statistics.median(mean_late(run["late"]) for run in runs)
+                mean = statistics.median(mean_staleness(run["late"]) for run in runs)
                 most = max(int(tau) for run in runs for tau in run["late"])
                 say(
                     f"    {arm:16} {ends[arm].text(digits=4)}, gap {Sample(gaps).text(100, ' %', 1)}; {mean:.1f} updates late, {most} at most"

@@ -37,15 +37,14 @@ RULES = {
 SETTINGS = {"task_options": {"hidden": 32}, "workers": 10, "steps": 100, "batch": 320, "save_every": 0}
 
 
-def accuracy(rule: str, attack: str, liars: int, seed: int = 0) -> float:
+def accuracy(rule: str, attack: str, attackers: int, seed: int = 0) -> float:
     """Return the validation accuracy, or 0 if training diverges."""
     pattern = weft.Gossip(graph="regular:8", combine=RULES[rule])
-    lies = {} if attack == "none" else {"attack": attack, "attackers": liars}
+    byzantine = {} if attack == "none" else {"attack": attack, "attackers": attackers}
     with tempfile.TemporaryDirectory() as folder:
         try:
-            return weft.run("digits-mlp", pattern, "inprocess", seed=seed, run_dir=folder, **SETTINGS, **lies).metrics[
-                "accuracy"
-            ]
+            result = weft.run("digits-mlp", pattern, "inprocess", seed=seed, run_dir=folder, **SETTINGS, **byzantine)
+            return result.metrics["accuracy"]
         except weft.MemberFailed as error:
             if "the loss is" not in error.cause.lower():
                 raise

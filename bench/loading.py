@@ -124,7 +124,7 @@ def measure(name: str, images: str, steps: int, arm: str, *options: str) -> tupl
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--quick", action="store_true", help="one short round: shows that it works")
+    parser.add_argument("--quick", action="store_true", help="smoke test: one short round")
     parser.add_argument("--rounds", type=int, default=4)
     parser.add_argument("--save", action="store_true", help="write bench/results/loading.json and .md")
     parser.add_argument("--ddp", nargs=3, help=argparse.SUPPRESS)

@@ -64,7 +64,7 @@ class Measured:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--quick", action="store_true", help="a short run of three of them, under a minute")
+    parser.add_argument("--quick", action="store_true", help="short runs of three settings (under a minute)")
     parser.add_argument("--save", action="store_true", help="write bench/results and docs/local_sgd.svg")
     args = parser.parse_args()
     steps, names = (100, ["allreduce", "every=20", "diloco every=20"]) if args.quick else (1000, list(PATTERNS))

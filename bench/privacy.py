@@ -66,7 +66,7 @@ def accuracy(deal: int, privacy: weft.Privacy | None, alone: bool) -> float:
 
 
 def measure_accuracy(say: Say, quick: bool) -> dict[str, Any]:
-    """Return the accuracy of each deal: by arm for the ``baselines``, and by arm and epsilon for the ``curves``."""
+    """Return the accuracy per data split: by arm for the ``baselines``, and by arm and epsilon for the ``curves``."""
     deals = range(1 if quick else DEALS)
 
     def measure(label: str, privacy: weft.Privacy | None, alone: bool) -> list[float]:
@@ -154,7 +154,7 @@ def secure_round() -> tuple[int, float]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--quick", action="store_true", help="one deal, one epsilon and few steps: a smoke test")
+    parser.add_argument("--quick", action="store_true", help="smoke test: one data split, one epsilon, a few steps")
     parser.add_argument("--save", action="store_true", help="write bench/results and docs/privacy.svg")
     args = parser.parse_args()
     warnings.filterwarnings("ignore", "With only .* clients per round")  # privacy=client is measured on purpose

@@ -308,11 +308,11 @@ class Counted(WordVec):
         model = super().model()
         for module in model.modules():
             if isinstance(module, nn.Embedding):
-                module.register_forward_pre_hook(tell_rows)
+                module.register_forward_pre_hook(print_rows_used)
         return model
 
 
-def tell_rows(module: nn.Module, args: tuple[Any, ...]) -> None:
+def print_rows_used(module: nn.Module, args: tuple[Any, ...]) -> None:
     if torch.is_grad_enabled():
         print("rows", args[0].unique().numel(), flush=True)
 
@@ -502,8 +502,8 @@ PARTS: dict[str, Callable[..., tuple[dict[str, Any], Any]]] = {
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--quick", action="store_true", help="one short round: shows that it works")
-    parser.add_argument("--rounds", type=int, help="repeats of everything (default 5; 1 with --quick)")
+    parser.add_argument("--quick", action="store_true", help="smoke test: one short round")
+    parser.add_argument("--rounds", type=int, help="number of rounds (default 5; 1 with --quick)")
     parser.add_argument("--only", nargs="+", choices=PARTS, help="default: all but hosts; --quick also skips growth")
     parser.add_argument("--save", action="store_true", help="write bench/results/ps.json and .md")
     parser.add_argument("--sizes", nargs="+", choices=SIZES, default=[], help="gradient sizes of pushpull")

@@ -106,8 +106,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parts = {"faults": compare_faults, "goodput": compare_goodput, "log": measure_log}
     parser.add_argument("part", nargs="?", choices=parts, default="faults")
-    parser.add_argument("--quick", action="store_true", help="one short round: shows that it works")
-    parser.add_argument("--rounds", type=int, help="repeats of everything (default 3; 10 for goodput; 1 with --quick)")
+    parser.add_argument("--quick", action="store_true", help="smoke test: one short round")
+    parser.add_argument("--rounds", type=int, help="number of rounds (default 3; 10 for goodput; 1 with --quick)")
     parser.add_argument("--save", action="store_true", help="write bench/results/recovery[-PART].json and .md")
     args = parser.parse_args()
     rounds = args.rounds or (1 if args.quick else 10 if args.part == "goodput" else 3)
@@ -245,9 +245,9 @@ def measure(arm: str, number: int, steady_s: float, period_s: float) -> dict[str
         time.sleep(steady_s + random.Random(number).random() / 2)  # vary the time since the last save
         if arm not in REFERENCES:
             return {"steps_per_s": throughput(read(log), begun, time.monotonic())}
-        killed_at, kill_s = strike(log, signal.SIGKILL, number)
+        killed_at, kill_s = signal_worker(log, signal.SIGKILL, number)
         time.sleep(max(0, killed_at + period_s - time.monotonic()))
-        _, freeze_s = strike(log, signal.SIGSTOP, number + 1)
+        _, freeze_s = signal_worker(log, signal.SIGSTOP, number + 1)
         return {
             "steps_per_s": throughput(read(log), begun, killed_at),
             "killed_steps_per_s": throughput(read(log), killed_at, killed_at + period_s),
@@ -256,7 +256,7 @@ def measure(arm: str, number: int, steady_s: float, period_s: float) -> dict[str
         }
 
 
-def strike(log: Path, by: signal.Signals, worker: int) -> tuple[float, float]:
+def signal_worker(log: Path, by: signal.Signals, worker: int) -> tuple[float, float]:
     """Send a signal to a worker. Return the time at which it was sent, and the seconds until the next step."""
     pids = wait_for(log, active_workers)
     victim, sent_at = pids[worker % len(pids)], time.monotonic()

@@ -45,8 +45,8 @@ WORKERS = 2
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--quick", action="store_true", help="one short round: shows that it works")
-    parser.add_argument("--rounds", type=int, help="repeats of everything (default 7; 1 with --quick)")
+    parser.add_argument("--quick", action="store_true", help="smoke test: one short round")
+    parser.add_argument("--rounds", type=int, help="number of rounds (default 7; 1 with --quick)")
     parser.add_argument("--save", action="store_true", help="write bench/results/reporting.json and .md")
     args = parser.parse_args()
     rounds = args.rounds or (1 if args.quick else 7)

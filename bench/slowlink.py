@@ -242,12 +242,12 @@ class Kept:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--quick", action="store_true", help="2 hosts, a minute: steps only, nothing is kept")
-    parser.add_argument("--steps-only", action="store_true", help="times steps instead of whole runs, and says so")
+    parser.add_argument("--quick", action="store_true", help="step times only, on 2 hosts, uncached (about a minute)")
+    parser.add_argument("--steps-only", action="store_true", help="time steps, not full runs (noted in the output)")
     parser.add_argument("--hosts", type=int, nargs="+", choices=WORLDS, default=WORLDS)
     parser.add_argument("--only", nargs="+", choices=PARTS, default=PARTS)
-    parser.add_argument("--sides", nargs="+", choices=SIDES, default=SIDES, help="time these, to go on later")
-    parser.add_argument("--fresh", action="store_true", help="forget what runs/slowlink holds")
+    parser.add_argument("--sides", nargs="+", choices=SIDES, default=SIDES, help="contenders to time now (cached)")
+    parser.add_argument("--fresh", action="store_true", help="discard the measurements cached in runs/slowlink")
     parser.add_argument("--save", action="store_true", help="write bench/results")
     parser.add_argument("--ring-member", nargs=2, metavar=("RANK", "ADDRESSES"), help=argparse.SUPPRESS)
     slowlink_streaming.add_arguments(parser)

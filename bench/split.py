@@ -169,10 +169,10 @@ class Ours(NamedTuple):
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--quick", action="store_true", help="one short round of a little of it: shows that it works")
-    parser.add_argument("--only", nargs="+", choices=PARTS, help="these parts alone")
-    parser.add_argument("--rounds", type=int, default=3, help="repeats of whole runs")
-    parser.add_argument("--turns", type=int, default=8, help="of programs that are compared side by side")
+    parser.add_argument("--quick", action="store_true", help="smoke test: one short round of a few cases")
+    parser.add_argument("--only", nargs="+", choices=PARTS, help="run only these parts")
+    parser.add_argument("--rounds", type=int, default=3, help="repetitions of full runs")
+    parser.add_argument("--turns", type=int, default=8, help="base number of turns per compared program")
     parser.add_argument("--save", action="store_true", help="write bench/results/split.json and .md")
     parser.add_argument("--device", choices=["cpu", "cuda"], default="cpu")
     args = parser.parse_args()
@@ -284,7 +284,7 @@ def steps(setup: Setup, turns: int, ways: Sequence[str], samples: dict[str, Any]
             peer = Path(folder) / "said"
             both = [weft_program(setup, Path(folder) / "run", WAYS[way]), torch_program(setup, way, peer)]
             ours[way], theirs[way] = in_turns(both, setup.warmup + 1, turns, setup.turn_s / 2)
-            losses[way] = next(line["losses"] for line in said(peer) if "losses" in line)
+            losses[way] = next(line["losses"] for line in read_log(peer) if "losses" in line)
     samples["step"] = {"weft": ours, "torch": theirs}
     check_alike(losses)
     worst = 0.0
@@ -325,7 +325,7 @@ def small(setup: Setup, turns: int, samples: dict[str, Any], say: Say) -> dict[s
         programs = {name: weft_program(setup, Path(folder) / name, [name]) for name in SMALL_WAYS}
         programs |= {way: torch_program(setup, way, Path(folder) / way) for way in ways}
         seconds = in_turns(list(programs.values()), setup.warmup, turns, setup.turn_s)
-        check_alike({way: next(at["losses"] for at in said(Path(folder) / way) if "losses" in at) for way in ways})
+        check_alike({way: next(at["losses"] for at in read_log(Path(folder) / way) if "losses" in at) for way in ways})
     samples["small"] = dict(zip(programs, seconds, strict=True))
     took = {name: Sample(values) for name, values in samples["small"].items()}
     figures = {}
@@ -395,11 +395,11 @@ def torch_program(setup: Setup, way: str, place: Path) -> Program:
 
     return Program(
         start,
-        marks=lambda: [(line["at"], line["step"]) for line in said(place) if "at" in line],
+        marks=lambda: [(line["at"], line["step"]) for line in read_log(place) if "at" in line],
     )
 
 
-def said(place: Path) -> list[dict[str, Any]]:
+def read_log(place: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in place.read_text().splitlines() if line.startswith("{") and line.endswith("}")]
 
 
@@ -407,13 +407,13 @@ def weft_run(command: Sequence[str], workers: int, warmup: int) -> Ours:
     with tempfile.TemporaryDirectory(prefix="weft-bench-") as folder:
         place = Path(folder) / "run"
         run([*WEFT, *command, "--workers", str(workers), "--run-dir", str(place)], env={"PYTHONPATH": SOURCE})
-        return told(place, warmup)
+        return read_run(place, warmup)
 
 
-def told(place: Path, warmup: int) -> Ours:
+def read_run(place: Path, warmup: int) -> Ours:
     events = list(read_events(place / "events.jsonl"))
     config = json.loads((place / "config.json").read_text())
-    plan, predicted_s = told_plan(place)
+    plan, predicted_s = read_plan(place)
     return Ours(
         step_s=step_seconds(events, warmup),
         peak_bytes=max((e.values["peak_bytes"] for e in events if e.kind == "memory"), default=0),
@@ -425,7 +425,7 @@ def told(place: Path, warmup: int) -> Ours:
     )
 
 
-def told_plan(place: Path) -> tuple[dict[str, Any], float]:
+def read_plan(place: Path) -> tuple[dict[str, Any], float]:
     """Return a run's plan and its predicted seconds per step."""
     plan = json.loads((place / "plan.json").read_text())
     return plan, seconds_of(plan)
@@ -455,13 +455,13 @@ def step_seconds(events: Sequence[Event], warmup: int) -> float:
 
 def schedules(setup: Setup, turns: int, among: Sequence[str], samples: dict[str, Any], say: Say) -> dict[str, float]:
     """Compare predicted and measured step times. Predictions are redone each round, because machine load drifts."""
-    told: dict[str, list[float]] = {name: [] for name in among}
+    predicted_times: dict[str, list[float]] = {name: [] for name in among}
     asked = itertools.count()
 
     def explain() -> None:
         if next(asked) % len(among) == 0:  # once at the start of each round
             for name, seconds in explained(setup, among).items():
-                told[name].append(seconds)
+                predicted_times[name].append(seconds)
 
     with tempfile.TemporaryDirectory(prefix="weft-bench-") as folder:
         programs = [
@@ -469,11 +469,11 @@ def schedules(setup: Setup, turns: int, among: Sequence[str], samples: dict[str,
             for name in among
         ]
         took = dict(zip(among, in_turns(programs, setup.warmup + 1, turns, setup.turn_s / 2), strict=True))
-    samples["schedules"] = {"predicted": told, "measured": took}
+    samples["schedules"] = {"predicted": predicted_times, "measured": took}
     worst = 0.0
     for name in among:
-        pairs = min(len(told[name]), len(took[name]))
-        predicted, measured = Sample(told[name][:pairs]), Sample(took[name][:pairs])
+        pairs = min(len(predicted_times[name]), len(took[name]))
+        predicted, measured = Sample(predicted_times[name][:pairs]), Sample(took[name][:pairs])
         off = Sample([value - 1 for value in ratio(predicted, measured).values])
         say(
             f"schedule {name}: predicted {predicted.text(1e3, ' ms', 0)}, measured {measured.text(1e3, ' ms', 0)}; "
@@ -518,7 +518,7 @@ def slowlink(
             (own := Path(folder) / name).mkdir()
             programs.append(weft_program(setup, own / "run", ["pipeline", "-o", f"schedule={name}"], members, PORT + k))
         found = dict(zip(among, in_turns(programs, setup.warmup + 1, turns, setup.turn_s), strict=True))
-        predicted = {name: told_plan(Path(folder) / name / "run")[1] for name in among}
+        predicted = {name: read_plan(Path(folder) / name / "run")[1] for name in among}
     samples["slowlink"] = {AUTO: [r._asdict() for r in chosen], "schedules": found, "predicted": predicted}
     say(f"slowlink: 2 hosts at {RATE}, {setup.size}, batch {setup.batch}, sequences of {setup.seq_len or 128}")
     times = {name: Sample(each) for name, each in found.items()}
@@ -579,7 +579,7 @@ def hosts_run(setup: Setup, *pattern: str, rate: str = RATE) -> Ours:
             raise SystemExit(
                 f"{' '.join(pattern)} on two hosts: exit {codes}: {(Path(folder) / 'said-0').read_text()[-3000:]}"
             )
-        return told(place, setup.warmup)
+        return read_run(place, setup.warmup)
 
 
 def start_on(members: Sequence[Host], command: Sequence[str], port: int, folder: Path) -> list[subprocess.Popen[bytes]]:

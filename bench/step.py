@@ -100,9 +100,9 @@ class Run(NamedTuple):
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--quick", action="store_true", help="one short round of most cases, as a smoke test")
-    parser.add_argument("--only", nargs="+", choices=[case.name for case in CASES], help="these figures alone")
-    parser.add_argument("--rounds", type=int, help="repeats of everything (default 7; 1 with --quick)")
-    parser.add_argument("--device", choices=["cpu", "cuda"], default="cpu", help="where both sides compute")
+    parser.add_argument("--only", nargs="+", choices=[case.name for case in CASES], help="run only these cases")
+    parser.add_argument("--rounds", type=int, help="number of rounds (default 7; 1 with --quick)")
+    parser.add_argument("--device", choices=["cpu", "cuda"], default="cpu", help="device for Weft and the baseline")
     parser.add_argument("--ddp", choices=SETTINGS, default="view", help="bucket setting of the scripts_* cases")
     parser.add_argument("--save", action="store_true", help="write bench/results/step.json and .md")
     args = parser.parse_args()
@@ -212,7 +212,7 @@ def weft_run(case: Case, warmup: int, steps: int) -> Run:
         begun = time.time()
         run([*WEFT, "run", case.task, *options, *size, "--save-every", "0", "--run-dir", str(run_dir), "--json"])
         ticks = [e for e in read_events(run_dir / "events.jsonl") if e.kind == "ticks" and e.member == 0]
-    assert ticks[0].values["last"] == 1, "the first step is to be told by itself"
+    assert ticks[0].values["last"] == 1, "step 1 must be reported in its own event"
     timed = [tick for tick in ticks if tick.values["last"] >= warmup]
     steps_s = [(b.time - a.time) / (b.values["last"] - a.values["last"]) for a, b in pairwise(timed)]
     return Run({"weft": statistics.median(steps_s)}, ticks[0].time - begun)

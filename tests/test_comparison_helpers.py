@@ -37,7 +37,7 @@ MISMATCHED = {
 
 
 @pytest.mark.parametrize("compare", [distance, max_abs_difference, assert_same])
-def test_broken_states_fail_on_either_side(compare):
+def test_non_finite_or_mismatched_state_fails_as_either_argument(compare):
     for broken in (NON_FINITE | MISMATCHED).values():
         with pytest.raises(AssertionError):
             compare(broken, state())
@@ -48,7 +48,7 @@ def test_broken_states_fail_on_either_side(compare):
 @pytest.mark.parametrize(
     "same", [state(last=with_element(math.nan, 0)), {}, {"w": torch.empty(0)}, {"w": torch.zeros(2)}]
 )
-def test_equal_states_without_a_meaningful_distance_fail(same):
+def test_distance_rejects_nan_empty_and_all_zero_states(same):
     with pytest.raises(AssertionError):
         distance(same, same)
 
@@ -63,7 +63,7 @@ def test_distance_is_the_largest_error_over_the_global_norm(name):
         assert_same(changed, state())
 
 
-def test_imaginary_parts_count():
+def test_distance_includes_imaginary_parts():
     assert distance({"w": torch.tensor([3 + 5j])}, {"w": torch.tensor([3 + 4j])}) == pytest.approx(1 / 5)
 
 
@@ -73,6 +73,6 @@ def test_a_large_counter_does_not_hide_an_error():
 
 
 @pytest.mark.parametrize("values", [[], [math.nan, 1.0], [1.0, math.nan], [1.0, math.inf]])
-def test_largest_fails_without_finite_values(values):
+def test_largest_rejects_empty_or_non_finite_input(values):
     with pytest.raises(AssertionError):
         largest(iter(values))

@@ -1,4 +1,4 @@
-"""Seconds and choices by formula."""
+"""The cost model of collectives: predicted times and the choice of algorithm."""
 
 from __future__ import annotations
 
@@ -21,15 +21,18 @@ LAN = LinkSpeed(latency_s=1e-3, bytes_per_s=12.5e6)  # 100 Mbit/s
 speeds = st.builds(LinkSpeed, st.floats(1e-6, 0.5), st.floats(1e4, 1e11))
 
 
-def test_the_ring_takes_what_was_measured() -> None:
-    """25 MB took Gloo 2023 ms (p=2) and 3063 ms (p=4) over 100 Mbit/s and 1 ms, 1 KB 4.6 and 14.9 ms (alpha as it found it)."""
+def test_ring_cost_model_matches_gloo_measurements() -> None:
+    """Gloo was measured at 100 Mbit/s with 1 ms latency, on 2 and 4 ranks.
+
+    25 MB took 2023 ms and 3063 ms. 1 KB took 4.6 ms and 14.9 ms, which reflects the observed latency term (alpha).
+    """
     assert all_reduce_seconds("ring", 25_000_000, 2, LAN) == pytest.approx(2.023, rel=0.02)
     assert all_reduce_seconds("ring", 25_000_000, 4, LAN) == pytest.approx(3.063, rel=0.02)
 
 
 @few_examples
 @given(st.integers(0, 10**10), st.integers(2, 300), speeds)
-def test_the_choice_is_the_quickest_that_is_able(nbytes: int, world: int, speed: LinkSpeed) -> None:
+def test_choose_picks_the_fastest_eligible_algorithm(nbytes: int, world: int, speed: LinkSpeed) -> None:
     choice = choose(nbytes, world, speed)
     for other in COLLECTIVES:
         if other in choice.reason:
@@ -39,11 +42,11 @@ def test_the_choice_is_the_quickest_that_is_able(nbytes: int, world: int, speed:
     assert {"ring", "halving"} <= {choice.algorithm, *choice.reason.split()}
 
 
-def test_size_world_and_speed_decide() -> None:
+def test_algorithm_depends_on_message_size_world_size_and_link_speed() -> None:
     assert choose(100, 3, LAN).algorithm == "direct"
     assert choose(100, 64, LinkSpeed(5e-5, 1e9)).algorithm == "tree"
     assert choose(10**8, 8, LAN).algorithm == "halving"
-    assert choose(10**8, 5, LAN).algorithm == "ring", "a fold sends everything once more"
+    assert choose(10**8, 5, LAN).algorithm == "ring", "halving needs an extra full transfer on 5 ranks"
     assert choose(10**8, 2, LAN).algorithm == "ring"
     assert choose_broadcast(10**8, 8, LAN) == "tree"
     assert choose_broadcast(100, 8, LAN) == "direct"
@@ -51,14 +54,14 @@ def test_size_world_and_speed_decide() -> None:
 
 @few_examples
 @given(st.integers(2, 64), speeds)
-def test_picks_are_where_the_choice_changes(world: int, speed: LinkSpeed) -> None:
+def test_algorithms_by_size_agrees_with_choose_at_range_boundaries(world: int, speed: LinkSpeed) -> None:
     found = algorithms_by_size(world, speed)
     for (start, algorithm), (end, _) in zip(found, [*found[1:], (1 << 40, "")]):
         assert choose(start, world, speed).algorithm == algorithm
         assert choose(end - 1, world, speed).algorithm == algorithm
 
 
-def test_words_for_the_plan() -> None:
+def test_describe_algorithms_formats_the_choice_for_the_plan() -> None:
     assert describe_algorithms(4, "tree") == "tree (requested)"
     assert describe_algorithms(4).endswith("assumed, not measured)")
     words = describe_algorithms(8, speed=LAN)

@@ -42,13 +42,14 @@ pytestmark = pytest.mark.warm
 ROOT = Path(__file__).parents[1]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
 BLOCK = re.compile(r"^([ ]*)```(python|console|bash)\n(.*?)^\1```", re.MULTILINE | re.DOTALL)
-#: Commands that this file leaves out: the set-up and this very suite (.ci/run), benchmarks, and joining from a second host (tests/laws/test_gossip_peers.py).
+#: Commands that are not run here: installation and the test suite itself (.ci/run), benchmarks, and joining from a
+#: second host (tests/laws/test_gossip_peers.py).
 ELSEWHERE = ("make ", "git ", "python3 -m venv ", "pip install ", ". ", "python bench/", "weft join ")
 #: Commands that need Flower's environment. tests/test_flower.py runs the example.
 ELSEWHERE += ("flower-", "flwr ", "python examples/flower/")
 #: Commands that need a cluster, like those with --hosts. tests/clusters/ starts such runs on virtual hosts.
 ELSEWHERE += ("docker ", "kubectl ", "sed ", "sbatch ", "weft key '~/")
-ELSEWHERE += ("python examples/image_folder.py",)  # the workplace below has a smaller sample
+ELSEWHERE += ("python examples/image_folder.py",)  # the fixture below writes a smaller sample
 ELSEWHERE += ("weft doctor",)  # tests/tools/doctor/ runs it
 #: Commands with these arguments are only parsed. tests/clusters/, tests/report/ and tests/tools/tuning/ provide their servers and clients.
 NEEDS_A_PEER = re.compile(r" --hosts | --watch\b|postgresql(\+\w+)?://")
@@ -139,7 +140,7 @@ def marks_of(page: str, starts_processes: bool) -> list[pytest.MarkDecorator]:
 
 
 def shortened(args: list[str]) -> list[str]:
-    """A run of two steps, or of one round, of a small model."""
+    """Return ``args`` changed to train a small model for two or three steps, or for one round."""
     args = [re.sub(r"^rounds=\d+$", "rounds=1", arg) for arg in args]
     if "--epochs" in args:
         del args[args.index("--epochs") : args.index("--epochs") + 2]
@@ -151,8 +152,8 @@ def shortened(args: list[str]) -> list[str]:
 
 
 @pytest.fixture(scope="module")
-def workplace(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """A folder with the files that the pages speak of, and a finished run."""
+def workdir(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """A working directory with the files that the docs refer to, and a finished run."""
     place = tmp_path_factory.mktemp("docs")
     sine = next(block.text for block in blocks() if block.text.startswith("# sine.py"))
     (place / "sine.py").write_text(sine)
@@ -192,10 +193,10 @@ def copy_run(source: Path, destination: Path) -> None:
 
 @pytest.mark.usefixtures("default_split")
 @pytest.mark.parametrize(("page", "command"), commands())
-def test_command(workplace: Path, page: str, command: str) -> None:
+def test_documented_command_runs(workdir: Path, page: str, command: str) -> None:
     program, verb, *args = shlex.split(command)
     for folder in ("RUN", "runs/a", "runs/b"):
-        copy_run(workplace / "finished", workplace / folder)
+        copy_run(workdir / "finished", workdir / folder)
     if "--" in args:  # a comparison or study of a script
         command = command.replace(" -- ", " --steps 3 --rounds 1 -- " if verb == "compare" else " --trials 2 -- ")
     if program != "weft" or verb == "launch" or "--" in args:
@@ -205,12 +206,12 @@ def test_command(workplace: Path, page: str, command: str) -> None:
     if verb == "suggest":
         args[0] = weft.run("keyboard", steps=1, cluster="inprocess").run_dir
     args = [re.sub(r"^size=\w+$", "size=tiny" if verb in ("compare", "tune") else "size=small", arg) for arg in args]
-    args = [arg.replace("192.0.2.1:7000", "127.0.0.1") for arg in args]  # where pages say that this machine is
+    args = [arg.replace("192.0.2.1:7000", "127.0.0.1") for arg in args]  # the docs' example address
     args = [arg.replace("/mnt/backup/run", f"backup-{verb}") for arg in args]
     if verb == "key":
-        (workplace / args[0]).unlink()
+        (workdir / args[0]).unlink()
     if "pipeline" in args and "codelm" in args:
-        args += ["-t", "layers=8"]  # for as many stages as a large model has
+        args += ["-t", "layers=8"]  # enough layers for the stage count of a large model
     if verb == "run":
         args = shortened(args)
     if verb == "chaos":
@@ -218,7 +219,7 @@ def test_command(workplace: Path, page: str, command: str) -> None:
     if verb == "compare":
         args = [*shortened(args), "--rounds", "1", "--no-checks"]
     if verb == "tune":
-        study = workplace / "study"
+        study = workdir / "study"
         shutil.rmtree(study, ignore_errors=True)
         args = [arg.replace("/shared/study", str(study)) for arg in args]
         if args[0] == "--study":
@@ -230,7 +231,7 @@ def test_command(workplace: Path, page: str, command: str) -> None:
     if verb == "resume" and "--steps" in args:  # extends the finished run
         args[args.index("--steps") + 1] = "6"
     elif verb == "resume":
-        copy_run(workplace / "unfinished", workplace / args[0])
+        copy_run(workdir / "unfinished", workdir / args[0])
     if verb in CLUSTER_COMMANDS and "--cluster" not in args:
         args += ["--cluster", "inprocess" if runs_in_threads(page, command) else "local"]
     done = weft_command(verb, *map(str, args))
@@ -238,7 +239,7 @@ def test_command(workplace: Path, page: str, command: str) -> None:
 
 
 def run_in_shell(script: str) -> None:
-    """With all of torchrun's processes on this host, and two of them."""
+    """Run ``script`` in bash, with torchrun changed to start two processes on this host only."""
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     for written, here in {
@@ -258,7 +259,7 @@ def run_in_shell(script: str) -> None:
 
 @pytest.mark.hosts
 @pytest.mark.multiprocess
-def test_the_walkthrough_of_three_hospitals() -> None:
+def test_three_hospitals_walkthrough_runs() -> None:
     """It runs on a virtual host, where its port is free."""
     env = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
     with hosts(1) as (host,):
@@ -267,7 +268,7 @@ def test_the_walkthrough_of_three_hospitals() -> None:
     assert float(re.findall(r"largest difference ([\d.e-]+)", done.stdout)[0]) < 1e-5
 
 
-def test_the_page_of_sites_is_current() -> None:
+def test_sites_page_is_up_to_date() -> None:
     page = (ROOT / "docs" / "sites.md").read_text()
     assert f"```toml\n{(ROOT / 'examples/sites/north.toml').read_text()}```" in page
     assert [key for key in SiteFile.__dataclass_fields__ if f"\n| `{key}` |" not in page] == []
@@ -275,7 +276,7 @@ def test_the_page_of_sites_is_current() -> None:
 
 
 class Fragments(weft.Task):
-    """What the fragments of a task on the pages are put into."""
+    """A base task for the methods that the docs show on their own."""
 
     owners = held_out_owners = [k % 4 for k in range(32)]
 
@@ -298,7 +299,7 @@ class Fragments(weft.Task):
 
 
 def python_blocks() -> list[Any]:
-    """Some pages have files, parts of scripts or special data, which other tests run."""
+    """Return the Python blocks to run. Other tests cover the pages with files, partial scripts or special data."""
     elsewhere = ("add_a_pattern.md", "attach.md", "scripts.md", "streams.md")
     found = [b for b in blocks() if b.kind == "python" and b.page not in elsewhere]
     return [
@@ -308,14 +309,14 @@ def python_blocks() -> list[Any]:
 
 
 @pytest.mark.parametrize("block", python_blocks(), ids=lambda block: f"{block.page}: {block.text.strip()[:40]}")
-def test_python(workplace: Path, block: Block, tmp_path: Path) -> None:
+def test_documented_python_block_runs(workdir: Path, block: Block, tmp_path: Path) -> None:
     names: dict[str, Any] = {"torch": torch, "np": np, "weft": weft}
     tree = ast.parse(block.text)
     methods = [node.name for node in tree.body if isinstance(node, ast.FunctionDef) and node.args.args[0].arg == "self"]
     if "MyTask" in block.text:
         import safetensors.torch
 
-        weft.export(workplace / "finished", output=workplace / "digits.safetensors", force=True)
+        weft.export(workdir / "finished", output=workdir / "digits.safetensors", force=True)
         names |= {"MyTask": DigitsMLP, "safetensors": safetensors}
     exec(compile(tree, block.page, "exec"), names | {"__name__": "__main__"})
     if methods:
@@ -350,7 +351,7 @@ def test_the_documented_pattern_is_the_example_file() -> None:
     assert (ROOT / "examples" / "elastic_averaging.py").read_text().endswith(f'"""\n\n{code}')
 
 
-def test_the_page_of_options_is_current() -> None:
+def test_options_page_is_up_to_date() -> None:
     make_options = runpy.run_path(str(ROOT / "docs" / "make_options.py"))
     assert (ROOT / "docs" / "options.md").read_text() == make_options["page"](), "python docs/make_options.py"
 
@@ -379,7 +380,7 @@ def anchors(page: Path) -> set[str]:
     return {re.sub(r"[^\w\- ]", "", title.lower()).strip().replace(" ", "-") for title in titles}
 
 
-def test_links_lead_somewhere() -> None:
+def test_relative_links_and_anchors_resolve() -> None:
     for page in [*PAGES, ROOT / "ARCHITECTURE.md", ROOT / "SECURITY.md"]:
         for link in re.findall(r"\]\(([^)]+)\)", page.read_text()):
             name, _, anchor = link.partition("#")
@@ -389,8 +390,8 @@ def test_links_lead_somewhere() -> None:
                 assert not anchor or anchor in anchors(target), f"{page.name}: {link}"
 
 
-def test_files_that_architecture_names_exist() -> None:
-    """In tables: by its path in src/weft, or by its name alone where its folder was named before, in the same row."""
+def test_files_listed_in_architecture_md_exist() -> None:
+    """Tables give a file by its path in src/weft, or by its bare name if its folder appears earlier in the row."""
     source = ROOT / "src" / "weft"
     family = re.compile(r"^\| `(\w+/)` ")
     found = 0

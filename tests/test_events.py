@@ -1,4 +1,4 @@
-"""A log of events survives its writer: what was whole is read, and what was torn does not spoil what follows."""
+"""The event log survives a writer crash: complete lines are read, and a partial line does not corrupt later ones."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from weft.report.totals import RunTotals
 
 @few_examples
 @given(torn=st.binary(max_size=200_000).filter(lambda b: b"\n" not in b), num=st.integers(0, 3))
-def test_a_torn_line_is_cut_before_the_next_is_written(tmp_path_factory, torn: bytes, num: int) -> None:
+def test_partial_last_line_is_truncated_on_reopen(tmp_path_factory, torn: bytes, num: int) -> None:
     path: Path = tmp_path_factory.mktemp("log") / "events.jsonl"
     whole = [Event(kind="a", step=k) for k in range(num)]
     log = EventLog(path)
@@ -37,21 +37,21 @@ def test_a_torn_line_is_cut_before_the_next_is_written(tmp_path_factory, torn: b
     assert list(read_events(path)) == [*whole, last]
 
 
-def test_a_long_torn_line_too(tmp_path: Path) -> None:
+def test_long_partial_line_is_truncated_on_reopen(tmp_path: Path) -> None:
     path = tmp_path / "events.jsonl"
     path.write_bytes(b"x" * 300_000)
     EventLog(path).close()
     assert path.read_bytes() == b""
 
 
-def test_a_line_that_is_ended_while_the_log_is_read_is_not_read_in_halves() -> None:
+def test_reader_does_not_parse_fragments_of_a_line_being_written() -> None:
     line = msgspec.json.encode(Event(kind="a")) + b"\n"
     growing = mock.MagicMock()
-    growing.open.return_value.__enter__.return_value = [line, line[:9], line[9:]]  # as a file yields them then
+    growing.open.return_value.__enter__.return_value = [line, line[:9], line[9:]]  # a line read in mid-write
     assert [event.kind for event in read_events(growing)] == ["a"]
 
 
-def test_speed_after_a_resume_without_the_worker_that_told_first() -> None:
+def test_throughput_after_resuming_without_the_first_reporting_worker() -> None:
     def tick(member: int, step: int) -> Event:
         values = {"first": step, "last": step, "examples": 8, "bytes_sent": 0}
         return Event(kind="ticks", member=member, step=step, time=step, values=values)

@@ -31,8 +31,8 @@ def test_example_learns_on_two_workers(tmp_path: Path, name: str, loss: float, c
 
 
 @pytest.mark.multiprocess
-def test_the_unusual_task_resumes_bit_equal(tmp_path: Path) -> None:
-    """Dropout, BatchNorm and all: a kill in the middle changes no bit."""
+def test_unusual_example_resumes_bit_exact(tmp_path: Path) -> None:
+    """A restart after a mid-run kill is bit-exact, even with dropout and BatchNorm."""
     job = {"task": str(EXAMPLES / "unusual.py:Denoise"), "workers": 2, "steps": 40, "save_every": 15}
     truth = final_parameters(weft.run(**job, run_dir=tmp_path / "truth").run_dir)
     result = weft.run(**job, run_dir=tmp_path / "run", restarts=1, faults=[kill(rank=0, step=33)])
@@ -41,8 +41,8 @@ def test_the_unusual_task_resumes_bit_equal(tmp_path: Path) -> None:
 
 
 @pytest.mark.multiprocess
-def test_the_image_classifier_learns_from_its_sample(tmp_path: Path) -> None:
+def test_image_folder_example_learns_on_its_sample_data(tmp_path: Path) -> None:
     runpy.run_path(EXAMPLES / "image_folder.py")["write_sample"](tmp_path / "shapes", per_class=150)
     job = {"task_options": {"data": str(tmp_path / "shapes"), "size": 32}, "workers": 2, "loaders": 1, "batch": 32}
     result = weft.run(str(EXAMPLES / "image_folder.py"), **job, epochs=20, run_dir=tmp_path / "run")
-    assert result.metrics["accuracy"] > 0.6  # of three classes
+    assert result.metrics["accuracy"] > 0.6  # chance is 1/3

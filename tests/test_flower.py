@@ -142,7 +142,7 @@ def test_the_rules_and_the_budget_of_a_site_apply(folder, caplog):
 
 
 @pytest.mark.parametrize("rule", ["secret = 1", 'withhold_tensors = ["secret"]'], ids=["in the file", "in the offer"])
-def test_errors_stay_at_the_site(folder, caplog, rule):
+def test_error_details_are_not_sent_to_the_server(folder, caplog, rule):
     add_rule(folder / "north.toml", rule)
     grid = grid_in(folder)
     serve(folder, weft.Federated(rounds=1), grid, quorum=1)

@@ -21,7 +21,7 @@ BY_NAME = re.compile(r"""weft\[(?<![\w/]weft\[)|pip3? install (-\S+ )*["']?weft(
         ('pip install "/weft[tasks]"', False),
     ],
 )
-def test_names_are_distinguished_from_paths(text, is_by_name):
+def test_regex_matches_installs_by_name_but_not_by_path(text, is_by_name):
     assert bool(BY_NAME.search(text)) == is_by_name
 
 

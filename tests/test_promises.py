@@ -1,4 +1,4 @@
-"""What README promises, from the command line, as a user would check it."""
+"""The README's claims, checked from the command line as a user would."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def weft(*arguments: str) -> str:
 
 @pytest.mark.multiprocess
 @pytest.mark.ci
-def test_three_workers_end_where_one_does(tmp_path: Path) -> None:
+def test_three_workers_equal_one_worker(tmp_path: Path) -> None:
     for workers in ("3", "1"):
         settings = ("--dtype", "float64", "--epochs", "3", "--json", "--run-dir", str(tmp_path / workers))
         out = weft("run", "digits", "--pattern", "allreduce", "--workers", workers, *settings)
@@ -32,10 +32,10 @@ def test_three_workers_end_where_one_does(tmp_path: Path) -> None:
     )
     assert "run folder" in other
     found = json.loads(weft("diff", str(tmp_path / "3"), str(tmp_path / "other"), "--json"))
-    assert found["relative_to_norm"] > 1e-3, "a difference that is there is found"
+    assert found["relative_to_norm"] > 1e-3, "weft diff must detect a different seed"
 
 
-def test_the_labels_and_the_number_of_schedules() -> None:
+def test_pattern_stability_labels_and_pipeline_schedule_count() -> None:
     labels = {name: pattern.tier for name, pattern in PATTERNS.items()}
     assert labels == dict.fromkeys(PATTERNS, "beta") | {"allreduce": "stable", "localsgd": "stable"}
     assert len(schedules.names()) == 7
@@ -43,7 +43,7 @@ def test_the_labels_and_the_number_of_schedules() -> None:
 
 @pytest.mark.multiprocess
 @pytest.mark.ci
-def test_other_processors_use_tcp(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_non_x86_cpus_fall_back_to_tcp(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(platform, "machine", lambda: "aarch64")
     run = probed_run(tmp_path / "run", ProbedProcess(), workers=2, steps=2)
     assert run.error is None
@@ -71,7 +71,7 @@ def test_explain_prints_the_plan_and_stops(tmp_path: Path, monkeypatch: pytest.M
 @pytest.mark.multiprocess
 @pytest.mark.soak
 @pytest.mark.timeout(900)
-def test_a_language_model_learns_the_standard_library(tmp_path: Path) -> None:
+def test_codelm_beats_the_unigram_baseline(tmp_path: Path) -> None:
     out = weft(
         "run", "codelm", "-t", "size=small", "--pattern", "allreduce", "--workers", "2", "--steps", "120",
         "--run-dir", str(tmp_path / "run"),

@@ -1,4 +1,4 @@
-"""The public names are those listed, each can be had, and importing weft is quick and quiet: no torch, no output."""
+"""The public API: every name in ``__all__`` resolves, and importing weft neither imports torch nor prints."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from weft.config import SETTING_NAMES
 from weft.settings import run_settings
 
 
-def test_every_public_name_can_be_had() -> None:
+def test_every_public_name_is_importable() -> None:
     assert len(weft.__all__) == len(set(weft.__all__))
     for name in weft.__all__:
         assert getattr(weft, name) is not None
     assert set(weft.__all__) <= set(dir(weft))
 
 
-def test_run_stays_a_function() -> None:
-    """A module weft.run would take the name's place as soon as something imports it."""
+def test_weft_run_is_not_shadowed_by_a_submodule() -> None:
+    """A submodule named ``weft.run`` would replace the function as soon as it was imported."""
     import weft.driver
 
     assert callable(weft.run)
@@ -42,7 +42,7 @@ def test_importing_and_help_do_not_import_torch() -> None:
 
 
 def test_python_and_the_command_line_have_the_same_settings() -> None:
-    """Each with Config's default, unless it is left to the task or the cluster."""
+    """Each setting has Config's default, or None if the task or the cluster chooses its value."""
     run, resume = (inspect.signature(each).parameters for each in (weft.run, weft.resume))
     for name, setting in run_settings.SETTINGS.items():
         default = None if name in run_settings.DEFAULT_TO_NONE else run_settings.DEFAULTS[name]
@@ -54,7 +54,7 @@ def test_python_and_the_command_line_have_the_same_settings() -> None:
 @pytest.mark.multiprocess
 @pytest.mark.parametrize(("platform", "system"), [("darwin", "macOS"), ("win32", "Windows")])
 @pytest.mark.parametrize("use", ["runpy.run_module('weft', run_name='__main__')", "weft.Task, weft.run"])
-def test_other_systems_are_told_that_linux_is_required(platform: str, system: str, use: str) -> None:
+def test_non_linux_platforms_get_a_clear_error(platform: str, system: str, use: str) -> None:
     code = f"import runpy, sys; sys.platform = {platform!r}; sys.modules['fcntl'] = None; import weft; {use}"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
     assert f"Weft requires Linux, but this system is {system}." in done.stderr.splitlines()[-1]

@@ -120,7 +120,7 @@ def test_config_cannot_unpickle_or_construct_other_classes(run: Path, field: str
 
 
 @pytest.mark.parametrize("command", ["report", "export", "trace", "ckpt list", "ckpt verify", "diff"])
-def test_reading_commands_do_not_import_the_task(task: Path, run: Path, command: str) -> None:
+def test_read_only_commands_do_not_import_the_task(task: Path, run: Path, command: str) -> None:
     task.with_name("imported").unlink(missing_ok=True)
     weft_command(*command.split(), *[str(run)] * (1 + (command == "diff")), check=True)
     assert not task.with_name("imported").exists()
@@ -207,7 +207,7 @@ def test_a_stored_pattern_cannot_construct_other_classes(run: Path) -> None:
         "mssql+pyodbc:///?odbc_connect=UID%3Dme%3BPWD%3Dhunter2",
     ],
 )
-def test_a_study_url_reaches_sqlalchemy_whole_and_is_shown_without_password(
+def test_study_url_reaches_sqlalchemy_intact_and_its_password_is_redacted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, url: str, name: str
 ) -> None:
     opened = []
@@ -234,7 +234,7 @@ def test_a_study_url_reaches_sqlalchemy_whole_and_is_shown_without_password(
         "http://host:80/a, or ask me@host",
     ],
 )
-def test_other_text_is_not_hidden(text: str) -> None:
+def test_text_without_secrets_is_not_redacted(text: str) -> None:
     assert WeftError(text).message == text
 
 
@@ -320,7 +320,7 @@ def nested(depth: int) -> bytes:
         ("checkpoints/step-00000002/manifest.json", "export"),
     ],
 )
-def test_deep_json_in_a_run_folder_is_rejected(run: Path, name: str, command: str, depth: int) -> None:
+def test_deeply_nested_json_in_a_run_folder_is_rejected(run: Path, name: str, command: str, depth: int) -> None:
     data = nested(depth)
     if "manifest" in name:
         data = b'{"weft_checkpoint": 1, "crc32": "%08x",\n' % zlib.crc32(data[1:] + b"\n", 1) + data[1:]
@@ -332,7 +332,7 @@ def test_deep_json_in_a_run_folder_is_rejected(run: Path, name: str, command: st
 
 
 @pytest.mark.parametrize("depth", [LIMIT + 1, 100_000])
-def test_deep_json_elsewhere_is_rejected(tmp_path: Path, depth: int) -> None:
+def test_deeply_nested_json_in_comparisons_studies_and_shards_is_rejected(tmp_path: Path, depth: int) -> None:
     for name in ("comparison.json", "study.journal", "data.jsonl"):
         (tmp_path / name).write_bytes(nested(depth) + b"\n")
     with pytest.raises(RunFolderError, match=f"more than {LIMIT} levels"):
@@ -352,12 +352,12 @@ def test_the_limit_counts_only_nested_brackets_outside_strings(tmp_path: Path) -
         Shards(path).scan()
 
 
-def test_a_state_that_could_not_be_loaded_is_not_saved(tmp_path: Path) -> None:
+def test_saving_a_too_deeply_nested_state_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(CheckpointError, match=f"more than {LIMIT} levels"):
         checkpoint.save(tmp_path, {"worker-0": json.loads(nested(LIMIT))}, step=1, world=1, meta={})
 
 
-def test_a_deep_message_only_closes_its_connection() -> None:
+def test_deeply_nested_message_only_closes_its_connection() -> None:
     ours, theirs = socket.socketpair()
     with closing(Pipe(ours)) as pipe, theirs:
         theirs.sendall((20_001).to_bytes(4, "little") + b"\x91" * 20_000 + b"\x00")

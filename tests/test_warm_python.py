@@ -64,7 +64,7 @@ def test_a_forked_command_equals_a_new_interpreter(tmp_path, command):
     assert forked == new
 
 
-def test_the_commands_of_a_command_are_forked_and_receive_signals():
+def test_nested_commands_are_forked_and_receive_signals():
     with subprocess.Popen([sys.executable, "-c", NESTED], stdout=subprocess.PIPE, text=True, process_group=0) as outer:
         assert outer.stdout.readline() == f"{outer.pid} True\n"
         children = psutil.Process(outer.pid).children(recursive=True)

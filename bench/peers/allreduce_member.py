@@ -40,12 +40,12 @@ class Way(NamedTuple):
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("contender", choices=["weft", "gloo", "mpi", "deepspeed"])
-    parser.add_argument("--socket", required=True, help="where to connect to")
+    parser.add_argument("--socket", required=True, help="Unix socket to connect to")
     parser.add_argument("--world", type=int, required=True)
-    parser.add_argument("--rank", type=int, help="mpirun knows it, Weft forks them all")
-    parser.add_argument("--nbytes", type=int, required=True, help="of the largest buffer")
+    parser.add_argument("--rank", type=int, help="not needed for mpi (set by mpirun) or weft (forks all ranks)")
+    parser.add_argument("--nbytes", type=int, required=True, help="size of the largest buffer")
     parser.add_argument(
-        "--port", type=int, default=0, help="where Gloo's ranks meet; part of the name of DeepSpeed's memory"
+        "--port", type=int, default=0, help="Gloo's rendezvous port; also names DeepSpeed's shared memory"
     )
     args = parser.parse_args()
     {"weft": weft, "gloo": gloo, "mpi": mpi, "deepspeed": deepspeed}[args.contender](args)

@@ -155,7 +155,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("role", choices=["ddp", "torchrun", "torchft", "lighthouse"])
     parser.add_argument("log", help="the file of completed steps; checkpoints are written next to it")
-    parser.add_argument("--port", type=int, help="of the lighthouse")
+    parser.add_argument("--port", type=int, help="port of torchft's lighthouse")
     parser.add_argument("--replica", type=int, help="torchft's replica number")
     args = parser.parse_args()
     if args.role == "lighthouse":

@@ -33,11 +33,11 @@ def main() -> None:
     parser.add_argument("task", help="module:Class")
     parser.add_argument("--options", type=json.loads, default={}, help="arguments of the task, as JSON")
     parser.add_argument("--hook", default="none", help="none, fp16, powersgd:RANK, powersgd or torchft")
-    parser.add_argument("--settings", type=json.loads, default={}, help="of wrap_powersgd or StreamingDiLoCo, as JSON")
+    parser.add_argument("--settings", type=json.loads, default={}, help="JSON for wrap_powersgd or StreamingDiLoCo")
     parser.add_argument("--batch", type=int, required=True, help="global batch of all workers")
-    parser.add_argument("--steps", type=int, required=True, help="for which the schedule is made")
-    parser.add_argument("--until-step", type=int, required=True, help="stop here")
-    parser.add_argument("--until-loss", type=float, default=float("-inf"), help="or at the first evaluation this good")
+    parser.add_argument("--steps", type=int, required=True, help="length of the learning-rate schedule")
+    parser.add_argument("--until-step", type=int, required=True, help="stop at this step")
+    parser.add_argument("--until-loss", type=float, default=float("-inf"), help="stop at this validation loss")
     parser.add_argument("--eval-every", type=int, required=True)
     parser.add_argument("--seed", type=int, default=0)
     args = parser.parse_args()
@@ -70,11 +70,11 @@ def main() -> None:
         optimizer.step()
         if schedule is not None:
             schedule.step()
-        tell(rank, step=step)
+        log_json(rank, step=step)
         if step % args.eval_every == 0 or step == args.until_step:
             with global_parameters():
                 loss = evaluate(task, model, held_out)
-            tell(rank, step=step, loss=loss)
+            log_json(rank, step=step, loss=loss)
             if loss <= args.until_loss:
                 break
     dist.barrier()
@@ -121,7 +121,7 @@ def evaluate(task: Any, model: torch.nn.Module, held_out: list[torch.Tensor]) ->
     return float(sums[0] / sums[1])
 
 
-def tell(rank: int, **what: float) -> None:
+def log_json(rank: int, **what: float) -> None:
     if rank == 0:
         print(json.dumps(what | {"time": time.time()}), flush=True)
 

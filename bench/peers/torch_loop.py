@@ -49,10 +49,14 @@ def main() -> None:
     parser.add_argument("task", help="module:Class")
     parser.add_argument("--options", type=json.loads, default={}, help="arguments of the task, as JSON")
     parser.add_argument("--batch", type=int, required=True, help="examples per worker and step")
-    parser.add_argument("--warmup", type=int, required=True, help="steps before the clock starts")
-    parser.add_argument("--steps", type=int, required=True, help="steps under the clock")
+    parser.add_argument("--warmup", type=int, required=True, help="untimed warmup steps")
+    parser.add_argument("--steps", type=int, required=True, help="timed steps")
     parser.add_argument(
-        "--settings", nargs="+", choices=[*DDP, "accelerate", "fabric", "attached"], default=["view"], help="in turn"
+        "--settings",
+        nargs="+",
+        choices=[*DDP, "accelerate", "fabric", "attached"],
+        default=["view"],
+        help="settings to time, one after another",
     )
     parser.add_argument("--device", choices=["cpu", "cuda"], default="cpu")
     parser.add_argument("--marks", help="train until killed, and append lines of [time, step] to this file")

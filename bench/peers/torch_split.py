@@ -83,18 +83,18 @@ def main() -> None:
         if loss is not None and len(losses) < TOLD:
             losses.append(loss)
         if number == TOLD:
-            told: list[Any] = [None] * dist.get_world_size()
-            dist.all_gather_object(told, losses)
-            parts = [each for each in told if each]  # each rank reports its part of the loss, if it has one
+            gathered: list[Any] = [None] * dist.get_world_size()
+            dist.all_gather_object(gathered, losses)
+            parts = [each for each in gathered if each]  # each rank reports its part of the loss, if it has one
             if dist.get_rank() == 0:
-                tell(losses=[sum(each) for each in zip(*parts, strict=True)])
+                log_json(losses=[sum(each) for each in zip(*parts, strict=True)])
         if dist.get_rank() == 0:
-            tell(at=time.time(), step=number)
+            log_json(at=time.time(), step=number)
     dist.barrier()
     os._exit(0)  # torch 2.13 sometimes aborts while shutting down Gloo's threads
 
 
-def tell(**values: Any) -> None:
+def log_json(**values: Any) -> None:
     """Print a JSON line in a single write, because both ranks share standard output."""
     os.write(1, (json.dumps(values) + "\n").encode())
 

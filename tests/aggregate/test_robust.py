@@ -64,9 +64,9 @@ def test_geometric_median_has_the_least_sum_of_distances(seed: int, rows: int) -
     assert total(geometric_median(torch.from_numpy(x)).numpy()) <= best * (1 + 1e-4) + 1e-9
 
 
-def test_clipping_counts_no_way_for_longer_than_the_median_one() -> None:
+def test_centered_clip_limits_distances_to_the_median_distance() -> None:
     x = torch.tensor([[0.0], [0.0], [0.0], [1.0], [100.0]], dtype=torch.float64)
-    assert centered_clip(x) == 0  # the median way is 0 long
+    assert centered_clip(x) == 0  # the median distance is 0
     x = torch.tensor([[1.0], [1.5], [2.0], [4.0], [100.0]], dtype=torch.float64)
     assert centered_clip(x).item() == pytest.approx(2 + 0.1 + 0.08 + 0.064)  # by hand
 
@@ -74,7 +74,7 @@ def test_clipping_counts_no_way_for_longer_than_the_median_one() -> None:
 @settings(max_examples=15)
 @pytest.mark.parametrize("rule", RULES)
 @given(st.integers(0, 1000), st.floats(1e-6, 1e6))
-def test_neither_order_nor_place_nor_scale_counts(rule: str, seed: int, scale: float) -> None:
+def test_rules_commute_with_permutation_shift_and_scale(rule: str, seed: int, scale: float) -> None:
     x, combine = drawn(seed), RULES[rule]
     order = torch.from_numpy(np.random.default_rng(seed).permutation(len(x)))
     once = combine(x)
@@ -84,8 +84,8 @@ def test_neither_order_nor_place_nor_scale_counts(rule: str, seed: int, scale: f
 
 @pytest.mark.parametrize("rule", RULES)
 @pytest.mark.parametrize("far", rest_full([1e30, 1e3]))
-def test_two_liars_among_nine_do_not_get_far(rule: str, far: float) -> None:
-    """However far they are; the mean would go with them."""
+def test_two_outliers_among_nine_have_bounded_influence(rule: str, far: float) -> None:
+    """The bound holds however distant the outliers are, whereas the mean would follow them."""
     for seed, sign in itertools.product(range(20), (1.0, -1.0)):
         x = drawn(seed)
         honest = x[2:]
@@ -94,7 +94,7 @@ def test_two_liars_among_nine_do_not_get_far(rule: str, far: float) -> None:
         assert (RULES[rule](x) - honest.mean(0)).norm() < 2 * furthest
 
 
-def test_too_few_to_tell_liars() -> None:
+def test_too_few_updates_for_f_are_rejected() -> None:
     with pytest.raises(ValueError, match="needs at least 5 updates, but got 4"):
         trimmed_mean(drawn(0, 4), 2)
     with pytest.raises(ValueError, match="Krum with f=2 needs at least 7 updates"):
@@ -103,8 +103,8 @@ def test_too_few_to_tell_liars() -> None:
 
 @pytest.mark.parametrize("name", sorted(ATTACKS))
 @pytest.mark.parametrize("rule", ["median", "trimmed", "geometric", "clip"])
-def test_liars_who_know_all_hardly_move_it(rule: str, name: str) -> None:
-    """Honest ones differ little: the rule's result stays within what they differ by, and no number that is none passes."""
+def test_omniscient_attacks_barely_move_the_result(rule: str, name: str) -> None:
+    """The result stays within the small spread of the honest updates, and NaN never gets through."""
     honest = 1 + 0.1 * torch.randn(8, 50, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
     lie = ATTACKS[name](honest, 2)
     if name == "nan":

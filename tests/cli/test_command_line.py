@@ -1,6 +1,6 @@
 """A mistake on the command line gets one short paragraph that names the value, what was possible and what to do.
 
-The commands run in this process, which the run's workers are forked for as for any other.
+The commands run in the test process, and their workers are forked as usual.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ def weft(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureF
         keep=4,
     ),
 )
-def test_a_mistake_is_told_in_a_line(weft: Weft, line: str, words: list[str]) -> None:
+def test_usage_error_is_one_line(weft: Weft, line: str, words: list[str]) -> None:
     status, out, err = weft(line)
     assert (status, out) == (2, "")
     assert err.startswith("error: ")
@@ -102,7 +102,7 @@ def test_a_mistake_is_told_in_a_line(weft: Weft, line: str, words: list[str]) ->
         keep=2,
     ),
 )
-def test_a_file_that_is_not_there_is_told_before_anything_starts(
+def test_missing_file_is_reported_before_anything_starts(
     weft: Weft, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, line: str, words: str
 ) -> None:
     (tmp_path / "none.txt").write_text("some text")
@@ -114,7 +114,7 @@ def test_a_file_that_is_not_there_is_told_before_anything_starts(
     assert ("did you mean" in err) == ("*" not in line)
 
 
-def test_it_is_json_where_that_is_asked_for(weft: Weft) -> None:
+def test_usage_error_is_json_with_the_json_flag(weft: Weft) -> None:
     status, out, _ = weft("run digits --steps many --json")
     assert status == 2
     assert '"kind": "UsageError"' in out
@@ -140,7 +140,7 @@ def test_one_task_or_pattern_can_be_looked_up(weft: Weft) -> None:
 
 
 @pytest.mark.full
-def test_the_folder_that_was_probably_meant(weft: Weft, tmp_path: Path) -> None:
+def test_wrong_run_folder_gets_a_suggestion(weft: Weft, tmp_path: Path) -> None:
     make_folder(tmp_path / "runs" / "digits-1", finished_run_events())
     for given in ("runs", "runs/digits-2", "runs/digits-1/checkpoints"):
         status, _, err = weft(f"resume {given}")
@@ -149,7 +149,7 @@ def test_the_folder_that_was_probably_meant(weft: Weft, tmp_path: Path) -> None:
 
 
 @pytest.mark.multiprocess
-def test_who_does_not_answer_as_a_run_does(weft: Weft) -> None:
+def test_join_reports_a_server_that_hangs_up(weft: Weft) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         hangs_up = threading.Thread(target=lambda: server.accept()[0].close())
         hangs_up.start()
@@ -161,15 +161,15 @@ def test_who_does_not_answer_as_a_run_does(weft: Weft) -> None:
 
 
 @pytest.mark.multiprocess
-def test_a_reader_that_goes_away_is_no_error(tmp_path: Path) -> None:
+def test_broken_pipe_is_not_an_error(tmp_path: Path) -> None:
     command = f"{shlex.quote(sys.executable)} -m weft patterns | true; echo ${{PIPESTATUS[0]}}"
     done = subprocess.run(["bash", "-c", command], capture_output=True, text=True, timeout=60, check=True)
     assert done.stderr == ""
-    assert done.stdout.strip() in ("0", "141")  # it may have written all before
+    assert done.stdout.strip() in ("0", "141")  # it may finish writing before the pipe closes
 
 
 @pytest.mark.multiprocess
-def test_a_terminal_without_unicode_is_written_to_as_far_as_it_can(tmp_path: Path) -> None:
+def test_ascii_terminal_handles_a_unicode_path(tmp_path: Path) -> None:
     make_folder(tmp_path / "ü", finished_run_events())
     environment = {**os.environ, "PYTHONIOENCODING": "ascii"}
     command = [sys.executable, "-m", "weft", "ckpt", "list", str(tmp_path / "ü" / "x")]
@@ -179,7 +179,7 @@ def test_a_terminal_without_unicode_is_written_to_as_far_as_it_can(tmp_path: Pat
 
 
 @pytest.mark.multiprocess
-def test_a_full_disk_keeps_the_log_whole(tmp_path: Path) -> None:
+def test_full_disk_leaves_no_partial_line_in_the_event_log(tmp_path: Path) -> None:
     with small(tmp_path / "disk", "64k") as disk:
         log = EventLog(disk / "events.jsonl")
         event = Event(kind="warning", values={"text": "x" * 1000})
@@ -191,7 +191,7 @@ def test_a_full_disk_keeps_the_log_whole(tmp_path: Path) -> None:
 
 
 class FillsTheDisk:
-    """As soon as a worker is up."""
+    """An observer that fills the disk as soon as a worker has started."""
 
     def __init__(self, disk: Path) -> None:
         self.disk, self.told = disk, list[str]()
@@ -210,8 +210,8 @@ class FillsTheDisk:
 
 
 @pytest.mark.multiprocess
-def test_a_disk_that_fills_up_is_told_in_words(tmp_path: Path) -> None:
-    """The run goes on without its log; a checkpoint that finds no room ends it."""
+def test_disk_that_fills_up_gives_a_clear_error(tmp_path: Path) -> None:
+    """The run continues without its event log, and ends when a checkpoint does not fit."""
     with small(tmp_path / "disk", "512k") as disk:
         observer = FillsTheDisk(disk)
         with pytest.raises(MemberFailed, match="No space left on device .* Free disk space"):
@@ -235,7 +235,7 @@ class Prints(Regression):
 
 
 @pytest.mark.multiprocess
-def test_what_workers_print_at_once_stays_in_whole_lines(tmp_path: Path) -> None:
+def test_concurrent_worker_output_keeps_lines_intact(tmp_path: Path) -> None:
     (tmp_path / "prints.py").write_text(PRINTS)
     command = [sys.executable, "-m", "weft", "run", str(tmp_path / "prints.py"), "--workers", "2", "--steps", "5"]
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
@@ -252,7 +252,7 @@ def test_what_workers_print_at_once_stays_in_whole_lines(tmp_path: Path) -> None
 
 
 @pytest.mark.multiprocess
-def test_a_run_whose_reader_goes_away_stops_and_saves(tmp_path: Path) -> None:
+def test_run_saves_and_stops_on_a_broken_pipe(tmp_path: Path) -> None:
     run_ = f"{shlex.quote(sys.executable)} -m weft run digits-mlp --steps 1000000 --save-every 50 --run-dir 'a run'"
     done = subprocess.run(
         ["bash", "-c", f"{run_} | grep -m 1 'step 50: saved'"],

@@ -1,4 +1,4 @@
-"""What torchrun, srun, mpirun and the kernel tell a process of its place, and what becomes of it."""
+"""Detection of a process's rank and address from torchrun, srun, mpirun and the kernel."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ TASK = {
 }
 
 
-def test_a_task_of_srun_finds_its_place() -> None:
+def test_srun_variables_give_rank_and_rendezvous() -> None:
     place = TorchrunEnv.read(torchrun_variables(TASK))
     assert (place.rank, place.world, place.local_rank, place.local_world, place.group) == (3, 5, 1, 2, 1)
     assert (place.master_addr, place.job, place.agent_store) == ("node07", "17.3", False)
@@ -50,11 +50,11 @@ def test_a_task_of_srun_finds_its_place() -> None:
         {"RANK": "0", "WORLD_SIZE": "1"},
     ],
 )
-def test_who_was_started_alone_stays_alone(variables: dict[str, str]) -> None:
+def test_single_process_is_not_treated_as_distributed(variables: dict[str, str]) -> None:
     assert not torchrun_variables(variables)
 
 
-def test_torchrun_s_own_processes_are_its_own_within_a_step_of_srun() -> None:
+def test_torchrun_variables_take_precedence_over_srun() -> None:
     variables = TASK | {launchers.MARK: "job", "RANK": "0"}
     assert torchrun_variables(variables) == variables
 
@@ -69,7 +69,7 @@ def test_torchrun_s_own_processes_are_its_own_within_a_step_of_srun() -> None:
         ({"PMIX_RANK": "1"}, "does not say how many. Launch with torchrun"),
     ],
 )
-def test_who_cannot_find_the_others_is_refused(variables: dict[str, str], words: str) -> None:
+def test_incomplete_launcher_environment_is_rejected(variables: dict[str, str], words: str) -> None:
     with pytest.raises(ConfigError, match=words) as caught:
         torchrun_variables(variables)
     assert "--cluster local" in str(caught.value)
@@ -114,7 +114,7 @@ def test_hosts_are_told_apart_where_each_process_has_local_rank_0() -> None:
     assert groups == [0, 0, 1, 1]
 
 
-def test_a_launch_is_named_by_what_lasts() -> None:
+def test_launch_identity_uses_only_ids_that_survive_a_restart() -> None:
     array = {"SLURM_JOB_ID": "19", "SLURM_ARRAY_JOB_ID": "17", "SLURM_ARRAY_TASK_ID": "2", "SLURM_RESTART_COUNT": "1"}
     found = launched_by(array | {launchers.MARK: "c3b0ad51-0c3b-4f0e-9d7e-0f6f6f0b7a55"}, ["agent"], 1)
     assert (found.batch_job, found.requeued, found.rendezvous) == ("17_2", 1, "")
@@ -147,7 +147,7 @@ def test_interfaces_are_named_as_gloo_and_nccl_read_them(wanted: str, found: lis
     assert matching(wanted, NAMES) == found
 
 
-def test_a_name_of_its_own_that_means_loopback_is_not_what_others_are_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hostname_that_resolves_to_loopback_is_not_advertised(monkeypatch: pytest.MonkeyPatch) -> None:
     """Debian gives a host's own name the address 127.0.1.1."""
     monkeypatch.setattr(
         network_interfaces, "addresses", lambda: {"docker0": "172.17.0.1", "eth0": "10.0.0.5", "lo": "127.0.0.1"}

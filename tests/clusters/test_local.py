@@ -1,4 +1,4 @@
-"""The fork server hears everything that its children said, in whatever order they end."""
+"""The fork server forwards all output of its children, in whatever order they exit."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ PATIENCE_S = 60.0
 
 
 def speak_and_die(handle: ProcessHandle) -> None:
-    """When it is its turn: member 0 at once, member 1 after it."""
+    """Print a line and die when the test allows it: first member 0, then member 1."""
     Path(handle.spec.payload["ready"]).touch()
     wait_for(lambda: Path(handle.spec.payload["turn"]).exists())
     print(f"last words of {handle.spec.member}", flush=True)
@@ -53,8 +53,8 @@ def wait_for(true) -> None:
         time.sleep(0.005)
 
 
-def test_two_that_die_while_the_fork_server_looks_away(tmp_path: Path) -> None:
-    """It finds in one look that the first has ended, then what the second said and that it ended, too."""
+def test_two_children_die_while_the_fork_server_is_suspended(tmp_path: Path) -> None:
+    """A single poll returns the first child's exit, and then the second child's output and exit."""
     files = [(tmp_path / f"ready-{m}", tmp_path / f"turn-{m}") for m in (0, 1)]
     entry = f"{__name__}:speak_and_die"
     with Local().open([]) as session:
@@ -80,7 +80,7 @@ def test_two_that_die_while_the_fork_server_looks_away(tmp_path: Path) -> None:
     assert said == {0: "last words of 0\n", 1: "last words of 1\n"}
 
 
-#: A fork server that always hears first that somebody has ended, as it may when another ended just before.
+#: A fork server that always handles exits before output, as can happen when another child has just exited.
 WORST_ORDER = """
 import os, socket, sys, time
 from weft.clusters.base import MemberSpec
@@ -103,7 +103,7 @@ print(sorted((m["event"], m["member"]) for m in heard))
 """
 
 
-def test_hearing_first_that_a_child_has_ended_loses_nothing_that_it_said() -> None:
+def test_output_is_kept_if_the_exit_is_seen_first() -> None:
     done = subprocess.run([sys.executable, "-c", WORST_ORDER], capture_output=True, text=True, timeout=60, check=True)
     assert done.stdout.strip() == "[('exited', 0), ('exited', 1), ('output', 0), ('output', 1)]"
 
@@ -112,7 +112,7 @@ def test_hearing_first_that_a_child_has_ended_loses_nothing_that_it_said() -> No
     ("theirs", "then"),
     [({}, "1000"), ({"GOMP_SPINCOUNT": "5"}, "5"), ({"OMP_WAIT_POLICY": "ACTIVE"}, None)],
 )
-def test_threads_leave_their_core_to_others_unless_the_user_says_how_they_wait(
+def test_openmp_spinning_is_limited_unless_the_user_configures_it(
     theirs: dict[str, str], then: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("GOMP_SPINCOUNT", "OMP_WAIT_POLICY"):
@@ -121,7 +121,7 @@ def test_threads_leave_their_core_to_others_unless_the_user_says_how_they_wait(
         monkeypatch.setenv(name, value)
     with Local().open([]) as session:
         fork_server = psutil.Process(session.pid)
-        wait_for(fork_server.environ)  # the kernel shows none for a moment after a program has begun
+        wait_for(fork_server.environ)  # the environment reads as empty for a moment after exec
         found = fork_server.environ()
     assert found.get("GOMP_SPINCOUNT") == then
     assert found.get("OMP_WAIT_POLICY") == theirs.get("OMP_WAIT_POLICY")

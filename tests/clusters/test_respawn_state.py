@@ -1,11 +1,11 @@
-"""What outlives a member."""
+"""State that survives the restart of a process."""
 
 from __future__ import annotations
 
 from weft.clusters.respawn_state import RespawnState
 
 
-def test_the_last_is_kept_of_each_member() -> None:
+def test_latest_state_of_each_member_is_kept() -> None:
     kept = RespawnState([3, 7])
     assert kept.read(3) == b""
     for k in range(5):
@@ -14,8 +14,8 @@ def test_the_last_is_kept_of_each_member() -> None:
         assert (kept.read(3), kept.read(7)) == (b"three" * k, bytes([k]))
 
 
-def test_who_is_killed_while_it_writes_has_kept_what_it_had_before() -> None:
-    """All but the last byte is written, which says which half counts."""
+def test_interrupted_write_keeps_the_previous_state() -> None:
+    """Everything is written except the final byte, which selects the valid half of the buffer."""
     kept = RespawnState([0])
     kept.write(0, b"first")
     before = kept._memory[0]

@@ -1,4 +1,4 @@
-"""Runs that torchrun started: the same numbers as Local on one host and on two, restarts, stops, refusals in words.
+"""Runs under torchrun: the same results as Local on one and two hosts, restarts, stops and error messages.
 
 Launches are expensive, so decisions are tested as functions, here and in test_torchrun_sessions.py.
 """
@@ -51,10 +51,10 @@ WHOLE = {
 }
 
 
-# -- what can be judged without processes
+# -- without processes
 
 
-def test_the_environment_is_read_whole() -> None:
+def test_torchrun_environment_is_parsed() -> None:
     place = TorchrunEnv.read(WHOLE | {"TORCHELASTIC_RUN_ID": "my/job 1"})
     assert (place.rank, place.world, place.local_rank, place.local_world, place.restart) == (1, 4, 1, 2, 0)
     assert place.job == "my_job_1", "it names a folder"
@@ -62,7 +62,7 @@ def test_the_environment_is_read_whole() -> None:
 
 
 @pytest.mark.parametrize("name", sorted(WHOLE.keys() - {"TORCHELASTIC_USE_AGENT_STORE", "TORCHELASTIC_RUN_ID"}))
-def test_an_environment_half_set_names_what_is_missing(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_incomplete_environment_names_the_missing_variable(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     for key, value in WHOLE.items():
         monkeypatch.setenv(key, value)
     monkeypatch.delenv(name)
@@ -80,12 +80,12 @@ def test_an_environment_half_set_names_what_is_missing(name: str, monkeypatch: p
         ({"MASTER_PORT": "-1"}, "MASTER_PORT='-1'"),
     ],
 )
-def test_an_environment_that_cannot_be_is_refused(wrong: dict[str, str], words: str) -> None:
+def test_invalid_environment_is_rejected(wrong: dict[str, str], words: str) -> None:
     with pytest.raises(ConfigError, match=words):
         TorchrunEnv.read(WHOLE | wrong)
 
 
-def test_without_torchrun_it_says_how_to_start() -> None:
+def test_missing_torchrun_error_shows_the_launch_command() -> None:
     with pytest.raises(ConfigError, match="torchrun --nproc-per-node 2 -m weft run"):
         weft.run("digits-mlp", cluster="torchrun")
 
@@ -111,7 +111,7 @@ def test_auto_means_torchrun_under_any_launcher(monkeypatch: pytest.MonkeyPatch)
         ({"hosts": "a,b"}, Incompatible, "conflicts with the launcher that started this process"),
     ],
 )
-def test_what_contradicts_torchrun_is_refused(
+def test_settings_that_conflict_with_torchrun_are_rejected(
     settings: dict[str, int], kind: type, words: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for key, value in WHOLE.items():
@@ -120,7 +120,7 @@ def test_what_contradicts_torchrun_is_refused(
         weft.run("digits-mlp", **settings)
 
 
-def test_insecure_is_refused_where_nothing_leaves_the_host() -> None:
+def test_insecure_is_rejected_on_a_single_host() -> None:
     with pytest.raises(Incompatible, match="--insecure"):
         weft.run("digits-mlp", cluster="inprocess", insecure=True)
 
@@ -144,7 +144,7 @@ def test_differences_name_rank_value_and_reference() -> None:
 
 @pytest.fixture(scope="module")
 def truth(tmp_path_factory: pytest.TempPathFactory) -> dict[str, torch.Tensor]:
-    """What two local workers come to."""
+    """The final parameters of a run with two local workers."""
     return final_parameters(
         weft.run("digits-mlp", workers=2, link="gloo", **JOB, run_dir=tmp_path_factory.mktemp("truth") / "run").run_dir
     )
@@ -179,7 +179,7 @@ def assert_gone(processes: list[psutil.Process]) -> None:
 
 
 def ended_well(both: Sequence[subprocess.Popen[str]]) -> tuple[list[str], str]:
-    """What each of them printed, and what they said on stderr."""
+    """Assert that both processes succeed. Return each one's stdout, and their combined stderr."""
     done = [finished(process) for process in both]
     err = "".join(said for _, _, said in done)
     assert [code for code, _, _ in done] == [0, 0], err
@@ -233,7 +233,7 @@ def free_port() -> str:
 
 @pytest.mark.multiprocess
 @pytest.mark.cold  # it finds rank 0 by its environment in /proc
-def test_torchrun_restarts_and_the_run_goes_on(tmp_path: Path, truth: dict) -> None:
+def test_run_resumes_after_a_torchrun_restart(tmp_path: Path, truth: dict) -> None:
     """Kill rank 0 mid-run. A static rendezvous has no id, so torchrun's process identifies the run directory."""
     meet = ["--master-port", free_port()]
     process = subprocess.Popen(
@@ -261,7 +261,7 @@ def test_torchrun_restarts_and_the_run_goes_on(tmp_path: Path, truth: dict) -> N
 OWN_STORE = os.environ | {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
 
 
-#: Alone it takes its time, so that another host can come.
+#: A task that is slow with one worker, so that another host has time to join.
 WAITS = """
 import json, os, sys, time
 import weft
@@ -278,8 +278,8 @@ weft.run(Waits(), **json.loads(sys.argv[1]))
 
 @pytest.mark.hosts
 @pytest.mark.multiprocess
-def test_a_second_host_joins_and_the_run_goes_on(tmp_path: Path, truth: dict) -> None:
-    """To torchrun this is no restart: its count stays 0 on both."""
+def test_run_resumes_when_a_second_host_joins(tmp_path: Path, truth: dict) -> None:
+    """Torchrun does not count this as a restart, so its restart count stays 0 on both hosts."""
     run_dir = tmp_path / "run"
     (tmp_path / "waits.py").write_text(WAITS)
     settings = JOB | {"run_dir": str(run_dir), "insecure": True, "save_every": 3}
@@ -374,7 +374,7 @@ def test_two_hosts_with_two_workers_each_end_with_the_parameters_of_local(tmp_pa
 @pytest.mark.hosts
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("pattern", ["pipeline"])
-def test_a_model_in_parts_on_two_hosts_is_that_of_local_and_predicts_by_their_link(
+def test_model_parallel_run_on_two_hosts_equals_local_and_measures_the_link(
     tmp_path: Path, truth: dict, pattern: str
 ) -> None:
     plan = srun_on_two_hosts(tmp_path / "run", per_host=1, rate="100mbit", pattern=pattern)
@@ -398,7 +398,7 @@ def test_a_member_that_is_killed_is_named_and_restarted(tmp_path: Path, truth: d
 
 @pytest.mark.multiprocess
 def test_a_signal_to_torchrun_saves_and_resume_is_bit_equal(tmp_path: Path, truth: dict) -> None:
-    """SIGINT goes to the whole group, as a terminal sends it, and torchrun repeats it: still it means once."""
+    """SIGINT goes to the process group, as from a terminal, and torchrun forwards it. It still counts only once."""
     run_dir = tmp_path / "run"
     process = torchrun(*program(tmp_path, run_dir=str(run_dir)), start_new_session=True)
     wait_for(lambda: any((run_dir / "checkpoints").glob("step-*20")), process)
@@ -433,7 +433,7 @@ def test_killing_torchrun_leaves_nothing(tmp_path: Path) -> None:
 # -- errors that only several processes can have
 
 
-SLOW_OF_SPEECH = f"""
+SLOW_ERROR_REPORT = f"""
 import time
 from weft import cli
 from weft.report import terminal
@@ -445,9 +445,9 @@ cli.main()
 
 
 @pytest.mark.multiprocess
-def test_rank_0_says_why_though_the_others_ended_before_it_had(tmp_path: Path) -> None:
+def test_rank_0_reports_its_error_even_if_other_ranks_exit_first(tmp_path: Path) -> None:
     script = tmp_path / "slow_of_speech.py"
-    script.write_text(SLOW_OF_SPEECH)
+    script.write_text(SLOW_ERROR_REPORT)
     code, _, err = finished(torchrun(str(script), "run", "digits-mlp", "--link", "shm", cwd=tmp_path))
     assert code != 0
     assert "\nerror: --link shm is not supported for processes" in err, err

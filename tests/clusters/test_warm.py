@@ -28,7 +28,7 @@ PATIENCE_S = 90.0  # to import torch takes a busy machine half a minute
 
 @pytest.fixture(autouse=True)
 def anew() -> Iterator[None]:
-    """A ``warm`` inside that of all tests: none of theirs is at rest in it."""
+    """Nest a ``warm`` in the session-wide one, so that it starts without idle fork servers."""
     with weft.warm():
         yield
 
@@ -49,7 +49,7 @@ def linger(handle: ProcessHandle) -> None:
 def told(
     session: Session, member: str | MemberSpec = "tell", links: list[LinkSpec] | None = None, *, whole: bool = True
 ) -> dict:
-    """What it has said, when it has ended; or, not ``whole``, as soon as it has said anything."""
+    """Start a member and return its messages once it exits, or its first message if ``whole`` is False."""
     spec = MemberSpec(0, "worker", f"{__name__}:{member}", {}) if isinstance(member, str) else member
     session.start([spec], links or [])
     said: dict = {}
@@ -66,7 +66,7 @@ def told(
     raise AssertionError("it did not end")
 
 
-def pid_of_one() -> int:
+def fork_server_pid() -> int:
     with Local().open([]) as session:
         told(session)
         return session.pid
@@ -82,10 +82,10 @@ def is_gone(pid: int) -> bool:
 
 
 @pytest.mark.multiprocess
-def test_runs_share_it_until_the_end() -> None:
+def test_runs_share_a_fork_server_until_warm_exits() -> None:
     with weft.warm():
-        first = pid_of_one()
-        assert [pid_of_one() for _ in range(3)] == [first] * 3
+        first = fork_server_pid()
+        assert [fork_server_pid() for _ in range(3)] == [first] * 3
         with Local().open([]) as session:
             assert session.pid == first
             session.close()
@@ -104,41 +104,39 @@ def say_who_imported(handle: ProcessHandle) -> None:
 
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("asked", ["by the user", "for a member"])
-def test_what_takes_long_to_import_is_imported_once(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, asked: str
-) -> None:
+def test_preloaded_module_is_imported_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, asked: str) -> None:
     (tmp_path / "heavy.py").write_text("import os\nPID = os.getpid()\n")
     monkeypatch.syspath_prepend(tmp_path)
     imports = ("heavy", "none_such") if asked == "for a member" else ()
     spec = MemberSpec(0, "worker", f"{__name__}:say_who_imported", {}, imports=imports)
     with weft.warm(preload=["heavy"] if asked == "by the user" else []):
-        pid_of_one()  # a first member does not wait until all is imported
+        fork_server_pid()  # the first member does not wait for the preloading to finish
         with Local().open([]) as session:
             said = told(session, spec)
             assert said["pid"] == session.pid != said["own"]
 
 
 @pytest.mark.parametrize("module", ["heavvy", "json.heavy", "heavy.part", "json.decoder.part", ".heavy", ""])
-def test_what_cannot_be_imported_is_refused(module: str) -> None:
+def test_unknown_preload_module_is_rejected(module: str) -> None:
     with pytest.raises(weft.WeftError, match=re.escape(repr(module))), weft.warm(preload=["json.decoder", module]):
         pass
 
 
-def test_a_name_is_not_taken_for_modules() -> None:
+def test_preload_rejects_a_plain_string() -> None:
     with pytest.raises(weft.WeftError, match=r"preload=\['json'\]"), weft.warm(preload="json"):
         pass
 
 
 @pytest.mark.multiprocess
-def test_without_it_a_session_ends_its_fork_server(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_warm_a_session_stops_its_fork_server(monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
         patch.setattr(local, "POOLS", [])
-        assert is_gone(pid_of_one())
+        assert is_gone(fork_server_pid())
 
 
 @pytest.mark.multiprocess
 def test_an_environment_that_changed_is_seen(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    first = pid_of_one()
+    first = fork_server_pid()
     monkeypatch.setenv("WEFT_TEST_VARIABLE", "seen")
     with Local().open([]) as session:
         assert told(session)["variable"] == "seen"
@@ -175,13 +173,13 @@ def test_each_environment_keeps_its_server_until_it_is_the_least_recently_used(m
 
 
 @pytest.mark.multiprocess
-def test_what_members_leave_running_ends_with_them() -> None:
+def test_subprocesses_end_with_their_worker() -> None:
     with Local().open([]) as session:
         assert is_gone(told(session, "leave_a_sleeper")["sleeper"])
 
 
 @pytest.mark.multiprocess
-def test_members_that_have_not_ended_are_killed() -> None:
+def test_closing_a_session_kills_running_workers() -> None:
     with Local().open([]) as session:
         member, pid = told(session, "linger", whole=False)["here"], session.pid
     assert is_gone(member)
@@ -189,11 +187,11 @@ def test_members_that_have_not_ended_are_killed() -> None:
 
 
 @pytest.mark.multiprocess
-def test_one_that_was_killed_or_frozen_at_rest_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
-    first = pid_of_one()
+def test_killed_or_frozen_idle_fork_server_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
+    first = fork_server_pid()
     os.kill(first, signal.SIGKILL)
     assert is_gone(first)
-    second = pid_of_one()
+    second = fork_server_pid()
     assert second != first
     monkeypatch.setattr("weft.clusters.fork_server_client.REST_S", 0.2)
     with Local().open([]) as session:
@@ -201,25 +199,25 @@ def test_one_that_was_killed_or_frozen_at_rest_is_replaced(monkeypatch: pytest.M
         told(session)
         os.kill(second, signal.SIGSTOP)
     assert is_gone(second)
-    assert pid_of_one() != second
+    assert fork_server_pid() != second
 
 
 @pytest.mark.multiprocess
-def test_two_at_once_have_one_each_and_few_are_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_sessions_get_own_servers_and_few_stay_idle(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(local, "MOST_IDLE", 1)
     with weft.warm():
         with Local().open([]) as one, Local().open([]) as other:
             assert told(one)["directory"] == told(other)["directory"]
-        assert pid_of_one() == one.pid != other.pid  # it was released last
+        assert fork_server_pid() == one.pid != other.pid  # it was released last
         assert is_gone(other.pid)
 
 
 @pytest.mark.multiprocess
-def test_it_outlives_the_thread_that_needed_it_and_a_run_outlives_it() -> None:
+def test_fork_server_outlives_its_thread_and_a_session_outlives_warm() -> None:
     with weft.warm():
         with ThreadPoolExecutor(1) as thread:
-            first = thread.submit(pid_of_one).result(PATIENCE_S)
-        assert pid_of_one() == first
+            first = thread.submit(fork_server_pid).result(PATIENCE_S)
+        assert fork_server_pid() == first
         under_way = Local().open([])
     with under_way:
         assert told(under_way)
@@ -227,7 +225,7 @@ def test_it_outlives_the_thread_that_needed_it_and_a_run_outlives_it() -> None:
 
 
 @pytest.mark.multiprocess
-def test_at_rest_it_holds_nothing_of_a_run() -> None:
+def test_idle_fork_server_leaks_no_sockets_or_descriptors() -> None:
     held = []
     for _ in range(3):
         with Local().open([]) as session:
@@ -240,13 +238,13 @@ def test_at_rest_it_holds_nothing_of_a_run() -> None:
 
 
 def in_a_fork(answer) -> None:
-    answer.put(pid_of_one())
+    answer.put(fork_server_pid())
 
 
 @pytest.mark.multiprocess
-def test_a_forked_process_has_its_own() -> None:
-    """It has the socket, too: two who speak into it would be heard as one."""
-    first = pid_of_one()
+def test_forked_process_gets_its_own_fork_server() -> None:
+    """The child inherits the socket, but the fork server could not tell two clients on one socket apart."""
+    first = fork_server_pid()
     fork = multiprocessing.get_context("fork")
     answer = fork.SimpleQueue()
     child = fork.Process(target=in_a_fork, args=(answer,))
@@ -254,11 +252,11 @@ def test_a_forked_process_has_its_own() -> None:
     child.join(PATIENCE_S)
     assert child.exitcode == 0
     assert answer.get() != first
-    assert pid_of_one() == first
+    assert fork_server_pid() == first
 
 
 @pytest.mark.multiprocess
-def test_runs_in_it_are_those_outside(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_warm_runs_equal_cold_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def run(name: str) -> dict[str, torch.Tensor]:
         weft.run("digits-mlp", workers=2, steps=20, run_dir=tmp_path / name)
         return final_parameters(tmp_path / name)

@@ -1,4 +1,4 @@
-"""Codecs against plain versions of themselves, and the laws that all of them keep."""
+"""Codecs compared with reference implementations, and the invariants that all codecs satisfy."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def make(spec: str, numel: int) -> Codec:
 
 
 def given_tensor(numel: int, seed: int = 0, dtype: torch.dtype = torch.float32) -> Tensor:
-    """Of very different scale from place to place, with zeros, as gradients are."""
+    """Return a gradient-like tensor, with widely varying magnitudes and some zeros."""
     generator = torch.Generator().manual_seed(seed)
     x = torch.randn(numel, generator=generator, dtype=dtype)
     x *= torch.logspace(-3, 1, numel, dtype=dtype) if numel > 1 else 1.0
@@ -77,7 +77,7 @@ def decoded(codec: Codec, x: Tensor) -> Tensor:
 
 @pytest.mark.parametrize(("numel", "dtype"), SIZES_AND_DTYPES)
 @pytest.mark.parametrize("spec", SPECS)
-def test_bytes_are_as_told_and_encoding_leaves_its_input_alone(spec: str, numel: int, dtype: torch.dtype) -> None:
+def test_payload_size_matches_nbytes_and_the_input_is_unchanged(spec: str, numel: int, dtype: torch.dtype) -> None:
     x = given_tensor(numel, dtype=dtype)
     before = x.clone()
     got = decoded(make(spec, numel), x)
@@ -95,7 +95,7 @@ def test_int8_is_off_by_half_a_step_of_its_block_at_most(numel: int) -> None:
 
 
 @pytest.mark.parametrize("levels", rest_full([7, 8, 1, 127]))
-def test_qsgd_rounds_to_levels_and_is_right_on_average(levels: int) -> None:
+def test_qsgd_rounds_to_levels_and_is_unbiased(levels: int) -> None:
     x = given_tensor(3000)
     codec = Qsgd(levels)
     total = torch.zeros(3000, dtype=torch.float64)
@@ -124,7 +124,7 @@ def best_rank_one(m: Tensor) -> Tensor:
 
 
 @pytest.mark.parametrize("shape", [(40, 50), (5000, 130), (33, 4, 9), (32, 32)])
-def test_sign_is_the_sign_times_what_row_and_column_say(shape: tuple[int, ...]) -> None:
+def test_sign_scales_by_a_rank_one_approximation(shape: tuple[int, ...]) -> None:
     x = given_tensor(math.prod(shape))
     m = x.view(shape[0], -1)
     got = decoded(Sign([("w", torch.Size(shape))]), x).view_as(m)
@@ -137,7 +137,7 @@ def test_sign_is_the_sign_times_what_row_and_column_say(shape: tuple[int, ...]) 
     [((31, 40), 1, 31), ((40, 31), 0, 32), ((3, 31), None, 1), ((1000,), None, 1)],
     ids=["few rows", "few columns", "few of both", "a vector"],
 )
-def test_a_factor_of_sign_covers_32_values_or_is_none(shape: tuple[int, ...], means: int | None, factors: int) -> None:
+def test_each_sign_scale_covers_at_least_32_values(shape: tuple[int, ...], means: int | None, factors: int) -> None:
     x = given_tensor(math.prod(shape))
     m = x.view(shape)
     codec = Sign([("w", torch.Size(shape))])
@@ -146,8 +146,11 @@ def test_a_factor_of_sign_covers_32_values_or_is_none(shape: tuple[int, ...], me
     assert codec.nbytes(len(x)) == 2 * factors + -(-len(x) // 8)
 
 
-def test_what_sign_leaves_out_is_never_more_than_there_was() -> None:
-    """Else error feedback would not converge. Rank one alone would be off by more: by a cross, whose loud row and column meet in 0."""
+def test_sign_error_is_smaller_than_the_input() -> None:
+    """Error feedback needs this to converge.
+
+    An unscaled rank-one approximation violates it for a cross: one large row and column with 0 at their intersection.
+    """
     cross = torch.zeros(100, 100)
     cross[0, 1:] = cross[1:, 0] = 1.0
     for m in (cross, torch.eye(100), given_tensor(10_000).view(100, 100)):
@@ -164,7 +167,7 @@ def test_what_sign_leaves_out_is_never_more_than_there_was() -> None:
     st.integers(0, 2**32 - 1),
     st.sampled_from(["normal", "zeros", "ties", "spikes"]),
 )
-def test_topk_takes_the_largest_and_exactly_as_many(numel: int, ratio: float, seed: int, kind: str) -> None:
+def test_topk_selects_exactly_the_k_largest(numel: int, ratio: float, seed: int, kind: str) -> None:
     rng = np.random.default_rng(seed)
     x = {
         "normal": lambda: rng.standard_normal(numel),
@@ -200,7 +203,7 @@ def test_topk_of_many_values_is_exact_too() -> None:
     assert set(largest(x, k)[0].tolist()) == set(np.argsort(-np.abs(x), kind="stable")[:k].tolist())
 
 
-def test_topk_sends_half_precision_and_the_rounding_stays() -> None:
+def test_topk_sends_fp16_and_keeps_the_rounding_error_in_the_residual() -> None:
     x = given_tensor(100_000)
     codec = TopK(0.05)
     feedback = ErrorFeedback(codec, [("x", torch.Size((100_000,)))], x)
@@ -214,8 +217,8 @@ def test_topk_sends_half_precision_and_the_rounding_stays() -> None:
 
 @pytest.mark.parametrize("size", [1e-28, 1e-6, 1.0, 3e7, 1e37])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-def test_topk_sends_values_of_any_size(size: float, dtype: torch.dtype) -> None:
-    """fp16 alone ends at 65504 and begins at 6e-8. Eight decades below the largest there are still eleven bits."""
+def test_topk_sends_values_of_any_magnitude(size: float, dtype: torch.dtype) -> None:
+    """Unscaled fp16 covers only 6e-8 to 65504. Values 1e8 times below the largest must still keep eleven bits."""
     x = torch.logspace(0, -8, 1000, dtype=dtype) * size
     feedback = ErrorFeedback(TopK(1.0), [("x", torch.Size((1000,)))], x)
     joined = x.clone()
@@ -225,7 +228,7 @@ def test_topk_sends_values_of_any_size(size: float, dtype: torch.dtype) -> None:
 
 
 @pytest.mark.parametrize("size", [0.0, 1e-42, 1e-300, 1e300])
-def test_what_no_scale_fits_is_not_lost_in_silence(size: float) -> None:
+def test_values_outside_the_scale_range_are_not_silently_lost(size: float) -> None:
     x = torch.linspace(-1, 1, 1000, dtype=torch.float64) * size
     feedback = ErrorFeedback(TopK(0.1), [("x", torch.Size((1000,)))], x)
     joined = x.clone()
@@ -235,7 +238,7 @@ def test_what_no_scale_fits_is_not_lost_in_silence(size: float) -> None:
 
 
 @pytest.mark.parametrize("strange", [math.nan, math.inf, -math.inf])
-def test_what_is_not_finite_arrives_so(strange: float) -> None:
+def test_topk_preserves_non_finite_values(strange: float) -> None:
     x = given_tensor(10_000)
     x[1234] = strange
     codec, out = TopK(0.001), torch.zeros_like(x)
@@ -243,7 +246,7 @@ def test_what_is_not_finite_arrives_so(strange: float) -> None:
     assert not bool(out[1234].isfinite())
 
 
-def test_what_is_not_a_number_is_sent_first() -> None:
+def test_codecs_do_not_hide_nan() -> None:
     x = given_tensor(10_000)
     x[1234] = math.nan
     out = torch.zeros_like(x)
@@ -258,7 +261,7 @@ def test_what_is_not_a_number_is_sent_first() -> None:
 
 
 @pytest.mark.parametrize("make_codec", [lambda: RandomK(0.01), lambda: RandomBlocks(0.05)])
-def test_random_choices_reach_everything_evenly(make_codec: Any) -> None:
+def test_random_sparsifiers_sample_uniformly(make_codec: Any) -> None:
     numel, rounds = 20_480, 600
     codec, seen = make_codec(), torch.zeros(20_480)
     for k in range(rounds):
@@ -270,7 +273,7 @@ def test_random_choices_reach_everything_evenly(make_codec: Any) -> None:
 
 
 @pytest.mark.parametrize("payload", [b"", b"\0" * 8, b"\xff" * 40])
-def test_topk_does_not_trust_what_it_is_given(payload: bytes) -> None:
+def test_topk_rejects_malformed_payloads(payload: bytes) -> None:
     data = torch.frombuffer(bytearray(payload), dtype=torch.uint8) if payload else torch.empty(0, dtype=torch.uint8)
     out = torch.zeros(1000)
     with pytest.raises(ValueError, match="topk"):
@@ -286,7 +289,7 @@ def test_topk_does_not_trust_what_it_is_given(payload: bytes) -> None:
             TopK(0.01).add_to(out, mutated, KEYS)
 
 
-# -- laws
+# -- invariants
 
 
 @pytest.mark.parametrize("spec", ["topk:1", "randomk:1", "blocks:1"])
@@ -311,8 +314,8 @@ def test_linear_codecs_commute_with_the_sum(spec: str, numel: int) -> None:
 
 @pytest.mark.parametrize(("numel", "world"), rest_full([(1025, 3), (1, 1), (70_001, 2)]))
 @pytest.mark.parametrize("spec", [s for s in SPECS if make(s, 4).biased])
-def test_what_is_sent_and_what_is_left_is_what_was_given(spec: str, numel: int, world: int) -> None:
-    """Over 20 exchanges: sum of all that came + sum of what still waits = sum of all that was given, to rounding."""
+def test_sent_plus_residual_equals_the_input(spec: str, numel: int, world: int) -> None:
+    """Over 20 exchanges, the sum of outputs plus the residuals equals the sum of inputs, up to rounding."""
     segments = segments_of(numel)
     ranks = [ErrorFeedback(make(spec, numel), segments, torch.zeros(numel, dtype=torch.float64)) for _ in range(world)]
     given_in_all, came = torch.zeros(numel, dtype=torch.float64), torch.zeros(numel, dtype=torch.float64)
@@ -331,7 +334,7 @@ def test_what_is_sent_and_what_is_left_is_what_was_given(spec: str, numel: int, 
 
 @pytest.mark.parametrize(("numel", "dtype"), SIZES_AND_DTYPES)
 @pytest.mark.parametrize("spec", ["int8", "sign", "qsgd", "qsgd:3", "topk:0.01", "topk:0.3", "bf16"])
-def test_what_is_done_in_pieces_is_what_the_plain_way_does(spec: str, numel: int, dtype: torch.dtype) -> None:
+def test_chunked_paths_match_the_base_implementation(spec: str, numel: int, dtype: torch.dtype) -> None:
     codec = make(spec, numel)
     x, waits = given_tensor(numel, 1, dtype), given_tensor(numel, 2, dtype)
     plain, before = waits.clone(), x.clone()
@@ -351,14 +354,14 @@ def test_what_is_done_in_pieces_is_what_the_plain_way_does(spec: str, numel: int
     ("numel", "share"),
     [(0, 0.5), (1, 1.0), (64, 0.0), (4099, 0.001), (4099, 0.0115), (4099, 0.5), (131_072, 0.0115), (131_072, 0.1)],
 )
-def test_where_a_mask_is_true(numel: int, share: float) -> None:
+def test_where_true_matches_flatnonzero(numel: int, share: float) -> None:
     mask = np.random.default_rng(numel).random(numel) < share
     assert np.array_equal(where_true(mask), np.flatnonzero(mask))
 
 
 @pytest.mark.parametrize("spec", [s for s in SPECS if make(s, 4).biased])
 @pytest.mark.parametrize("momentum", [None, Momentum(0.9), Momentum(0.8, is_mean=True)])
-def test_a_state_that_is_saved_and_loaded_goes_on_bit_for_bit(spec: str, momentum: Momentum | None) -> None:
+def test_codec_state_resumes_bit_for_bit(spec: str, momentum: Momentum | None) -> None:
     numel, segments = 3000, segments_of(3000)
 
     def fresh() -> ErrorFeedback | MomentumCorrection:
@@ -400,7 +403,7 @@ def _cloned(value: Any) -> Any:
 # -- PowerSGD
 
 
-def test_powersgd_is_the_papers_algorithm() -> None:
+def test_powersgd_matches_the_paper() -> None:
     """Algorithm 1 with QR in place of Gram-Schmidt, on the mean of the ranks' matrices, warm-started."""
     n, m, r, world = 30, 50, 3, 3
     segments = [("w", torch.Size((n, m))), ("b", torch.Size((7,)))]
@@ -414,7 +417,7 @@ def test_powersgd_is_the_papers_algorithm() -> None:
         vectors = sum(x[n * m :] for x in xs)
         mean = sum(matrices) / world
         exchange_all([f.exchange(x, CodecKeys(5, k, 0), world) for f, x in zip(ranks, xs, strict=True)])
-        if q is None:  # drawn inside: read from the result's row space is not possible, so take it from a fresh codec
+        if q is None:  # the codec samples Q internally and the result does not reveal it, so ask a new codec
             q = PowerSgd(r, segments, seed=1)._first_q(xs[0]).view(r, m).T
         p, _ = torch.linalg.qr(mean @ q)
         q = mean.T @ p
@@ -440,7 +443,7 @@ def test_powersgd_is_exact_on_matrices_of_its_rank() -> None:
 
 @pytest.mark.parametrize("dependence", [0.0, 1e-7, 1e-4])
 def test_orthonormal_rows(dependence: float) -> None:
-    """Also where they nearly or fully depend on each other, as those of a gradient of low rank do."""
+    """This includes rows that are nearly or fully linearly dependent, as in a low-rank gradient."""
     generator = torch.Generator().manual_seed(0)
     rows = torch.randn(32, 5, generator=generator) @ torch.randn(5, 256, generator=generator)
     rows += dependence * torch.randn(32, 256, generator=generator)
@@ -449,7 +452,7 @@ def test_orthonormal_rows(dependence: float) -> None:
     assert torch.allclose(rows @ rows.T, torch.eye(32), atol=1e-5)
 
 
-def test_a_rank_that_was_not_needed_for_a_while_comes_back() -> None:
+def test_powersgd_recovers_full_rank_after_low_rank_inputs() -> None:
     n, m, r = 40, 60, 4
     codec = PowerSgd(r, [("w", torch.Size((n, m)))])
     generator = torch.Generator().manual_seed(0)
@@ -465,7 +468,7 @@ def test_a_rank_that_was_not_needed_for_a_while_comes_back() -> None:
 SGD, ADAM = Momentum(0.9), Momentum(0.9, is_mean=True)
 
 
-def test_adams_first_moment_is_its_own() -> None:
+def test_running_momentum_matches_adams_first_moment() -> None:
     p = torch.zeros(50, dtype=torch.float64, requires_grad=True)
     optimizer = torch.optim.Adam([p], lr=0.1, betas=(0.9, 0.99))
     moment = RunningMomentum(ADAM, p.detach())
@@ -478,8 +481,8 @@ def test_adams_first_moment_is_its_own() -> None:
 
 
 @pytest.mark.parametrize("make_codec", [lambda: TopK(1.0, full=True), lambda: RandomK(1.0), lambda: RandomBlocks(1.0)])
-def test_at_full_rate_it_is_the_optimizers_own_momentum(make_codec: Any) -> None:
-    """SGD without momentum after it does what torch's does with momentum after the plain sum."""
+def test_momentum_correction_at_full_rate_matches_sgd_momentum(make_codec: Any) -> None:
+    """Momentum correction followed by plain SGD equals an uncompressed sum followed by SGD with momentum."""
     numel, world = 500, 3
     segments = [("x", torch.Size((numel,)))]
     mine, torchs = (torch.zeros(numel, dtype=torch.float64, requires_grad=True) for _ in range(2))
@@ -495,8 +498,8 @@ def test_at_full_rate_it_is_the_optimizers_own_momentum(make_codec: Any) -> None
         assert torch.allclose(mine, torchs, rtol=1e-12, atol=1e-12)
 
 
-def test_deep_gradient_compression_is_its_equations() -> None:
-    """Lin et al., eq. 4 and 5 with factor masking, but that what was sent without having waited keeps its momentum."""
+def test_deep_gradient_compression_matches_the_paper() -> None:
+    """Lin et al., eq. 4 and 5 with factor masking, except that an element sent without delay keeps its momentum."""
     numel, k, m = 400, 20, 0.9
     dgc = MomentumCorrection(
         TopK(k / numel, full=True), Momentum(m), 0, [("x", torch.Size((numel,)))], torch.zeros(numel)
@@ -528,7 +531,7 @@ def test_the_ratio_falls_over_the_warm_up() -> None:
 
 
 def test_the_rank_falls_over_the_warm_up_and_nothing_is_lost() -> None:
-    """From all; a matrix is compressed when that becomes less."""
+    """The warm-up starts uncompressed. A matrix is compressed once its factors are smaller than the matrix."""
     segments = [("w", torch.Size((60, 40))), ("narrow", torch.Size((40, 3))), ("b", torch.Size((7,)))]
     numel = 60 * 40 + 40 * 3 + 7
     feedback = build(parse("powersgd:2"), segments, torch.zeros(numel, dtype=torch.float64), warmup=10)
@@ -552,7 +555,7 @@ def test_the_rank_falls_over_the_warm_up_and_nothing_is_lost() -> None:
 
 
 @pytest.mark.parametrize("spec", SPECS)
-def test_what_is_told_without_torch_is_so(spec: str) -> None:
+def test_torch_free_registry_matches_the_codecs(spec: str) -> None:
     assert CODECS[parse(spec).name].biased == make(spec, 4).biased
 
 
@@ -601,7 +604,7 @@ def test_the_warm_up_can_be_set() -> None:
     assert [parse(text).warmup(300) for text in ("powersgd:4", "powersgd:4:0", "powersgd:4:0.1")] == [240, 0, 30]
 
 
-def test_all_are_written_as_they_are_read() -> None:
+def test_codec_specs_round_trip_through_str() -> None:
     assert parse("topk:1e-2") == parse("topk:.01") == parse("topk:0.01")
     for text in (*SPECS, "dgc:0.01"):
         assert str(parse(text)) in (text, f"{text}:127", f"{text}:fp16", f"{text}:0.8")

@@ -1,4 +1,4 @@
-"""What pays: the choice against a search of its own, the break-even against the seconds on both sides of it."""
+"""Codec selection against an independent search, and the break-even rate against timings on both sides of it."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def named(found: list[ExchangeOption]) -> list[ExchangeOption]:
     ]
 
 
-def test_a_slow_link_takes_the_strongest_and_a_quick_one_none() -> None:
+def test_slow_link_gets_the_strongest_codec_and_a_fast_link_none() -> None:
     at_100_mbit = choose(UNCOMPRESSED, [BF16, TOPK], LinkSpeed(1e-3, 12.5e6), 25_000_000)
     assert at_100_mbit == CodecChoice(
         "topk:0.01", "at 100 Mbit/s, exchanging 25 MB takes 2 s uncompressed and 47 ms compressed, a 43x speedup"
@@ -64,7 +64,7 @@ def test_a_transfer_that_backward_hides_needs_no_codec(share, hidden_s, chosen):
     assert choose(plain, [int8], LinkSpeed(1e-4, 1e8), 10**8, between_s=1.5).compress == chosen
 
 
-def test_what_computing_hides_pays_nothing() -> None:
+def test_no_codec_if_compute_dominates_the_step() -> None:
     slow = LinkSpeed(1e-3, 12.5e6)
     assert choose(UNCOMPRESSED, [TOPK], slow, 25_000_000, between_s=9.5).compress == "topk:0.01"
     hidden = choose(UNCOMPRESSED, [TOPK], slow, 25_000_000, between_s=20.0)
@@ -73,7 +73,7 @@ def test_what_computing_hides_pays_nothing() -> None:
 
 
 def test_a_stronger_codec_must_pay_for_itself() -> None:
-    """Not against the whole, but against the gentler one."""
+    """Its gain is measured against the milder codec, not against uncompressed gradients."""
     link = LinkSpeed(1e-5, 300e6)
     assert BF16.seconds(link) > TOPK.seconds(link)
     assert choose(UNCOMPRESSED, [BF16, TOPK], link, 25_000_000, between_s=0.1).compress == "bf16"
@@ -99,7 +99,7 @@ def test_the_choice_is_never_slower_and_always_worth_it(
 
 @few_examples
 @given(ways, ways, st.floats(0, 1e-2))
-def test_below_the_break_even_it_pays_and_above_it_does_not(
+def test_codec_is_faster_only_below_the_break_even_rate(
     whole: ExchangeOption, way: ExchangeOption, latency_s: float
 ) -> None:
     whole = ExchangeOption(compress="none", bytes_sent=whole.bytes_sent, rounds=whole.rounds)
@@ -137,7 +137,7 @@ def test_the_advice_is_a_sentence() -> None:
 @pytest.mark.parametrize(
     ("rate", "words"), [(12.5e6, "100 Mbit/s"), (999.9e3 / 8, "1 Mbit/s"), (1e12, "8 Tbit/s"), (math.inf, "any")]
 )
-def test_rates_are_as_networks_are_sold(rate: float, words: str) -> None:
+def test_rates_are_formatted_in_bits_per_second(rate: float, words: str) -> None:
     assert format_rate(rate) == words
 
 

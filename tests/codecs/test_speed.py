@@ -1,4 +1,4 @@
-"""The stopwatch of a codec: what it runs is the exchange of a run, as often on every worker."""
+"""The codec benchmark runs a real exchange, the same number of times on every worker."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def test_every_codec_is_timed(compress: str) -> None:
 
     def agree(seconds: float) -> float:
         agreed.append(seconds)
-        return seconds + 1.0  # another worker is slower: it is all over as soon as it may be
+        return seconds + 1.0  # simulates a slower worker, so the benchmark ends as early as possible
 
     found = benchmark.measure(
         compress, SEGMENTS, 5, dtype=torch.float32, device=CPU, momentum=Momentum(0.9), budget_s=0.01, agree=agree

@@ -1,4 +1,4 @@
-"""Messages come whole, under their tags, in whatever order they are asked for; who sends does not wait."""
+"""Tensor channels: tagged messages arrive intact and can be taken in any order, and sends do not block."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ DTYPES = st.sampled_from([torch.float32, torch.float64, torch.int64, torch.uint8
 
 @settings(max_examples=25)
 @given(st.lists(st.tuples(SHAPES, DTYPES), max_size=4))
-def test_what_is_packed_comes_out(kinds: list[tuple[list[int], torch.dtype]]) -> None:
+def test_pack_and_unpack_round_trip(kinds: list[tuple[list[int], torch.dtype]]) -> None:
     message = [torch.randint(0, 2, shape).to(dtype) for shape, dtype in kinds]
     tag, got = unpack_message(pack_message((3, True, 7), message))
     assert tag == (3, True, 7)
@@ -52,7 +52,7 @@ def ends() -> Iterator[tuple[TensorChannel, TensorChannel]]:
         channel.link.close()
 
 
-def test_a_sender_goes_on_and_the_receiver_asks_in_any_order(ends: tuple[TensorChannel, TensorChannel]) -> None:
+def test_send_does_not_block_and_take_works_in_any_order(ends: tuple[TensorChannel, TensorChannel]) -> None:
     sender, receiver = ends
     for k in range(5):
         sender.send((k,), [torch.full((3,), float(k)), torch.tensor(k)])
@@ -66,14 +66,14 @@ def test_a_sender_goes_on_and_the_receiver_asks_in_any_order(ends: tuple[TensorC
 
 
 @pytest.mark.full
-def test_what_never_comes_is_an_error_that_names_who_is_late(ends: tuple[TensorChannel, TensorChannel]) -> None:
+def test_take_times_out_if_no_message_arrives(ends: tuple[TensorChannel, TensorChannel]) -> None:
     _, receiver = ends
     receiver.expect(1)
     with pytest.raises(CommError, match="Timed out after 2 s"):
         receiver.take((0,))
 
 
-def test_a_sender_that_dies_is_seen_by_who_waits(ends: tuple[TensorChannel, TensorChannel]) -> None:
+def test_waiting_receiver_detects_a_failed_sender(ends: tuple[TensorChannel, TensorChannel]) -> None:
     sender, receiver = ends
     receiver.expect(1)
     threading.Timer(0.2, lambda: sender.link.fail(CommError("gone for a reason"))).start()
@@ -81,41 +81,41 @@ def test_a_sender_that_dies_is_seen_by_who_waits(ends: tuple[TensorChannel, Tens
         receiver.take((0,))
 
 
-def test_a_wait_names_the_peer_by_its_number_in_the_run(ends: tuple[TensorChannel, TensorChannel]) -> None:
+def test_flush_timeout_names_the_global_rank_of_the_peer(ends: tuple[TensorChannel, TensorChannel]) -> None:
     sender, _ = ends
     sender.deadline_s = 0.1
-    sender._pending = 1  # that no thread carries
+    sender._pending = 1  # a pending message that no thread will send
     with pytest.raises(CommError, match="after 0.1 s waiting for rank 7 in the delivery of queued messages") as raised:
         sender.flush()
     assert raised.value.ranks == (7,)
 
 
 @pytest.mark.full
-def test_the_deadline_runs_from_when_a_message_is_needed(ends: tuple[TensorChannel, TensorChannel]) -> None:
+def test_timeout_starts_when_a_message_is_taken(ends: tuple[TensorChannel, TensorChannel]) -> None:
     sender, receiver = ends
     receiver.deadline_s = sender.deadline_s = 1.5
     receiver.expect(1)
-    time.sleep(2.0)  # computing: the thread has waited longer than the deadline
+    time.sleep(2.0)  # simulates computation, during which the receiving thread waits longer than the timeout
     threading.Timer(0.2, lambda: sender.send((0,), [torch.tensor(3)])).start()
     assert receiver.take((0,))[0].item() == 3
 
 
 @pytest.mark.parametrize("waits_s", rest_full([0.0, 0.2]))
-def test_who_closes_amid_a_message_says_why(ends: tuple[TensorChannel, TensorChannel], waits_s: float) -> None:
+def test_close_during_a_receive_reports_the_reason(ends: tuple[TensorChannel, TensorChannel], waits_s: float) -> None:
     sender, receiver = ends
     receiver.expect(1)
-    time.sleep(waits_s)  # its thread is in the link's call
+    time.sleep(waits_s)  # lets the receiving thread enter the link's call
     close_all([receiver], CommError("the loss was NaN"))
     with contextlib.suppress(CommError):
-        sender.send((0,), [torch.tensor(0)])  # it may have found its receiver waiting
+        sender.send((0,), [torch.tensor(0)])  # may succeed if the receiver was already waiting
         sender.send((1,), [torch.tensor(1)])
     with pytest.raises(CommError, match="the loss was NaN"):
         sender.flush()
 
 
 @pytest.mark.full
-def test_messages_that_move_on_may_take_longer_than_the_deadline_together() -> None:
-    """More than a kernel holds: each is away when it is taken."""
+def test_flush_may_exceed_the_timeout_while_it_makes_progress() -> None:
+    """Each message exceeds the socket buffers, so its send completes only when the receiver reads it."""
     listeners = [listen() for _ in range(2)]
     with ThreadPoolExecutor() as pool:
         first, second = pool.map(lambda rank: connect(rank, listeners), range(2))
@@ -148,7 +148,7 @@ def connect(rank: int, listeners: list[socket.socket]) -> RingLink:
 
 
 @pytest.mark.full
-def test_who_waits_at_one_channel_hears_of_what_is_wrong_with_another() -> None:
+def test_error_on_one_channel_interrupts_a_wait_on_another() -> None:
     links = [connect_inproc(0, 2, inproc_endpoints(2), 1000.0) for _ in range(2)]
     sender, receiver = (
         TensorChannel(link, sends, peer=1, deadline_s=20.0) for link, sends in zip(links, (True, False))
@@ -164,7 +164,7 @@ def test_who_waits_at_one_channel_hears_of_what_is_wrong_with_another() -> None:
     close_all([sender, receiver], CommError("the test has ended"))
 
 
-def test_who_sends_needs_nobody_to_receive_yet() -> None:
+def test_send_does_not_need_a_posted_receive() -> None:
     first, second = (connect_inproc(rank, 2, ends, 2.0) for ends in [inproc_endpoints(2)] for rank in range(2))
     for k in range(3):
         first.send(torch.full((4,), k, dtype=torch.uint8))
@@ -174,7 +174,7 @@ def test_who_sends_needs_nobody_to_receive_yet() -> None:
     second.close()
 
 
-def test_who_only_sends_hears_of_the_end_behind_many_signs_of_life() -> None:
+def test_poll_finds_the_close_reason_behind_many_heartbeats() -> None:
     first, second = inproc_endpoints(2)
     for _ in range(7):
         second._send(0, second._control(FrameKind.PONG), ())
@@ -184,7 +184,7 @@ def test_who_only_sends_hears_of_the_end_behind_many_signs_of_life() -> None:
     first.close()
 
 
-def test_two_who_send_disagree() -> None:
+def test_sending_from_both_ends_raises_mismatch() -> None:
     first, second = (connect_inproc(rank, 2, ends, 2.0) for ends in [inproc_endpoints(2)] for rank in range(2))
     first.send(torch.zeros(4, dtype=torch.uint8))
     with pytest.raises(Mismatch, match="message of rank 1.*message of rank 0"):

@@ -1,4 +1,4 @@
-"""Collectives by messages in detail; what every Link must do is in test_links.py."""
+"""Details of the message-based collectives. test_links.py checks Link conformance."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ calls = st.lists(
     st.sampled_from(["sum", "max"]),
     st.sampled_from(COLLECTIVES),
 )
-def test_blocks_that_cut_runs_anywhere(call: list, world: int, block: int, op: str, algorithm: str) -> None:
+def test_all_reduce_with_tiny_blocks(call: list, world: int, block: int, op: str, algorithm: str) -> None:
     """With tiny blocks every border between dtypes, chunks and blocks is crossed."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(collectives, "BLOCK_BYTES", block)
@@ -63,7 +63,10 @@ def assert_same_bits(of_ranks: list[list[torch.Tensor]]) -> None:
 
 @pytest.mark.parametrize(("numel", "world"), [(4099, 1), (0, 3), (1, 2), (4099, 3), (4099, 4), (150_001, 5)])
 def test_algorithms_agree_with_each_other(numel: int, world: int) -> None:
-    """In float64 to rounding; each by itself to the bit on all ranks, also where two ranks bring different NaNs."""
+    """Algorithms agree up to float64 rounding.
+
+    Each is bit-identical across ranks, even if their NaN payloads differ.
+    """
 
     def fn(link: Link) -> list[torch.Tensor]:
         buffer, odd = contribution((numel,), torch.float64, link.rank), torch.ones(8)
@@ -82,7 +85,7 @@ def test_algorithms_agree_with_each_other(numel: int, world: int) -> None:
         assert_reduced(result, (numel,), torch.float64, world, "sum")
 
 
-def test_auto_follows_size_and_speed() -> None:
+def test_auto_selects_the_algorithm_by_size_and_link_speed() -> None:
     slow = LinkSpeed(1e-3, 12.5e6)
     links = [RingLink(e, e.member, 4, speed=slow) for e in inproc_endpoints(4)]
     assert [links[1].algorithm_for(n) for n in (10, 10_000, 10**8)] == [
@@ -96,8 +99,8 @@ def test_auto_follows_size_and_speed() -> None:
 
 @pytest.mark.parametrize("usual", COLLECTIVES)
 @pytest.mark.parametrize("other", rest_full(COLLECTIVES))
-def test_a_mismatch_is_seen_whoever_waits_for_whom(usual: str, other: str) -> None:
-    """A rank whose sizes differ may take another way, and speak to others than those who wait for it."""
+def test_mismatch_is_detected_for_any_pair_of_algorithms(usual: str, other: str) -> None:
+    """A rank with different sizes may select another algorithm, and so send to ranks that are not waiting for it."""
 
     def connect(rank: int, world: int, endpoints: Any, deadline_s: float) -> Link:
         return connect_inproc(rank, world, endpoints, deadline_s, other if rank == odd else usual)
@@ -129,8 +132,8 @@ def test_ranks_may_call_from_different_places() -> None:
         outcome.get()
 
 
-def test_errors_speak_of_members() -> None:
-    """Of an island, whose ranks have other numbers in the run."""
+def test_errors_name_global_ranks() -> None:
+    """The link connects an island, whose local ranks differ from their global ranks."""
     endpoints = inproc_endpoints(5)
     for endpoint in endpoints:
         endpoint._connect([e for e in endpoints if e.member in (2, 4)])
@@ -142,7 +145,7 @@ def test_errors_speak_of_members() -> None:
 
 
 class DyingEndpoint(TcpEndpoint):
-    """Its process is killed as it begins to send for the ``last``-th time."""
+    """An endpoint that kills its process at the start of the next send after ``last`` sends."""
 
     last = 10**9
 
@@ -156,7 +159,10 @@ class DyingEndpoint(TcpEndpoint):
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("algorithm", COLLECTIVES)
 def test_a_rank_that_dies_in_any_phase_is_named(algorithm: str) -> None:
-    """Before its first message, between two, in the fold, on the way back. Who needed it no more finds out in the next call."""
+    """The rank dies before its first message, between two, in the fold, or while results are sent back.
+
+    Ranks that no longer need it detect the failure in the next call.
+    """
     dead = 2
 
     def connect(rank: int, world: int, listeners: Any, deadline_s: float) -> Link:
@@ -186,7 +192,7 @@ def test_a_rank_that_dies_in_any_phase_is_named(algorithm: str) -> None:
             assert seconds < 10, "at once, not at the deadline"
 
 
-def test_a_call_site_is_quick_and_short() -> None:
+def test_call_site_is_a_relative_path_and_line() -> None:
     def here() -> str:
         return call_site()
 
@@ -205,7 +211,7 @@ def test_bad_arguments_are_refused_before_anything_is_sent() -> None:
     assert (link.traffic.messages, link.traffic.bytes_sent) == (0, 0)
 
 
-def test_what_torch_cannot_add_breaks_the_link_for_all() -> None:
+def test_unsupported_reduction_breaks_the_link_on_all_ranks() -> None:
     def fn(link: Link) -> str:
         with pytest.raises((RuntimeError, TypeError)):  # depends on the version of torch
             link.all_reduce([torch.ones(3, dtype=torch.complex64)], "max")

@@ -1,4 +1,4 @@
-"""A cable that is pulled in the middle of a transfer: nobody is told, and everybody's call ends by its deadline."""
+"""A link goes down silently during a transfer, and the call times out on every rank."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ except CommError as error:
 @pytest.mark.full
 @pytest.mark.multiprocess
 @pytest.mark.hosts
-def test_a_link_cut_in_mid_transfer_ends_by_the_deadline(tmp_path: Path) -> None:
+def test_link_failure_during_a_transfer_times_out(tmp_path: Path) -> None:
     script = tmp_path / "rank.py"
     script.write_text(RANK)
     with hosts(2, rate="100mbit") as both:

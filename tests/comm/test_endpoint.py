@@ -41,7 +41,7 @@ def three(request: pytest.FixtureRequest, key: str) -> Iterator[list[Endpoint]]:
 
 
 @pytest.mark.parametrize("three", rest_full(["tcp", "inproc", "shm", "tls"]), indirect=True)
-def test_a_server_hears_all_and_answers(three: list[Endpoint]) -> None:
+def test_server_receives_from_all_clients_and_replies(three: list[Endpoint]) -> None:
     server, *clients = three
     assert [m.peers for m in three] == [(1, 2), (0, 2), (0, 1)]
 
@@ -69,7 +69,7 @@ def test_a_server_hears_all_and_answers(three: list[Endpoint]) -> None:
     assert [wait() for wait in waits] == [[b"%d" % k for k in range(20)]] * 2
 
 
-def test_payloads_land_where_the_receiver_says(three: list[Endpoint]) -> None:
+def test_irecv_writes_into_the_given_buffers(three: list[Endpoint]) -> None:
     first, second, _ = three
     memory = bytearray(3_000_000)
     view = memoryview(memory)
@@ -100,8 +100,8 @@ def test_large_messages_cross_in_both_directions(three: list[Endpoint]) -> None:
     assert wait()
 
 
-def test_a_frame_waits_until_it_is_wanted(three: list[Endpoint]) -> None:
-    """Frames from others do not disturb who waits for one peer, and each peer's order is kept."""
+def test_frames_are_queued_until_they_are_received(three: list[Endpoint]) -> None:
+    """Frames from other peers do not disturb a wait for one peer, and each peer's frames stay in order."""
     three[1].isend(0, 0, b"", [])
     three[2].isend(0, 9, b"", [])
     three[0].wait([three[0].irecv(2, lambda head: [])], time.monotonic() + DEADLINE_S)
@@ -116,7 +116,7 @@ def test_a_frame_waits_until_it_is_wanted(three: list[Endpoint]) -> None:
 
 
 @pytest.mark.parametrize("three", rest_full(["inproc", "tcp"]), indirect=True)
-def test_nothing_is_a_deadline(three: list[Endpoint]) -> None:
+def test_receive_times_out_without_a_message(three: list[Endpoint]) -> None:
     with pytest.raises(DeadlineExceeded):
         three[0].recv_any(0.05)
     receiving = three[0].irecv(1, lambda head: [])
@@ -132,7 +132,7 @@ def test_nothing_is_a_deadline(three: list[Endpoint]) -> None:
 
 @pytest.mark.full
 @pytest.mark.parametrize("three", ["inproc", "tcp"], indirect=True)
-def test_the_deadline_names_who_is_silent(three: list[Endpoint]) -> None:
+def test_timeout_names_the_unresponsive_peer(three: list[Endpoint]) -> None:
     """0 waits for 1, 1 waits for 2, 2 does nothing: 2 is to blame, for both."""
     waits = []
     for me, needed in ((0, 1), (1, 2)):
@@ -148,8 +148,8 @@ def test_the_deadline_names_who_is_silent(three: list[Endpoint]) -> None:
 
 @pytest.mark.full
 @pytest.mark.parametrize("three", ["inproc", "tcp"], indirect=True)
-def test_a_server_hears_who_is_silent_and_who_is_not(three: list[Endpoint]) -> None:
-    """Member 1 answers, as it serves itself; member 2 does nothing. Nobody is waited for by name."""
+def test_server_reports_only_silent_peers(three: list[Endpoint]) -> None:
+    """Member 1 answers heartbeats because it is receiving too. Member 2 is idle. No wait names a specific peer."""
     server, serving, frozen = three
     for member in three:
         member.deadline_s = 1.5
@@ -166,7 +166,7 @@ def test_a_server_hears_who_is_silent_and_who_is_not(three: list[Endpoint]) -> N
     assert isinstance(event, Silent)
     assert (event.peer, event.incarnation) == (2, 0)
     assert 1.5 <= event.seconds <= time.monotonic() - begin + 1.5
-    with pytest.raises(DeadlineExceeded):  # it is told of once
+    with pytest.raises(DeadlineExceeded):  # a silent peer is reported only once
         server.recv_any(2.0)
     assert server.peers == (1, 2)
     frozen.send(0, 1, Meta("back"))
@@ -183,12 +183,12 @@ def test_a_server_hears_who_is_silent_and_who_is_not(three: list[Endpoint]) -> N
     [pytest.param("tcp", marks=pytest.mark.smoke), pytest.param("inproc", marks=pytest.mark.full)],
     indirect=True,
 )
-def test_one_that_was_busy_does_not_take_answers_it_has_not_read_for_silence(three: list[Endpoint]) -> None:
+def test_busy_server_does_not_mistake_unread_messages_for_silence(three: list[Endpoint]) -> None:
     server, *others = three
     for member in three:
         member.deadline_s = 0.2
     for _ in range(4):
-        time.sleep(0.3)  # busy: it cannot hear
+        time.sleep(0.3)  # the server is busy and does not read
         for other in others:
             other.send(0, 1, Meta("work"))
         for _ in others:
@@ -199,7 +199,7 @@ def test_one_that_was_busy_does_not_take_answers_it_has_not_read_for_silence(thr
     assert time.monotonic() - begin >= 0.05, "it gave them no time to answer"
 
 
-def test_a_deadline_of_nothing_takes_what_is_there(three: list[Endpoint]) -> None:
+def test_zero_timeout_returns_an_available_message(three: list[Endpoint]) -> None:
     first, second, _ = three
     second.send(0, 1, Meta("here"))
     until = time.monotonic() + DEADLINE_S
@@ -210,7 +210,7 @@ def test_a_deadline_of_nothing_takes_what_is_there(three: list[Endpoint]) -> Non
         assert time.monotonic() < until
 
 
-def test_one_that_leaves_is_lost(three: list[Endpoint]) -> None:
+def test_closed_peer_is_reported_as_lost(three: list[Endpoint]) -> None:
     three[1].close(PeerLost("rank 7 is gone", (7,)))
     three[2].close()
     lost = {event.peer: event for event in (three[0].recv_any(), three[0].recv_any()) if isinstance(event, Lost)}
@@ -226,7 +226,7 @@ def test_one_that_leaves_is_lost(three: list[Endpoint]) -> None:
 
 
 @pytest.mark.parametrize("three", rest_full(["inproc", "tcp"]), indirect=True)
-def test_a_full_queue_is_a_deadline(three: list[Endpoint], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_send_queue_times_out(three: list[Endpoint], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(endpoint_module, "MAX_QUEUED", 4)
     three[0].deadline_s = 0.2
     payload = bytes(1_000_000)
@@ -239,11 +239,11 @@ def test_a_full_queue_is_a_deadline(three: list[Endpoint], monkeypatch: pytest.M
         flood()
 
 
-# TCP alone
+# TCP only
 
 
-def test_a_frame_may_end_where_a_turn_ends(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nothing more comes after it that would wake the reader."""
+def test_frame_may_end_exactly_at_the_read_budget(monkeypatch: pytest.MonkeyPatch) -> None:
+    """No later data arrives that would wake the reader."""
     monkeypatch.setattr(tcp_connection, "TURN_BYTES", 1)
     monkeypatch.setattr(tcp_connection, "CHUNK_BYTES", 1000)
     first, second = Mesh(2).members
@@ -257,10 +257,10 @@ def test_a_frame_may_end_where_a_turn_ends(monkeypatch: pytest.MonkeyPatch) -> N
     second.close()
 
 
-def test_the_end_of_a_frame_that_comes_in_one_turn_with_the_rest_wakes_its_reader(
+def test_tail_of_a_frame_beyond_the_read_budget_wakes_the_reader(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """It had found too little, and was to be woken by more than that end is."""
+    """After a short read, the reader raised its wake-up threshold above the size of the frame's tail."""
     monkeypatch.setattr(tcp_connection, "TURN_BYTES", 100_000)
     monkeypatch.setattr(tcp_connection, "CHUNK_BYTES", 100_000)
     first, second = Mesh(2).members
@@ -282,8 +282,8 @@ def test_the_end_of_a_frame_that_comes_in_one_turn_with_the_rest_wakes_its_reade
     second.close()
 
 
-def test_why_a_member_left_is_heard_by_one_that_only_sends() -> None:
-    """It closes with something unread, which resets the connection: the other's next write fails."""
+def test_send_only_peer_receives_the_close_reason() -> None:
+    """Closing with unread data resets the connection, so the other side's next write fails."""
     first, second = Mesh(2).members
     first.send(1, 0, Meta("unread"), [bytes(1000)])
     second.close(PeerLost("rank 7 is gone", (7,)))
@@ -302,10 +302,10 @@ def test_why_a_member_left_is_heard_by_one_that_only_sends() -> None:
 
 
 @pytest.mark.full
-def test_a_payload_that_trickles_in_is_a_sign_of_life() -> None:
-    """All of it is less than a receiver is woken for."""
+def test_slowly_arriving_payload_counts_as_a_heartbeat() -> None:
+    """The entire payload is smaller than the receiver's wake-up threshold."""
     first, second = Mesh(2).members
-    second.deadline_s = 1.0  # of silence; the whole takes longer
+    second.deadline_s = 1.0  # the limit on silence, which the full transfer exceeds
     sent = bytes(range(250)) * 20
     sock = first._connected[1].sock
     sock.send(framing.encode_head(Head(FrameKind.DATA, 0, 0, 0, Meta("data").encode(), len(sent))))
@@ -330,20 +330,23 @@ def receive(endpoint: Endpoint, num_bytes: int) -> bytes:
     return bytes(into)
 
 
-def test_what_was_sent_arrives_though_its_sender_has_closed_before_it_read_a_sign_of_life() -> None:
-    """More than the receiver's kernel holds: the rest is with the sender's, which forgets it if it closes with something unread."""
+def test_data_arrives_if_the_sender_closes_with_an_unread_heartbeat() -> None:
+    """The payload exceeds the receiver's socket buffer.
+
+    The sender's kernel holds the rest, and would discard it if the socket were closed with unread data.
+    """
     first, second = Mesh(2).members
     sent = bytes(range(250)) * 10_000
     first.isend(1, 0, Meta("data").encode(), [sent])
     second._send(0, second._control(FrameKind.PONG), ())
     wait = in_thread(first.close)
-    time.sleep(0.1)  # so that it closes before anything is read, if it will
+    time.sleep(0.1)  # gives the sender time to close before anything is read
     assert receive(second, len(sent)) == sent
     wait()
     second.close()
 
 
-def test_what_was_sent_is_taken_though_a_sign_of_life_finds_its_sender_gone() -> None:
+def test_data_is_received_after_a_heartbeat_to_the_closed_sender_fails() -> None:
     first, second = Mesh(2).members
     for k in range(3):
         first.send(1, k, Meta("data"), [bytes([k]) * 1000])
@@ -351,7 +354,7 @@ def test_what_was_sent_is_taken_though_a_sign_of_life_finds_its_sender_gone() ->
     for k in range(3):
         for _ in range(3):
             second._send(0, second._control(FrameKind.PONG), ())
-            time.sleep(0.01)  # the kernel of the one that is gone answers that it is
+            time.sleep(0.01)  # lets the closed peer's kernel reset the connection
         assert receive(second, 1000) == bytes([k]) * 1000
     lost = second.recv_any()
     assert isinstance(lost, Lost)
@@ -360,7 +363,7 @@ def test_what_was_sent_is_taken_though_a_sign_of_life_finds_its_sender_gone() ->
 
 
 @pytest.mark.full
-def test_closing_waits_for_a_peer_that_takes_nothing_for_a_second_at_most(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_close_does_not_hang_on_a_peer_that_reads_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tcp_connection, "FLUSH_S", 0.1)
     first, second = Mesh(2).members
     for k in range(20):
@@ -390,8 +393,8 @@ def test_a_killed_member_is_lost_and_may_come_back() -> None:
         member.close()
 
 
-def test_who_comes_back_may_dial_when_it_is_ready() -> None:
-    """It hears who is gone, and does not wait for who is busy."""
+def test_restarted_peer_can_defer_connecting() -> None:
+    """``reach`` returns the dead peers, and does not wait for busy ones."""
     mesh = Mesh(3)
     first, second, third = mesh.members
     kill(third)
@@ -433,7 +436,7 @@ def test_a_newer_incarnation_replaces_an_older_and_never_the_reverse() -> None:
 @pytest.mark.parametrize(
     "noise", rest_full([b"W" * 3, b"GET / HTTP/1.1\r\n" * 10, b""]), ids=["partial", "http", "silent"]
 )
-def test_strangers_do_not_disturb(noise: bytes) -> None:
+def test_unidentified_connections_do_not_disturb_peers(noise: bytes) -> None:
     mesh = Mesh(2)
     first, second = mesh.members
     strangers = [socket.create_connection(mesh.addresses[0]) for _ in range(80)]
@@ -485,7 +488,7 @@ def data(
     ],
     ids=["noise", "version", "huge", "promise", "metadata", "epoch", "sender", "cut", "header", "bye", "hello", "ping"],
 )
-def test_a_member_that_sends_what_it_must_not_is_lost_and_nobody_else(sent: bytes, ends: bool, why: str) -> None:
+def test_invalid_frame_disconnects_only_its_sender(sent: bytes, ends: bool, why: str) -> None:
     first, second, third = Mesh(3).members
     with closing(first), closing(second), closing(third):
         broken = second._connected[0].sock
@@ -502,8 +505,8 @@ def test_a_member_that_sends_what_it_must_not_is_lost_and_nobody_else(sent: byte
         assert arrival.peer == 2
 
 
-def test_a_frame_that_the_server_refuses_ends_its_connection_alone() -> None:
-    """And the server's loop goes on: the error of one peer is not its own."""
+def test_rejected_frame_closes_only_its_connection() -> None:
+    """The server's loop continues, because one peer's error is not raised in the server."""
     first, second, third = Mesh(3).members
 
     def place(head: Head) -> list[memoryview]:
@@ -521,7 +524,7 @@ def test_a_frame_that_the_server_refuses_ends_its_connection_alone() -> None:
 
 
 @pytest.mark.full
-def test_a_member_that_never_comes_is_named() -> None:
+def test_connect_timeout_names_the_missing_peer() -> None:
     with closing(listen()) as silent:
         addresses = {0: ("127.0.0.1", 1), 1: silent.getsockname()}
         with pytest.raises(DeadlineExceeded, match="process 1") as caught:
@@ -547,17 +550,17 @@ def test_a_port_in_use_is_named() -> None:
 
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "::", "example.org"])
-def test_only_loopback_unless_told(host: str) -> None:
+def test_listen_beyond_loopback_requires_insecure(host: str) -> None:
     with pytest.raises(ConfigError, match="insecure=True"):
         listen(host)
     if host == "0.0.0.0":
         listen(host, insecure=True).close()
 
 
-# In-process alone
+# In-process only
 
 
-def test_the_baton_is_let_go_while_waiting() -> None:
+def test_baton_is_released_while_waiting() -> None:
     """With one baton for all, a waiting member does not keep others from computing."""
     baton = threading.Lock()
     first, second = inproc_endpoints(2, baton=baton, deadline_s=DEADLINE_S)

@@ -1,4 +1,4 @@
-"""What is written is read back; anything else is a CommError before memory is taken for it."""
+"""Frames round-trip. Invalid input raises CommError before memory is allocated for it."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def encode(frame: tuple[FrameKind, int, int, int, Meta, bytes]) -> bytes:
 
 
 def read_all(data: bytes, at_most: int, split: int = 1) -> tuple[list[tuple[Head, bytes]], FrameReader]:
-    """Frames in ``data``, which comes in pieces of ``format_upper_bound`` bytes; payloads are placed in ``split`` views."""
+    """Parse the frames in ``data``, fed in pieces of up to ``at_most`` bytes. Payloads go into ``split`` views."""
     reader, out = FrameReader(), []
     memory = bytearray()
     while True:
@@ -75,7 +75,7 @@ def test_frames_are_read_as_written(sent: list, at_most: int, split: int) -> Non
 
 @settings(max_examples=30)
 @given(frames, st.data())
-def test_a_cut_frame_is_never_complete(frame: tuple, data: st.DataObject) -> None:
+def test_truncated_frame_is_never_complete(frame: tuple, data: st.DataObject) -> None:
     encoded = encode(frame)
     cut = data.draw(st.integers(1, len(encoded) - 1))
     got, reader = read_all(encoded[:cut], 64)
@@ -91,8 +91,8 @@ def test_garbage_is_refused(data: bytes) -> None:
 
 @settings(max_examples=25)
 @given(frames, st.integers(0, framing.HEADER_BYTES - 1), st.integers(1, 255))
-def test_a_broken_header_costs_no_memory(frame: tuple, position: int, flip: int) -> None:
-    """It is refused, or it promises other lengths; memory is taken for metadata up to its limit only."""
+def test_corrupt_header_allocates_bounded_memory(frame: tuple, position: int, flip: int) -> None:
+    """The header is rejected or declares other lengths. Only metadata is allocated, up to its limit."""
     encoded = bytearray(encode(frame)[: framing.HEADER_BYTES])
     encoded[position] ^= flip
     reader = FrameReader()
@@ -108,7 +108,7 @@ def test_a_broken_header_costs_no_memory(frame: tuple, position: int, flip: int)
 
 
 @given(st.binary(max_size=100))
-def test_metadata_that_is_none_is_refused(data: bytes) -> None:
+def test_random_metadata_decodes_or_raises_comm_error(data: bytes) -> None:
     with suppress(CommError):
         assert isinstance(framing.decode_meta(data), Meta)
 
@@ -127,7 +127,7 @@ def header(magic: bytes = b"WEFT", version: int = 1, kind: int = 2, meta: int = 
         (header(payload=framing.MAX_PAYLOAD + 1), "of payload, which exceeds the limit"),
     ],
 )
-def test_errors_say_what_came(data: bytes, says: str) -> None:
+def test_header_errors_name_the_invalid_field(data: bytes, says: str) -> None:
     with pytest.raises(CommError, match=says):
         framing.decode_header(data)
 

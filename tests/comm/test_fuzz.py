@@ -1,5 +1,8 @@
-"""Mutated frames against the reader, a live endpoint and a live link: typed errors, bounded memory, no hang, no one else
-harmed. The unit tier sends a few thousand frames, and the soak tier 100,000."""
+"""Fuzzing of the frame reader, a live endpoint and a live link with mutated frames.
+
+Errors must be typed and memory bounded, nothing may hang, and other peers must be unaffected. The unit tier sends a few
+thousand frames, and the soak tier 100,000.
+"""
 
 from __future__ import annotations
 
@@ -22,15 +25,15 @@ from weft.comm.framing import FrameKind, FrameReader, Head, Meta
 from weft.comm.tcp import TcpEndpoint, listen
 from weft.errors import CommError, DeadlineExceeded
 
-#: The largest frame that is sent is 4 KB, the metadata of one that is promised at most 1 MB: for the interpreter's own
-#: wants and what malloc keeps, sixty times that.
+#: The largest frame that is sent is 4 KB, and a header declares up to 1 MB of metadata. Allow sixty times that for the
+#: interpreter's own allocations and for what malloc retains.
 MAX_GROWTH = 64 << 20
 DEADLINE_S = 20.0
 
 
 @pytest.fixture(autouse=True)
 def memory_is_bounded():
-    """Of pages in use: one who promises 64 GB and sends 40 bytes may cost an address, not memory."""
+    """Bound resident memory. A frame that declares 64 GB and sends 40 bytes may cost only address space."""
     grown = Growth()
     yield grown
     grown.check()
@@ -51,8 +54,11 @@ def hello(member: int, incarnation: int = 0) -> bytes:
 
 
 @pytest.mark.parametrize("frames", rest_soak([5000, 60_000]))
-def test_the_reader_takes_anything(frames: int, memory_is_bounded: Growth) -> None:
-    """It ends with whole frames, within one, or with a CommError; never with another error, never with more than came."""
+def test_reader_survives_mutated_frames(frames: int, memory_is_bounded: Growth) -> None:
+    """Parsing ends after a complete frame, inside a frame, or with a CommError.
+
+    It never raises another error, and never returns more than was sent.
+    """
     seen = {"whole": 0, "within": 0, "refused": 0}
     for k, (dice, stream) in enumerate(streams("reader", frames)):
         data, reader = b"".join(stream), FrameReader()
@@ -87,8 +93,8 @@ def test_the_reader_takes_anything(frames: int, memory_is_bounded: Growth) -> No
 
 
 @pytest.mark.parametrize("frames", rest_soak([2000, 35_000]))
-def test_an_endpoint_serves_on(frames: int, memory_is_bounded: Growth) -> None:
-    """Strangers, and a member that comes back again and again, send garbage to a server; another member is answered."""
+def test_endpoint_keeps_serving_despite_garbage(frames: int, memory_is_bounded: Growth) -> None:
+    """Unidentified clients and a peer that keeps reconnecting send garbage. The server still answers another peer."""
     listeners = [listen() for _ in range(3)]
     addresses = {k: sock.getsockname() for k, sock in enumerate(listeners)}
     members: dict[int, TcpEndpoint] = {}
@@ -99,14 +105,14 @@ def test_an_endpoint_serves_on(frames: int, memory_is_bounded: Growth) -> None:
 
     threads = [threading.Thread(target=join, args=(k,), daemon=True) for k in (0, 1)]
     broken = _Broken(addresses)
-    # Member 2 is nobody but garbage: it has a listener that is closed, so members 0 and 1 cannot wait for it to join.
+    # Member 2 sends only garbage. Its listener is closed, so members 0 and 1 must not wait for it to join.
     addresses.pop(2)
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join(DEADLINE_S)
     server, honest = members[0], members[1]
-    server._members |= {2}  # from now on it may come
+    server._members |= {2}  # admit it from now on
     arrivals = dropped = 0
     with closing(server), closing(honest):
         for number, (dice, stream) in enumerate(streams("endpoint", frames, most=20)):
@@ -143,7 +149,7 @@ def test_an_endpoint_serves_on(frames: int, memory_is_bounded: Growth) -> None:
 
 
 class _Broken:
-    """Who sends the garbage, over a connection of its own for each stream."""
+    """A client that sends each stream of garbage over a new connection."""
 
     def __init__(self, addresses: dict[int, tuple[str, int]]) -> None:
         self.address = addresses[0]
@@ -153,7 +159,7 @@ class _Broken:
     def send(self, dice: random.Random, stream: list[bytes]) -> None:
         self.sock = socket.create_connection(self.address, timeout=DEADLINE_S)
         begin = b""
-        if dice.randrange(4):  # a member that has said who it is; else a stranger
+        if dice.randrange(4):  # identify as a member, or else stay unidentified
             begin = hello(2, self.incarnation)
         data = begin + b"".join(_as_of(frame, self.incarnation) for frame in stream)
         self.incarnation += 1
@@ -163,7 +169,7 @@ class _Broken:
             self.sock.shutdown(socket.SHUT_WR)
 
     def is_read(self) -> bool:
-        """Whether the server has read all and closed: it does at the end, and at the first thing it cannot read."""
+        """Return True once the server has closed, which it does at end of stream or at the first invalid data."""
         assert self.sock is not None
         self.sock.settimeout(0)
         try:
@@ -179,7 +185,7 @@ class _Broken:
 
 
 def _as_of(frame: bytes, incarnation: int) -> bytes:
-    """As member 2 sends it now, if the mutation left sender and incarnation alone."""
+    """Rewrite the frame as sent by member 2's current incarnation, unless the mutation changed those fields."""
     if frame[8:16] == (1).to_bytes(4, "big") + (0).to_bytes(4, "big"):
         return frame[:8] + (2).to_bytes(4, "big") + incarnation.to_bytes(4, "big") + frame[16:]
     return frame
@@ -187,7 +193,7 @@ def _as_of(frame: bytes, incarnation: int) -> bytes:
 
 @pytest.mark.parametrize("frames", rest_soak([200, 5000]))
 def test_a_link_ends_each_call_with_its_result_or_a_typed_error(frames: int) -> None:
-    """Rank 0 is broken: what it sends for the call that rank 1 is in is mutated. A payload of the right form is data."""
+    """Rank 0 sends mutated frames for rank 1's current call. A well-formed payload is accepted as data."""
     errors = whole = 0
     for number in range(frames):
         dice = random.Random(f"link {number}")

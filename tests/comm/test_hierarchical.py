@@ -48,7 +48,7 @@ def test_host_layout_conforms(hosts: Hosts, law: Callable[[Make, int], None]) ->
     law(hierarchical(hosts), sum(map(len, hosts)))
 
 
-# -- ranks that no common parent has prepared: they meet by a store
+# -- ranks without a common parent process, which rendezvous through a store
 
 
 def joined(hosts: Hosts, members: tuple[int, ...] = ()) -> Make:
@@ -62,7 +62,7 @@ def joined(hosts: Hosts, members: tuple[int, ...] = ()) -> Make:
 
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("hosts", [[(0, 2), (1, 3)], [(0,), (1, 2)]], ids=str)
-def test_those_who_meet_by_a_store_share_memory_without_a_name(hosts: Hosts) -> None:
+def test_store_rendezvous_uses_anonymous_shared_memory(hosts: Hosts) -> None:
     def fn(link: Link) -> tuple[torch.Tensor, int]:
         held = link.allocate(1000, torch.float32)
         held.fill_(link.rank)
@@ -78,8 +78,8 @@ def test_those_who_meet_by_a_store_share_memory_without_a_name(hosts: Hosts) -> 
 
 
 @pytest.mark.multiprocess
-def test_errors_speak_of_members_also_across_hosts() -> None:
-    """Of a group whose ranks are members 10, 11, 12: killed within a host, named on the other."""
+def test_errors_name_global_ranks_across_hosts() -> None:
+    """The group has the global ranks 10, 11 and 12. A rank that is killed on one host is named on the other too."""
 
     def fn(link: Link) -> CommError:
         link.barrier()
@@ -96,7 +96,7 @@ def test_errors_speak_of_members_also_across_hosts() -> None:
         assert "rank 11" in str(outcome.get()).lower()
 
 
-def test_roots_that_differ_are_seen_within_a_host_and_between_hosts() -> None:
+def test_broadcast_root_mismatch_is_detected_within_and_between_hosts() -> None:
     for odd in (1, 3):
 
         def fn(link: Link, odd: int = odd) -> str:
@@ -109,7 +109,7 @@ def test_roots_that_differ_are_seen_within_a_host_and_between_hosts() -> None:
             assert "broadcast from 2" in outcome.get()
 
 
-def test_who_has_no_socket_cannot_be_paced() -> None:
+def test_rank_without_a_socket_cannot_be_throttled() -> None:
     link = HierarchicalLink(SoloLink(), None, [(0, 1)], 1)
     with pytest.raises(Incompatible, match="Limit rank 0 instead"):
         link.pace(1e6)

@@ -15,7 +15,7 @@ TOLD_S = 1.0
 @pytest.mark.multiprocess
 @pytest.mark.timeout(400)
 @pytest.mark.skipif(supported() is not None, reason=f"{supported()}")
-def test_every_survivor_is_told_who_is_gone() -> None:
+def test_every_survivor_promptly_names_the_killed_rank() -> None:
     before = open_resources()
     late = []
     for key in range(210):

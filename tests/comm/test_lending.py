@@ -1,4 +1,4 @@
-"""Endpoints of one host: payloads that are read where their sender has them; who may write there when; frames that lie; processes that die."""
+"""Zero-copy payloads between endpoints on one host: buffer ownership, invalid frames and killed processes."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ LARGE = 3 * MIN_LOAN_BYTES
 
 
 def in_place(head: Head) -> Sequence[memoryview]:
-    """What is lent where it is, the rest in fresh memory."""
+    """Place the lent part of a payload where it already is, and the rest in new memory."""
     lent = [] if head.lent is None else [head.lent]
     return [*lent, memoryview(bytearray(head.payload_bytes - sum(len(view) for view in lent)))]
 
@@ -64,7 +64,7 @@ def is_done(sending: Sending, *endpoints: Endpoint) -> bool:
     return sending.done
 
 
-def test_it_is_read_where_it_lies_until_the_last_view_is_let_go(two: list[ShmEndpoint]) -> None:
+def test_payload_is_read_in_place_until_the_last_view_is_released(two: list[ShmEndpoint]) -> None:
     lender, reader = two
     memory = filled(lender, LARGE)
     sending = lender.isend(1, 7, Meta("take").encode(), [memory, b"and more"])
@@ -81,9 +81,9 @@ def test_it_is_read_where_it_lies_until_the_last_view_is_let_go(two: list[ShmEnd
     assert is_done(sending, *two)
 
 
-def test_of_a_payload_that_is_placed_elsewhere_nothing_stays(two: list[ShmEndpoint]) -> None:
+def test_copying_a_payload_releases_the_loan(two: list[ShmEndpoint]) -> None:
     lender, reader = two
-    views = [memoryview(bytearray(n)) for n in (0, 10, LARGE - 20, 0, 30)]  # not where the sender's end
+    views = [memoryview(bytearray(n)) for n in (0, 10, LARGE - 20, 0, 30)]  # split unlike the sender's buffers
     filled_in: list[int] = []
     receiving = reader.irecv(0, lambda head: views, filled_in.append)
     sending = lender.isend(1, 1, b"", [filled(lender, LARGE, 5), bytes(range(20))])
@@ -146,11 +146,11 @@ def pair() -> Iterator[list[ShmEndpoint]]:
 
 
 @pytest.mark.full
-def test_a_frame_that_waits_is_lent_once(two: list[ShmEndpoint]) -> None:
+def test_queued_frame_is_lent_only_once(two: list[ShmEndpoint]) -> None:
     lender, reader = two
     sending = lender.isend(1, 1, b"", [filled(lender, LARGE)])
     for _ in range(5):
-        reader._progress(0.01)  # nobody wants it yet
+        reader._progress(0.01)  # no receive is posted yet
         lender._progress(0.01)
     came = arrival(reader)
     lender._progress(0.05)
@@ -159,7 +159,7 @@ def test_a_frame_that_waits_is_lent_once(two: list[ShmEndpoint]) -> None:
     assert is_done(sending, *two)
 
 
-def test_a_frame_that_nobody_took_goes_with_its_connection(two: list[ShmEndpoint]) -> None:
+def test_unreceived_loan_is_dropped_with_its_connection(two: list[ShmEndpoint]) -> None:
     lender, reader = two
     lender.isend(1, 1, b"", [filled(lender, LARGE)])
     for _ in range(5):
@@ -173,7 +173,7 @@ def refuse(head: Head) -> Sequence[memoryview]:
     raise CommError("no such parameter")
 
 
-def test_what_is_small_or_not_of_the_heap_is_sent_by_value(two: list[ShmEndpoint]) -> None:
+def test_small_or_non_heap_payloads_are_copied(two: list[ShmEndpoint]) -> None:
     lender, reader = two
     for memory in (filled(lender, MIN_LOAN_BYTES - 1), memoryview(bytearray(LARGE)), reader.memory(LARGE)):
         lender.isend(1, 1, b"", [memory])
@@ -183,7 +183,7 @@ def test_what_is_small_or_not_of_the_heap_is_sent_by_value(two: list[ShmEndpoint
     assert lender._lent == {}
 
 
-def test_a_heap_is_bounded_and_what_it_has_no_room_for_goes_by_value(two: list[ShmEndpoint]) -> None:
+def test_allocations_beyond_the_heap_are_sent_by_copy(two: list[ShmEndpoint]) -> None:
     lender, reader = two
     room = [lender.memory(HEAP // 4) for _ in range(5)]
     lender.isend(1, 1, b"", [room[-1]])
@@ -197,8 +197,8 @@ def test_a_heap_is_bounded_and_what_it_has_no_room_for_goes_by_value(two: list[S
     assert len({np.frombuffer(memory, np.uint8).ctypes.data // (HEAP // 4) for memory in room}) == 5, "they overlap"
 
 
-def test_what_a_lost_peer_still_had_is_never_written_to_again() -> None:
-    """It may still be there, and have accepted what it reads. Who comes back lends other memory."""
+def test_memory_lent_to_a_lost_peer_is_never_reused() -> None:
+    """The peer may be alive and still using the payload, so a restarted lender lends other memory."""
     mesh = Mesh(2, HEAP)
     lender, reader = cast(list[ShmEndpoint], mesh.members)
     memory = filled(lender, LARGE)
@@ -240,7 +240,7 @@ BROKEN = {
 
 
 @pytest.mark.parametrize("how", rest_full(BROKEN, keep=3))
-def test_a_frame_that_lies_ends_its_connection(how: str) -> None:
+def test_invalid_loan_frame_closes_its_connection(how: str) -> None:
     kind, meta, payload = BROKEN[how]
     liar, honest, reader = cast(list[ShmEndpoint], Mesh(3, HEAP).members)
     head = Head(kind, 0, 0, 1, meta, len(payload))
@@ -264,7 +264,7 @@ def test_over_tcp_nothing_can_be_lent() -> None:
         member.close()
 
 
-def test_what_is_refused_is_not_read(two: list[ShmEndpoint]) -> None:
+def test_rejected_frame_leaves_no_loan(two: list[ShmEndpoint]) -> None:
     lender, reader = two
     lender.isend(1, 1, b"", [filled(lender, LARGE)])
     lost = reader.recv_any(DEADLINE_S, refuse)
@@ -274,12 +274,12 @@ def test_what_is_refused_is_not_read(two: list[ShmEndpoint]) -> None:
     assert not reader._returns or reader.peers == ()
 
 
-def test_a_pace_is_refused(two: list[ShmEndpoint]) -> None:
+def test_throttling_is_rejected(two: list[ShmEndpoint]) -> None:
     with pytest.raises(Incompatible, match="--link tcp"):
         two[0].pace(1e6)
 
 
-def test_a_buffer_is_taken_again_when_nobody_reads_it(two: list[ShmEndpoint]) -> None:
+def test_pooled_buffer_is_reused_after_all_readers_release_it(two: list[ShmEndpoint]) -> None:
     lender, reader = two
     buffers = SendBufferPool(lender, LARGE)
     first = buffers.take()
@@ -318,7 +318,7 @@ def fork_lender(region: Region, listeners: Sequence[object], addresses: dict[int
 
 
 @pytest.mark.multiprocess
-def test_memory_of_one_that_is_killed_stays_readable_and_nothing_is_left_behind() -> None:
+def test_memory_of_a_killed_lender_stays_readable_and_nothing_leaks() -> None:
     process = psutil.Process()
     before = process.num_fds(), set(os.listdir("/dev/shm"))
     region, listeners = Region.create(2, HEAP), [listen() for _ in range(2)]
@@ -327,7 +327,7 @@ def test_memory_of_one_that_is_killed_stays_readable_and_nothing_is_left_behind(
     listeners[0].close()
     reader = ShmEndpoint(1, listeners[1], addresses, region, {0: 0, 1: 1}, DEADLINE_S)
     try:
-        for number in range(30):  # who lends it waits until it is given back
+        for number in range(30):  # the lender waits until the loan is returned
             came = arrival(reader)
             expected = number % 251
             assert came.head.seq == number
@@ -346,7 +346,7 @@ def test_memory_of_one_that_is_killed_stays_readable_and_nothing_is_left_behind(
     assert (process.num_fds(), set(os.listdir("/dev/shm"))) == before
 
 
-def test_the_map_goes_with_the_last_that_has_it() -> None:
+def test_region_is_unmapped_with_its_last_reference() -> None:
     def mapped() -> int:
         return sum("zero" in line for line in Path("/proc/self/maps").read_text().splitlines())
 

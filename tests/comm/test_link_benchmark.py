@@ -1,4 +1,4 @@
-"""The measurement against links whose latency and rate are known: of a virtual clock, and one that the kernel paces."""
+"""The link benchmark on links with a known latency and bandwidth."""
 
 from __future__ import annotations
 
@@ -16,8 +16,10 @@ from weft.comm.link_benchmark import QUICK, THOROUGH, Effort
 
 
 class Clocked(Link):
-    """Takes the time of a ring between ``world`` members, on a clock of its own. ``burst``: bytes that a token bucket lets
-    through at once; it fills while nothing is sent."""
+    """A link that simulates the duration of ring collectives among ``world`` ranks on a virtual clock.
+
+    ``burst`` is the size in bytes of a token bucket, which refills while nothing is sent.
+    """
 
     def __init__(self, latency_s: float, bytes_per_s: float, world: int = 2, burst: float = 0.0) -> None:
         self.rank, self.world, self.deadline_s, self.transport = 0, world, 60.0, "clocked"
@@ -64,12 +66,12 @@ def measured(link: Clocked, effort: Effort) -> link_benchmark.LinkSpeed:
     world=st.integers(2, 5),
     effort=st.sampled_from([QUICK, THOROUGH]),
 )
-def test_latency_and_rate_are_told_apart(latency_s: float, bytes_per_s: float, world: int, effort: Effort) -> None:
+def test_latency_and_bandwidth_are_measured(latency_s: float, bytes_per_s: float, world: int, effort: Effort) -> None:
     link = Clocked(latency_s, bytes_per_s, world)
     found = measured(link, effort)
     small_s = latency_s + 32 * (world - 1) / bytes_per_s
     assert found.latency_s == pytest.approx(small_s, rel=0.01)
-    # Where the largest transfer is over before its latencies are, the rate may be told too low, never too high.
+    # If latency dominates the largest transfer, the bandwidth may be underestimated, but never overestimated.
     largest = link.all_reduce_bytes(effort.max_bytes) / bytes_per_s
     assert found.bytes_per_s <= 1.01 * bytes_per_s
     if largest > 2 * (world - 1) * latency_s:
@@ -77,14 +79,14 @@ def test_latency_and_rate_are_told_apart(latency_s: float, bytes_per_s: float, w
 
 
 @pytest.mark.parametrize("burst", [64e3, 128e3])
-def test_a_first_burst_is_not_taken_for_the_rate(burst: float) -> None:
-    """A token bucket as in the test hosts: each transfer begins with some bytes for nothing."""
+def test_initial_burst_does_not_inflate_the_bandwidth(burst: float) -> None:
+    """With a token bucket, as on the virtual hosts, the first bytes of each transfer take no time."""
     found = measured(Clocked(2e-4, 12.5e6, burst=burst), THOROUGH)
     assert found.bytes_per_s == pytest.approx(12.5e6, rel=0.05)
 
 
 class Disturbed(Clocked):
-    """Now and then another process has the processor for a while: here, whenever the shorter transfers are under way."""
+    """A link whose shorter transfers are delayed, as if another process had taken the CPU."""
 
     def all_reduce(self, buffers: Any, op: str = "sum") -> None:
         super().all_reduce(buffers, op)
@@ -92,13 +94,13 @@ class Disturbed(Clocked):
             self.now += 0.006
 
 
-def test_disturbed_transfers_do_not_make_a_link_quicker_than_it_is() -> None:
+def test_delayed_transfers_do_not_inflate_the_bandwidth() -> None:
     found = measured(Disturbed(2e-4, 12.5e6), QUICK)
     assert found.bytes_per_s == pytest.approx(12.5e6, rel=0.01)
 
 
 @pytest.mark.parametrize("mbit", [1, 10, 100, 10_000])
-def test_it_ends_in_time_on_any_link(mbit: float) -> None:
+def test_benchmark_duration_is_bounded_on_any_link(mbit: float) -> None:
     for effort, most in ((QUICK, 0.6), (THOROUGH, 3.0)):
         link = Clocked(1e-4, mbit * 125e3)
         measured(link, effort)

@@ -30,7 +30,7 @@ def given(rank: int, numel: int, dtype: torch.dtype = torch.float64) -> torch.Te
 
 
 @pytest.mark.parametrize("world", [pytest.param(3, marks=pytest.mark.smoke), 1])
-def test_collectives_do_what_torch_says_they_do(world: int) -> None:
+def test_collectives_follow_torch_semantics(world: int) -> None:
     def each(link: Link) -> list[Any]:
         told: list[Any] = []
         for dtype in DTYPES:
@@ -69,7 +69,7 @@ def test_collectives_do_what_torch_says_they_do(world: int) -> None:
         assert objects == [{"rank": r} for r in range(world)]
 
 
-def test_large_collectives_take_little_beside_their_tensors() -> None:
+def test_large_collectives_need_little_extra_memory() -> None:
     numel, MB = 12_000_000, 1_000_000
 
     def each(link: Link) -> tuple[float, float]:
@@ -88,7 +88,7 @@ def test_large_collectives_take_little_beside_their_tensors() -> None:
         assert max(outcome.get()) < 12, "a copy of a part would be 48"
 
 
-def test_dtensors_are_laid_out_and_joined() -> None:
+def test_dtensors_are_sharded_and_redistributed() -> None:
     whole = torch.arange(35.0).view(7, 5)
 
     def each(link: Link) -> list[Any]:
@@ -135,7 +135,7 @@ def test_a_lost_peer_is_named_from_within_torch() -> None:
         assert caught.value.ranks == (1,)
 
 
-def test_what_it_cannot_do_is_said() -> None:
+def test_unsupported_operations_raise() -> None:
     def each(link: Link) -> str:
         with pytest.raises(Incompatible, match="sum, avg, max or min"):
             dist.all_reduce(torch.ones(2), dist.ReduceOp.PRODUCT)
@@ -151,8 +151,8 @@ def test_what_it_cannot_do_is_said() -> None:
     assert [o.get() for o in ranks(3, two)] == ["done"] * 3
 
 
-def test_within_one_of_the_same_workers_it_is_that_one() -> None:
-    """Several models of theirs may live side by side; the outermost ends it."""
+def test_nested_context_reuses_the_process_group() -> None:
+    """The same workers may hold several models at once. Only the outermost context destroys the group."""
 
     def each(link: Link) -> list[float]:
         sums = []
@@ -167,7 +167,7 @@ def test_within_one_of_the_same_workers_it_is_that_one() -> None:
 
 
 @pytest.mark.smoke
-def test_groups_use_the_links_that_were_laid_for_them() -> None:
+def test_subgroups_use_their_own_links() -> None:
     """A mesh of 2 x 2 on four workers, each pair of which has a link of its own."""
     regions = {pair: Region.create(2, 1 << 16) for pair in ((0, 1), (2, 3), (0, 2), (1, 3))}
 
@@ -180,7 +180,7 @@ def test_groups_use_the_links_that_were_laid_for_them() -> None:
                 x = torch.tensor([10.0**link.rank])
                 dist.all_reduce(x, group=mesh.get_group(name))
                 sums.append(x.item())
-            link.barrier()  # nobody closes what another still reads
+            link.barrier()  # no rank may close a region that another still reads
             return sums
 
     try:

@@ -1,4 +1,4 @@
-"""Members that are lost and come: all that are there go on in one group, and nobody is left waiting."""
+"""Rendezvous after ranks leave or join: all live ranks form one group, and none is left waiting."""
 
 from __future__ import annotations
 
@@ -23,7 +23,10 @@ PATIENCE_S = 5.0
 def work(
     endpoint: Endpoint, group: PeerGroup | None, size: int, rounds: int = 20, dies: Callable[[], bool] = lambda: False
 ) -> tuple[PeerGroup, int]:
-    """Sums ones with all others until a group of ``size`` has done so ``rounds`` times; returns that group, and how many it was called together with."""
+    """All-reduce ones until a group of ``size`` has completed ``rounds`` calls.
+
+    Return that group, and how many times this rank had to regroup.
+    """
     number = 0
     if group is None:
         group = regroup(endpoint, None, PATIENCE_S)
@@ -46,7 +49,7 @@ def work(
 
 
 @pytest.mark.parametrize("key", rest_soak(range(8), keep=3))
-def test_those_that_are_left_go_on_together(key: int) -> None:
+def test_survivors_form_one_group(key: int) -> None:
     dice = random.Random(key)
     world = dice.randint(3, 6)
     mesh = Mesh(world)
@@ -70,8 +73,8 @@ def test_those_that_are_left_go_on_together(key: int) -> None:
     assert last.pop().members == tuple(k for k in range(world) if k not in doomed)
 
 
-def test_one_that_is_started_anew_and_two_that_are_new_come_in() -> None:
-    """Number 1 was there before; of 3 and 4 nobody knows the address but who has met them."""
+def test_restarted_peer_and_two_new_peers_join() -> None:
+    """Peer 1 is restarted. Peers 3 and 4 are new, and only the peers they have contacted know their addresses."""
     mesh = Mesh(3)
     room = {"open_from": 3}
     first = PeerGroup(0, (0, 1, 2))
@@ -94,11 +97,11 @@ def test_one_that_is_started_anew_and_two_that_are_new_come_in() -> None:
     waits += [in_thread(back), in_thread(lambda: new(3)), in_thread(lambda: new(4))]
     groups = {wait()[0] for wait in waits}
     assert len(groups) == 1
-    assert groups.pop().members[:2] == (0, 2)  # who was there before comes first
+    assert groups.pop().members[:2] == (0, 2)  # existing members come first
 
 
 @pytest.mark.full
-def test_a_silent_one_is_left_out_and_comes_in_again() -> None:
+def test_silent_peer_is_excluded_and_rejoins() -> None:
     endpoints = inproc_endpoints(3, deadline_s=1.0)
     woken = threading.Event()
     first = PeerGroup(0, (0, 1, 2))
@@ -117,20 +120,20 @@ def test_a_silent_one_is_left_out_and_comes_in_again() -> None:
     assert {wait()[0].members for wait in waits} == {(0, 1, 2)}
 
 
-def test_halves_that_were_apart_meet_with_the_larger_one_first() -> None:
+def test_merged_partitions_rank_the_larger_one_first() -> None:
     assert rank_order({0: (0, 1), 1: (0, 1), 2: (4, 2, 3), 3: (4, 2, 3), 4: (4, 2, 3), 5: ()}) == (4, 2, 3, 0, 1, 5)
 
 
-def test_nobody_agrees_for_ever() -> None:
-    """One that says nothing of the kind is waited for no longer than it may be."""
+def test_rendezvous_times_out_on_a_silent_peer() -> None:
+    """A peer that never takes part in the rendezvous is excluded after the timeout."""
     first, second = inproc_endpoints(2)
     assert regroup(first, PeerGroup(0, (0, 1)), 0.2).members == (0,)
     second.close()
 
 
 @pytest.mark.parametrize(("called", "told"), [((1, 2), 1), ((1, 2), 2), ((1,), 1)])
-def test_the_first_is_lost_when_it_has_told_only_one_who_they_are(called: tuple[int, ...], told: int) -> None:
-    """That one has begun as the new group, and sends frames of it to the other."""
+def test_leader_dies_after_announcing_the_group_to_one_peer(called: tuple[int, ...], told: int) -> None:
+    """That peer has already started in the new group, and sends the group's frames to the other peer."""
     members, first = Mesh(3).members, PeerGroup(0, (0, 1, 2))
     has_begun = threading.Event()
 
@@ -150,4 +153,4 @@ def test_the_first_is_lost_when_it_has_told_only_one_who_they_are(called: tuple[
     kill(members[0])
     (group,) = {wait() for wait in waits}
     assert group.members == (1, 2)
-    assert not members[1]._events  # nothing piles up of who came and went
+    assert not members[1]._events  # join and loss events do not accumulate

@@ -1,4 +1,4 @@
-"""Schedules by themselves: carried out on sets of ranks, in one process, every byte gets every rank's share exactly once."""
+"""All-reduce schedules, simulated in one process: every byte gets every rank's contribution exactly once."""
 
 from __future__ import annotations
 
@@ -33,7 +33,10 @@ def test_chunks_cover_everything_once_and_stay_aligned(nbytes: int, world: int) 
 
 
 def carry_out(algorithm: str, world: int, nbytes: int) -> list[list[Counter[int]]]:
-    """What each rank holds in the end, a counter of ranks for each ALIGN bytes. Messages arrive in order; nobody is in step."""
+    """Simulate a schedule, and return for each rank a counter of contributing ranks per ALIGN bytes.
+
+    Messages arrive in order, but the ranks do not run in lockstep.
+    """
     cells = -(-nbytes // ALIGN)
     held = [[Counter([rank]) for _ in range(cells)] for rank in range(world)]
     left = [deque(SCHEDULES[algorithm](rank, world, nbytes)) for rank in range(world)]
@@ -67,7 +70,7 @@ def carry_out(algorithm: str, world: int, nbytes: int) -> list[list[Counter[int]
 
 @pytest.mark.parametrize("algorithm", SCHEDULES)
 @pytest.mark.parametrize("world", [1, 2, 3, 6, 8, 13])
-def test_everybody_gets_everything_once(algorithm: str, world: int) -> None:
+def test_every_rank_gets_every_contribution_once(algorithm: str, world: int) -> None:
     for nbytes in (0, 1, ALIGN, world * ALIGN, 40 * ALIGN + 17):
         for cells in carry_out(algorithm, world, nbytes):
             assert all(cell == Counter(range(world)) for cell in cells), nbytes
@@ -75,13 +78,13 @@ def test_everybody_gets_everything_once(algorithm: str, world: int) -> None:
 
 @settings(max_examples=30)
 @given(st.sampled_from(cost.COLLECTIVES), st.integers(2, 40), st.integers(0, 10**7))
-def test_bytes_of_all_ranks_are_those_of_the_formula(algorithm: str, world: int, nbytes: int) -> None:
+def test_bytes_sent_match_the_cost_formula(algorithm: str, world: int, nbytes: int) -> None:
     exact = sum(bytes_sent(algorithm, rank, world, nbytes) for rank in range(world)) / world
     assert exact == pytest.approx(cost.message_all_reduce_bytes(algorithm, nbytes, world), abs=1)
 
 
 @pytest.mark.parametrize(("algorithm", "steps"), [("ring", 14), ("halving", 6), ("tree", 3)])
-def test_as_many_steps_as_the_papers_say(algorithm: str, steps: int) -> None:
+def test_step_counts_match_the_papers(algorithm: str, steps: int) -> None:
     assert len(list(SCHEDULES[algorithm](3, 8, 1 << 20))) == steps
 
 

@@ -75,7 +75,7 @@ def place(link: Link, where: str, values: torch.Tensor) -> torch.Tensor:
 @settings(max_examples=20, deadline=None)
 @given(world=st.integers(1, 4), room=st.sampled_from([plan.SLOT + 1000, plan.SCRATCH]), calls=calls)
 def test_all_reduce_equals_one_process(world: int, room: int, calls: list[Any]) -> None:
-    """``room``: what is staged goes in many rounds, or in one."""
+    """``room`` is the scratch size, which decides whether staged data takes many rounds or one."""
 
     def fn(link: Link) -> list[bytes]:
         seen = []
@@ -112,7 +112,7 @@ def test_all_reduce_equals_one_process(world: int, room: int, calls: list[Any]) 
     ),
 )
 def test_sums_in_rank_order(dtype: torch.dtype, numel: int) -> None:
-    """From left to right; halves are held in float32 and rounded once."""
+    """The sum goes from left to right. Half-precision values are accumulated in float32 and rounded once."""
 
     def fn(link: Link) -> None:
         given = [contribution((numel,), dtype, rank) for rank in range(link.world)]
@@ -121,7 +121,7 @@ def test_sums_in_rank_order(dtype: torch.dtype, numel: int) -> None:
             truth = truth + each.float()
         for where in ("heap", "outside"):
             buffer = place(link, where, given[link.rank])
-            for _ in range(3):  # the later ones as calls that are known
+            for _ in range(3):  # later calls use the cached plan
                 buffer.copy_(given[link.rank])
                 link.all_reduce([buffer])
                 assert torch.equal(buffer, truth.to(dtype))
@@ -205,7 +205,7 @@ def test_thousands_of_exchanges_with_more_ranks_than_cores() -> None:
 
 
 @pytest.mark.parametrize("numel", [100, 50_000])
-def test_a_buffer_that_shows_other_memory_is_another_call(numel: int) -> None:
+def test_cached_plan_is_not_reused_after_set_or_resize(numel: int) -> None:
     def fn(link: Link) -> None:
         heap = link.allocate(3 * numel, torch.float32).fill_(1)
         buffer = heap[:numel]
@@ -222,7 +222,7 @@ def test_a_buffer_that_shows_other_memory_is_another_call(numel: int) -> None:
     values(ranks(3, fn))
 
 
-# -- who does what where
+# -- partitioning of the work
 
 
 @settings(max_examples=30)
@@ -247,7 +247,7 @@ def test_pack_places_each_element_once(buffers: list[tuple[torch.dtype, int]], r
 @given(world=st.integers(2, 7), numel=st.integers(1, 300_000), dtype=st.sampled_from(DTYPES))
 @settings(max_examples=30)
 def test_chunks_share_the_work(world: int, numel: int, dtype: torch.dtype) -> None:
-    """Each element is one rank's, and shares differ by less than two lines."""
+    """Each element belongs to one rank, and the ranks' parts differ by at most two cache lines."""
     view = arrays_of(dtype).empty(numel)
     blocks = [plan._chunk_blocks([view] * world, rank, dtype, "sum") for rank in range(world)]
     shares = [sum(len(block.mine) for block in each) for each in blocks]
@@ -297,7 +297,7 @@ def pipe() -> Iterator[tuple[int, int]]:
     os.close(mouth)
 
 
-def test_a_mismatch_reads_well_and_changes_nothing() -> None:
+def test_mismatch_describes_the_calls_and_leaves_buffers_unchanged() -> None:
     def fn(link: Link) -> tuple[str, tuple[int, ...]]:
         heap = link.allocate(60_000, torch.float32).fill_(link.rank)
         begin = 16 if link.rank == 2 else 0
@@ -315,7 +315,7 @@ def test_a_mismatch_reads_well_and_changes_nothing() -> None:
         assert "rank 2 called all_reduce(sum) of float32[50000] at heap byte 64" in message
 
 
-def test_small_buffers_may_lie_anywhere() -> None:
+def test_small_buffers_may_have_different_offsets() -> None:
     def fn(link: Link) -> None:
         heap = link.allocate(100, torch.float32).fill_(1)
         buffer = heap[link.rank : link.rank + 10] if link.rank else torch.ones(10)
@@ -326,7 +326,7 @@ def test_small_buffers_may_lie_anywhere() -> None:
 
 
 @pytest.mark.parametrize("numel", [100, 50_000])
-def test_a_known_call_that_others_do_not_make(numel: int) -> None:
+def test_mismatch_is_detected_in_a_cached_call(numel: int) -> None:
     def fn(link: Any) -> None:
         buffer = link.allocate(numel, torch.float32).fill_(link.rank)
         for _ in range(4):
@@ -344,7 +344,7 @@ def test_a_known_call_that_others_do_not_make(numel: int) -> None:
 
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("numel", [100, 50_000])
-def test_a_rank_lost_before_a_known_call_is_named_at_once(numel: int) -> None:
+def test_rank_lost_before_a_cached_call_is_named_at_once(numel: int) -> None:
     def fn(link: Any) -> float:
         buffer = link.allocate(numel, torch.float32)
         for _ in range(4):
@@ -365,7 +365,7 @@ def test_a_rank_lost_before_a_known_call_is_named_at_once(numel: int) -> None:
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("marked", [False, True], ids=["seen by the others", "marked by the supervisor"])
 def test_a_lost_rank_is_named_at_once(marked: bool) -> None:
-    """Killed: its process is looked at. Marked as dead: believed, even where the process seems to live."""
+    """A killed rank is detected by polling its process. A rank marked as dead counts as lost even if it is alive."""
 
     def fn(link: Any) -> float:
         heap = link.allocate(300_000, torch.float32)
@@ -386,7 +386,7 @@ def test_a_lost_rank_is_named_at_once(marked: bool) -> None:
     assert max(first.get(), third.get()) < DEADLINE_S / 2
 
 
-def test_who_has_come_before_it_died_is_not_missed() -> None:
+def test_rank_that_dies_after_reaching_a_barrier_does_not_fail_it() -> None:
     def fn(link: Any) -> None:
         if link.rank == 1:
             while 2 in link._ranks.missing(1):
@@ -399,8 +399,8 @@ def test_who_has_come_before_it_died_is_not_missed() -> None:
 
 
 @pytest.mark.multiprocess
-def test_a_stopped_rank_leaves_the_memory_alone_when_it_goes_on() -> None:
-    """It slept before the first sync of a large call; all others gave up; then it comes."""
+def test_stopped_rank_does_not_write_to_memory_when_it_resumes() -> None:
+    """The rank is stopped before the first sync of a large call, and resumes after all others have timed out."""
 
     def fn(link: Any) -> tuple[str, tuple[int, ...]]:
         heap = link.allocate(100_000, torch.float32)
@@ -423,7 +423,7 @@ def test_a_stopped_rank_leaves_the_memory_alone_when_it_goes_on() -> None:
 
 @pytest.mark.multiprocess
 def test_an_interrupted_rank_is_named(pipe: tuple[int, int]) -> None:
-    """At once, by a rank that waits for another, and by one that comes later."""
+    """It is named immediately, both by a rank that waits for a third one and by a rank that arrives later."""
     ear, mouth = pipe
 
     def fn(link: Link) -> None:
@@ -472,7 +472,7 @@ def test_a_rank_that_closed_its_link_and_lives_is_named(pipe: tuple[int, int]) -
         (lambda link: link.broadcast([torch.ones(3)], 2), "root=2 is invalid. Use a rank from 0 to 1"),
     ],
 )
-def test_a_refused_call_costs_nothing(call: Callable[[Link], Any], message: str) -> None:
+def test_rejected_call_leaves_the_link_usable(call: Callable[[Link], Any], message: str) -> None:
     def fn(link: Link) -> None:
         with pytest.raises(ValueError, match=message):
             call(link)
@@ -483,7 +483,7 @@ def test_a_refused_call_costs_nothing(call: Callable[[Link], Any], message: str)
     values(ranks(2, fn))
 
 
-def test_what_cannot_be_mapped_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_or_oversized_region_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     for world, nbytes, words in ((0, 10, "world >= 1"), (2, -1, "nbytes_per_rank >= 0")):
         with pytest.raises(ConfigError, match=words):
             Region.create(world, nbytes)

@@ -1,4 +1,4 @@
-"""Key files: whoever holds the same one gets in, nobody else; and what travels cannot be read."""
+"""TLS with key files: only holders of the same key can connect, and traffic is encrypted."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ from weft.errors import ConfigError, DeadlineExceeded
 
 
 @pytest.mark.parametrize("numel", rest_full([1000, 3_000_000]))
-def test_sums_are_the_same(key: str, numel: int) -> None:
-    """Large ones leave and come at the same time, on every connection."""
+def test_all_reduce_over_tls(key: str, numel: int) -> None:
+    """Large tensors are sent and received at the same time, on every connection."""
 
     def total(endpoint: Endpoint) -> float:
         values = torch.full((numel,), float(endpoint.member + 1))
@@ -42,7 +42,7 @@ def test_sums_are_the_same(key: str, numel: int) -> None:
 
 @pytest.mark.smoke
 @pytest.mark.parametrize("holds", rest_full(["another key", "none"]))
-def test_nobody_else_gets_in(tmp_path: Path, key: str, holds: str) -> None:
+def test_peer_without_the_key_cannot_connect(tmp_path: Path, key: str, holds: str) -> None:
     other = tmp_path / "other.key"
     make_key(other)
     listeners = [listen(), listen()]
@@ -92,8 +92,8 @@ def test_only_the_own_certificate_is_trusted(tmp_path: Path, key: str, side: str
     assert own == other or received() == b""
 
 
-def test_what_travels_cannot_be_read(key: str) -> None:
-    """By one that stands between two members and passes on what they send."""
+def test_traffic_is_encrypted(key: str) -> None:
+    """A relay between the two peers sees no plaintext."""
     listeners, between = [listen(), listen()], socket.create_server(("127.0.0.1", 0))
     seen = bytearray()
     own = {k: sock.getsockname() for k, sock in enumerate(listeners)}
@@ -134,7 +134,7 @@ def test_what_travels_cannot_be_read(key: str) -> None:
     assert b"WEFT" not in seen
 
 
-def test_a_key_file_is_its_owners_and_is_not_overwritten(tmp_path: Path) -> None:
+def test_key_file_is_private_and_is_not_overwritten(tmp_path: Path) -> None:
     path = tmp_path / "swarm.key"
     make_key(path)
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
@@ -147,7 +147,7 @@ def test_a_key_file_is_its_owners_and_is_not_overwritten(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize(("text", "cause"), [("no key", "is not a valid key file"), (None, "cannot be read")])
-def test_files_that_are_no_key(tmp_path: Path, text: str | None, cause: str) -> None:
+def test_invalid_key_file_is_rejected(tmp_path: Path, text: str | None, cause: str) -> None:
     path = tmp_path / "swarm.key"
     if text is not None:
         path.write_text(text)

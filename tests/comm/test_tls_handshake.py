@@ -1,4 +1,4 @@
-"""A hello waits for the handshake, and no longer."""
+"""The HELLO frame is sent as soon as the TLS handshake completes."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from weft.comm.tcp import TcpEndpoint, listen
 from weft.comm.tls import make_key
 
 
-def test_a_hello_leaves_also_if_the_handshake_ends_within_a_read(tmp_path: Path) -> None:
-    """As when its last bytes come between the attempt to write and the read that follows."""
+def test_hello_is_sent_if_the_handshake_completes_during_a_read(tmp_path: Path) -> None:
+    """This happens when the handshake's last bytes arrive between a write attempt and the following read."""
     make_key(key := tmp_path / "key")
     listeners = [listen(), listen()]
     addresses = {member: listener.getsockname() for member, listener in enumerate(listeners)}

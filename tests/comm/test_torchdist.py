@@ -1,4 +1,4 @@
-"""What is special about torch.distributed; what every Link must do is in test_links.py."""
+"""Behavior specific to the torch.distributed transport. test_links.py checks its Link conformance."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_dtypes_that_gloo_does_not_know() -> None:
 
 
 @pytest.mark.multiprocess
-def test_an_uneven_gather_moves_what_there_is() -> None:
+def test_uneven_all_gather_sends_no_padding() -> None:
     def fn(link: Link) -> int:
         lengths = [0, 100_000, 30_000]
         gathered = link.all_gather(torch.full((lengths[link.rank],), float(link.rank)))
@@ -62,7 +62,7 @@ def test_an_uneven_gather_moves_what_there_is() -> None:
 
 
 @pytest.mark.full
-def test_a_rank_that_never_comes_is_named(tmp_path: Path) -> None:
+def test_rendezvous_timeout_names_the_missing_rank(tmp_path: Path) -> None:
     with pytest.raises(DeadlineExceeded, match="rank 1 is missing") as caught:
         TorchDistLink(0, 2, store=tmp_path / "store", deadline_s=0.5)
     assert caught.value.ranks == (1,)
@@ -77,7 +77,7 @@ def test_bad_backends_are_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.multiprocess
-def test_what_torch_cannot_combine_is_not_blamed_on_a_rank() -> None:
+def test_unsupported_reduction_is_not_blamed_on_a_rank() -> None:
     def fn(link: Link) -> str:
         with pytest.raises(RuntimeError, match="complex"):
             link.all_reduce([torch.ones(3, dtype=torch.complex64)], "max")

@@ -1,4 +1,4 @@
-"""Spans on disk: bounded, readable after a kill; clocks brought together to within what was proven."""
+"""Trace spans on disk are bounded and readable after a kill. Clocks are aligned within their error bounds."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def spans_in(folder: Path) -> list[tuple[str, float, float, int]]:
     return [span for path in sorted(folder.glob("*")) for batch in read_spans(path) for span in batch]
 
 
-def test_what_is_added_comes_back(tmp_path: Path) -> None:
+def test_spans_round_trip(tmp_path: Path) -> None:
     spans = Spans(tmp_path / "spans", "worker", 3, CLOCK)
     spans.step = 7
     spans.add("data", 1.25, 1.5)
@@ -49,7 +49,7 @@ def test_what_is_added_comes_back(tmp_path: Path) -> None:
 
 @few_examples
 @given(st.integers(1, 6000))
-def test_the_disk_is_bounded_and_keeps_the_first_and_the_last(
+def test_disk_usage_is_bounded_and_first_and_last_spans_are_kept(
     tmp_path_factory: pytest.TempPathFactory, num: int
 ) -> None:
     folder = tmp_path_factory.mktemp("spans")
@@ -113,7 +113,7 @@ def test_a_full_disk_ends_the_trace_and_not_the_training(tmp_path: Path) -> None
     ),
 )
 def test_the_true_offset_lies_within_the_error(offset: float, entered: list[tuple[float, float, float, float]]) -> None:
-    """Both enter a round when they like; each leaves any time after both have entered: delays need not be symmetric."""
+    """Both ranks enter a round at any time, and leave any time after both have entered. Delays may be asymmetric."""
     own, theirs, start = [], [], 0.0
     for mine_s, their_s, mine_delay_s, their_delay_s in entered:
         mine, other = start + mine_s, start + their_s
@@ -125,7 +125,7 @@ def test_the_true_offset_lies_within_the_error(offset: float, entered: list[tupl
     assert abs(found - offset) <= error + 1e-6
 
 
-def test_a_quick_round_makes_the_offset_sure() -> None:
+def test_fastest_round_determines_the_clock_offset() -> None:
     slow, quick = ((0.0, 9.0), (0.0, 9.0)), ((10.0, 10.001), (10.0, 10.001))
     own, theirs = zip(slow, quick)
     found, error = clock_offset([(a + 5, b + 5) for a, b in own], theirs)
@@ -133,7 +133,7 @@ def test_a_quick_round_makes_the_offset_sure() -> None:
     assert math.isclose(error, 0.001)
 
 
-def test_offsets_need_rounds_of_both() -> None:
+def test_clock_offset_needs_rounds_from_both_ranks() -> None:
     with pytest.raises(ValueError, match=r"len\(own\) is 1 and len\(theirs\) is 0"):
         clock_offset([(0.0, 1.0)], [])
 
@@ -164,17 +164,17 @@ def test_members_measure_each_others_clocks(world: int) -> None:
             assert its.over == "host 0"
             assert its.offset_s is not None
             assert abs(its.offset_s - off[rank]) <= its.error_s + 1e-6
-    # and the shifts bring them together
+    # The shifts align the clocks.
     shift = shifts([c for c in found if c is not None])
     for rank in range(world):
         assert abs(off[rank] + shift[f"host {rank}"]) < 30.0
 
 
-def test_shifts_prefer_what_was_measured_and_never_across_reboots() -> None:
+def test_shifts_prefer_measured_offsets_but_not_across_reboots() -> None:
     a = Clock(boot="a", wall_minus_clock_s=100.0, over="a", offset_s=0.0)
     b = Clock(boot="b", wall_minus_clock_s=90.0, over="a", offset_s=10.5, error_s=0.1)
     surer = Clock(boot="b", wall_minus_clock_s=90.0, over="a", offset_s=10.25, error_s=0.01)
-    again = Clock(boot="a2", wall_minus_clock_s=5000.0, over="a2", offset_s=0.0)  # the host of a, started anew
+    again = Clock(boot="a2", wall_minus_clock_s=5000.0, over="a2", offset_s=0.0)  # host a after a reboot
     assert shifts([a, b, surer]) == {"a": 0.0, "b": -10.25}
     assert shifts([a, again]) == {"a": 0.0, "a2": 4900.0}
     assert shifts([]) == {}

@@ -1,4 +1,4 @@
-"""Faults strike the rank and step they name, once, and travel as plain data."""
+"""Injected faults fire once, at the given rank and step, and serialize to plain data."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ ALL = [
 
 
 def run(transport: str, faults: list[Fault], deadline_s: float = 20.0) -> list[RankOutcome]:
-    """Three ranks, four steps of two all-reduces each; what each rank has, or the step and error that ended it."""
+    """Run four steps of two all-reduces on three ranks. Return each rank's sum, or its failing step and error."""
 
     def fn(link: Link) -> tuple[int, object]:
         step = 0
@@ -65,7 +65,7 @@ def run(transport: str, faults: list[Fault], deadline_s: float = 20.0) -> list[R
 
 
 @pytest.mark.parametrize("fault", ALL, ids=lambda f: f.kind)
-def test_faults_travel_as_json(fault: Fault) -> None:
+def test_faults_round_trip_through_json(fault: Fault) -> None:
     assert Fault.from_dict(json.loads(json.dumps(fault.to_dict()))) == fault
 
 
@@ -86,17 +86,17 @@ def test_an_unknown_fault_is_refused() -> None:
         (lambda: throttle(rank=0, bytes_per_s=0), "bytes_per_s=0 is invalid for a throttle fault. Use an integer"),
     ],
 )
-def test_a_fault_that_cannot_be_is_refused(make: Callable[[], Fault], words: str) -> None:
+def test_invalid_fault_is_rejected(make: Callable[[], Fault], words: str) -> None:
     with pytest.raises(ConfigError, match=words):
         make()
 
 
-def test_no_fault_changes_nothing() -> None:
+def test_inapplicable_faults_change_nothing() -> None:
     faults = [
         kill(rank=7, step=1),
         slow(rank=1, factor=3),
         slow_loading(rank=1, seconds=9),
-    ]  # the last two: not a link's
+    ]  # the last two are not link faults
     assert [o.get() for o in run("inproc", faults)] == [(4, [24.0] * 3)] * 3
 
 
@@ -128,7 +128,7 @@ def test_corrupt_flips_one_byte_once() -> None:
 
 
 def test_skip_leaves_one_call_out() -> None:
-    """Nobody sees it before the one that made fewer calls has gone."""
+    """No rank notices until the rank that made fewer calls has exited."""
     first, skipped, third = run("inproc", [skip(rank=1, step=2)])
     assert skipped.get() == (4, [3.0 * 7 + 1] * 3)
     for step, error in (first.get(), third.get()):
@@ -143,12 +143,12 @@ def test_raise_error_and_delay() -> None:
 
 
 @pytest.mark.multiprocess
-def test_throttle_sets_the_pace_of_every_socket_of_its_rank() -> None:
+def test_throttle_limits_every_socket_of_its_rank() -> None:
     def fn(link: Link) -> tuple[int, list[int]]:
         faulty = FaultyLink(link, [throttle(rank=1, bytes_per_s=123_456)], lambda: 0)
         connections = link._endpoint._connected.values()  # type: ignore[attr-defined]
         rates = [c.sock.getsockopt(socket.SOL_SOCKET, SO_MAX_PACING_RATE) for c in connections]
-        faulty.barrier()  # nobody leaves before all have looked
+        faulty.barrier()  # no rank exits before all have read their sockets' rates
         return link.rank, rates
 
     for outcome in TRANSPORTS["tcp"](3)(fn):
@@ -178,7 +178,7 @@ def test_a_delay_adds_to_the_waiting_of_all() -> None:
         assert wait_s + busy_s <= elapsed_s
 
 
-def test_in_a_smaller_group_a_fault_is_of_the_rank_in_the_world() -> None:
+def test_fault_in_a_subgroup_uses_the_global_rank() -> None:
     with pytest.raises(RuntimeError, match="Raised by the injected"):
         FaultyLink(SoloLink(), [raise_error(rank=3, step=1)], lambda: 1, rank=3).barrier()
     FaultyLink(SoloLink(), [raise_error(rank=0, step=1)], lambda: 1, rank=3).barrier()

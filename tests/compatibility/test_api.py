@@ -69,7 +69,7 @@ def test_signature_changes(old, new, expected):
     assert find_breaks({"f": old.split()}, {"f": new.split()}) == [f"f: {text}" for text in expected]
 
 
-def test_a_renamed_entry_is_a_break():
+def test_renaming_a_public_name_is_a_breaking_change():
     assert find_breaks({"codec topk": []}, {"codec top_k": []}) == ["codec topk was removed"]
 
 
@@ -86,5 +86,5 @@ def test_a_renamed_entry_is_a_break():
         ("codec topk", "1"),
     ],
 )
-def test_the_description_covers_each_kind_of_name(current_api, name, word):
+def test_api_description_covers_functions_commands_and_options(current_api, name, word):
     assert word in current_api[name]

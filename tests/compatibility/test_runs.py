@@ -57,7 +57,7 @@ def test_a_stored_run_opens_and_resumes(tmp_path, release, case):
 
 
 @pytest.mark.parametrize("release", releases_with("bucket", {"0.1.0-24115124": "ci"}))
-def test_repeating_the_call_continues_a_run_in_a_bucket(tmp_path, s3, release):
+def test_repeating_weft_run_resumes_a_run_stored_in_s3(tmp_path, s3, release):
     bucket = restore(release, "bucket", tmp_path)
     for path in filter(os.path.isfile, bucket.rglob("*")):
         s3.put(path.relative_to(bucket).as_posix(), path.read_bytes())

@@ -14,7 +14,7 @@ LOCAL_NAME = re.compile(
 )
 
 
-def test_no_stored_file_names_a_machine():
+def test_stored_files_contain_no_local_paths_or_host_names():
     files = [path for path in RELEASES.rglob("*") if path.is_file()]
     matches = {str(path.relative_to(RELEASES)): LOCAL_NAME.search(path.read_bytes()) for path in files}
     assert {name: match[0] for name, match in matches.items() if match} == {}
@@ -28,6 +28,6 @@ def test_no_stored_file_names_a_machine():
         ("0.1.0-24115124/frozen/checkpoints/frozen/*.safetensors", b"0.weight"),
     ],
 )
-def test_the_runs_of_every_commit_have_the_intended_format(files, content):
+def test_stored_runs_cover_each_checkpoint_format(files, content):
     (path,) = RELEASES.glob(files)
     assert content in path.read_bytes()

@@ -1,4 +1,4 @@
-"""Shares against brute force, and the balancer against workers whose times are known."""
+"""Local batch sizes compared with brute force, and the balancer on workers with known step times."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def workers(fixed: list[float], per_example: list[float]) -> TimingModel:
 
 @few_examples
 @given(st.data(), st.integers(1, 4), st.integers(0, 8), st.integers(0, 2))
-def test_no_other_shares_are_better(data: st.DataObject, world: int, more: int, least: int) -> None:
+def test_best_batch_sizes_match_brute_force(data: st.DataObject, world: int, more: int, least: int) -> None:
     cost = workers(
         data.draw(st.lists(st.floats(0, 1.0), min_size=world, max_size=world)),
         data.draw(st.lists(TIMES, min_size=world, max_size=world)),
@@ -55,7 +55,7 @@ def test_too_few_examples_are_refused() -> None:
         best_batch_sizes(workers([0.0] * 3, [1.0] * 3), 5, least=2)
 
 
-def test_no_share_falls_below_the_least() -> None:
+def test_no_local_batch_falls_below_the_minimum() -> None:
     balancer = Balancer(60, 3, least=8)
     run(balancer, lambda r, n: n * (100.0 if r == 1 else 1.0), 100)
     assert balancer.shares == (26, 8, 26)
@@ -80,7 +80,7 @@ def test_a_worker_three_times_slower_gets_a_third_and_the_change_says_why() -> N
     )
 
 
-def test_a_reason_tells_how_far_the_others_are_apart() -> None:
+def test_reason_gives_the_range_of_the_other_workers_times() -> None:
     seconds = [0.1, 0.2, 0.3, 1.2]
     decision = decide((100, 100, 100, 100), seconds, seconds, [0.0] * 4)
     assert decision is not None
@@ -90,7 +90,7 @@ def test_a_reason_tells_how_far_the_others_are_apart() -> None:
     )
 
 
-def test_nothing_changes_before_both_halves_are_seen_and_the_first_step_does_not_count() -> None:
+def test_rebalancing_waits_for_a_full_window_and_ignores_the_first_step() -> None:
     slow: Seconds = lambda r, n: n * (r + 1.0)  # noqa: E731
     assert run(Balancer(30, 2), slow, 2 * HALF) == []
     assert len(run(Balancer(30, 2), slow, 2 * HALF + 1)) == 1
@@ -107,8 +107,8 @@ def test_nothing_changes_before_both_halves_are_seen_and_the_first_step_does_not
 @example([(0.9, 1e-4), (0.0, 1e-2)], 40)
 @example([(0.0, 0.0078125), (0.875, 0.005859375)], 2)
 @example([(0.9, 1e-2), (0.9, 1e-4), (0.9, 1e-4)], 40)
-def test_shares_come_to_rest_near_the_best_whatever_part_is_fixed(cost: list[tuple[float, float]], per: int) -> None:
-    """(part of the time at equal shares that is fixed, seconds an example in all)."""
+def test_batch_sizes_converge_near_the_optimum_for_any_fixed_cost(cost: list[tuple[float, float]], per: int) -> None:
+    """``cost`` holds (fixed fraction of the step time at equal batch sizes, total seconds per example) per worker."""
     world = len(cost)
     batch = per * world
     model = workers([f * b * per for f, b in cost], [(1 - f) * b for f, b in cost])
@@ -120,14 +120,14 @@ def test_shares_come_to_rest_near_the_best_whatever_part_is_fixed(cost: list[tup
     assert slowest[-1] <= min(slowest) * (1 + GAIN)
     best = model.slowest_s(best_batch_sizes(model, batch))
     resting = balancer.shares
-    one_example = max(seconds(r, n) / n for r, n in enumerate(resting))  # shares are whole: with few, each is much
+    one_example = max(seconds(r, n) / n for r, n in enumerate(resting))  # rounding matters for small batches
     assert slowest[-1] <= best * 1.2 + one_example
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("world", rest_soak([2, 8, 3, 5], keep=2))
-def test_noise_moves_nothing_to_speak_of(world: int) -> None:
-    """Equal workers whose times vary by a tenth: of 58 chances to change in a run, one in 200 is taken."""
+def test_timing_noise_rarely_triggers_rebalancing(world: int) -> None:
+    """Equal workers with 10% timing noise. A run has 58 chances to rebalance, and about one in 200 is taken."""
     changes = 0
     for seed in range(40):
         balancer, rng = Balancer(32 * world, world), random.Random(seed)
@@ -136,7 +136,7 @@ def test_noise_moves_nothing_to_speak_of(world: int) -> None:
     assert changes <= 40
 
 
-def test_shares_follow_a_worker_that_slows_down_and_recovers() -> None:
+def test_batch_sizes_follow_a_worker_that_slows_down_and_recovers() -> None:
     balancer = Balancer(90, 3)
     pace = [1.0, 1.0, 1.0]
     seconds: Seconds = lambda r, n: pace[r] * n  # noqa: E731
@@ -149,8 +149,8 @@ def test_shares_follow_a_worker_that_slows_down_and_recovers() -> None:
     assert max(balancer.shares) - min(balancer.shares) <= 3
 
 
-def test_one_slow_step_of_five_is_no_slow_worker() -> None:
-    """A checkpoint, a garbage collection: the median passes over it."""
+def test_one_slow_step_in_five_does_not_trigger_rebalancing() -> None:
+    """The median ignores occasional slow steps, such as checkpoints and garbage collection."""
     steps = itertools.count()
 
     def seconds(rank: int, n: int) -> float:
@@ -159,28 +159,28 @@ def test_one_slow_step_of_five_is_no_slow_worker() -> None:
     assert run(Balancer(64, 2), seconds, 500) == []
 
 
-def test_what_only_one_half_shows_is_not_believed() -> None:
+def test_a_slowdown_must_appear_in_both_halves_of_the_window() -> None:
     fast, slow = [10.0, 10.0], [10.0, 30.0]
     assert decide((10, 10), slow, slow, [0.0, 0.0]) is not None
     assert decide((10, 10), slow, fast, [0.0, 0.0]) is None
     assert decide((10, 10), fast, slow, [0.0, 0.0]) is None
 
 
-def test_a_change_must_promise_enough() -> None:
+def test_rebalancing_requires_a_minimum_predicted_gain() -> None:
     assert decide((100, 100), [1.0, 1.08], [1.0, 1.08], [0.0, 0.0]) is None  # 1.08 to 1.04
     assert decide((100, 100), [1.0, 1.2], [1.0, 1.2], [0.0, 0.0]) is not None  # 1.2 to 1.09
 
 
-def test_the_fixed_part_is_learned_from_a_change_and_bounded() -> None:
+def test_fixed_cost_is_estimated_from_a_rebalancing_and_capped() -> None:
     before, after = ((10, 10, 10), [15.0, 10.0, 20.0]), ((5, 11, 14), [10.0, 11.0, 20.5])
     a = estimate_fixed_costs([0.0, 0.7, 0.0], before, after)
     assert a[0] == pytest.approx(5.0)  # 5 + n
-    assert a[1] == 0.7  # a change of a tenth tells nothing
-    assert a[2] == MAX_FIXED * 20.5  # 18.75 by the line
+    assert a[1] == 0.7  # a 10% change is too small for an estimate
+    assert a[2] == MAX_FIXED * 20.5  # the linear fit gives 18.75
 
 
-def test_a_balancer_goes_on_from_its_record_whenever_it_was_taken() -> None:
-    """With fixed parts, so that what a change has taught matters for the next."""
+def test_balancer_resumes_from_its_state_dict_at_any_step() -> None:
+    """Workers have fixed costs, so the estimate from one rebalancing affects the next."""
     seconds: Seconds = lambda r, n: 20 + (r + 1) ** 2 * n  # noqa: E731
     steps = 6 * HALF + 3
     truth = run(Balancer(50, 3), seconds, steps)
@@ -192,7 +192,7 @@ def test_a_balancer_goes_on_from_its_record_whenever_it_was_taken() -> None:
         assert got + run(second, seconds, steps - stop) == truth
 
 
-def test_the_record_of_another_world_is_not_taken() -> None:
+def test_state_dict_of_another_world_size_is_ignored() -> None:
     other = Balancer(60, 3)
     run(other, lambda r, n: n * (r + 1.0), 40)
     mine = Balancer(60, 2)
@@ -202,7 +202,7 @@ def test_the_record_of_another_world_is_not_taken() -> None:
 
 @few_examples
 @given(st.integers(1, 500), st.integers(1, 50))
-def test_equal_shares_are_equal(batch: int, world: int) -> None:
+def test_equal_batch_sizes_differ_by_at_most_one(batch: int, world: int) -> None:
     shares = equal_batch_sizes(batch, world)
     assert sum(shares) == batch
     assert set(shares) <= {math.floor(batch / world), math.ceil(batch / world)}

@@ -1,4 +1,4 @@
-"""Equal keys, equal numbers, everywhere and for good: a change here would break every saved cursor."""
+"""Equal keys give equal random numbers in every process and version. A change would break every saved cursor."""
 
 from __future__ import annotations
 
@@ -45,18 +45,18 @@ def test_numpy_integers_are_integers() -> None:
     assert key_int(np.int64(3), "step", np.uint8(7)) == key_int(3, "step", 7)
 
 
-def test_a_float_is_no_key() -> None:
+def test_a_float_key_is_rejected() -> None:
     with pytest.raises(TypeError):
         key_int(0, 0.5)
 
 
 def test_pinned_across_versions() -> None:
-    """Taken once; the cursor of an old checkpoint relies on them."""
+    """These values were recorded once. The cursors of old checkpoints rely on them."""
     assert key_int(0, "step", 5, 1) == 525202346408777279
     assert keyed(7, "epoch", 2).permutation(8).tolist() == [0, 2, 7, 4, 3, 6, 5, 1]
 
 
-def said_by_another_process(script: str) -> list[str]:
+def output_of_subprocess(script: str) -> list[str]:
     env = {**os.environ, "PYTHONHASHSEED": "123", "PYTHONPATH": os.pathsep.join(sys.path)}
     command = [sys.executable, "-c", script]
     return subprocess.run(command, env=env, capture_output=True, text=True, timeout=60, check=True).stdout.split()
@@ -64,7 +64,7 @@ def said_by_another_process(script: str) -> list[str]:
 
 @pytest.mark.multiprocess
 def test_another_process_has_the_same_keys_and_imports_neither_torch_nor_pydantic() -> None:
-    said = said_by_another_process(
+    said = output_of_subprocess(
         "import sys, weft.data.sampler; from weft.data.partition import parse; parse('shuffle'); "
         "from weft.data.seeding import key_int; "
         "print(key_int(0, 'step', 5, 1), 'torch' in sys.modules, 'pydantic' in sys.modules)"

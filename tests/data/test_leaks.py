@@ -1,4 +1,4 @@
-"""Held-out examples that are also trained on are counted, and told of in the plan."""
+"""Validation examples that also occur in the training set are counted and reported in the plan."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from weft.engine.preflight.trial import preflight
 def test_copies_are_counted(copied: list[int], new: int, shape: tuple[int, ...]) -> None:
     train = torch.randn(50, *shape)
     test = torch.cat([train[copied], torch.randn(new, *shape)])[torch.randperm(len(copied) + new)]
-    labels = torch.zeros(len(test))  # theirs may differ
+    labels = torch.zeros(len(test))  # the labels of copies may differ
     assert count_leaked(TensorDataset(train, torch.ones(50)), TensorDataset(test, labels)) == len(copied)
 
 
@@ -32,22 +32,22 @@ def test_copies_are_counted(copied: list[int], new: int, shape: tuple[int, ...])
     "alike",
     [
         torch.randint(0, 2, (30, 9)),  # categories
-        torch.randint(0, 2, (30, 3)).float(),  # few numbers
-        torch.ones(30, 9),  # nothing
+        torch.randint(0, 2, (30, 3)).float(),  # few features
+        torch.ones(30, 9),  # constant
     ],
 )
-def test_what_may_well_be_alike_is_not_counted(alike: torch.Tensor) -> None:
+def test_examples_that_can_match_by_chance_are_not_counted(alike: torch.Tensor) -> None:
     assert count_leaked(TensorDataset(alike), TensorDataset(alike)) == 0
 
 
-def test_a_large_set_is_looked_at_all_over(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_large_dataset_is_subsampled(monkeypatch: pytest.MonkeyPatch) -> None:
     train = torch.randn(1000, 8)
     monkeypatch.setattr(train_test_overlap, "MOST_BYTES", train.nbytes // 10)
     assert count_leaked(TensorDataset(train), TensorDataset(train)) == 100
 
 
 class Copied(Regression):
-    """Copies were made before the examples were parted."""
+    """A task whose examples were duplicated before the train/validation split."""
 
     def model(self) -> torch.nn.Module:
         return torch.nn.Linear(8, 1)
@@ -57,7 +57,7 @@ class Copied(Regression):
         return TensorDataset(x[:50], x[:50, :1]), TensorDataset(x[40:], x[40:, :1])
 
 
-def test_the_plan_says_so() -> None:
+def test_preflight_reports_leaked_examples() -> None:
     config = Config(task=TaskRef("none"), pattern="allreduce", batch=24, steps=2)
     (note,) = preflight(Copied(), AllReduce(), config).about_data
     assert "10 of 20" in note

@@ -205,7 +205,7 @@ def test_a_mirror_is_a_folder_a_glob_or_a_file_list(tmp_path, monkeypatch):
         Shards("a/*.npy", mirrors="lost").scan()
 
 
-def test_what_a_resume_may_change(tmp_path):
+def test_resume_may_drop_mirrors_but_not_add_mirrors_or_files(tmp_path):
     shards, alone = mirrored(tmp_path), Shards(tmp_path / "a/s*")
     index = shards.scan()
     assert b"checksums" not in msgspec.json.encode(alone.scan())

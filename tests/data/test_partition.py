@@ -1,4 +1,4 @@
-"""Each partitioner against the definition it is named for, counted by hand."""
+"""Each partitioner is compared with a direct computation of its definition."""
 
 from __future__ import annotations
 
@@ -129,7 +129,7 @@ def test_pathological_shards_hold_at_most_k_labels(problem: tuple[np.ndarray, in
         assert 1 <= len(set(labels[part].tolist())) <= k
 
 
-def test_pathological_is_mcmahans_when_the_labels_are_even() -> None:
+def test_pathological_matches_mcmahan_for_balanced_labels() -> None:
     """100 clients, 2 labels each, 10 even labels: pieces of equal size, so clients of equal size."""
     labels = np.arange(6000) % 10
     parts = Pathological(2).split(6000, 100, 0, labels)
@@ -137,7 +137,7 @@ def test_pathological_is_mcmahans_when_the_labels_are_even() -> None:
     assert sum(len(set(labels[part].tolist())) == 2 for part in parts) > 80
 
 
-def test_pathological_cuts_the_largest_pieces_finest() -> None:
+def test_pathological_splits_frequent_labels_into_more_shards() -> None:
     labels = np.repeat([0, 1], [900, 100])
     sizes = [len(part) for part in Pathological(1).split(1000, 10, 0, labels)]
     assert set(sizes) == {100}
@@ -200,7 +200,7 @@ def test_min_size_is_kept(shards: int, min_size: int, spare: int, seed: int, kin
         kind(0.5, min_size=min_size).split(n, n // min_size + 1, seed, np.arange(n) % 3)
 
 
-def test_topping_up_takes_from_the_largest_and_leaves_the_others() -> None:
+def test_min_size_takes_examples_only_from_the_largest_shard() -> None:
     plain = [len(p) for p in PowerLaw(3.0).split(400, 8, 0)]
     topped = [len(p) for p in PowerLaw(3.0, min_size=12).split(400, 8, 0)]
     missing = sum(max(12 - size, 0) for size in plain)
@@ -208,7 +208,7 @@ def test_topping_up_takes_from_the_largest_and_leaves_the_others() -> None:
 
 
 @pytest.mark.parametrize("name", sorted(set(ALL) - {"shuffle", "shards"}))
-def test_the_seed_decides_and_nothing_else(name: str) -> None:
+def test_the_partition_depends_only_on_the_seed(name: str) -> None:
     labels = np.arange(200) % 10
     keys = np.arange(200) // 4
     np.random.seed(0)
@@ -219,7 +219,7 @@ def test_the_seed_decides_and_nothing_else(name: str) -> None:
 
 @pytest.mark.parametrize("name", ["random", "stratified", "dirichlet", "pathological", "quantity", "power-law"])
 def test_examples_are_drawn_from_all_over_the_data(name: str) -> None:
-    """A shard must not hold neighbours only because the file held them together."""
+    """Examples that are adjacent in the file must not systematically end up in the same shard."""
     labels = np.repeat(np.arange(2), 500)
     part = max(parse(name).split(1000, 4, 0, labels), key=len)
     inner = np.diff(part)
@@ -276,7 +276,7 @@ def test_labels_or_keys_that_are_missing_or_misshapen(partitioner: Partitioner) 
         partitioner.split(4, 2, 0, **{what: [[0], [1], [2], [3]]})
 
 
-def test_pathological_that_cannot_fit_says_what_would() -> None:
+def test_pathological_error_suggests_settings_that_fit() -> None:
     labels = np.arange(100) % 10
     with pytest.raises(DataError, match=r"10 distinct labels, .* 3 shards .*labels=2.*labels=4, or at least 5 shards"):
         Pathological(2).split(100, 3, 0, labels)
@@ -367,8 +367,8 @@ def test_every_partitioner_is_listed_with_its_doc_and_options() -> None:
 
 @few_examples
 @given(problems(), st.lists(st.integers(-3, 8), max_size=60))
-def test_other_examples_are_dealt_alike(problem: tuple[np.ndarray, int, int], others: list[int]) -> None:
-    """Of each label every shard has its part, rounded up or down."""
+def test_alike_keeps_label_proportions(problem: tuple[np.ndarray, int, int], others: list[int]) -> None:
+    """Each shard gets its proportion of each label, rounded up or down."""
     labels, shards, seed = problem
     owner = Random().owners(len(labels), shards, seed)
     found = alike(owner, seed, labels, others)

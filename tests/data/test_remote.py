@@ -176,7 +176,7 @@ def test_a_run_on_parquet_resumes_on_an_empty_machine(s3, tmp_path):
 
 @pytest.mark.full
 @pytest.mark.multiprocess
-def test_the_data_option_with_an_outage_beyond_the_deadline(s3, tmp_path):
+def test_data_option_survives_an_outage_longer_than_the_timeout(s3, tmp_path):
     mirrored(tmp_path, "parquet", "", [140, 140])
     upload(s3, tmp_path)
     outage = threading.Timer(8, lambda: None)

@@ -1,4 +1,4 @@
-"""Over an epoch every example exactly once, whatever is stopped, resumed or resized. All ranks run side by side."""
+"""Each example is sampled exactly once per epoch, across resumes and resizes. All ranks run in one process."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def ranks(n: int, batch: int, world: int, seed: int = 0, partitioner: Partitione
 
 
 def step(samplers: list[Sampler]) -> list[Draw]:
-    """One draw on each rank, with what must agree between them."""
+    """Sample one batch on each rank, and check that the ranks agree."""
     draws = [sampler.next() for sampler in samplers]
     assert len({draw[1:] for draw in draws}) == 1
     assert draws[0].total == sum(len(draw.indices) for draw in draws)
@@ -60,8 +60,8 @@ def joined(draws: list[Draw]) -> list[int]:
     return [i for draw in draws for i in draw.indices.tolist()]
 
 
-def handed_on(old: list[Sampler], new: list[Sampler]) -> list[Sampler]:
-    """``new`` goes on where ``old`` stopped; the cursor passes through JSON."""
+def transfer_state(old: list[Sampler], new: list[Sampler]) -> list[Sampler]:
+    """Load the cursor of ``old`` into ``new``, after a round trip through JSON."""
     state = json.loads(json.dumps(old[-1].state_dict()))
     for sampler in new:
         sampler.load_state_dict(state)
@@ -79,7 +79,7 @@ def epoch_of(samplers: list[Sampler]) -> list[list[Draw]]:
 
 
 class Leg(NamedTuple):
-    """So many steps before the run is stopped and goes on otherwise."""
+    """A number of steps with one world size and batch size, after which the run is stopped and resumed."""
 
     world: int
     batch: int
@@ -100,7 +100,7 @@ def test_exactly_once_an_epoch_over_any_stops_and_resizes(
     seen: dict[int, list[int]] = {}
     samplers = ranks(n, legs[0].batch, legs[0].world, seed, partitioner)
     for leg in legs:
-        samplers = handed_on(samplers, ranks(n, leg.batch, leg.world, seed, partitioner))
+        samplers = transfer_state(samplers, ranks(n, leg.batch, leg.world, seed, partitioner))
         for _ in range(leg.steps):
             before = len(seen.get(samplers[0].epoch, []))
             draws = step(samplers)
@@ -121,7 +121,7 @@ def test_after_a_resize_ranks_draw_what_the_new_partition_gives_them(
 ) -> None:
     samplers = ranks(n, batch, worlds[0], seed, partitioner)
     for world in worlds:
-        samplers = handed_on(samplers, ranks(n, batch, world, seed, partitioner))
+        samplers = transfer_state(samplers, ranks(n, batch, world, seed, partitioner))
         draws = step(samplers)
         if partitioner.fixed:
             shards = partitioner.split(n, world, seed, labels_of(n), keys_of(n))
@@ -138,7 +138,7 @@ def test_a_resumed_run_draws_what_the_undisturbed_one_does(
     for _ in range(stop):
         step(undisturbed)
         step(stopped)
-    resumed = handed_on(stopped, ranks(n, batch, world, seed, partitioner))
+    resumed = transfer_state(stopped, ranks(n, batch, world, seed, partitioner))
     for _ in range(5):
         for a, b in zip(step(undisturbed), step(resumed)):
             assert a.indices.tolist() == b.indices.tolist()
@@ -148,14 +148,14 @@ def test_a_resumed_run_draws_what_the_undisturbed_one_does(
 @pytest.mark.full
 @few_examples
 @given(st.integers(8, 60), st.integers(1, 20), SEEDS, PARTITIONERS, WORLDS, WORLDS)
-def test_a_world_that_drew_nothing_leaves_no_trace(
+def test_a_resize_without_a_step_leaves_the_state_unchanged(
     n: int, batch: int, seed: int, partitioner: Partitioner, world: int, other: int
 ) -> None:
     samplers = ranks(n, batch, world, seed, partitioner)
     step(samplers)
-    idle = handed_on(samplers, ranks(n, batch, other, seed, partitioner))
+    idle = transfer_state(samplers, ranks(n, batch, other, seed, partitioner))
     assert idle[0].state_dict() == samplers[0].state_dict()
-    back = handed_on(idle, ranks(n, batch, world, seed, partitioner))
+    back = transfer_state(idle, ranks(n, batch, world, seed, partitioner))
     assert joined(step(samplers)) == joined(step(back))
 
 
@@ -171,7 +171,7 @@ def test_the_cursor_stays_small() -> None:
 
 @few_examples
 @given(st.integers(5, 60), st.integers(1, 70), SEEDS, WORLDS)
-def test_joined_batches_do_not_depend_on_the_world(n: int, batch: int, seed: int, world: int) -> None:
+def test_global_batches_do_not_depend_on_the_world_size(n: int, batch: int, seed: int, world: int) -> None:
     alone, together = ranks(n, batch, 1, seed), ranks(n, batch, world, seed)
     for _ in range(2 * alone[0].steps_per_epoch):
         draws = step(together)
@@ -182,15 +182,15 @@ def test_joined_batches_do_not_depend_on_the_world(n: int, batch: int, seed: int
 
 @pytest.mark.full
 @given(st.integers(5, 60), st.integers(1, 10), SEEDS, st.lists(WORLDS, min_size=1, max_size=6))
-def test_joined_batches_do_not_depend_on_resizes(n: int, batch: int, seed: int, worlds: list[int]) -> None:
+def test_global_batches_do_not_depend_on_resizes(n: int, batch: int, seed: int, worlds: list[int]) -> None:
     alone, samplers = ranks(n, batch, 1, seed), ranks(n, batch, worlds[0], seed)
     for world in worlds:
-        samplers = handed_on(samplers, ranks(n, batch, world, seed))
+        samplers = transfer_state(samplers, ranks(n, batch, world, seed))
         assert joined(step(samplers)) == joined(step(alone))
 
 
 @pytest.mark.full
-def test_shuffle_is_uniform_over_places() -> None:
+def test_shuffle_is_uniform_over_positions() -> None:
     """Each example is equally often in each tenth of the epoch (chi-square, 99.99 % of 81 degrees of freedom: 137)."""
     counts = np.zeros((10, 10))
     sampler = Sampler(10, 1, 0, 1, seed=0)
@@ -205,7 +205,7 @@ def test_shuffle_is_uniform_over_places() -> None:
 
 @pytest.mark.full
 @given(st.integers(8, 200), st.integers(1, 40), SEEDS, st.sampled_from(FIXED), WORLDS)
-def test_every_stretch_holds_shares_in_proportion(
+def test_every_prefix_of_an_epoch_is_proportional_to_shard_sizes(
     n: int, batch: int, seed: int, partitioner: Partitioner, world: int
 ) -> None:
     sizes = np.array([len(s) for s in partitioner.split(n, world, seed, labels_of(n), keys_of(n))])
@@ -215,12 +215,12 @@ def test_every_stretch_holds_shares_in_proportion(
         assert (np.abs(drawn - drawn.sum() * sizes / n) <= 0.5 + world / 2 * sizes / n + 1e-9).all()
 
 
-def test_equal_shards_give_equal_shares_of_every_batch() -> None:
+def test_equal_shards_give_equal_local_batches() -> None:
     for draws in epoch_of(ranks(120, 12, 4, 0, Random())):
         assert [len(draw.indices) for draw in draws] == [3, 3, 3, 3]
 
 
-def test_a_small_batch_leaves_a_small_shard_out() -> None:
+def test_a_small_shard_can_get_an_empty_local_batch() -> None:
     steps = epoch_of(ranks(100, 2, 5, 0, PowerLaw(2.0)))
     assert any(len(draw.indices) == 0 for draws in steps for draw in draws)
 
@@ -228,7 +228,7 @@ def test_a_small_batch_leaves_a_small_shard_out() -> None:
 @pytest.mark.full
 @few_examples
 @given(SEEDS, st.sampled_from(FIXED))
-def test_the_merge_is_the_sort_by_fraction(seed: int, partitioner: Partitioner) -> None:
+def test_shards_are_interleaved_by_fractional_position(seed: int, partitioner: Partitioner) -> None:
     """Against the definition: sort all (j + 1/2) / n_shard, ties to the lower shard, in exact fractions."""
     n, world = 48, 4
     shards = partitioner.split(n, world, seed, labels_of(n), keys_of(n))
@@ -242,7 +242,7 @@ def test_the_merge_is_the_sort_by_fraction(seed: int, partitioner: Partitioner) 
 
 
 @pytest.mark.parametrize("partitioner", [Shuffle(), Random(), Contiguous()], ids=str)
-def test_epochs_and_seeds_differ_and_repeat(partitioner: Partitioner) -> None:
+def test_order_is_reproducible_and_differs_by_epoch_and_seed(partitioner: Partitioner) -> None:
     def orders(seed: int) -> list[list[int]]:
         (sampler,) = ranks(100, 100, 1, seed, partitioner)
         return [sampler.next().indices.tolist() for _ in range(3)]
@@ -251,13 +251,13 @@ def test_epochs_and_seeds_differ_and_repeat(partitioner: Partitioner) -> None:
     assert len({tuple(order) for order in orders(1) + orders(2)}) == 6
 
 
-def test_writing_into_a_draw_changes_no_other() -> None:
+def test_mutating_sampled_indices_does_not_affect_later_batches() -> None:
     (one,), (two,) = ranks(20, 5, 1), ranks(20, 5, 1)
     one.next().indices[:] = -1
     two.next()
     rest = [one.next().indices.tolist() for _ in range(3)]
     assert rest == [two.next().indices.tolist() for _ in range(3)]
-    assert handed_on([one], ranks(20, 5, 1))[0].next().indices.tolist() == two.next().indices.tolist()
+    assert transfer_state([one], ranks(20, 5, 1))[0].next().indices.tolist() == two.next().indices.tolist()
 
 
 @pytest.mark.parametrize(("n", "batch", "steps"), [(10, 5, 2), (10, 3, 4), (10, 100, 1), (1, 1, 1)])
@@ -276,7 +276,7 @@ def test_steps_per_epoch(n: int, batch: int, steps: int) -> None:
         ({"partitioner": Shuffle()}, ["dirichlet:alpha=0.3,min_size=1", "shuffle"]),
     ],
 )
-def test_what_may_not_change_across_a_resume(change: dict[str, Any], says: list[str]) -> None:
+def test_resume_rejects_a_changed_dataset_seed_or_partitioner(change: dict[str, Any], says: list[str]) -> None:
     fixed: dict[str, Any] = {"num_examples": 30, "seed": 0, "partitioner": Dirichlet(0.3)}
     state = Sampler(batch=4, rank=0, world=2, labels=labels_of(30), **fixed).state_dict()
     other = {**fixed, **change}
@@ -286,7 +286,7 @@ def test_what_may_not_change_across_a_resume(change: dict[str, Any], says: list[
     assert all(text in str(caught.value) for text in [*says, "Resume with"])
 
 
-def test_impossible_samplers() -> None:
+def test_invalid_arguments_are_rejected() -> None:
     with pytest.raises(DataError, match=r"3 examples .* 5 shards"):
         Sampler(3, 5, 0, 5, 0)
     with pytest.raises(DataError, match="0 examples"):
@@ -299,15 +299,15 @@ def test_impossible_samplers() -> None:
         Sampler(10, 5, 2, 2, 0)
 
 
-# -- shares
+# -- local batch sizes
 
 
 @few_examples
 @given(st.data(), st.integers(1, 4), st.integers(4, 30), st.integers(4, 80))
-def test_chosen_shares_leave_the_joined_batches_as_they_are(
+def test_custom_local_batch_sizes_do_not_change_the_global_batches(
     data: st.DataObject, world: int, batch: int, n: int
 ) -> None:
-    """However the cuts move from step to step; a smaller last batch is cut in proportion."""
+    """The local batch sizes change at every step. A smaller last batch is split proportionally."""
     cut, plain = ranks(n, batch, world), ranks(n, batch, world)
     for _ in range(6):
         bounds = sorted(data.draw(st.lists(st.integers(0, batch), min_size=world - 1, max_size=world - 1)))
@@ -323,12 +323,12 @@ def test_chosen_shares_leave_the_joined_batches_as_they_are(
 
 
 @pytest.mark.parametrize("shares", [[3, 4], [3, 3, 4], [-1, 9], [8]])
-def test_shares_that_are_none_are_refused(shares: list[int]) -> None:
+def test_invalid_local_batch_sizes_are_rejected(shares: list[int]) -> None:
     says = "one local batch size per rank" if len(shares) != 2 else "negative" if min(shares) < 0 else "add up to 8"
     with pytest.raises(ValueError, match=says):
         ranks(20, 8, 2)[0].cut(shares)
 
 
-def test_shares_of_a_fixed_partition_are_not_chosen() -> None:
+def test_a_fixed_partition_rejects_custom_local_batch_sizes() -> None:
     with pytest.raises(ConfigError, match="Use 'shuffle'"):
         ranks(40, 8, 2, 0, Random())[0].cut([3, 5])

@@ -1,4 +1,4 @@
-"""Over an epoch every record exactly once, whatever is stopped, resumed or resized. All ranks run side by side."""
+"""Each record is sampled exactly once per epoch, across resumes and resizes. All ranks run in one process."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def joined(draws: list[Draw]) -> list[int]:
     return [i for draw in draws for i in draw.indices.tolist()]
 
 
-def handed_on(old: list[ShardSampler], new: list[ShardSampler]) -> list[ShardSampler]:
+def transfer_state(old: list[ShardSampler], new: list[ShardSampler]) -> list[ShardSampler]:
     state = json.loads(json.dumps(old[-1].state_dict()))
     for sampler in new:
         sampler.load_state_dict(state)
@@ -72,7 +72,7 @@ def test_exactly_once_an_epoch_over_any_stops_and_resizes(
     drawn: dict[int, list[int]] = {}
     samplers = ranks(index, legs[0].batch, legs[0].world, seed)
     for leg in legs:
-        samplers = handed_on(samplers, ranks(index, leg.batch, leg.world, seed))
+        samplers = transfer_state(samplers, ranks(index, leg.batch, leg.world, seed))
         for _ in range(leg.steps):
             draws = step(samplers)
             before = len(drawn.get(draws[0].epoch, []))
@@ -98,7 +98,7 @@ def test_a_resumed_run_draws_what_the_undisturbed_one_does(
     for _ in range(stop):
         step(undisturbed)
         step(stopped)
-    resumed = handed_on(stopped, ranks(index_of(files), batch, world, seed))
+    resumed = transfer_state(stopped, ranks(index_of(files), batch, world, seed))
     for _ in range(5):
         for a, b in zip(step(undisturbed), step(resumed)):
             assert a.indices.tolist() == b.indices.tolist()
@@ -130,7 +130,7 @@ def test_a_rank_draws_from_its_own_files_only_in_every_epoch(
 def test_a_rank_needs_no_more_than_a_group_of_parts_at_once(
     files: list[list[int]], batch: int, seed: int, world: int
 ) -> None:
-    """Between the first and last record of a part, records of at most GROUP parts come: what a reader must hold."""
+    """At most GROUP parts are in use at any time, which bounds what a reader must buffer."""
     bounds = np.cumsum([0, *(c for counts in files for c in counts)])
     for rank in range(world):
         sampler = ShardSampler(index_of(files), batch, rank, world, seed)
@@ -146,7 +146,7 @@ def test_a_rank_needs_no_more_than_a_group_of_parts_at_once(
 
 @few_examples
 @given(st.lists(st.integers(0, 40), min_size=1, max_size=9))
-def test_seats_are_those_of_the_sort_by_fraction(sizes: list[int]) -> None:
+def test_apportion_matches_sorting_by_fractional_position(sizes: list[int]) -> None:
     """Against the definition: sort all (j + 1/2) / size, ties to the lower rank, in exact fractions."""
     order = sorted((Fraction(2 * j + 1, 2 * m), rank) for rank, m in enumerate(sizes) for j in range(m))
     counts = [0] * len(sizes)
@@ -157,7 +157,7 @@ def test_seats_are_those_of_the_sort_by_fraction(sizes: list[int]) -> None:
 
 
 @pytest.mark.full
-def test_records_of_a_group_come_in_any_order() -> None:
+def test_records_of_a_group_are_shuffled_uniformly() -> None:
     """Each of 20 records is equally often in each of 20 places (chi-square, 99.99 % of 361 degrees of freedom: 468)."""
     sampler = ShardSampler(index_of([[5, 5, 5, 5]]), 1, 0, 1, seed=0)
     counts = np.zeros((20, 20))
@@ -167,7 +167,7 @@ def test_records_of_a_group_come_in_any_order() -> None:
     assert ((counts - 100) ** 2 / 100).sum() < 468
 
 
-def test_epochs_and_seeds_differ_and_repeat() -> None:
+def test_order_is_reproducible_and_differs_by_epoch_and_seed() -> None:
     def orders(seed: int) -> list[list[int]]:
         (sampler,) = ranks(index_of([[30, 30], [40]]), 100, 1, seed)
         return [sampler.next().indices.tolist() for _ in range(3)]
@@ -192,7 +192,7 @@ def test_the_cursor_stays_small() -> None:
         ({"index": index_of([[3, 3]], split=2)}, ["shards", "split and buffer_mb"]),
     ],
 )
-def test_what_may_not_change_across_a_resume(other: dict[str, Any], says: list[str]) -> None:
+def test_resume_rejects_a_changed_seed_or_index(other: dict[str, Any], says: list[str]) -> None:
     fixed: dict[str, Any] = {"index": index_of([[3, 3]]), "batch": 2, "rank": 0, "world": 1, "seed": 0}
     sampler = ShardSampler(**(fixed | other))
     with pytest.raises(ConfigError) as caught:

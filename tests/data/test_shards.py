@@ -1,4 +1,4 @@
-"""Shards on disk: what is counted is what is there, any record can be read by itself, bad files are named."""
+"""Shards on disk: record counts are exact, records support random access, and errors name the bad file."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def reader_of(*args: Any, **kwargs: Any) -> Reader:
 
 
 @pytest.mark.parametrize(("kind", "split"), [("npy", 1), *((kind, 3) for kind in FORMATS)])
-def test_every_record_by_its_number(tmp_path: Path, kind: str, split: int) -> None:
+def test_every_record_is_readable_by_index(tmp_path: Path, kind: str, split: int) -> None:
     reader = reader_of(write_shards(tmp_path, SIZES, kind), split=split, buffer_mb=TINY)
     n = sum(SIZES)
     assert len(reader) == n == reader.index.num_records
@@ -119,7 +119,7 @@ def test_records_that_cross_the_chunks_of_a_scan(tmp_path: Path, monkeypatch: py
         assert ids_of(reader_of(path, split=4).records(np.arange(50))) == list(range(50))
 
 
-def test_windows_share_what_their_stride_leaves(tmp_path: Path) -> None:
+def test_windows_overlap_by_size_minus_stride(tmp_path: Path) -> None:
     (tmp_path / "a").write_bytes(b"abcdefghijk")
     (tmp_path / "b").write_bytes(b"ABCDE")
     (tmp_path / "c").write_bytes(b"ABC")
@@ -143,7 +143,7 @@ def test_types_of_csv_columns_hold_for_all_files(tmp_path: Path) -> None:
 
 @pytest.mark.multiprocess
 def test_only_the_files_that_are_needed_are_opened(tmp_path: Path) -> None:
-    """By the interpreter's own audit of every open()."""
+    """Records every open() with an audit hook."""
     for kind in FORMATS:
         shards = Shards(write_shards(tmp_path / kind, [40, 40, 40, 40], kind), buffer_mb=TINY)
         index = shards.scan()
@@ -172,8 +172,8 @@ def index_json(index: Any) -> bytes:
 
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("kind", FORMATS)
-def test_memory_stays_flat_on_a_set_ten_times_its_cap(tmp_path: Path, kind: str) -> None:
-    """Under a limit of the kernel's: 3 times the buffer (csv and parquet are decoded) beside what Python needs."""
+def test_memory_is_bounded_on_a_dataset_ten_times_the_buffer(tmp_path: Path, kind: str) -> None:
+    """RLIMIT_DATA allows Python's baseline plus 3 times the buffer, because CSV and Parquet must be decoded."""
     buffer_mb, megabytes = 4, 40
     for k in range(8):
         ids = np.arange(k * 1000, (k + 1) * 1000)
@@ -282,7 +282,7 @@ def test_npy_that_cannot_stream(tmp_path: Path) -> None:
         refused(Shards(path), "a.npy cannot be streamed", what, "ascontiguousarray")
 
 
-def test_shards_that_differ(tmp_path: Path) -> None:
+def test_shards_with_different_schemas_are_rejected(tmp_path: Path) -> None:
     np.save(tmp_path / "a.npy", np.zeros((4, 3)))
     np.save(tmp_path / "b.npy", np.zeros((4, 2)))
     refused(Shards(tmp_path / "*.npy"), "shape is [3]", "a.npy", "[2]", "b.npy")
@@ -351,7 +351,7 @@ def test_a_record_that_the_buffer_cannot_hold(tmp_path: Path) -> None:
     refused(Shards(tmp_path / "a.parquet", buffer_mb=20 * GROUP / MB), "a row takes", "buffer_mb")
 
 
-def test_files_that_changed_since_they_were_counted(tmp_path: Path) -> None:
+def test_files_that_changed_since_the_scan_are_rejected(tmp_path: Path) -> None:
     shards = Shards(write_shards(tmp_path, [20, 20], "npy"))
     index = shards.scan()
     assert shards.same(index) is index

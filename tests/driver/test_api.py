@@ -1,4 +1,4 @@
-"""Weft from Python: progress where somebody looks on, observers, keywords in the wrong place, files without a guard."""
+"""The Python API: progress display, observers, misplaced keyword arguments, and files without a main guard."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class Prints(weft.Observer):
 
 
 @pytest.mark.smoke
-def test_a_terminal_shows_progress_and_stdout_stays_the_programs(capsys: pytest.CaptureFixture[str]) -> None:
+def test_progress_goes_to_the_terminal_and_not_to_stdout(capsys: pytest.CaptureFixture[str]) -> None:
     with redirect_stderr(Screen()) as screen, pytest.raises(weft.MemberFailed):
         weft.run("digits-mlp", **JOB, run_dir="run", faults=[raise_error(rank=0, step=4)], observer=Prints())
     assert screen.getvalue().rindex(SHOW_CURSOR) > screen.getvalue().rindex(HIDE_CURSOR)
@@ -56,7 +56,7 @@ def test_a_terminal_shows_progress_and_stdout_stays_the_programs(capsys: pytest.
 
 
 @pytest.mark.parametrize(("stream", "quiet"), rest_full([(Screen, True), (io.StringIO, False)]))
-def test_silence(
+def test_no_output_when_quiet_or_without_a_terminal(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, stream: type, quiet: bool
 ) -> None:
     monkeypatch.setenv("FORCE_COLOR", "1")
@@ -66,7 +66,7 @@ def test_silence(
 
 
 @pytest.mark.parametrize("quiet", [False, True])
-def test_warnings_stay_pythons(quiet: bool) -> None:
+def test_warnings_use_the_warnings_module(quiet: bool) -> None:
     with redirect_stderr(Screen()) as screen, pytest.warns(UserWarning, match="look out") as caught:
         ApiObserver(None, quiet).on_event(event("warning", 0.0, text="look out"))
     assert (caught[0].filename, screen.getvalue()) == (__file__, "")
@@ -89,14 +89,14 @@ def test_a_notebook_updates_one_output(capsys: pytest.CaptureFixture[str], monke
 
 
 @pytest.mark.full
-def test_an_observer_need_not_derive() -> None:
+def test_observer_need_not_subclass_observer() -> None:
     heard: list[Event] = []
     weft.run("digits-mlp", **JOB, observer=SimpleNamespace(on_event=heard.append))
     assert heard[-1].kind == "finished"
 
 
 @pytest.mark.parametrize("given", [{"observer": Prints}, {"observer": print}, {"pattern": weft.LocalSGD}])
-def test_what_is_no_instance_is_refused(given: dict[str, Any]) -> None:
+def test_observer_and_pattern_must_be_instances(given: dict[str, Any]) -> None:
     with pytest.raises(weft.ConfigError, match="an instance"):
         weft.run("digits-mlp", **JOB, **given)
 
@@ -156,7 +156,7 @@ print("steps", weft.run(Mine("plain"), workers=2, steps=2, batch=8).steps)
         (["-m", "weft", "run", "mine:Mine"], 'under `if __name__ == "__main__":`'),
     ],
 )
-def test_a_file_without_a_guard(monkeypatch: pytest.MonkeyPatch, command: list[str], said: str) -> None:
+def test_file_without_a_main_guard(monkeypatch: pytest.MonkeyPatch, command: list[str], said: str) -> None:
     Path("mine.py").write_text(UNGUARDED)
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[2]), prepend=":")
     done = subprocess.run([sys.executable, *command], capture_output=True, text=True, timeout=200)

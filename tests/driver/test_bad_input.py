@@ -1,4 +1,4 @@
-"""Bad input gets an error that names value, choices and cure, before any worker starts where that is possible."""
+"""Bad input raises an error with the value, the valid choices and a remedy, if possible before any worker starts."""
 
 from __future__ import annotations
 
@@ -116,7 +116,7 @@ def in_an_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         ({"batch": 500}, ConfigError, ["Batch size 500", "211"]),
     ],
 )
-def test_is_refused_in_words(settings: dict[str, Any], kind: type[WeftError], words: list[str]) -> None:
+def test_invalid_setting_is_rejected(settings: dict[str, Any], kind: type[WeftError], words: list[str]) -> None:
     with pytest.raises(kind) as caught:
         run(**settings)
     for word in words:
@@ -126,7 +126,7 @@ def test_is_refused_in_words(settings: dict[str, Any], kind: type[WeftError], wo
     assert not Path("runs").exists() or os.listdir("runs") == []
 
 
-def test_balance_is_refused_of_a_pattern_that_knows_no_speeds(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_balance_is_rejected_for_a_pattern_without_worker_timings(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(weft.AllReduce, "capabilities", Capabilities())
     with pytest.raises(Incompatible, match=r"--balance auto .*pattern 'allreduce'.*needs every worker's time"):
         run(workers=2, balance="auto")
@@ -248,7 +248,7 @@ def test_a_loss_that_becomes_nan_names_rank_and_step() -> None:
 
 
 @pytest.mark.full
-def test_a_gradient_that_is_nan_though_the_loss_is_not_is_told_from_a_loss() -> None:
+def test_nan_gradient_is_distinguished_from_a_nan_loss() -> None:
     class Root(Regression):
         def loss(self, model: nn.Module, batch: Any) -> torch.Tensor:
             loss = mean_loss(model, batch)
@@ -267,7 +267,7 @@ def test_a_gradient_that_is_nan_though_the_loss_is_not_is_told_from_a_loss() -> 
 
 
 @pytest.mark.full
-def test_a_metric_of_some_batches_only_is_named_and_nothing_is_lost(tmp_path: Path) -> None:
+def test_inconsistent_metric_is_named_and_the_checkpoint_is_kept(tmp_path: Path) -> None:
     class Moody(Regression):
         def evaluate(self, model: nn.Module, batch: Any) -> dict[str, Any]:
             return {"odd" if len(batch[0]) > 2 else "even": (1.0, 1)}
@@ -341,7 +341,7 @@ def test_a_port_in_use_is_named_before_any_worker_starts(tmp_path: Path) -> None
 
 
 @pytest.mark.full
-def test_what_a_cluster_refuses_leaves_only_what_stood_there(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_start_leaves_only_preexisting_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object) -> None:
         raise ConfigError("too little memory")
 
@@ -353,8 +353,8 @@ def test_what_a_cluster_refuses_leaves_only_what_stood_there(tmp_path: Path, mon
     assert sorted(os.listdir(tmp_path)) == ["cwd", "logs", "mine.txt"]
 
 
-def test_who_finds_a_run_going_takes_nothing_of_it(tmp_path: Path) -> None:
-    """Both found no run there; the other one has the lock."""
+def test_locked_run_folder_is_left_untouched(tmp_path: Path) -> None:
+    """Two launchers both found the folder empty, and the other one took the lock."""
     with RunFolder.create(tmp_path / "run").locked():
         before = sorted(os.listdir(tmp_path / "run"))
         with pytest.raises(RunFolderError, match="still active"):
@@ -378,7 +378,7 @@ def tensors_of(run_dir: Path, step: int) -> Path:
     return run_dir / "checkpoints" / f"step-{step:08d}" / "worker-0.safetensors"
 
 
-def test_a_folder_that_is_no_run(tmp_path: Path) -> None:
+def test_resume_rejects_a_folder_without_a_run(tmp_path: Path) -> None:
     for path in (tmp_path / "missing", tmp_path):
         with pytest.raises(RunFolderError, match="is not a run folder"):
             weft.resume(path)
@@ -391,7 +391,7 @@ def test_a_finished_run_is_not_resumed(tmp_path: Path) -> None:
 
 
 @pytest.mark.full
-def test_a_live_task_is_asked_for_again(tmp_path: Path) -> None:
+def test_resume_requires_the_task_instance_again(tmp_path: Path) -> None:
     """Only names are saved: a folder that comes from elsewhere must not be able to run code."""
     run_dir = tmp_path / "run"
     with pytest.raises(MemberFailed):
@@ -483,7 +483,7 @@ def test_a_read_only_and_a_full_disk(tmp_path: Path) -> None:
 @pytest.mark.full
 @pytest.mark.multiprocess
 def test_a_small_file_system_for_shared_memory_is_no_limit(tmp_path: Path) -> None:
-    """Docker gives 64 MB by default; what ranks share here is larger than the whole of it."""
+    """Docker's /dev/shm has 64 MB by default. Here, the ranks share more memory than /dev/shm holds."""
     command = f"{sys.executable} -m weft.cli run digits-mlp -t hidden=512 --workers 2 --steps 3 --link shm --run-dir {tmp_path}/run"
     inside = f"mount -t tmpfs -o size=64k tmpfs /dev/shm && {command}"
     done = subprocess.run(["unshare", "--mount", "sh", "-c", inside], capture_output=True, text=True, timeout=100)
@@ -496,7 +496,7 @@ class TakesNoModel(Regression):
         return batch
 
 
-def test_a_method_that_cannot_be_called_is_named_with_what_it_gets(tmp_path: Path) -> None:
+def test_wrong_method_signature_error_shows_the_expected_one(tmp_path: Path) -> None:
     with pytest.raises(
         TaskError,
         match=r"TakesNoModel.loss cannot be called with \(model, batch\): .* Write def loss\(self, model, batch\)",
@@ -508,7 +508,7 @@ def test_a_method_that_cannot_be_called_is_named_with_what_it_gets(tmp_path: Pat
 
 
 class Ages(weft.Task):
-    """``kind``: of the training set. The age of a late example is missing."""
+    """``kind`` selects the type of the training set. One late example has a missing age."""
 
     def __init__(self, folder: Path, kind: str) -> None:
         self.folder, self.kind = folder, kind
@@ -539,8 +539,8 @@ class Ages(weft.Task):
 
 @pytest.mark.full
 @pytest.mark.parametrize(("kind", "pattern"), [("one", "allreduce"), ("many", "ps"), ("tensors", "localsgd")])
-def test_missing_values_are_told_where_the_loss_is_nan(tmp_path: Path, kind: str, pattern: str) -> None:
-    """And not that the learning rate was too high."""
+def test_nan_loss_error_points_to_missing_values(tmp_path: Path, kind: str, pattern: str) -> None:
+    """The error must not blame the learning rate."""
     rows = [f"{'' if k == 30 else k},{k / 8},,1" for k in range(40)]
     (tmp_path / "t.csv").write_text("\n".join(["age,price,never,clicked", *rows]))
     where = "in '0'" if kind == "tensors" else "t.csv, record 31, has no value in column 'age'"

@@ -1,4 +1,4 @@
-"""The model of a run as a file for plain torch: what is in it, which checkpoint it is of, what is refused."""
+"""Exporting a run's model for plain PyTorch: the file's content, the choice of checkpoint, and errors."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def finished(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return run_dir
 
 
-def test_plain_torch_loads_it(tmp_path: Path, finished: Path) -> None:
+def test_export_loads_in_plain_torch(tmp_path: Path, finished: Path) -> None:
     done = weft.export(finished, output=tmp_path / "deep" / "m.safetensors")
     state = load_file(done.path)
     assert {n: t.tolist() for n, t in state.items()} == {n: t.tolist() for n, t in final_parameters(finished).items()}
@@ -41,7 +41,7 @@ def test_plain_torch_loads_it(tmp_path: Path, finished: Path) -> None:
     assert [p.name for p in done.path.parent.iterdir()] == ["m.safetensors"], "nothing half written"
 
 
-def test_of_a_step(tmp_path: Path, finished: Path) -> None:
+def test_export_of_a_given_step(tmp_path: Path, finished: Path) -> None:
     first, last = (
         load_file(weft.export(finished, output=tmp_path / f"{step}", step=step).path) for step in (2, 6)
     )  # fmt: skip
@@ -69,7 +69,7 @@ def test_a_tied_head_is_stored_once_and_stays_tied(tmp_path: Path, positions: st
 
 
 class Unusual(Regression):
-    """Another order in memory; two names whose values are equal and who are not tied; a buffer of integers; plain data."""
+    """A model with channels-last weights, equal but untied parameters, an integer buffer and optional extra state."""
 
     def __init__(self, extra: bool = False) -> None:
         super().__init__()
@@ -104,7 +104,7 @@ class Versioned(Twins):
     def set_extra_state(self, state: dict[str, int]) -> None: ...
 
 
-def test_what_is_alike_is_not_taken_for_tied(tmp_path: Path) -> None:
+def test_equal_tensors_are_not_treated_as_tied(tmp_path: Path) -> None:
     weft.run(Unusual(), cluster="inprocess", workers=1, steps=2, run_dir=tmp_path / "run")
     model = Unusual().model()
     state = load_file(weft.export(tmp_path / "run").path)
@@ -114,7 +114,7 @@ def test_what_is_alike_is_not_taken_for_tied(tmp_path: Path) -> None:
 
 
 @pytest.mark.full
-def test_what_safetensors_cannot_hold_is_named(tmp_path: Path) -> None:
+def test_non_tensor_state_is_rejected_for_safetensors(tmp_path: Path) -> None:
     weft.run(Unusual(extra=True), cluster="inprocess", workers=1, steps=2, run_dir=tmp_path / "run")
     with pytest.raises(ConfigError, match="4._extra_state is not one. Use --to torch"):
         weft.export(tmp_path / "run")
@@ -122,7 +122,7 @@ def test_what_safetensors_cannot_hold_is_named(tmp_path: Path) -> None:
     assert torch.load(weft.export(tmp_path / "run", "torch").path)["4._extra_state"] == {"version": 2}
 
 
-def test_nothing_is_overwritten_unasked(tmp_path: Path, finished: Path) -> None:
+def test_overwriting_requires_force(tmp_path: Path, finished: Path) -> None:
     (tmp_path / "mine").write_text("mine")
     with pytest.raises(ConfigError, match=r"mine' already exists. Pass --force \(force=True"):
         weft.export(finished, output=tmp_path / "mine")
@@ -139,7 +139,7 @@ def test_nothing_is_overwritten_unasked(tmp_path: Path, finished: Path) -> None:
         ({"output": "file/m.safetensors"}, CheckpointError, "Cannot write file/m.safetensors"),
     ],
 )
-def test_what_cannot_be_is_refused(
+def test_invalid_format_or_output_is_rejected(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     finished: Path,
@@ -165,8 +165,8 @@ def test_a_run_that_has_saved_nothing(tmp_path: Path) -> None:
 
 
 @pytest.mark.multiprocess
-def test_from_the_command_line_under_another_pattern(tmp_path: Path) -> None:
-    """allreduce, then sharded, then out; a damaged checkpoint is passed over, and said."""
+def test_command_exports_after_resuming_under_another_pattern(tmp_path: Path) -> None:
+    """Train with allreduce, resume with sharded, then export. A damaged checkpoint is skipped with a warning."""
     run_dir = tmp_path / "run"
     job: dict[str, Any] = {"workers": 1, "steps": 8, "batch": 60, "save_every": 2}
     with pytest.raises(MemberFailed):

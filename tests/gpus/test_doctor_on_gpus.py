@@ -44,7 +44,7 @@ def test_every_pattern_runs_on_the_gpus_that_it_can_use(gpus, monkeypatch):
 
 @pytest.mark.soak
 @pytest.mark.gpus(3)
-def test_a_gpu_that_miscalculates_and_a_broken_nccl_fail_and_are_avoided(monkeypatch):
+def test_faulty_gpu_and_broken_nccl_are_reported_and_not_used(monkeypatch):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,1,2")
     inject(monkeypatch, ["allreduce", "gossip"], gpu="third_gpu_miscalculates", collectives="lost_all_reduce")
     found = doctor(status=1)
@@ -56,7 +56,7 @@ def test_a_gpu_that_miscalculates_and_a_broken_nccl_fail_and_are_avoided(monkeyp
 @pytest.mark.soak
 @pytest.mark.hosts
 @pytest.mark.gpus(1)
-def test_nccl_is_checked_between_hosts_with_insecure(tmp_path, monkeypatch):
+def test_insecure_flag_enables_the_multi_host_nccl_check(tmp_path, monkeypatch):
     simulator, boot = {name: value for name, value in os.environ.items() if name.startswith("SIMULATED_")}, SshHost.boot
     if not simulator:
         pytest.skip("the hosts would share the real GPUs")

@@ -80,7 +80,7 @@ class HardCoded(Odd):
         (Odd(), {"pattern": "gossip", "link": "nccl"}, "--link nccl needs a fixed group.*--link tcp"),
     ],
 )
-def test_what_needs_gpus_in_the_wrong_place_is_explained(tmp_path, task, settings, message):
+def test_unsupported_use_of_gpus_or_nccl_raises_with_a_remedy(tmp_path, task, settings, message):
     with pytest.raises(WeftError, match=message):
         train(tmp_path, task, 2, **ON_GPUS, **settings)
 

@@ -64,7 +64,7 @@ def on_gpus(test):
     return pytest.mark.multiprocess(pytest.mark.gpus(2)(test))
 
 
-def test_the_tables_are_complete():
+def test_every_task_and_example_file_is_listed():
     files = {str(path.relative_to(EXAMPLES)) for path in EXAMPLES.rglob("*.py")}
     assert {*RUNS, *PROGRAMS, *WITHOUT_TENSORS} == {*TASKS, *files}
 
@@ -78,7 +78,7 @@ def check_run(folder):
 
 @on_gpus
 @pytest.mark.parametrize("name", rest_soak(RUNS, keep=7))
-def test_a_task(tmp_path, monkeypatch, name):
+def test_task_trains_on_gpus_and_exports(tmp_path, monkeypatch, name):
     monkeypatch.chdir(tmp_path)
     if name == "fine_tune.py":
         monkeypatch.setenv("HF_HUB_OFFLINE", "1")
@@ -194,7 +194,7 @@ def train_at_sites(folder, pattern):
 
 @on_gpus
 @pytest.mark.soak
-def test_a_task_has_its_device_at_a_site(tmp_path):
+def test_task_device_is_set_at_federated_sites(tmp_path):
     pattern = weft.Federated(rounds=2)
     found = in_new_process(train_at_sites, tmp_path, pattern)
     expected = train(tmp_path, WeightedClinic(dropout=0.0), 1, pattern=pattern, steps=None, batch=16, device="cpu")

@@ -102,7 +102,7 @@ def test_equals_one_process_and_resumes_exactly(tmp_path, task, pattern, workers
         if isinstance(case.values[1], SplitPattern) and case.values[0] is not TensorFactories  # that task calls .cpu()
     ],
 )
-def test_the_cpu_cases_equal_one_process(tmp_path, make, pattern, settings, tolerance):
+def test_cpu_reference_cases_equal_one_process_on_gpus(tmp_path, make, pattern, settings, tolerance):
     settings = settings | {"device": "cuda", "link": "auto"}
     result = weft.run(make(), pattern, run_dir=tmp_path / "run", **settings)
     sizes = {"steps": settings["steps"], "batch": settings["batch"], "dtype": getattr(torch, settings["dtype"])}
@@ -183,7 +183,7 @@ def test_sent_bytes_match_the_plan(tmp_path, task, pattern, workers, groups):
         row("sequence", "soak", ShortSequences(dropout=0.4), Tensor(sequence=True), 2),
     ],
 )
-def test_dropout_is_that_of_one_gpu(tmp_path, task, pattern, workers):
+def test_tensor_parallel_dropout_equals_a_single_gpu(tmp_path, task, pattern, workers):
     on_gpus = partial(train, device="cuda")
     expected = on_gpus(tmp_path / "one", task, weft.AllReduce(), 1)
     assert distance(on_gpus(tmp_path / "run", task, pattern, workers), expected) <= EQUAL
@@ -243,6 +243,6 @@ laws.check_equal({name: partial(on_gpus, each) for name, each in scripts.items()
 
 
 @pytest.mark.gpus(2)
-def test_attached_scripts_equal_themselves_without_weft(tmp_path):
+def test_attached_scripts_equal_plain_pytorch(tmp_path):
     root = Path(__file__).parents[2]
     subprocess.run([sys.executable, "-c", SCRIPTS, tmp_path], cwd=root, check=True, timeout=250)

@@ -62,7 +62,7 @@ class Wide(Regression):
 
 @pytest.mark.gpus(1)
 @pytest.mark.multiprocess
-def test_the_free_gpu_memory_is_measured_and_running_out_has_a_remedy(tmp_path, monkeypatch):
+def test_preflight_measures_free_gpu_memory_and_reports_oom(tmp_path, monkeypatch):
     if gpus.real_gpus():
         pytest.skip("needs a GPU of a known size")
     monkeypatch.setenv("SIMULATED_GPU_BYTES", str(8 * MB))
@@ -124,7 +124,7 @@ def test_precision_is_restored_when_the_last_of_overlapping_blocks_ends(setting,
 
 
 @pytest.mark.parametrize("error", [0.0, 1e-3])
-def test_the_preflight_tells_errors_from_tf32(error, own_precision, monkeypatch):
+def test_preflight_distinguishes_gradient_errors_from_tf32_rounding(error, own_precision, monkeypatch):
     seen, forward = set(), Tf32Conv.forward
     monkeypatch.setattr(
         Tf32Conv, "forward", lambda self, x: seen.add((len(x), torch.backends.cudnn.allow_tf32)) or forward(self, x)
@@ -146,7 +146,7 @@ def test_the_preflight_tells_errors_from_tf32(error, own_precision, monkeypatch)
     ],
     ids=["cpu", "cuda"],
 )
-def test_the_equivalence_check_tells_errors_from_tf32(where, tmp_path, own_precision):
+def test_equivalence_check_distinguishes_errors_from_tf32_rounding(where, tmp_path, own_precision):
     settings = {"workers": 2, "batch": 16, "steps": 2, "check_equivalence": 2, **where}
     assert weft.run(Convolution(), run_dir=tmp_path / "right", **settings).equivalence.startswith("equal")
     with pytest.raises(NotEquivalent):

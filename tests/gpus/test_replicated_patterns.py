@@ -89,7 +89,7 @@ def one_process(task):
     return train_reference(task, **PLAIN)
 
 
-def apart(**options):
+def local_sgd(**options):
     return lambda task: train_local_sgd(task, sync_at=[SAVED], **PLAIN, **options)
 
 
@@ -132,8 +132,8 @@ CASES = [
     row("ps-batchnorm-clipped", Normed(), ParameterServer(servers=2, clip_norm=0.5), workers=4),
     row("ps-compressed", LARGE, ParameterServer(compress="bf16", compress_values="bf16")),
     row("ps-random", Augmented("adamw"), ParameterServer(), is_random=True),
-    row("localsgd-diloco", ADAMW, LocalSGD(every=3, outer=DILOCO), apart(workers=2, every=3, outer=(0.7, 0.9, True)), tier="ci"),
-    row("localsgd-islands", Odd(), LocalSGD(every=3, island=2), apart(workers=4, every=3, island=2), workers=4),
+    row("localsgd-diloco", ADAMW, LocalSGD(every=3, outer=DILOCO), local_sgd(workers=2, every=3, outer=(0.7, 0.9, True)), tier="ci"),
+    row("localsgd-islands", Odd(), LocalSGD(every=3, island=2), local_sgd(workers=4, every=3, island=2), workers=4),
     row("localsgd-post-local", Normed(), LocalSGD(every=2, start=2, outer=Outer.presets["slowmo"])),
     row("localsgd-unusual-state", Stateful(), LocalSGD(every=2), tier="full"),
     *(row(f"localsgd-{codec}", LARGE, LocalSGD(every=2, compress=codec)) for codec in ("sign", "topk:0.1", "powersgd:2")),

@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.multiprocess, pytest.mark.gpus(2), pytest.mark.warm]
 
 @pytest.mark.soak
 @pytest.mark.parametrize(("level", "secure"), [("example", False), ("client", False), ("client", True)])
-def test_the_noise_is_as_large_as_on_cpus(tmp_path, level, secure):
+def test_dp_noise_has_the_same_std_on_gpu_and_cpu(tmp_path, level, secure):
     pattern = Federated(clients=5, rounds=4, privacy=Privacy(level, 2.0, clip=0.5), secure=secure)
     gpu, cpu = (
         train(

@@ -40,7 +40,7 @@ class Penalty(nn.Module):
 
 
 class Equipped(Regression):
-    """Has a module of each kind and origin, and tensors that must stay where they are."""
+    """Creates modules in the class body, ``__init__``, ``data`` and ``model``, and tensors that must not be moved."""
 
     shared = frozen(1, 1)
 

@@ -115,7 +115,7 @@ def test_the_doctor_skips_a_pattern_that_needs_a_newer_torch(monkeypatch):
     assert [(each.status, "torch 2.9.1" in each.detail) for each in findings] == [("skipped", True)]
 
 
-def test_workers_load_their_own_batches_without_the_names_of_loaders(monkeypatch):
+def test_explain_names_missing_dataloader_internals(monkeypatch):
     monkeypatch.setitem(vars(LOADERS), "missing", ["torch._C._remove_worker_pids"])
     done = weft_command("explain", "digits-mlp", "--cluster", "inprocess", check=True)
     assert "_remove_worker_pids" in done.stdout

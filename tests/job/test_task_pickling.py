@@ -1,4 +1,4 @@
-"""A live task that holds what no other process can use is refused, by the name that it has in the program."""
+"""A task instance with unpicklable objects is rejected, and the error names them as the program does."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from weft.errors import TaskError
 from weft.job.task_pickling import pickled
 
 
-def test_names_what_cannot_be_sent_and_what_to_do(tmp_path: Path) -> None:
+def test_error_names_unpicklable_attributes_and_a_remedy(tmp_path: Path) -> None:
     task: Any = Regression()
     task.rows = {"base": sqlite3.connect(":memory:"), "name": "rows"}
     with open(os.devnull, "rb") as file:
@@ -28,7 +28,7 @@ def test_names_what_cannot_be_sent_and_what_to_do(tmp_path: Path) -> None:
     assert "Create such objects in the task's data()" in said
 
 
-def test_finds_what_its_methods_use() -> None:
+def test_error_names_unpicklable_closure_variables() -> None:
     lock = threading.Lock()
 
     class Locking(Regression):

@@ -1,4 +1,4 @@
-"""`weft run file.py` and `weft run package.module` take the one task that is in there, or tell which there are."""
+"""`weft run file.py` and `weft run package.module` select the only task in the module, or list its tasks."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def test_a_file_or_module_with_one_task_needs_no_class(folder: Path) -> None:
         ("wide.py", "import sine\nclass A(sine.Sine): ...\nclass B(sine.Sine): ...", ["A", "B"]),
         ("wide.py", "from sine import *\nclass Wide(Sine): ...", ["Wide"]),
         ("wide.py", "from weft import *\nclass Mine(Task):\n    def model(self): ...", ["Mine"]),
-        ("wide.py", "from package import Sine\nclass Wide(Sine): ...", ["Wide"]),  # which has it from elsewhere
+        ("wide.py", "from package import Sine\nclass Wide(Sine): ...", ["Wide"]),  # a re-export
         (
             "wide.py",
             "from spaces.inner.sine import Sine\nclass Wide(Sine): ...",
@@ -92,7 +92,7 @@ def test_a_file_or_module_with_one_task_needs_no_class(folder: Path) -> None:
         ("wide.py", "from far import X\nfrom sine import Sine\nclass Wide(Sine): ...\nclass Y(X): ...", ["Wide"]),
         ("wide.py", "from enum import Enum\nclass Kind(Enum):\n    A = 1", []),
         ("wide.py", "from sine import Other\nclass Mine(Other): ...", []),
-        ("wide.py", "from wide import Wide as W\nclass V(W): ...", []),  # a circle
+        ("wide.py", "from wide import Wide as W\nclass V(W): ...", []),  # a circular import
     ],
 )
 def test_a_task_may_derive_from_one_in_another_file(folder: Path, file: str, source: str, names: list[str]) -> None:
@@ -123,7 +123,7 @@ def test_a_task_may_derive_from_one_in_another_file(folder: Path, file: str, sou
         (".", UnknownName, ["'.'", "digits"]),
     ],
 )
-def test_what_holds_no_single_task_is_refused(folder: Path, task: str, kind: type[WeftError], words: list[str]) -> None:
+def test_target_must_have_exactly_one_task(folder: Path, task: str, kind: type[WeftError], words: list[str]) -> None:
     with pytest.raises(kind) as caught:
         make_task_ref(task, {})
     for word in words:
@@ -131,8 +131,8 @@ def test_what_holds_no_single_task_is_refused(folder: Path, task: str, kind: typ
     assert "task_source" not in str(caught.value)  # no frame of ours
 
 
-def test_a_file_that_starts_a_run_when_imported_is_told_so(tmp_path: Path) -> None:
-    """It would begin one in each worker, without end."""
+def test_file_that_starts_a_run_on_import_is_rejected(tmp_path: Path) -> None:
+    """Otherwise each worker would start another run, recursively."""
     file = tmp_path / "unguarded.py"
     file.write_text("import weft\n" + a_task("class Mine(weft.Task)") + "weft.run(Mine(), steps=1)\n")
     with pytest.raises(

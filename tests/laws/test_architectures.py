@@ -26,7 +26,7 @@ CI_CELLS = {
     ("mixtral", "tensor"),
     ("nn_encoder", "tensor"),
 }
-#: The models whose result depends on which examples are computed together, with the words that the run must say.
+#: The models whose result depends on which examples are computed together, with the message that the run must report.
 BATCH_DEPENDENT = {"resnet": "BatchNorm", "mixtral": "load-balancing"}
 NOT_TRANSFORMERS = {"resnet", "convnext", "unet", "lstm"}
 

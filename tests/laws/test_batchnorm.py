@@ -94,7 +94,7 @@ def test_a_short_last_batch_of_shards_trains(tmp_path: Path) -> None:
 
 
 @pytest.mark.full
-def test_a_single_example_and_its_companion_have_the_weight_of_one(tmp_path: Path) -> None:
+def test_single_example_batch_is_padded_but_weighted_as_one_example(tmp_path: Path) -> None:
     """A batch of 4 leaves two of three workers one example in every step, which also gets a warning."""
     got = train(tmp_path, task := Normed("no statistics"), 3, batch=4, steps=1)
     seed(key_int(3, "init"))
@@ -113,7 +113,7 @@ def test_the_equivalence_check_names_batchnorm_and_does_not_crash(tmp_path: Path
         train(tmp_path, Normed(), 3, batch=4, check_equivalence=True)
 
 
-def test_a_companion_comes_from_the_same_partition() -> None:
+def test_padding_example_comes_from_the_same_partition() -> None:
     sampler = Sampler(TRAIN, TRAIN, 1, 3, 0, partition.parse("random"))
     own = sampler.next().indices.tolist()
     assert all(sampler.companion(index) in set(own) - {index} for index in own)

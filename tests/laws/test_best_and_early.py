@@ -54,7 +54,7 @@ class Reference(NamedTuple):
     best: dict[str, Tensor]
 
 
-def held_out_loss(model: nn.Module) -> float:
+def validation_loss(model: nn.Module) -> float:
     seed(key_int(0, "data"))
     return Plateau().loss(model, [t.double() for t in Plateau().data()[1][:]]).item()
 
@@ -74,7 +74,7 @@ def expected() -> Reference:
         task.loss(model, [t.double() for t in train[sampler.next().indices.tolist()]]).backward()
         optimizer.step()
         if step % EVERY == 0:
-            schedule.step(loss := held_out_loss(model))
+            schedule.step(loss := validation_loss(model))
             if loss < best[1]:
                 best = (step, loss, copy.deepcopy(model.state_dict()))
             if step == best[0] + PATIENCE * EVERY:
@@ -99,7 +99,7 @@ def check_consistent(result: weft.RunResult, rates: bool = True) -> None:
     losses = {e.step: e.values["loss"] for e in read_events(folder / "events.jsonl") if e.kind == "eval"}
     assert list(losses) == list(range(EVERY, result.steps + 1, EVERY))
     assert result.best_step == min(losses, key=losses.__getitem__) == result.steps - PATIENCE * EVERY
-    assert held_out_loss(result.model(best=True)) == pytest.approx(result.best_metrics["loss"], rel=1e-9)
+    assert validation_loss(result.model(best=True)) == pytest.approx(result.best_metrics["loss"], rel=1e-9)
     optimizer = Plateau().optimizer([nn.Parameter(torch.ones(1))])
     schedule = Plateau().schedule(optimizer, STEPS)
     for loss in losses.values():

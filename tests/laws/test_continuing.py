@@ -116,7 +116,7 @@ def test_100_steps_extended_by_100_are_bit_equal_to_200(tmp_path):
 
 
 @pytest.mark.parametrize("settings", PATTERNS)
-def test_every_pattern_starts_from_another_run_and_adopts_changes(tmp_path, settings):
+def test_every_pattern_supports_init_from_and_changed_options(tmp_path, settings):
     before = FullBatch(momentum=0, scheduler="cosine")
     after = FullBatch(momentum=0, scheduler="cosine", lr=0.2, decay=0.1)
     weft.run(FullBatch(), **JOB, steps=3, run_dir=tmp_path / "parent")
@@ -211,7 +211,7 @@ class Annealed(FullBatch):
     ],
     ids=["wrapped-optimizer", "scheduler-attribute", "tensor-rates", "annealed-option"],
 )
-def test_saved_state_does_not_override_a_change(tmp_path, before, after):
+def test_checkpoint_does_not_override_changed_hyperparameters(tmp_path, before, after):
     weft.run(before, **JOB, steps=4, run_dir=tmp_path)
     weft.resume(tmp_path, task=after, steps=8)
     assert distance(final_parameters(tmp_path), reference((before, 0, 4), (after, 4, 8))) < EQUAL
@@ -219,7 +219,7 @@ def test_saved_state_does_not_override_a_change(tmp_path, before, after):
 
 @pytest.mark.full
 @pytest.mark.parametrize("options", [{"compress": "topk:0.5"}, {"combine": "median"}], ids=["topk", "median"])
-def test_momentum_moves_between_the_exchange_and_the_optimizer(tmp_path, options):
+def test_momentum_survives_hyperparameter_changes_with_topk_or_median(tmp_path, options):
     # The model is too small to be compressed, and the median of equal gradients is their mean.
     class Repeated(FullBatch):
         def loss(self, model, batch):
@@ -241,7 +241,7 @@ def test_a_new_plateau_scheduler_does_not_inherit_a_decayed_rate(tmp_path):
 
 
 @pytest.mark.full
-def test_a_scheduler_is_compared_at_the_length_of_the_run(tmp_path):
+def test_scheduler_change_is_detected_with_the_actual_total_steps(tmp_path):
     def task_with_warmup(fraction):
         class WithWarmup(FullBatch):
             def schedule(self, optimizer, total_steps):
@@ -258,7 +258,7 @@ def test_a_scheduler_is_compared_at_the_length_of_the_run(tmp_path):
 
 
 @pytest.mark.full
-def test_a_requeued_job_runs_its_next_stage(tmp_path, monkeypatch):
+def test_requeued_batch_job_can_extend_the_run_with_a_new_learning_rate(tmp_path, monkeypatch):
     def resume(requeued, task, steps):
         launch = Launch(batch_job="7", requeued=requeued)
         monkeypatch.setattr("weft.driver.api.this_launch", lambda agents: launch)
@@ -272,7 +272,7 @@ def test_a_requeued_job_runs_its_next_stage(tmp_path, monkeypatch):
 
 
 @pytest.mark.full
-def test_unusual_options_are_recorded(tmp_path):
+def test_task_options_of_non_json_types_are_recorded(tmp_path):
     class AttributeDict(dict):
         __getattr__ = dict.__getitem__
 
@@ -370,7 +370,7 @@ def test_a_restarted_job_keeps_its_hyperparameters(tmp_path, source, monkeypatch
 
 
 @pytest.mark.full
-def test_a_run_without_a_record_says_which_learning_rate_applies(tmp_path, source):
+def test_resume_without_origin_json_keeps_the_saved_learning_rate_and_notes_it(tmp_path, source):
     run = tmp_path / "run"
     interrupt(source, run)
     (run / "origin.json").unlink()
@@ -382,7 +382,7 @@ def test_a_run_without_a_record_says_which_learning_rate_applies(tmp_path, sourc
 
 
 @pytest.mark.multiprocess
-def test_the_record_has_all_options_and_the_users_commit(tmp_path, source):
+def test_origin_records_task_options_and_the_git_commit(tmp_path, source):
     def git(*args):
         command = ["git", "-c", "user.name=u", "-c", "user.email=u@example.invalid", *args]
         return subprocess.check_output(command, cwd=tmp_path, text=True, timeout=60).strip()
@@ -441,7 +441,7 @@ def test_a_rejected_resume_leaves_the_run_finished(tmp_path):
 
 
 @pytest.mark.full
-def test_a_run_that_stopped_early_needs_another_rule(tmp_path):
+def test_resume_after_early_stopping_requires_changing_stop_early(tmp_path):
     weft.run(FullBatch(), **JOB, steps=9, eval_every=1, stop_early="loss:min_delta=9", run_dir=tmp_path)
     with pytest.raises(RunFolderError, match="more patience"):
         weft.resume(tmp_path, task=FullBatch(), steps=20)
@@ -459,7 +459,7 @@ def test_a_private_run_cannot_be_extended(tmp_path):
 
 
 @pytest.mark.multiprocess
-def test_a_restart_has_the_initial_weights_after_the_parent_is_deleted(tmp_path):
+def test_restart_keeps_init_from_weights_after_the_source_run_is_deleted(tmp_path):
     class DeleteParent(weft.Observer):
         def on_plan(self, plan):
             shutil.rmtree(tmp_path / "parent")

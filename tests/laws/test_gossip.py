@@ -210,7 +210,7 @@ def test_push_sum_on_a_directed_graph_weights_peers_equally(tmp_path: Path) -> N
 
 
 @pytest.mark.full
-def test_evaluations_and_saves_change_nothing(tmp_path: Path) -> None:
+def test_evaluation_and_checkpointing_do_not_change_the_result(tmp_path: Path) -> None:
     whole = train(tmp_path / "a", Odd(), 3, Gossip(graph="ring"), batch=17)
     asked = train(tmp_path / "b", Odd(), 3, Gossip(graph="ring"), batch=17, eval_every=3, save_every=5)
     assert distance(asked, whole) == 0

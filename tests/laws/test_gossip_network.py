@@ -130,7 +130,7 @@ def test_training_continues_after_losing_one_of_six_peers(tmp_path: Path, option
 
 
 @pytest.mark.parametrize("graph", ["torus", "regular:3"])
-def test_a_graph_that_is_impossible_for_the_survivors_is_replaced(graph: str) -> None:
+def test_graph_is_replaced_if_the_surviving_peers_cannot_form_it(graph: str) -> None:
     with pytest.raises(weft.WeftError):
         make_graph(graph, 5, 3)
     assert Gossip(graph=graph).among(6).graph == graph

@@ -171,7 +171,7 @@ def test_lone_survivor_readmits_a_restarted_peer(tmp_path: Path) -> None:
 
 
 @pytest.mark.multiprocess
-def test_a_peer_that_joined_carries_the_model_while_all_others_are_restarted(tmp_path: Path, thread_pool: Any) -> None:
+def test_joined_peer_keeps_the_run_alive_while_all_others_restart(tmp_path: Path, thread_pool: Any) -> None:
     """It cannot write checkpoints, so one of the others has to lead again."""
     run_dir, task, pids = tmp_path / "run", Paced(tmp_path, 3), []
 
@@ -196,8 +196,8 @@ def test_a_peer_that_joined_carries_the_model_while_all_others_are_restarted(tmp
 
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL], ids=lambda number: number.name)
-def test_a_waiting_peer_ends_with_the_first_host(tmp_path: Path, number: int) -> None:
-    """The deadline is far longer than this test waits."""
+def test_peer_waiting_for_quorum_exits_when_the_launcher_stops(tmp_path: Path, number: int) -> None:
+    """The run's timeout is far longer than this test waits, so it cannot cause the exit."""
     weft_command, run_dir = [sys.executable, "-m", "weft"], tmp_path / "run"
     begins = "run digits-mlp --pattern gossip --workers 2 --min-workers 4 --max-workers 4 --deadline 600"
     with contextlib.ExitStack() as stack:
@@ -285,7 +285,7 @@ def test_joined_peers_stay_until_the_end(tmp_path: Path, thread_pool: Any) -> No
 
 
 @pytest.mark.multiprocess
-def test_a_newcomer_does_not_wait_for_the_next_round(tmp_path: Path, thread_pool: Any) -> None:
+def test_new_peer_is_admitted_before_the_next_gossip_round(tmp_path: Path, thread_pool: Any) -> None:
     def end(event: Event) -> None:
         raise ZeroDivisionError
 

@@ -88,7 +88,7 @@ def test_divided_stream_yields_each_example_once_and_resumes_exactly(tmp_path, k
     assert len(disturbed.records()) == 3 + 8  # the workers, and a loader for each shard
 
 
-def test_resume_of_a_divided_stream_replays_nothing_but_the_current_chunks(tmp_path):
+def test_resume_of_a_divided_stream_rereads_only_the_current_chunks(tmp_path):
     trial = Trial(tmp_path / "trial", "ordered")
     with pytest.raises(MemberFailed):
         trial.run(**DIVIDED, loaders=0, save_every=15, faults=[kill(rank=1, step=16)])

@@ -130,7 +130,7 @@ def test_every_pattern_trains_on_the_batches_of_its_loaders(tmp_path, pattern, o
         ({"dataset": "Curriculum"}, ""),
     ],
 )
-def test_a_failed_or_outdated_loader_changes_nothing(tmp_path, options, warning):
+def test_failed_or_stale_loader_does_not_change_the_result(tmp_path, options, warning):
     options = {"dataset": "Faulty"} | options
     found = train(tmp_path, options=options, loaders=3, deadline_s=9)
     assert max_abs_difference(found, train(tmp_path, name="0", options=options, loaders=0)) == 0
@@ -169,14 +169,14 @@ def test_a_dataset_with_its_own_state_is_loaded_in_the_worker_and_restored(tmp_p
     ("dataset", "pattern", "is_saved"),
     [("Hidden", "allreduce", False), ("OwnGenerators", "ps", False), ("OwnGenerators", "localsgd", True)],
 )
-def test_the_plan_names_state_that_is_not_saved(tmp_path, dataset, pattern, is_saved):
+def test_plan_notes_dataset_state_that_is_not_checkpointed(tmp_path, dataset, pattern, is_saved):
     train(tmp_path, options={"dataset": dataset}, pattern=pattern, cluster="inprocess", steps=1)
     plan = json.loads((tmp_path / "run" / "run" / "plan.json").read_text())
     assert any("Checkpoints do not hold the state" in note for note in plan["notes"]) != is_saved
     assert plan["choices"]["loaders"].endswith("which is saved)") == is_saved
 
 
-def test_a_run_of_an_earlier_version_keeps_its_random_numbers(tmp_path):
+def test_run_from_an_earlier_version_resumes_with_legacy_seeding(tmp_path):
     """Those versions seeded torch at each step, and Python and NumPy once."""
     with pytest.raises(MemberFailed):
         train(tmp_path, workers=1, cluster="inprocess", save_every=0, faults=[raise_error(rank=0, step=1)])
@@ -209,7 +209,7 @@ class Recorded(Augmenting):
 
 
 @pytest.mark.parametrize("privacy", [{}, {"privacy": {"kind": "client", "epsilon": 8, "delta": 0.01}}])
-def test_the_operating_system_seeds_the_augmentation_of_a_private_run(tmp_path, privacy):
+def test_private_run_seeds_augmentation_from_os_entropy(tmp_path, privacy):
     options = {"clients": 2, "rounds": 1} | privacy
     for name in "ab":
         task = Recorded(str(tmp_path / name))
@@ -255,7 +255,7 @@ class Table(Regression):
 
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("kind", ["transform", "format", "padded"])
-def test_hugging_face_datasets_work_as_they_are(tmp_path, kind):
+def test_hugging_face_datasets_work_unmodified(tmp_path, kind):
     found = train(tmp_path, Table(kind), loaders=2)
     assert not warnings_of(tmp_path / "run")
     if kind == "padded":

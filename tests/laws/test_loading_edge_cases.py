@@ -90,7 +90,7 @@ class CountsEpochs(Rows, IterableDataset):
 
 
 class KeepsItsEnd(CountsEpochs):
-    """Its state after a pass is the end of that pass, from which it yields nothing."""
+    """Its state after an epoch points at the end of the data, so it yields nothing once that state is restored."""
 
     start = 0
 
@@ -148,7 +148,7 @@ def test_auto_starts_no_loaders_for_a_growing_vocabulary(tmp_path):
     assert not events_of(tmp_path / "run", "loaders")
 
 
-def test_a_change_of_a_shared_value_is_found():
+def test_dataset_state_detects_a_changed_multiprocessing_value():
     dataset = Rows([])
     dataset.scale = multiprocessing.Value("d", 1.0)
     state = DatasetState(train=dataset)

@@ -67,7 +67,7 @@ def test_equals_plain_pytorch(tmp_path, pattern, optimizer, settings):
     assert distance(found, reference(optimizer, settings)) <= EQUAL
 
 
-def test_every_pattern_has_a_row():
+def test_every_pattern_has_a_test_case():
     assert {case.values[0].name for case in EXACT} == set(PATTERNS)
 
 

@@ -169,7 +169,7 @@ def test_each_gradient_is_applied_once_within_the_staleness_bound(tmp_path: Path
 
 @pytest.mark.smoke
 @pytest.mark.parametrize("staleness", rest_full([2, "none"]))
-def test_no_gradient_is_stale_before_start(tmp_path: Path, staleness: Any) -> None:
+def test_no_gradient_is_stale_before_the_start_step(tmp_path: Path, staleness: Any) -> None:
     expected = train_reference(Regression(), steps=12, batch=24, run_seed=3, clip=0.5)
     pattern = ParameterServer(servers=2, staleness=staleness, start=12, clip_norm=0.5)
     settings: dict[str, Any] = {"batch": 24, "faults": [slow(rank=1, factor=4)]}
@@ -283,7 +283,7 @@ def test_ahead_computes_gradients_at_extrapolated_parameters(
     reported = [e.values["loss"] for e in read_events(RunFolder(tmp_path / "run").events) if e.kind == "eval"]
     assert reported[-1] == pytest.approx(loss, rel=1e-6)
     plain = train_reference(Regression(kind), steps=STEPS, batch=24, run_seed=3)
-    assert distance(found, plain) > 1e-4, "it read what was there"
+    assert distance(found, plain) > 1e-4, "the parameters were not extrapolated"
 
 
 @pytest.mark.multiprocess
@@ -591,7 +591,7 @@ def test_worker_keeps_shared_parameters_for_a_second_local_batch(tmp_path: Path)
 
 
 class Writes(LargeTensors):
-    """Its loss writes to a parameter, from its call number ``first`` in a process on, and may restore it."""
+    """Its loss writes to a parameter, starting at call number ``first`` in each process, and may restore it."""
 
     def __init__(self, first: int, restores: bool) -> None:
         super().__init__()

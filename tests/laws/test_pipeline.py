@@ -51,7 +51,7 @@ def test_random_numbers_do_not_depend_on_stages_or_schedule(tmp_path: Path) -> N
         pattern = Pipeline(schedule=name, microbatches=4)
         assert distance(train(tmp_path / f"{name}-{workers}", Noisy(), pattern, workers), expected) <= EQUAL
     others = train(tmp_path / "others", Noisy(), Pipeline(schedule="gpipe", microbatches=4), 2, seed=4)
-    assert distance(others, expected) > 1e-3, "nothing was drawn"
+    assert distance(others, expected) > 1e-3, "the seed had no effect"
 
 
 @pytest.mark.multiprocess
@@ -213,7 +213,7 @@ class SmallEvaluationBatches(Regression):
     """Asserts that evaluation batches are small."""
 
     def evaluate(self, model: nn.Module, batch: Any) -> dict[str, Any]:
-        assert len(batch[0]) <= 4 * 3, "four micro-batches of a share"
+        assert len(batch[0]) <= 4 * 3, "at most four micro-batches of a local batch"
         return super().evaluate(model, batch)
 
 

@@ -1,4 +1,4 @@
-"""Workers that have no room for a pretrained model still load their shares of it, and train like a single process."""
+"""Workers with too little memory for a pretrained model load only their shards, and train like a single process."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def folder(tmp_path_factory):
         ),
     ],
 )
-def test_workers_load_only_their_shares(folder, tmp_path, pattern, faults):
+def test_workers_load_only_their_shards(folder, tmp_path, pattern, faults):
     task = Adapted(folder, tmp_path / "preflight")
     settings = {"workers": 4, "dtype": "float64", "steps": 2, "batch": 4, "seed": 3, "save_every": 1}
     weft.run(task, pattern, run_dir=tmp_path / "run", faults=faults, restarts=len(faults), **settings)

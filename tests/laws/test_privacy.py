@@ -202,7 +202,7 @@ def test_secure_aggregation_equals_the_plain_run(tmp_path, task, workers, option
 
 
 @pytest.mark.full
-def test_a_round_below_the_threshold_changes_nothing(tmp_path):
+def test_secure_round_with_too_few_clients_leaves_the_model_unchanged(tmp_path):
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         options = {"secure": Secure(True, threshold=5), "stragglers": 0.1, "server": "momentum", "rounds": 8}
@@ -322,7 +322,7 @@ def test_bad_options_are_rejected_with_the_reason(options, message):
         (Freezing(), {"privacy": "example"}, "still add noise"),
     ],
 )
-def test_bad_input_fails_before_anything_is_released(tmp_path, task, options, message):
+def test_invalid_privacy_setup_fails_before_any_checkpoint(tmp_path, task, options, message):
     with pytest.raises(weft.WeftError, match=message):
         run(tmp_path, task, **options)
     assert not list(tmp_path.glob("checkpoints/step-*"))

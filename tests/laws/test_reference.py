@@ -200,5 +200,5 @@ def test_equals_one_process(
         assert largest(step["difference"] for step in event.values["steps"]) <= EQUAL
 
 
-def test_every_pattern_has_a_row_in_the_smoke_tier() -> None:
+def test_every_pattern_has_a_test_case_in_the_smoke_tier() -> None:
     assert {case.values[1].name for case in CASES if pytest.mark.smoke in case.marks} == set(PATTERNS)

@@ -190,7 +190,7 @@ class WaitsForFullDisk(LargeTensors):
 
 
 @pytest.mark.multiprocess
-def test_a_disk_that_stays_full_fails_the_last_checkpoint_and_loses_none(disk: Path, monkeypatch) -> None:
+def test_full_disk_fails_the_final_save_but_keeps_earlier_checkpoints(disk: Path, monkeypatch) -> None:
     monkeypatch.setattr("weft.driver.supervision.background_saver.DISK_WAITS", 0)
     task = WaitsForFullDisk(disk / "ballast")
     expected = train_reference(task, steps=STEPS, batch=24, run_seed=3)
@@ -202,7 +202,7 @@ def test_a_disk_that_stays_full_fails_the_last_checkpoint_and_loses_none(disk: P
     assert saved_steps(disk / "run") == [4]
     (disk / "ballast").write_bytes(b"")
     weft.resume(disk / "run", task=task, keep=1)
-    assert not list((disk / "run" / "checkpoints").glob(".*")), "what was half written is removed"
+    assert not list((disk / "run" / "checkpoints").glob(".*")), "partial saves must be removed"
     assert distance(final_parameters(disk / "run"), expected) <= EQUAL
 
 
@@ -415,7 +415,7 @@ class PartialPush(Constant):
                 if isinstance(message, messages.Push) and message.shard == 1:
                     if self.within:  # send only what fits in the socket buffer
                         send(connection, server, message, payload)
-                        assert connection.endpoint._num_queued(server), "all of it went: it is no half"  # type: ignore[attr-defined]
+                        assert connection.endpoint._num_queued(server), "the push was sent in full"  # type: ignore[attr-defined]
                     time.sleep(0.2)  # let the push to the first server arrive
                     os.kill(os.getpid(), signal.SIGKILL)
                 return send(connection, server, message, payload)

@@ -508,13 +508,13 @@ REJECTED = [
 
 #: Settings that need several hosts, a client or bad data. Their tests cannot pass if they are ignored.
 TESTED_ELSEWHERE = {
-    "init_from": test_continuing.test_every_pattern_starts_from_another_run_and_adopts_changes,
+    "init_from": test_continuing.test_every_pattern_supports_init_from_and_changed_options,
     "skip_bad_steps": test_replays.test_bad_steps_are_named_and_then_skipped_as_in_a_plain_loop,
     "loaders": test_loaders.test_two_workers_with_loaders_equal_a_plain_loop,
     "hosts": test_hosts_faults.test_a_run_survives_the_loss_of_a_host_and_its_disk,
     "env": test_agents_edge_cases.test_hosts_get_the_code_and_variables_of_the_launcher_and_wait_while_it_is_suspended,
     "insecure": test_torchrun.test_two_hosts_end_with_the_parameters_of_local,
-    "metrics_port": test_exporters.test_prometheus_scrapes_a_run_that_goes,
+    "metrics_port": test_exporters.test_prometheus_scrapes_a_running_job,
 }
 JOIN_SETTINGS = {"min_workers", "max_workers", "join_at", "key"}
 

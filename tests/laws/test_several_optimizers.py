@@ -72,7 +72,7 @@ def test_muon_accepts_a_matrix_with_fewer_rows_than_workers():
     prepare(WithMuon(), weft.Sharded(), 2)
 
 
-def test_one_cycle_finds_the_momentum_that_all_optimizers_have():
+def test_one_cycle_lr_accepts_several_optimizers_that_all_have_betas():
     class OneCycle(Regression):
         def optimizer(self, params):
             return torch.optim.Adam(params[::2]), AdamW(params[1::2])

@@ -51,7 +51,7 @@ for batch in loader:
 
 @pytest.mark.full
 @pytest.mark.multiprocess
-def test_a_script_stores_its_base_once_although_another_frozen_tensor_changes(tmp_path):
+def test_script_saves_the_frozen_base_once_even_if_another_frozen_tensor_changes(tmp_path):
     script = tmp_path / "train.py"
     script.write_text(TEACHER_SCRIPT)
     weft_command("launch", "--workers", "1", "--run-dir", str(tmp_path / "run"), str(script), check=True)

@@ -93,7 +93,7 @@ def test_a_large_model_gets_several_microbatches(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("grain", "stored"), [(0, {}), (GRAIN_BYTES, {"grain_bytes": 1})], ids=["no stored grain", "another estimate"]
 )
-def test_a_resume_keeps_the_microbatches(
+def test_resume_keeps_the_number_of_microbatches(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, grain: int, stored: dict[str, int]
 ) -> None:
     """Dropout masks are keyed by micro-batch, so another number would change the result."""
@@ -116,6 +116,6 @@ class FedBack(Regression):
         return super().loss(model, (model[0](x + model(x))[:, :6], y))
 
 
-def test_a_layer_may_compute_the_input_of_a_small_model(tmp_path: Path) -> None:
+def test_small_sharded_model_allows_calling_a_layer_outside_forward(tmp_path: Path) -> None:
     expected = train_reference(FedBack(), steps=STEPS, batch=24, run_seed=3)
     assert distance(train(tmp_path, FedBack(), weft.Sharded(), 2), expected) <= 1e-9

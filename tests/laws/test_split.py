@@ -91,7 +91,7 @@ def test_sequence_parallelism_changes_neither_dropout_nor_validation(tmp_path: P
     assert distance(final_parameters(on.run_dir), final_parameters(off.run_dir)) <= EQUAL
     assert on.metrics == pytest.approx(off.metrics, rel=EQUAL)
     plain = train_reference(ShortSequences(), steps=STEPS, batch=24, run_seed=3)
-    assert distance(final_parameters(on.run_dir), plain) > 1e-3, "nothing was dropped"
+    assert distance(final_parameters(on.run_dir), plain) > 1e-3, "dropout had no effect"
 
 
 @pytest.mark.multiprocess

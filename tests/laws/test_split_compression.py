@@ -99,7 +99,7 @@ class Replanned(Compressible):
 
 
 @pytest.mark.multiprocess
-def test_transport_change_keeps_the_stages_that_own_residuals(tmp_path: Path) -> None:
+def test_transport_change_on_resume_keeps_the_pipeline_layout(tmp_path: Path) -> None:
     pattern = dataclasses.replace(compressed("data x pipeline", "topk:0.05"), schedule="auto")
     with pytest.raises(MemberFailed):
         train(tmp_path / "run", Compressible(), pattern, 4, save_every=4, steps=10, faults=[kill(rank=1, step=7)])

@@ -143,7 +143,7 @@ class HalvesLearningRate(Task):
 
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("pattern", [AllReduce(shared_step="on"), Sharded()], ids=lambda p: p.name)
-def test_warns_about_diverging_learning_rates_without_replicas_to_compare(tmp_path: Path, pattern: Pattern) -> None:
+def test_warns_about_diverging_learning_rates_with_a_sharded_optimizer(tmp_path: Path, pattern: Pattern) -> None:
     with pytest.warns(UserWarning, match="the workers' learning rates.* differ"):
         weft.run(
             HalvesLearningRate(),

@@ -118,7 +118,7 @@ def test_each_stream_example_is_used_once_per_epoch_across_kills_and_resizes(tmp
     weft.run(**job(tmp_path / "alone", "shuffled"), workers=1, steps=50)
     alone = WorkerLogs(tmp_path / "alone" / "run", tmp_path / "alone" / "notes").draws
     together = {step: {0: [i for rank in sorted(draw) for i in draw[rank]]} for step, draw in notes.draws.items()}
-    assert together == alone, "global batches do not depend on the world"
+    assert together == alone, "global batches must not depend on the world size"
 
 
 def shards_of(data: str) -> Shards:
@@ -170,7 +170,7 @@ def test_resume_names_a_changed_or_missing_file(tmp_path: Path) -> None:
     assert weft.resume(tmp_path / "run", task=WithData(shards_of(data))).steps == 27
 
 
-def test_a_file_that_changes_during_a_run_is_named(tmp_path: Path) -> None:
+def test_file_modified_during_a_run_is_named_in_the_error(tmp_path: Path) -> None:
     data = write_shards(tmp_path / "data", SIZES, "npy")
 
     class ModifiesFile:
@@ -373,7 +373,7 @@ def test_endless_validation_stream_is_rejected(tmp_path: Path, monkeypatch: pyte
     assert_rejected(DataError, "validation stream Counting exceeds 100", "take(", task=task, tmp_path=tmp_path)
 
 
-def test_data_loaders_are_rejected_with_the_change_to_make(tmp_path: Path) -> None:
+def test_data_loaders_are_rejected_with_a_suggested_fix(tmp_path: Path) -> None:
     loader = torch.utils.data.DataLoader(TensorDataset(torch.arange(20)), batch_size=4)
     words = ["is a DataLoader", "+ return train_set, validation_set", "--loaders replaces num_workers"]
     assert_rejected(TaskError, *words, task=WithData(loader, loader), tmp_path=tmp_path)

@@ -139,7 +139,7 @@ def test_a_resume_with_rounds_in_flight_is_bit_exact(tmp_path, options, workers)
 
 @pytest.mark.full
 @pytest.mark.parametrize("change", [{"workers": 3}, {"pattern": "allreduce"}, {"pattern_options": {"fragments": 3}}])
-def test_a_resume_with_another_layout_names_what_it_drops(tmp_path, change):
+def test_resume_with_another_layout_notes_the_dropped_state(tmp_path, change):
     folder = interrupt(tmp_path, replace(STREAMING, compress="sign"))
     assert weft.resume(folder, task=Normalized(), **change).steps == STEPS
     assert "since each fragment's last round" in (folder / "plan.json").read_text()
@@ -171,7 +171,7 @@ class Killed(Normalized):
 
 @pytest.mark.multiprocess
 @pytest.mark.parametrize(("link", "save_every"), [pytest.param("auto", 7, marks=pytest.mark.ci), ("gloo", None)])
-def test_a_kill_while_a_round_is_in_flight_ends_bit_equal(tmp_path, link, save_every):
+def test_recovery_from_a_kill_during_a_round_is_bit_exact(tmp_path, link, save_every):
     pattern = replace(STREAMING, compress="topk:0.5:int2")
     marker = tmp_path / "killed"
     kill_at = 17 if save_every else 15  # a snapshot may come at any step, and would wait for the held-back round
@@ -191,6 +191,6 @@ def test_invalid_schedules_are_rejected(options):
 
 
 @pytest.mark.full
-def test_early_stopping_cannot_see_the_same_averages_twice(tmp_path):
+def test_early_stopping_rejects_repeated_evaluation_of_the_same_averages(tmp_path):
     with pytest.raises(ConfigError, match="plateau"):
         run(tmp_path, Regression(), eval_every=2, stop_early="loss")

@@ -172,7 +172,7 @@ def test_integer_buffers_can_decrease(pattern: Pattern, workers: int, tmp_path: 
 
 
 @pytest.mark.parametrize("sign", [1, -1])
-def test_gossip_saves_the_largest_integer_of_all_peers(sign: int, tmp_path: Path) -> None:
+def test_gossip_saves_the_maximum_of_an_integer_buffer_over_peers(sign: int, tmp_path: Path) -> None:
     class Largest(FullBatch):
         def model(self) -> nn.Module:
             model = super().model()

@@ -1,4 +1,4 @@
-"""Those who keep other cores busy while something is timed are there, and are gone, whatever happens."""
+"""The processes of ``background_load`` run during a measurement, and always exit afterwards."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def run(marks: Path, count: int, then: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.multiprocess
-def test_they_work_beside_us_and_are_gone(tmp_path: Path) -> None:
+def test_load_processes_run_inside_the_context_and_then_exit(tmp_path: Path) -> None:
     found = run(tmp_path, 3, "pass")
     assert found.stdout.splitlines() == ["beside 3", "alone"], found.stderr
     assert all(is_gone(int(path.name)) for path in tmp_path.iterdir())
@@ -61,7 +61,7 @@ def test_they_work_beside_us_and_are_gone(tmp_path: Path) -> None:
 
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("then", ["raise SystemExit(3)", "os.kill(os.getpid(), 9)"])
-def test_they_go_with_us(tmp_path: Path, then: str) -> None:
+def test_load_processes_exit_with_their_parent(tmp_path: Path, then: str) -> None:
     found = run(tmp_path, 2, then)
     assert found.returncode in (3, -signal.SIGKILL)
     assert len(list(tmp_path.iterdir())) == 2
@@ -69,15 +69,15 @@ def test_they_go_with_us(tmp_path: Path, then: str) -> None:
 
 
 @pytest.mark.multiprocess
-def test_one_that_fails_is_no_harm(tmp_path: Path) -> None:
-    """It ends there, not here: nothing of us goes on twice."""
+def test_error_in_a_load_process_does_not_affect_the_parent(tmp_path: Path) -> None:
+    """The child exits on the error, and does not go on to run the parent's code a second time."""
     code = "from weft.machine.child_processes import background_load\nwith background_load(2, lambda: 1 / 0):\n    print('once', flush=True)\nprint('end', flush=True)"
     found = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=False)
     assert found.stdout.splitlines() == ["once", "end"]
     assert found.returncode == 0
 
 
-def test_nobody_beside_us_is_no_fork(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_zero_load_processes_do_not_fork(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "fork", lambda: pytest.fail("forked"))
     with background_load(0, lambda: None):
         pass

@@ -12,7 +12,7 @@ import pytest
 from weft.machine.resource_limits import memory_left, usable_cores
 
 GB = 1 << 30
-NO_LIMIT = 9223372036854771712  # what version 1 says
+NO_LIMIT = 9223372036854771712  # how cgroup v1 reports "unlimited"
 V2 = "30 24 0:26 {root} {place} rw,nosuid shared:9 - cgroup2 cgroup2 rw,nsdelegate"
 CPU = "31 24 0:27 {root} {place} rw,nosuid shared:9 - cgroup cgroup rw,cpu,cpuacct"
 MEMORY = "32 24 0:28 {root} {place} rw,nosuid - cgroup cgroup rw,memory"
@@ -44,7 +44,7 @@ def test_a_machine_without_limits(tmp_path: Path) -> None:
     assert (usable_cores(tmp_path), memory_left(tmp_path)) == (64, 256 * GB)
 
 
-def test_a_container_sees_its_own_group_as_the_topmost(tmp_path: Path) -> None:
+def test_container_reads_limits_from_its_root_cgroup(tmp_path: Path) -> None:
     files = unified(
         "", cpu_max="150000 100000", memory_max=8 * GB, memory_current=3 * GB, memory_stat=f"anon 7\ninactive_file {GB}"
     )
@@ -52,7 +52,7 @@ def test_a_container_sees_its_own_group_as_the_topmost(tmp_path: Path) -> None:
     assert (usable_cores(tmp_path), memory_left(tmp_path)) == (1.5, 6 * GB)
 
 
-def test_the_limits_of_a_slurm_job_lie_above_its_tasks(tmp_path: Path) -> None:
+def test_slurm_limits_are_read_from_parent_cgroups(tmp_path: Path) -> None:
     job = "/system.slice/slurmstepd.scope/job_7"
     files = {
         **unified(job, cpu_max="max 100000", memory_max=16 * GB, memory_current=2 * GB, memory_stat="inactive_file 0"),
@@ -73,7 +73,7 @@ def test_the_limits_of_a_slurm_job_lie_above_its_tasks(tmp_path: Path) -> None:
         ("/../4f2a", "/", ""),
     ],
 )
-def test_version_1_has_a_tree_for_each_resource(tmp_path: Path, path: str, root: str, group: str) -> None:
+def test_cgroup_v1_has_a_hierarchy_per_resource(tmp_path: Path, path: str, root: str, group: str) -> None:
     cpu, memory = f"sys/fs/cgroup/cpu,cpuacct{group}", f"sys/fs/cgroup/memory{group}"
     files = {
         f"{cpu}/cpu.cfs_quota_us": 250_000,
@@ -96,7 +96,7 @@ def test_version_1_has_a_tree_for_each_resource(tmp_path: Path, path: str, root:
     assert (usable_cores(tmp_path), memory_left(tmp_path)) == (2.5, 2 * GB)
 
 
-def test_a_limit_that_is_reached_leaves_nothing(tmp_path: Path) -> None:
+def test_memory_left_is_zero_above_the_limit(tmp_path: Path) -> None:
     files = unified("/a", memory_max=GB, memory_current=GB + 4096, memory_stat="inactive_file 0")
     system(tmp_path, "0::/a", [V2.format(root="/", place="/sys/fs/cgroup")], files)
     assert memory_left(tmp_path) == 0

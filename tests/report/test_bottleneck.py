@@ -1,4 +1,4 @@
-"""The sentence that names the bottleneck: a table of runs whose limit is plain, and cures that exist."""
+"""The bottleneck diagnosis: a table of runs with an obvious bottleneck, and checks that the remedies exist."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ HERE = RunSetup(transport="tcp", cores=4, batch=96, patterns=("allreduce", "loca
 
 
 def worker(compute: float = 0, data: float = 0, wait: float = 0, skew: float = 0, **more: Any) -> MemberTotals:
-    """In ms a step."""
+    """Build a worker's totals from times in ms per step."""
     per_step: dict[str, Any] = {"exchange": 0.0, "messages": 0, "num_bytes": 0} | more
     return MemberTotals(
         steps=STEPS,
@@ -188,7 +188,7 @@ CASES: dict[str, tuple[list[MemberTotals], RunSetup, str, str]] = {
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_the_limit_is_named_with_a_remedy_that_exists(name: str, cli_options: set[str]) -> None:
+def test_the_bottleneck_is_named_with_a_valid_remedy(name: str, cli_options: set[str]) -> None:
     workers, setting, kind, text = CASES[name]
     found = diagnose(workers, setting)
     assert found.kind == kind
@@ -198,8 +198,8 @@ def test_the_limit_is_named_with_a_remedy_that_exists(name: str, cli_options: se
     assert_remedies_exist(found.text, setting, cli_options)
 
 
-def test_a_balanced_run_is_judged_by_its_last_shares() -> None:
-    """The waiting that new shares have taken away is no bottleneck any more, however long it lasted."""
+def test_diagnosis_uses_only_steps_since_the_last_rebalancing() -> None:
+    """Waiting that a rebalancing has eliminated is no longer the bottleneck, however long it lasted."""
     totals = RunTotals(2 * STEPS + 1)
 
     def kind_after(first: int, workers: list[MemberTotals]) -> str:
@@ -236,7 +236,7 @@ TIMES = st.floats(0, 1e3)
     st.booleans(),
     TIMES,
 )
-def test_any_numbers_give_a_sentence(
+def test_any_timings_give_a_diagnosis(
     workers: list[MemberTotals], transport: str, balanced: bool, saving_s: float
 ) -> None:
     setting = replace(HERE, transport=transport, balance="auto" if balanced else "none", saving_s=saving_s)
@@ -258,6 +258,6 @@ def assert_remedies_exist(text: str, setting: RunSetup, known: set[str]) -> None
         pick_cluster(value)
     before, *others = text.split("--pattern ")  # an option belongs to the pattern that was named last
     for pattern, clause in [(setting.pattern, before), *((c.split()[0], c) for c in others)]:
-        if pattern in PATTERNS:  # a cure names only patterns of ``setting.patterns``, which are those that exist
+        if pattern in PATTERNS:  # a remedy names only patterns in ``setting.patterns``, which all exist
             options = {option.name for option in describe(PATTERNS[pattern])}
             assert set(re.findall(r"-o (\w+)=", clause)) <= options

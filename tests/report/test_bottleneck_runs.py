@@ -1,8 +1,8 @@
-"""Real runs of real processes over sockets, each with one thing made slow: the result names it.
+"""Multi-process runs over sockets, each with one injected slowdown that the result must name.
 
-The task's work is sleeping, so that workers do not compete for cores and what is slow is what was made so. What was made
-slow costs a step 400 ms or more, so that a busy machine, which adds some 10 ms to an exchange, cannot outweigh it. How narrower
-cases are judged is tested without a clock, in test_bottleneck.py.
+The task sleeps instead of computing, so workers do not compete for cores and only the injected fault is slow. Each
+fault adds at least 400 ms per step, which outweighs the roughly 10 ms that a busy machine adds to an exchange. Closer
+cases are tested without a clock in test_bottleneck.py.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ pytestmark = pytest.mark.multiprocess
 
 COMPUTE_S = 0.02
 SLOW_S = 0.4
-SLOW_MS = r"([4-9]\d\d|[\d.]+e\+\d+) ms"  # what sleeps for 400 ms takes no less, and on a busy machine more
+SLOW_MS = r"([4-9]\d\d|[\d.]+e\+\d+) ms"  # at least 400 ms, and more on a busy machine
 
 
 class Sleeper(weft.Task):
-    """The work is ``COMPUTE_S`` a step for a third of a batch of 48; ``width`` squared is what travels."""
+    """A task that sleeps ``COMPUTE_S`` per step for a third of a batch of 48, and sends ``width`` squared values."""
 
     defaults = weft.Defaults(batch=48, steps=6, epochs=None)
 
@@ -70,7 +70,7 @@ CASES: dict[str, tuple[Sleeper, list[Fault], str]] = {
 
 @pytest.mark.ci
 @pytest.mark.parametrize("name", rest_full(["latency", "slow worker", "bandwidth", "slow loader"], keep=2))
-def test_what_was_made_slow_is_named(tmp_path: Path, name: str) -> None:
+def test_the_injected_slowdown_is_reported(tmp_path: Path, name: str) -> None:
     task, faults, said = CASES[name]
     result = weft.run(task, workers=3, link="tcp", save_every=0, loaders=0, faults=faults, run_dir=tmp_path / "run")
     assert re.match(said, result.bottleneck), result.bottleneck
@@ -88,8 +88,8 @@ def test_every_pattern_reports_its_times_and_its_bottleneck(tmp_path: Path, patt
     assert result.bottleneck
 
 
-def test_balance_gives_the_slow_worker_the_smallest_share(tmp_path: Path) -> None:
-    """Measured seconds reach the balancer. Which shares it makes of given seconds is tested in data/test_balance.py."""
+def test_balance_gives_the_slow_worker_the_smallest_local_batch(tmp_path: Path) -> None:
+    """Measured times reach the balancer. Its choice of batch sizes is tested in data/test_balance.py."""
     weft.run(
         Sleeper(),
         workers=3,

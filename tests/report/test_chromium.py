@@ -1,4 +1,4 @@
-"""The page in a real browser: it shows every section, asks the network for nothing, and has no complaint."""
+"""The report in a real browser: it shows every section, makes no network requests and logs no errors."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_the_page_in_chromium(tmp_path: Path, width: int, dark: bool) -> None:
 
 
 def test_the_checks_can_fail(tmp_path: Path) -> None:
-    """A page that asks the network and raises: the browser must tell."""
+    """The browser helper must detect a page that makes a request and raises an error."""
     page = tmp_path / "bad.html"
     with socket.socket() as closed, browser(tmp_path / "profile") as chromium:
         closed.bind(("127.0.0.1", 0))  # it does not listen, so the request fails

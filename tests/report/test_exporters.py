@@ -1,4 +1,4 @@
-"""TensorBoard's own reader and a real scrape over HTTP read back what a run told."""
+"""A run's metrics, read back with TensorBoard's own reader and with a real Prometheus scrape over HTTP."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def scalars(folder: Path, tag: str) -> dict[int, float]:
 
 @pytest.mark.ci
 @pytest.mark.multiprocess
-def test_tensorboard_reads_what_the_run_told(tmp_path: Path) -> None:
+def test_tensorboard_scalars_match_the_event_log(tmp_path: Path) -> None:
     result = weft.run("digits-mlp", workers=2, steps=40, eval_every=20, tensorboard=True, run_dir=tmp_path / "run")
     folder = tmp_path / "run" / "tensorboard"
     events = list(read_events(tmp_path / "run" / "events.jsonl"))
@@ -95,7 +95,7 @@ def scrape(address: str) -> dict[tuple[str, ...], float]:
 
 
 class Scraper(SilentObserver):
-    """Scrapes the run from within, while it goes."""
+    """An observer that scrapes the metrics endpoint while the run is in progress."""
 
     def __init__(self) -> None:
         self.address = ""
@@ -114,7 +114,7 @@ class Scraper(SilentObserver):
 
 @pytest.mark.ci
 @pytest.mark.multiprocess
-def test_prometheus_scrapes_a_run_that_goes(tmp_path: Path) -> None:
+def test_prometheus_scrapes_a_running_job(tmp_path: Path) -> None:
     scraper = Scraper()
     weft.run(
         "digits-mlp", workers=2, steps=40, save_every=20, metrics_port=0, run_dir=tmp_path / "run", observer=scraper
@@ -178,7 +178,7 @@ def test_exporters_keep_torch_out_of_the_launcher() -> None:
 
 
 @pytest.mark.full
-def test_a_resume_may_change_who_listens(tmp_path: Path) -> None:
+def test_a_resume_may_change_the_exporters(tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
     with pytest.raises(weft.WeftError):
         weft.run(
@@ -214,7 +214,7 @@ class Breaks:
     def close(self) -> None: ...
 
 
-def test_an_exporter_that_fails_is_told_and_left_out() -> None:
+def test_a_failing_exporter_is_disabled_with_a_warning() -> None:
     class Hears(SilentObserver):
         def __init__(self) -> None:
             self.kinds: list[str] = []

@@ -1,4 +1,4 @@
-"""What the report shows, against sums done by hand; downsampling and spreading by law."""
+"""The report's history compared with hand-computed sums, and property tests of downsampling and spreading."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def test_spreading_keeps_the_sum(amounts: list[tuple[float, float, float]], buck
     assert min(out) >= -1e-9
 
 
-def test_spreading_goes_by_overlap() -> None:
+def test_spreading_is_proportional_to_overlap() -> None:
     assert spread([(0.5, 2.5, 4.0)], 4.0, 4) == pytest.approx([1.0, 2.0, 1.0, 0.0])
 
 
@@ -68,7 +68,7 @@ def test_means_leave_out_what_is_not_finite() -> None:
     assert math.isnan(ys[1])
 
 
-def test_a_whole_run() -> None:
+def test_history_of_a_finished_run() -> None:
     h = History(finished_run_events())
     assert h.step == 40
     assert h.loss.values == [2.0 / (k + 1) for k in range(40)]
@@ -80,7 +80,7 @@ def test_a_whole_run() -> None:
     assert h.seconds == pytest.approx(2.4)
 
 
-def test_a_restart_takes_back_what_came_after_its_checkpoint() -> None:
+def test_a_restart_rolls_back_the_history_to_its_checkpoint() -> None:
     events = finished_run_events(steps=40)[:-3]
     events += [event("eval", 2.2, 0, 40, loss=9.0), event("failed", 2.3, 1, cause="killed by SIGKILL", traceback="")]
     events += [event("restarted", 2.4, attempt=1, from_step=25, reason="killed")]
@@ -94,7 +94,7 @@ def test_a_restart_takes_back_what_came_after_its_checkpoint() -> None:
     assert h.step == 27
 
 
-def test_the_pause_before_a_resume_is_no_time_of_the_run() -> None:
+def test_elapsed_time_excludes_the_pause_before_a_resume() -> None:
     first = [e for e in finished_run_events() if e.kind != "finished"]
     later = [event("plan", 10_000.0, text=""), event("resumed", 10_000.1, path="c", step=40), usage(10_000.2, 0, 7)]
     h = History([*first, *later])
@@ -117,12 +117,12 @@ def test_outcomes(end: list, writer: int | None, outcome: str) -> None:
     assert History([*finished_run_events()[:-1], *end]).outcome(writer) == outcome
 
 
-def test_work_is_placed_at_the_end_of_its_stretch() -> None:
-    """A tick tells of 0.16 s of work; the 2 s before it were an evaluation."""
+def test_work_is_placed_at_the_end_of_its_reporting_interval() -> None:
+    """The tick reports 0.16 s of work. The 2 s before it were spent on an evaluation."""
     h = History([event("plan", 0, text=""), event("started", 0, 0, pid=1), tick(2.16, 0, 1, [1.0])])
     (only,) = h.members["worker", 0].ticks
     assert (only.begin, only.end) == (pytest.approx(2.0), pytest.approx(2.16))
 
 
-def test_a_kind_of_the_future_is_passed_over() -> None:
+def test_unknown_event_kinds_are_ignored() -> None:
     assert History([event("a kind of the future", 0.0, color="red")]).marks == []

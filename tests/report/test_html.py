@@ -1,4 +1,4 @@
-"""The page of a run in every state: whole, self-contained, true to the events, and safe with hostile text."""
+"""The HTML report of a run in any state is well-formed, self-contained, accurate and escapes untrusted text."""
 
 from __future__ import annotations
 
@@ -167,7 +167,7 @@ def test_a_failed_run_leads_with_its_cause(tmp_path: Path) -> None:
     assert "Traceback of worker 1" in text
 
 
-def test_hostile_names_are_text(tmp_path: Path) -> None:
+def test_untrusted_names_are_escaped(tmp_path: Path) -> None:
     evil = '"><img src=x onerror=alert(1)>'
     page, text = page_of(
         tmp_path / "run", [*finished_run_events(), event("warning", 1.0, text=evil)], task=TaskRef(name=evil)
@@ -176,13 +176,13 @@ def test_hostile_names_are_text(tmp_path: Path) -> None:
     assert text.count(evil) >= 2
 
 
-def test_an_interrupted_run_says_how_to_go_on(tmp_path: Path) -> None:
+def test_an_interrupted_run_shows_the_resume_command(tmp_path: Path) -> None:
     _, text = page_of(tmp_path / "run", [*finished_run_events()[:-1], event("stopped", 3.0, 0, 40, reason="asked to")])
     assert "interrupted" in text
     assert f"weft resume {tmp_path / 'run'}" in text
 
 
-def test_a_run_that_is_still_going_says_so(tmp_path: Path) -> None:
+def test_a_locked_run_is_shown_as_running(tmp_path: Path) -> None:
     folder = make_folder(tmp_path / "run", finished_run_events()[:-3])
     assert "ended unexpectedly" in render(folder)
     with folder.locked():
@@ -190,10 +190,10 @@ def test_a_run_that_is_still_going_says_so(tmp_path: Path) -> None:
     assert "running" in text
     assert folder.writer() is None
     with (folder.path / LOCK).open() as file:
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)  # asking left no lock behind
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)  # the check released the lock
 
 
-def test_a_restart_shows_what_was_taken_back(tmp_path: Path) -> None:
+def test_a_restart_shows_the_rolled_back_steps(tmp_path: Path) -> None:
     events = [*finished_run_events()[:-3], event("failed", 2.2, 1, cause="killed by SIGKILL", traceback="")]
     events += [event("restarted", 2.4, attempt=1, from_step=20, reason="killed"), tick(3.0, 0, 21, [0.1] * 20)]
     page, text = page_of(tmp_path / "run", events)
@@ -222,14 +222,14 @@ def test_a_pattern_adds_its_own_section(tmp_path: Path, monkeypatch: pytest.Monk
         assert words in text
 
 
-def test_a_torn_last_line_is_no_reason_to_fail(tmp_path: Path) -> None:
+def test_a_truncated_last_event_is_tolerated(tmp_path: Path) -> None:
     folder = make_folder(tmp_path / "run", finished_run_events()[:-1])
     with folder.events.open("ab") as file:
         file.write(b'{"kind":"tic')
     assert "ended unexpectedly" in render(folder)
 
 
-def test_the_page_is_written_whole_or_not_at_all(tmp_path: Path) -> None:
+def test_the_page_is_written_atomically(tmp_path: Path) -> None:
     folder = make_folder(tmp_path / "run", finished_run_events())
     assert write_report(folder.path) == folder.path / "report.html"
     out = write_report(folder.path, tmp_path / "other.html")
@@ -241,8 +241,8 @@ def test_the_page_is_written_whole_or_not_at_all(tmp_path: Path) -> None:
     assert not list(tmp_path.rglob("*.part"))
 
 
-def test_what_is_not_finite_leaves_a_gap(tmp_path: Path) -> None:
-    """A line drawn across would tell of losses that never were."""
+def test_a_non_finite_loss_leaves_a_gap_in_the_curve(tmp_path: Path) -> None:
+    """A line across the gap would show losses that never occurred."""
     losses = [1.0] * 20 + [None] + [1.0] * 19
     page, _ = page_of(tmp_path / "run", finished_run_events(losses=losses))
     (path,) = re.findall(r'<path class="line c0" d="([^"]*)"/>', page[: page.index('id="time"')])[:1]
@@ -280,14 +280,14 @@ def test_time_axes_have_a_few_ticks(seconds: float) -> None:
         assert 2 <= len(axis.ticks) <= 8
 
 
-def test_time_axes_speak_of_minutes_and_hours() -> None:
+def test_time_axes_use_minutes_and_hours() -> None:
     assert [text for _, text in time_axis(600.0).ticks] == ["0 min", "2 min", "4 min", "6 min", "8 min", "10 min"]
     assert time_axis(20_000.0).ticks[1][1] == "1 h"
 
 
 @pytest.mark.smoke
-def test_members_tell_what_they_use_from_start_to_end(tmp_path: Path) -> None:
-    """Also in a run that is over in less than a second."""
+def test_workers_report_resource_usage_at_start_and_end(tmp_path: Path) -> None:
+    """This holds even for a run that takes less than a second."""
     weft.run("digits-mlp", cluster="inprocess", workers=2, steps=3, run_dir=tmp_path / "run")
     told = [e for e in read_events(tmp_path / "run" / "events.jsonl") if e.kind == "usage"]
     for member in range(2):
@@ -300,7 +300,7 @@ def test_members_tell_what_they_use_from_start_to_end(tmp_path: Path) -> None:
         assert last.values["cpu_percent"] > 0
 
 
-def test_cpu_is_what_the_process_computed_since_the_sample_before(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cpu_percent_covers_the_time_since_the_previous_sample(monkeypatch: pytest.MonkeyPatch) -> None:
     now = {"monotonic": 100.0, "process_time": 7.0}
     for name in now:
         monkeypatch.setattr(f"weft.machine.resource_usage.time.{name}", lambda name=name: now[name])

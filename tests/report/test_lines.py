@@ -1,4 +1,4 @@
-"""What several processes print at once comes to the screen in whole lines."""
+"""Concurrent output of several processes is printed in complete lines."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from weft.report.terminal import LINE_EVERY_S, LiveView, Printout
 
 
 def through(pieces: Iterable[bytes]) -> str:
-    """As the process that forks workers passes on what one has written."""
+    """Decode the pieces as the fork server does when it forwards a worker's output."""
     printed = OutputDecoder()
     return "".join([*map(printed.add, pieces), printed.end()])
 
@@ -35,8 +35,8 @@ words = st.text(st.characters(codec="utf-8", exclude_characters="\r\n"), min_siz
 
 @few_examples
 @given(st.lists(words, min_size=1), st.data())
-def test_lines_are_whole_however_they_are_cut(lines: list[str], data: st.DataObject) -> None:
-    """Also within a character, and without a last newline."""
+def test_lines_are_reassembled_from_arbitrary_chunks(lines: list[str], data: st.DataObject) -> None:
+    """Chunks may end inside a character, and the last line has no newline."""
     written = "\n".join(lines).encode()
     cuts = sorted(data.draw(st.lists(st.integers(0, len(written)))))
     pieces = [written[a:b] for a, b in zip([0, *cuts], [*cuts, len(written)], strict=True)]
@@ -44,7 +44,7 @@ def test_lines_are_whole_however_they_are_cut(lines: list[str], data: st.DataObj
     assert lines_of(through(pieces)) == lines
 
 
-def test_workers_do_not_break_each_other_s_lines() -> None:
+def test_partial_lines_of_different_workers_are_not_mixed() -> None:
     lines = LineBuffer()
     assert [lines.add(0, "epoch "), lines.add(1, "loss"), lines.add(0, "3\nep"), lines.add(1, " 2\n")] == [
         [],
@@ -87,7 +87,7 @@ def test_the_pipe_keeps_writes_apart() -> None:
     os.close(read)
 
 
-def test_a_line_without_end_is_bounded() -> None:
+def test_an_unterminated_line_uses_bounded_memory() -> None:
     lines = LineBuffer()
     for k in range(10_000):
         assert lines.add(0, f"\r{k:100}") == []
@@ -111,16 +111,16 @@ def test_long_lines_and_bars_on_a_narrow_terminal(interactive: bool) -> None:
     text = re.sub(r"\x1b\[[0-9;?]*[A-Za-z]", "", console.file.getvalue())  # type: ignore[attr-defined]
     for line in (f"0| {long}", "1| other", "0| 100%|###", "1| no end"):
         assert line in re.split(r"[\r\n]+", text)
-    assert "0|  30%|###" in text  # what stands there for long is shown, too
+    assert "0|  30%|###" in text  # a long-lived partial line is shown too
 
 
 @pytest.mark.parametrize("terminal", [False, True])
-def test_what_a_task_prints_before_there_is_a_plan(terminal: bool) -> None:
+def test_task_output_is_shown_before_the_plan_exists(terminal: bool) -> None:
     console = Console(file=io.StringIO(), force_terminal=terminal, width=40)
     printout = Printout(console)
     for piece in ("\rreading  10%", "\rreading 100%", "\n", "half", " a line\n"):
         printout.on_output(-1, piece)
     written = console.file.getvalue()  # type: ignore[attr-defined]
-    shown = [line.rpartition("\r\x1b[2K")[2] for line in written.split("\n")]  # what was erased is not
+    shown = [line.rpartition("\r\x1b[2K")[2] for line in written.split("\n")]  # drop erased text
     assert shown == ["reading 100%", "half a line", ""]
     assert ("reading  10%" in written) is terminal

@@ -1,4 +1,4 @@
-"""Summary against sums done by hand."""
+"""Summary compared with hand-computed sums."""
 
 import math
 from typing import Any
@@ -26,7 +26,7 @@ def summed(*events: Event) -> Summary:
     return summary
 
 
-def test_shares_bytes_and_steps_of_each_member() -> None:
+def test_time_fractions_bytes_and_steps_per_process() -> None:
     s = summed(
         ticks(0, 1, [1.0, 1.0], compute_s=3.0, exchange_s=0.5, wait_s=0.25, data_s=0.25, bytes_sent=100),
         ticks(1, 1, [1.0], compute_s=1.0, wait_s=1.0, bytes_sent=40),
@@ -42,13 +42,13 @@ def test_shares_bytes_and_steps_of_each_member() -> None:
     assert s.step == 4
 
 
-def test_members_are_told_apart_by_role() -> None:
+def test_processes_are_distinguished_by_role() -> None:
     server = Event(kind="ticks", role="server", member=0, step=1, values={"first": 1, "last": 1, "bytes_sent": 7})
     s = summed(ticks(0, 1, [1.0], bytes_sent=5), server)
     assert {key: m.bytes_sent for key, m in s.members.items()} == {("worker", 0): 5, ("server", 0): 7}
 
 
-def test_each_step_counts_once_in_the_curve_however_many_ranks_tell_it() -> None:
+def test_a_step_reported_by_several_ranks_counts_once_in_the_curve() -> None:
     s = summed(
         ticks(0, 1, [5.0, 4.0]),
         ticks(1, 1, [5.0, 4.0, 3.0]),
@@ -78,8 +78,8 @@ def test_a_loss_that_is_not_finite_shows_at_once_and_is_left_out_of_the_mean(bad
     assert s.loss == pytest.approx(4.0, rel=1e-12)
 
 
-def test_examples_per_s_go_by_the_clock_and_count_once() -> None:
-    """As a parameter server tells them, whose own work is a small part of the time, and as workers do, who tell the same."""
+def test_throughput_uses_wall_time_and_counts_examples_once() -> None:
+    """Covers a parameter server, which computes for a small part of the time, and workers that report the same count."""
     began = Event(kind="started", member=2, time=0.0)
     s = summed(
         began,
@@ -99,12 +99,12 @@ def test_examples_per_s_go_by_the_clock_and_count_once() -> None:
     assert s.speed.examples_per_s == 15.0
 
 
-def test_steps_per_s_goes_by_the_clock() -> None:
+def test_steps_per_s_uses_wall_time() -> None:
     s = summed(ticks(0, 1, [1.0], time=100.0), ticks(1, 1, [1.0], time=100.1), ticks(0, 2, [1.0] * 6, time=102.0))
     assert s.steps_per_s == 3.0
 
 
-def test_nothing_seen_is_zero_and_not_an_error() -> None:
+def test_an_empty_summary_reports_zeros() -> None:
     s = Summary()
     assert (s.step, s.speed.examples_per_s, s.steps_per_s, s.total.bytes_sent) == (0, 0.0, 0.0, 0)
     assert set(s.total.shares.values()) == {0.0}
@@ -112,7 +112,7 @@ def test_nothing_seen_is_zero_and_not_an_error() -> None:
     assert s.curve.points == []
 
 
-def test_a_restart_forgets_what_came_after_its_step_but_not_the_work() -> None:
+def test_a_restart_rolls_back_metrics_but_keeps_work_totals() -> None:
     s = summed(
         ticks(0, 1, [5.0, 4.0, 3.0, 2.0], bytes_sent=40),
         Event(kind="eval", step=2, values={"loss": 4.5, "accuracy": 0.5}),
@@ -153,7 +153,7 @@ def test_saves_starts_failures_and_warnings_are_kept() -> None:
 
 @few_examples
 @given(st.lists(st.floats(-100, 100), max_size=200))
-def test_curve_points_are_the_means_of_equal_stretches(values: list[float]) -> None:
+def test_curve_points_are_the_means_of_equal_bins(values: list[float]) -> None:
     curve = Curve(max_points=8)
     for value in values:
         curve.add(value)
@@ -165,7 +165,7 @@ def test_curve_points_are_the_means_of_equal_stretches(values: list[float]) -> N
 
 @few_examples
 @given(st.integers(0, 100), st.integers(0, 100))
-def test_a_truncated_curve_goes_on_as_if_the_rest_had_never_been(length: int, kept: int) -> None:
+def test_a_truncated_curve_continues_from_the_truncation_point(length: int, kept: int) -> None:
     curve = Curve(max_points=8)
     for _ in range(length):
         curve.add(3.0)
@@ -177,6 +177,6 @@ def test_a_truncated_curve_goes_on_as_if_the_rest_had_never_been(length: int, ke
     assert curve.points == pytest.approx([3.0] * len(curve.points))
 
 
-def test_an_odd_curve_is_refused() -> None:
+def test_odd_max_points_is_rejected() -> None:
     with pytest.raises(ValueError, match="max_points=7 is invalid"):
         Curve(max_points=7)

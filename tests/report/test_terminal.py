@@ -1,4 +1,4 @@
-"""What stands on the screen, read back as text."""
+"""Terminal output, read back as text."""
 
 import io
 import math
@@ -93,7 +93,7 @@ def result(**changes: Any) -> dict[str, Any]:
 # plan
 
 
-def test_plan_is_compact_and_tells_what_travels() -> None:
+def test_plan_is_compact_and_shows_the_communication_volume() -> None:
     text = text_of(render_plan(make_plan()))
     assert len(text.splitlines()) <= 25
     assert max(map(len, text.splitlines())) <= 80
@@ -112,7 +112,7 @@ def test_plan_is_compact_and_tells_what_travels() -> None:
     assert "buffers" not in flat  # nothing in them
 
 
-def test_members_that_do_the_same_share_a_row() -> None:
+def test_identical_workers_share_a_row() -> None:
     others = make_plan(8).members[1:]
     other = MemberPlan(role="worker", member=0, device="cpu", does="trains and saves", examples_per_step=8, memory={})
     assert "workers 0-7  cpu · 8 examples per step · trains" in text_of(render_plan(make_plan(8)))
@@ -122,7 +122,7 @@ def test_members_that_do_the_same_share_a_row() -> None:
     assert "52 MB workers 1-7: parameters" in text
 
 
-def test_what_it_would_take_is_told_of_networks_only() -> None:
+def test_transfer_times_are_shown_only_for_network_links() -> None:
     links = [LinkPlan(members="2 workers", transport="tcp", bytes_per_step=12_500_000, what="gradients")]
     times = "(1 s at 100 Mbit/s, 100 ms at 1 Gbit/s)"  # 12.5 MB are 100 Mbit
     assert times in " ".join(text_of(render_plan(make_plan(links=links))).split())
@@ -139,7 +139,7 @@ def test_links_that_carry_the_same_share_a_row() -> None:
     assert "worker 0 -> worker 1 … worker 2 -> worker 3 (3 links)" in flat
 
 
-def test_several_choices_stand_under_one_label() -> None:
+def test_automatic_choices_are_listed_under_one_label() -> None:
     text = text_of(render_plan(make_plan(choices={"link": "shm: one host", "device": "cpu: no GPU was found"})))
     assert "auto         link = shm: one host\n             device = cpu: no GPU was found\n" in text
 
@@ -155,7 +155,7 @@ def test_a_brief_plan_names_choices_without_their_reasons() -> None:
     assert "all workers on one host" not in brief
 
 
-def test_frozen_parameters_are_told() -> None:
+def test_plan_shows_the_trainable_parameter_count() -> None:
     assert "3.26M parameters (5,130 trainable)" in text_of(render_plan(make_plan(num_trainable=5130)))
 
 
@@ -167,7 +167,7 @@ def test_markup_in_a_plan_is_only_text() -> None:
 
 
 @pytest.mark.parametrize("force_terminal", [False, True])
-def test_not_interactive_means_no_control_code_whatever_happens(force_terminal: bool) -> None:
+def test_non_interactive_output_has_no_control_codes(force_terminal: bool) -> None:
     console = Console(file=io.StringIO(), force_terminal=force_terminal, width=80)
     clock = Clock()
     with LiveView(make_plan(), console, interactive=False, clock=clock) as view:
@@ -195,7 +195,7 @@ def test_not_interactive_means_no_control_code_whatever_happens(force_terminal: 
 
 
 @pytest.mark.parametrize("interactive", [False, True])
-def test_every_kind_is_accepted_also_as_read_back_from_the_log(interactive: bool, tmp_path: Path) -> None:
+def test_live_view_accepts_every_event_kind_read_from_the_log(interactive: bool, tmp_path: Path) -> None:
     log = EventLog(tmp_path / "events.jsonl")
     for kind, values in KINDS:
         log.write(Event(kind=kind, member=0, step=2, values=values))
@@ -232,7 +232,7 @@ def test_a_run_below_min_workers_shows_that_it_waits() -> None:
             assert "left" not in shown
 
 
-def test_the_picture_is_redrawn_at_most_four_times_a_second() -> None:
+def test_live_view_is_redrawn_at_most_four_times_a_second() -> None:
     clock = Clock()
     drawn: list[float] = []
     view = LiveView(make_plan(), Console(file=io.StringIO(), force_terminal=True), interactive=True, clock=clock)
@@ -247,7 +247,7 @@ def test_the_picture_is_redrawn_at_most_four_times_a_second() -> None:
     assert inside == [k * REFRESH_S for k in range(1, 7)]
 
 
-def test_the_picture_shows_progress_loss_evaluation_speed_and_every_member() -> None:
+def test_live_view_shows_progress_loss_evaluation_throughput_and_workers() -> None:
     clock = Clock()
     view = LiveView(make_plan(), Console(file=io.StringIO()), interactive=False, clock=clock)
     assert "starting: 0 of 2 processes are up" in text_of(view._render())
@@ -269,7 +269,7 @@ def test_the_picture_shows_progress_loss_evaluation_speed_and_every_member() -> 
         assert re.search(r"worker 1  █+▓+ +90 % +10 % +0 % +0 %", text)
 
 
-def test_of_many_members_the_mean_and_those_who_wait_least_are_shown() -> None:
+def test_many_workers_are_summarized_by_the_mean_and_the_stragglers() -> None:
     view = LiveView(make_plan(64), Console(file=io.StringIO()), interactive=False)
     for member in range(64):
         wait_s = 0.0 if member == 40 else 0.2
@@ -280,7 +280,7 @@ def test_of_many_members_the_mean_and_those_who_wait_least_are_shown() -> None:
 
 
 @pytest.mark.parametrize("fails", [False, True])
-def test_the_picture_goes_when_all_is_well_and_stays_when_not(fails: bool) -> None:
+def test_live_view_is_erased_on_success_and_kept_on_failure(fails: bool) -> None:
     console = Console(file=io.StringIO(), force_terminal=True, width=80)
     try:
         with LiveView(make_plan(), console, interactive=True) as view:
@@ -294,7 +294,7 @@ def test_the_picture_goes_when_all_is_well_and_stays_when_not(fails: bool) -> No
     assert (erase in tail) is not fails
 
 
-def test_warnings_and_failures_are_told_once() -> None:
+def test_warnings_and_failures_are_printed_once() -> None:
     console = Console(file=io.StringIO(), width=80)
     with LiveView(make_plan(), console, interactive=False) as view:
         for member in (1, 0):
@@ -343,7 +343,7 @@ def test_closing_summary_of_a_finished_run() -> None:
     assert re.search(r"[\u2801-\u28ff].* 2\.390 \(mean of the last 50 steps\)$", text, flags=re.MULTILINE)
 
 
-def test_shares_and_bottleneck_stand_in_the_live_view_and_at_the_end() -> None:
+def test_local_batches_and_bottleneck_are_displayed() -> None:
     summary = closed()
     summary.add(Event(kind="balance", member=0, step=17, values={"shares": [9, 7], "reason": ""}))
     summary.add(Event(kind="balance", member=0, step=34, values={"shares": [10, 6], "reason": ""}))
@@ -360,13 +360,13 @@ def test_shares_and_bottleneck_stand_in_the_live_view_and_at_the_end() -> None:
     assert "1 to 3 of 12 examples · rebalanced once" in drawn
 
 
-def test_closing_summary_of_a_stopped_run_says_how_to_go_on() -> None:
+def test_closing_summary_of_a_stopped_run_shows_the_resume_command() -> None:
     flat = " ".join(text_of(closing_summary(result(steps=120), Summary(), make_plan())).split())
     assert "stopped at step 120 of 300" in flat
     assert "weft resume runs/a" in flat
 
 
-def test_the_summary_of_a_resumed_run_tells_its_parts_apart() -> None:
+def test_summary_of_a_resumed_run_separates_total_and_resumed_steps() -> None:
     whole = result(resumed_at=120, seconds=12.0, whole_seconds=42.0)
     lines = text_of(closing_summary(whole, Summary(), make_plan())).splitlines()
     begin = next(k for k, line in enumerate(lines) if line.startswith("whole run"))
@@ -377,7 +377,7 @@ def test_the_summary_of_a_resumed_run_tells_its_parts_apart() -> None:
     ]
 
 
-def test_a_loss_above_its_yardstick_is_told_and_other_notes_are_just_shown() -> None:
+def test_a_loss_above_its_baseline_is_flagged_and_other_notes_are_listed() -> None:
     notes = {"unigram entropy": 2.0, "classes": 10.0}
     assert "0.44 ABOVE unigram entropy 2; classes 10" in text_of(
         closing_summary(result(notes=notes), closed(), make_plan())
@@ -395,7 +395,7 @@ ValueError: sizes differ
 """
 
 
-def test_a_member_s_failure_leads_with_the_cause_then_its_traceback_then_what_to_do() -> None:
+def test_worker_failure_shows_cause_then_traceback_then_remedy() -> None:
     echoes = "(then, because of it: worker 0, 2: PeerLost)"
     hint = "Go on from the newest checkpoint with: weft resume runs/x"
     error = MemberFailed(
@@ -414,14 +414,14 @@ def test_a_member_s_failure_leads_with_the_cause_then_its_traceback_then_what_to
     assert f"\n{hint}" in colored
 
 
-def test_library_frames_are_dim_and_the_user_s_are_not() -> None:
+def test_only_library_frames_are_dimmed() -> None:
     error = MemberFailed("worker 1 failed", member=1, traceback=TRACEBACK)
     text = text_of(render_error(error), force_terminal=True, color_system="standard", no_color=False)
     assert re.search(r"\x1b\[2m *File \"/x/site-packages", text.replace("  \x1b[2m", "\x1b[2m"))
     assert re.search(r"^ +File \"/home/me/mine.py\"", text, flags=re.MULTILINE)
 
 
-def test_a_cause_of_several_lines_is_no_echo() -> None:
+def test_a_multiline_cause_is_printed_once() -> None:
     cause = "TaskError: Mine.loss returned a list\nwrite:\n  return x.mean()"
     lines = text_of(render_error(MemberFailed(f"worker 0 failed: {cause}", member=0, cause=cause))).splitlines()
     assert lines == [
@@ -431,7 +431,7 @@ def test_a_cause_of_several_lines_is_no_echo() -> None:
     ]
 
 
-def test_a_cause_that_the_message_leaves_out_is_told() -> None:
+def test_a_cause_missing_from_the_message_is_appended() -> None:
     lines = text_of(render_error(MemberFailed("worker 0 died", member=0, cause="killed by SIGKILL"))).splitlines()
     assert lines == ["error: worker 0 died", "killed by SIGKILL"]
 
@@ -449,7 +449,7 @@ def test_soft_wrapped_errors_keep_their_lines_whole() -> None:
     assert console.file.getvalue() == f"error: {error.message}\n"  # type: ignore[attr-defined]
 
 
-def test_an_interrupt_is_no_error() -> None:
+def test_an_interrupt_is_not_shown_as_an_error() -> None:
     assert text_of(render_error(Interrupted("stopped at step 5: weft resume runs/a"))).startswith("stopped at step 5")
 
 
@@ -457,7 +457,7 @@ def test_an_interrupt_is_no_error() -> None:
 
 
 def test_patterns_and_tasks_are_readable_at_80_columns() -> None:
-    """Each option has its name, and beside it its meaning in lines of some words."""
+    """Each option's name is shown next to its description, which is not squeezed into a narrow column."""
     rows = [{"name": n, "tier": p.tier, "summary": p.summary, "options": describe(p)} for n, p in PATTERNS.items()]
     lines = text_of(render_patterns(rows)).splitlines()
     assert max(map(len, lines)) <= 80

@@ -36,7 +36,7 @@ def spans_of(events: list[dict[str, Any]], member: int) -> list[dict[str, Any]]:
 @pytest.mark.multiprocess
 def test_a_run_is_traced_on_one_clock(tmp_path: Path) -> None:
     begun = clock()
-    slow = [delay(rank=1, seconds=2.0, step=5)]  # far more than a busy machine puts between two workers
+    slow = [delay(rank=1, seconds=2.0, step=5)]  # far more than the skew between workers on a busy machine
     result = weft.run("digits-mlp", workers=2, steps=6, save_every=3, trace=True, run_dir=tmp_path / "run", faults=slow)
     ended = clock()
     events = load(Path(result.run_dir) / "trace.json")
@@ -55,7 +55,7 @@ def test_a_run_is_traced_on_one_clock(tmp_path: Path) -> None:
         assert len(by_name["evaluate"]) == 1
         nested(spans)
         assert spans[-1]["ts"] - min(s["ts"] for s in spans) <= (ended - begun) * 1e6
-    # the culprit of step 5 is late, and the other is seen to wait for it at that very time
+    # Rank 1 is delayed in step 5, and the trace shows rank 0 waiting for it at the same time.
     (late,) = [s for s in spans_of(events, 1) if s["name"] == "all_reduce" and s["args"]["step"] == 5]
     waits = [s for s in spans_of(events, 0) if s["name"] == "wait" and s["args"]["step"] == 5]
     longest = max(waits, key=lambda s: s["dur"])
@@ -66,7 +66,7 @@ def test_a_run_is_traced_on_one_clock(tmp_path: Path) -> None:
 
 
 def nested(spans: list[dict[str, Any]]) -> None:
-    """On one track spans lie beside or inside each other, or a viewer draws nonsense."""
+    """Assert that the spans of a track are disjoint or nested, as trace viewers require."""
     open_until: list[float] = []
     for span in sorted(spans, key=lambda s: (s["ts"], -s["dur"])):
         while open_until and open_until[-1] <= span["ts"] + SLACK_US:
@@ -80,7 +80,7 @@ def nested(spans: list[dict[str, Any]]) -> None:
 @pytest.mark.multiprocess
 def test_a_failed_run_and_its_resume_are_one_trace(tmp_path: Path) -> None:
     job = {"workers": 2, "steps": 20, "save_every": 5, "trace": True}
-    slow = delay(rank=0, seconds=0.05)  # spans are flushed some times a second, and a kill comes without warning
+    slow = delay(rank=0, seconds=0.05)  # spans are flushed a few times a second, and not on a kill
     with pytest.raises(MemberFailed):
         weft.run("digits-mlp", **job, run_dir=tmp_path / "run", faults=[kill(rank=1, step=12), slow])
     first = load(tmp_path / "run" / "trace.json")
@@ -153,8 +153,8 @@ def test_a_large_trace_is_zipped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     assert not list(tmp_path.glob(".*part"))
 
 
-def test_hosts_with_other_clocks_fall_on_one_line(tmp_path: Path) -> None:
-    """The same instants, recorded by two hosts whose clocks differ by 1000 s and whose wall clocks lie."""
+def test_spans_of_hosts_with_different_clocks_are_aligned(tmp_path: Path) -> None:
+    """Two hosts record the same instants. Their clocks differ by 1000 s, and their wall clocks are wrong."""
     here = Clock(boot="a", wall_minus_clock_s=0.0, over="a", offset_s=0.0)
     there = Clock(boot="b", wall_minus_clock_s=55.0, over="a", offset_s=1000.0, error_s=0.001)
     for member, own, off in ((0, here, 0.0), (1, there, 1000.0)):

@@ -1,4 +1,4 @@
-"""What the trackers' own files hold is what events.jsonl holds; and no tracker can harm a run."""
+"""The trackers' files match events.jsonl, and a failing tracker cannot harm a run."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def curves_in_events(run_dir: Path) -> Curves:
 
 
 @pytest.mark.multiprocess
-def test_a_run_that_fails_and_is_resumed_is_one_run_with_the_same_numbers_in_all_three(
+def test_a_resumed_run_is_one_run_with_equal_metrics_in_all_trackers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run_dir = tmp_path / "run"
@@ -104,7 +104,7 @@ def test_a_run_that_fails_and_is_resumed_is_one_run_with_the_same_numbers_in_all
         assert "Completed all 30 steps" in store.report
     assert [store.settings["task_options.lr"] for store in (mlflow, wandb, board)] == ["0.02", 0.02, "0.02"]
     assert (mlflow.settings["keep"], mlflow.tags["resumed.keep"], wandb.settings["keep"]) == ("3", "5", 5)
-    # A built-in task is in no repository of the user's.
+    # A built-in task is not in a git repository of the user.
     assert not [tag for tag in mlflow.tags if tag.startswith(("mlflow.source.git", "weft.group"))]
     assert wandb.tags == {"name": "run", "group": "", "commit": ""}
 
@@ -142,7 +142,7 @@ def commit_file(path: Path, source: str) -> str:
 
 
 @pytest.mark.multiprocess
-def test_trackers_get_the_record_and_follow_an_extended_run(tmp_path: Path) -> None:
+def test_trackers_get_provenance_and_follow_an_extended_run(tmp_path: Path) -> None:
     file = tmp_path / "project" / "tracked_line.py"
     commit = commit_file(file, TASK)
     run_dir = tmp_path / "study" / "trial-0003"
@@ -171,7 +171,7 @@ def test_trackers_get_the_record_and_follow_an_extended_run(tmp_path: Path) -> N
 
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("launcher", ["", "-m weft launch --workers 1"])
-def test_a_script_has_a_record(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, launcher: str) -> None:
+def test_a_script_records_its_provenance(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, launcher: str) -> None:
     file = tmp_path / "project" / "train.py"
     commit = commit_file(file, "import torch, weft\nweft.attach().prepare(torch.nn.Linear(2, 1))")
     monkeypatch.chdir(tmp_path)
@@ -227,7 +227,7 @@ def test_what_a_script_logs_is_shown_and_its_secrets_are_not(tmp_path: Path) -> 
     assert "0 steps" not in mlflow.report
 
 
-def test_the_report_forgets_logged_values_that_a_resume_took_back() -> None:
+def test_the_report_drops_logged_values_rolled_back_by_a_resume() -> None:
     history = History([*own_loop(), event("resumed", 5.0, path="", step=1), event("log", 6.0, 0, 2, loss=9.0)])
     assert (history.logged["loss"].steps, history.logged["loss"].values) == ([1, 2], [0.25, 9.0])
 
@@ -304,7 +304,7 @@ def test_an_outage_loses_and_repeats_nothing(tmp_path: Path, monkeypatch: pytest
         ("explain", "wandb", "pip install wandb"),
     ],
 )
-def test_refused_before_any_work(
+def test_an_unknown_or_missing_tracker_is_rejected_up_front(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, verb: str, track: str, said: str
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -346,6 +346,6 @@ def test_secrets_are_hidden(settings: dict[str, Any]) -> None:
     assert SECRET not in str(Redaction(settings).settings)
 
 
-def test_other_settings_are_not() -> None:
+def test_non_secret_settings_are_not_redacted() -> None:
     settings = {"tokenizer": "gpt2", "max_tokens": 5, "key_dim": 8, "author": "me", "stop_early": "loss:patience=3"}
     assert Redaction(settings).settings == settings

@@ -107,7 +107,7 @@ def test_rendering_is_limited_to_changes_and_a_share_of_the_time(folder, monkeyp
 @pytest.mark.ci
 @pytest.mark.multiprocess
 @pytest.mark.skipif(CHROMIUM is None, reason="no Chromium here (Debian: apt-get install chromium)")
-def test_the_page_follows_an_extended_run_and_keeps_the_readers_place(server, folder, tmp_path):
+def test_the_page_follows_an_extended_run_and_keeps_the_scroll_position(server, folder, tmp_path):
     position = "document.querySelector('#plan').getBoundingClientRect().top"
     curve = "document.querySelector('#curves .line').getAttribute('d').split('L').length"
     with browser(tmp_path / "profile") as chromium:

@@ -1,4 +1,4 @@
-"""A slow worker computes the same, and sleeps as long as the fault says for what it computed."""
+"""The ``slow`` fault leaves results unchanged, and sleeps in proportion to the compute time."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from weft.testing import kill, slow, slow_loading
 
 
 class Timed(Regression):
-    """A second of forward pass, two of backward, four of update: by a clock that only they move."""
+    """Advances a fake clock by 1 s per forward pass, 2 s per backward pass and 4 s per update."""
 
     def __init__(self, clock: Clock) -> None:
         super().__init__()
@@ -64,7 +64,7 @@ def train(task: Regression, steps: int = 3) -> list[Tensor]:
     return [p.detach() for p in model.parameters()]
 
 
-def test_it_sleeps_for_forward_backward_and_update_and_computes_the_same(clock: Clock) -> None:
+def test_slow_fault_delays_every_phase_and_keeps_the_result(clock: Clock) -> None:
     truth = train(Timed(clock))
     assert clock.slept == []
     task = Timed(clock)
@@ -73,7 +73,7 @@ def test_it_sleeps_for_forward_backward_and_update_and_computes_the_same(clock: 
     assert clock.slept == [2 * 3.0, 2 * 4.0] * 3
 
 
-def test_of_one_step_only(clock: Clock) -> None:
+def test_slow_fault_can_target_one_step(clock: Clock) -> None:
     steps = [1]
     task = Timed(clock)
     inject_task_faults(task, [slow(rank=0, factor=2, step=2)], lambda: steps[-1])
@@ -106,8 +106,8 @@ def test_slow_loading_sleeps_once_a_batch(clock: Clock) -> None:
 
 
 @pytest.mark.full
-def test_own_time_goes_on_while_a_thread_sleeps() -> None:
-    """Work that waits for a device or a disk is work."""
+def test_uncontended_time_advances_while_a_thread_sleeps() -> None:
+    """Waiting for a device or a disk counts as work."""
     begun = uncontended_time()
     time.sleep(0.5)
     assert uncontended_time() - begun > 0.25

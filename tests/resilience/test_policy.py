@@ -1,4 +1,4 @@
-"""Who a run ends for, and who is blamed for it."""
+"""The failure policy: which failures end a run, and which process is the root cause."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def late(member: int, *blames: int) -> Failure:
     return Failure(member, "worker" if member < 2 else "server", kind="DeadlineExceeded", blames=blames)
 
 
-def test_a_worker_is_done_without_as_long_as_nobody_ended_the_run() -> None:
+def test_worker_failure_is_tolerated_until_a_fatal_one_occurs() -> None:
     toll = FailureRecord()
     assert toll.add(KILLED, is_tolerated=True)
     assert not toll.failures
@@ -32,11 +32,11 @@ def test_a_worker_is_done_without_as_long_as_nobody_ended_the_run() -> None:
     assert [f.member for f in toll.failures] == [1, 2]
 
 
-def test_one_that_joined_may_make_its_own_mistakes() -> None:
+def test_error_of_a_late_joiner_is_isolated() -> None:
     assert Failure(7, kind="ValueError").is_isolated(is_late=True)
 
 
-def test_who_was_spared_speaks_when_it_is_blamed_and_once() -> None:
+def test_tolerated_failure_is_recorded_once_when_others_blame_it() -> None:
     toll = FailureRecord()
     toll.add(KILLED, is_tolerated=True)
     for server in (2, 3):
@@ -45,8 +45,8 @@ def test_who_was_spared_speaks_when_it_is_blamed_and_once() -> None:
     assert root_cause(toll.failures) == KILLED
 
 
-def test_whoever_is_heard_first_a_server_that_is_cut_off_is_named() -> None:
-    """Server 3 hears nobody and nobody hears it; the lead, 2, hears from its last worker why it goes."""
+def test_partitioned_server_is_blamed_in_any_report_order() -> None:
+    """Server 3 is cut off in both directions. The lead server, 2, learns the cause from its last worker's exit."""
     said = [late(0, 3), late(1, 3), Failure(2, "server", kind="PeerLost", blames=(3,)), late(3, 2)]
     for order in permutations(range(4)):
         toll, workers = FailureRecord(), {0, 1}
@@ -56,7 +56,7 @@ def test_whoever_is_heard_first_a_server_that_is_cut_off_is_named() -> None:
         assert root_cause(toll.failures).member in (2, 3), order
 
 
-def test_who_is_killed_again_and_again_is_given_up_for_a_while() -> None:
+def test_restart_budget_limits_restarts_per_time_window() -> None:
     returns, steps = RestartBudget(), count()
     assert all(returns.take(2, float(k), next(steps)) for k in range(RestartBudget.MOST))
     assert not returns.take(2, RestartBudget.WITHIN_S - 1, next(steps))
@@ -64,7 +64,7 @@ def test_who_is_killed_again_and_again_is_given_up_for_a_while() -> None:
     assert [returns.take(2, RestartBudget.WITHIN_S + 1.5, next(steps)) for _ in range(3)] == [True, True, False]
 
 
-def test_who_is_killed_at_the_same_place_each_time_is_given_up_however_long_it_takes() -> None:
+def test_restart_budget_limits_restarts_at_the_same_step() -> None:
     returns = RestartBudget()
     assert [returns.take(2, 1000.0 * k, "step 40") for k in range(RestartBudget.MOST + 1)] == [
         True
@@ -72,8 +72,8 @@ def test_who_is_killed_at_the_same_place_each_time_is_given_up_however_long_it_t
     assert returns.take(2, 10_000.0, "step 50")
 
 
-def test_how_one_ended_is_not_how_its_successor_does() -> None:
-    """It was killed, another came, and that one is not heard any more."""
+def test_replacement_does_not_inherit_the_earlier_failure() -> None:
+    """The server was killed and replaced, and the replacement then stopped responding."""
     toll = FailureRecord()
     toll.add(Failure(3, "server", signal=9, signal_name="SIGKILL"), is_tolerated=True)
     toll.mark_replaced(3)

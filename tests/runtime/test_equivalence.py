@@ -1,4 +1,7 @@
-"""`--check-equivalence`: what equals one process passes within rounding; what does not is refused, by the right name, and leaves nothing."""
+"""`--check-equivalence` passes runs that equal a single process up to rounding.
+
+It rejects other runs, names the parameter that differs, and leaves no files behind.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +44,7 @@ EQUAL = 1e-14  # float64: some ulps, far below the tolerance
 
 
 def checked(tmp_path: Path, task: Any, **settings: Any) -> dict[str, Any]:
-    """The event of a run that was compared first."""
+    """Run with the equivalence check, and return the values of its event."""
     settings = {"cluster": "inprocess", "steps": 4, "dtype": "float64", "check_equivalence": True} | settings
     run_dir = tmp_path / "run"
     result = weft.run(task, run_dir=run_dir, **settings)
@@ -60,7 +63,7 @@ def difference(values: dict[str, Any]) -> float:
 
 
 def refused(tmp_path: Path, task: Any, **settings: Any) -> NotEquivalent:
-    """Nothing was trained, and nothing is left."""
+    """Assert that the check fails before training and leaves no run folder. Return the error."""
     with pytest.raises(NotEquivalent) as caught:
         checked(tmp_path, task, **settings)
     assert not (tmp_path / "run").exists()
@@ -89,7 +92,7 @@ class Normed(Regression):
 
 
 class Scaled(nn.Linear):
-    """The gradient of its weight depends on how many examples it is made of."""
+    """A layer whose weight gradient depends on the batch size."""
 
     def forward(self, x: Tensor) -> Tensor:
         weight = self.weight.detach() + (self.weight - self.weight.detach()) * len(x)
@@ -102,7 +105,7 @@ class Scaling(Regression):
 
 
 class Drawing(Regression):
-    """Random numbers that no seed governs."""
+    """A task that uses an unseeded random generator."""
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
         x, y = batch
@@ -111,7 +114,7 @@ class Drawing(Regression):
         return F.mse_loss(model(x + torch.randn(x.shape, generator=generator).to(x)), y)
 
 
-# -- what is equal
+# -- equivalent runs
 
 
 @pytest.mark.parametrize(
@@ -139,7 +142,7 @@ def test_threads_equal_one_process(tmp_path: Path, task: weft.Task, workers: int
     ],
     ids=str,
 )
-def test_no_setting_changes_that(tmp_path: Path, settings: dict[str, Any]) -> None:
+def test_equivalence_holds_with_other_settings(tmp_path: Path, settings: dict[str, Any]) -> None:
     assert difference(checked(tmp_path, Regression("adamw"), workers=3, **settings)) <= EQUAL
 
 
@@ -172,7 +175,7 @@ def test_processes_equal_one_process(tmp_path: Path, task: weft.Task, workers: i
 @pytest.mark.parametrize(
     ("task", "accumulate"), [(Dropout("adamw"), 2), (Augmented(), 1)], ids=["dropout", "augmentation"]
 )
-def test_random_numbers_are_those_of_the_workers(tmp_path: Path, task: weft.Task, accumulate: int) -> None:
+def test_reference_uses_the_random_state_of_each_worker(tmp_path: Path, task: weft.Task, accumulate: int) -> None:
     values = checked(tmp_path, task, workers=3, pattern=AllReduce(accumulate=accumulate))
     assert values["by_shares"]
     assert difference(values) <= EQUAL
@@ -181,7 +184,7 @@ def test_random_numbers_are_those_of_the_workers(tmp_path: Path, task: weft.Task
 
 @pytest.mark.full
 @pytest.mark.parametrize("data", ["counting", "shuffled", "stateful"])
-def test_streams_are_drawn_alike(tmp_path: Path, data: str) -> None:
+def test_streaming_data_passes(tmp_path: Path, data: str) -> None:
     from tests.support.streaming_task import Watched
 
     (tmp_path / "notes").mkdir()
@@ -189,7 +192,7 @@ def test_streams_are_drawn_alike(tmp_path: Path, data: str) -> None:
 
 
 @pytest.mark.full
-def test_shards_are_drawn_alike(tmp_path: Path) -> None:
+def test_sharded_data_passes(tmp_path: Path) -> None:
     import numpy as np
     from tests.support.streaming_task import Watched
 
@@ -393,7 +396,7 @@ def test_clipping_a_large_gradient_is_accurate(tmp_path):
     checked(tmp_path, Large(), workers=2, pattern=AllReduce(clip_norm=1.0), **settings)
 
 
-# -- what is not
+# -- runs that are not equivalent
 
 
 @pytest.mark.parametrize(
@@ -410,7 +413,7 @@ def test_clipping_a_large_gradient_is_accurate(tmp_path):
     ),
     ids=lambda t: type(t).__name__,
 )
-def test_a_task_that_depends_on_the_shares_is_refused(tmp_path: Path, task: weft.Task, name: str, why: str) -> None:
+def test_task_that_depends_on_the_batch_split_is_rejected(tmp_path: Path, task: weft.Task, name: str, why: str) -> None:
     error = refused(tmp_path, task, workers=2)
     assert why in str(error)
     assert error.parameter in ([name] if name else dict(task.model().named_parameters()))
@@ -419,7 +422,7 @@ def test_a_task_that_depends_on_the_shares_is_refused(tmp_path: Path, task: weft
 
 
 def gradient_of_first_batch(task: weft.Task, batch: int) -> dict[str, Tensor]:
-    """Plainly."""
+    """Compute the gradient of the first batch in plain PyTorch."""
     seed(key_int(0, "data"))
     train, _ = task.data()
     seed(key_int(0, "init"))
@@ -443,7 +446,7 @@ def scale_one(monkeypatch: pytest.MonkeyPatch, name: str, factor: float, from_st
     monkeypatch.setattr(GradientAllReduce, "_combined", scaled)
 
 
-def test_what_is_shown_is_the_difference(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reported_difference_matches_the_injected_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     gradient = gradient_of_first_batch(Regression(), 24)
     whole = math.sqrt(sum(float(g.pow(2).sum()) for g in gradient.values()))
     truth = 0.25 * float(gradient["0.bias"].norm()) / whole
@@ -476,7 +479,7 @@ def test_bf16_does_not_hide_a_wrong_gradient(tmp_path: Path, monkeypatch: pytest
 
 
 @pytest.mark.full
-def test_a_gradient_that_is_no_number_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nan_gradient_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     scale_one(monkeypatch, "2.bias", math.nan)
     error = refused(tmp_path, Regression(), workers=2)
     assert error.parameter == "2.bias"
@@ -512,7 +515,7 @@ def test_the_reference_does_not_inherit_the_layout_of_the_gradients(tmp_path, mo
 
 
 @pytest.mark.full
-def test_a_larger_tolerance_lets_it_pass_and_a_smaller_one_does_not(tmp_path: Path) -> None:
+def test_tolerance_decides_whether_the_check_passes(tmp_path: Path) -> None:
     values = checked(tmp_path, Normed(), workers=2, tolerance=0.9)
     assert 0.01 < difference(values) < 0.9
     assert refused(tmp_path / "strict", Regression(), workers=2, tolerance=0.0).parameter
@@ -537,9 +540,7 @@ def test_sharded_workers_are_refused_too(tmp_path: Path) -> None:
     ],
     ids=lambda value: type(value).__name__,
 )
-def test_what_a_pipeline_cannot_equal_is_told_by_its_cause(
-    tmp_path: Path, task: weft.Task, chunks: int, why: str
-) -> None:
+def test_pipeline_difference_is_reported_with_its_cause(tmp_path: Path, task: weft.Task, chunks: int, why: str) -> None:
     pattern = weft.Pipeline(chunks=chunks)
     assert why in str(refused(tmp_path, task, workers=2, pattern=pattern, cluster="local"))
 
@@ -562,7 +563,7 @@ def test_a_member_that_fails_is_named_and_nothing_is_left(tmp_path: Path) -> Non
 
 
 @pytest.mark.full
-def test_one_process_that_fails_says_so(tmp_path: Path) -> None:
+def test_failure_of_the_reference_process_is_reported(tmp_path: Path) -> None:
     class Large(Regression):
         def loss(self, model: nn.Module, batch: Any) -> Tensor:
             if len(batch[0]) > 12:
@@ -581,7 +582,7 @@ def test_a_disk_that_cannot_hold_the_gradients_is_refused(tmp_path: Path) -> Non
 
 @pytest.mark.multiprocess
 @pytest.mark.full
-def test_faults_wait_for_the_run_and_a_resume_does_not_compare_again(tmp_path: Path) -> None:
+def test_check_ignores_injected_faults_and_is_not_repeated_on_resume(tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
     with pytest.raises(MemberFailed, match="Worker 1 failed after step"):
         weft.run(
@@ -628,7 +629,7 @@ def test_faults_wait_for_the_run_and_a_resume_does_not_compare_again(tmp_path: P
     ),
     ids=str,
 )
-def test_what_cannot_be_compared_is_refused(tmp_path: Path, settings: dict[str, Any], kind: type, says: str) -> None:
+def test_unsupported_settings_are_rejected(tmp_path: Path, settings: dict[str, Any], kind: type, says: str) -> None:
     with pytest.raises(kind, match=says):
         checked(tmp_path, Regression(), workers=2, **settings)
     assert not (tmp_path / "run").exists()
@@ -637,7 +638,7 @@ def test_what_cannot_be_compared_is_refused(tmp_path: Path, settings: dict[str, 
 # -- the bound of bf16, and the command
 
 
-def test_the_bound_of_bf16_grows_with_the_root_of_the_pieces() -> None:
+def test_bf16_tolerance_grows_with_the_square_root_of_micro_batches() -> None:
     def bound(workers: int, **options: Any) -> float:
         pattern = AllReduce(autocast="bf16", **options)
         config = make_config(
@@ -676,7 +677,7 @@ def test_the_number_of_steps_may_be_left_out(args: list[str], steps: int) -> Non
 
 @pytest.mark.smoke
 @pytest.mark.multiprocess
-def test_the_command_ends_with_3_and_says_why(tmp_path: Path) -> None:
+def test_command_exits_with_3_and_names_the_parameter(tmp_path: Path) -> None:
     command = ["run", "tests.runtime.test_equivalence:Scaling", "--workers", "2", "--steps", "4"]
     command += ["--check-equivalence", "--json", "--run-dir", str(tmp_path / "run")]
     done = weft_command(*command)

@@ -24,7 +24,7 @@ def path_of(name: str, when: str) -> Path:
 
 
 def trained(name: str, when: str, arguments: str, dtype: torch.dtype = torch.float64) -> tuple[Any, float]:
-    """Its parameters, and what it has printed last."""
+    """Run an example, and return its parameters and the last metric that it prints."""
     torch.set_default_dtype(dtype)
     sys.argv = [name, *arguments.split()]
     names = runpy.run_path(str(path_of(name, when)), run_name="__main__")

@@ -35,5 +35,5 @@ def exchange_all(exchanges: Sequence[Exchanging]) -> int:
                 after.append(None)
         if all(a is None for a in after):
             return nbytes
-        assert all(a is not None for a in after), "some ranks want more than others"
+        assert all(a is not None for a in after), "the ranks issued different numbers of collectives"
         requests = after  # type: ignore[assignment]

@@ -29,7 +29,7 @@ def in_thread(fn: Callable[[], Any]) -> Callable[[], Any]:
 
     def wait() -> Any:
         thread.join(DEADLINE_S)
-        assert result, "hangs"
+        assert result, "the thread did not finish in time"
         if isinstance(result[0], BaseException):
             raise result[0]
         return result[0]

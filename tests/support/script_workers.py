@@ -34,7 +34,7 @@ from weft.storage.run_folder import RunFolder
 def on_workers(
     script: Callable[[], Any], folder: Path, workers: int = 2, pattern: str = "allreduce", **settings: Any
 ) -> list[Any]:
-    """Return its result on each worker, or raise its first error. ``pattern`` has options, as in "localsgd every=2"."""
+    """Return each worker's result, or raise the first error. ``pattern`` can have options: "localsgd every=2"."""
     statuses, _ = _fork(script, folder, workers, pattern, **settings)
     assert statuses == [0] * workers
     found = [torch.load(folder / f"returned-{rank}", "cpu", weights_only=False) for rank in range(workers)]

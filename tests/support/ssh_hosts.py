@@ -72,7 +72,7 @@ class SshHost:
         return [process for process in found if process.pid not in (self.sshd.pid, self.host._keeper.pid)]
 
     def connect(self, is_connected: bool) -> None:
-        """Plug the network cable in, or pull it."""
+        """Connect this host to the network, or disconnect it."""
         self.host.run(["ip", "link", "set", "eth0", "up" if is_connected else "down"])
 
     def destroy(self) -> None:

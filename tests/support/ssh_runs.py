@@ -37,7 +37,7 @@ class Run:
         assert self.process.poll() is None, self.process.stdout.read()
 
     def train(self, steps=5):
-        """Wait until the run is ``steps`` further than it has ever been."""
+        """Wait until the run is ``steps`` past the highest step that it has reached so far."""
         goal = step_in(self.folder) + steps
         self.wait_until(lambda: step_in(self.folder) >= goal)
 

@@ -22,7 +22,10 @@ class Block(nn.Module):
 
 
 class Wide(weft.Task):
-    """The constructor and ``loss`` log their process's memory in the folder ``gates``, and wait while a file has their name."""
+    """The constructor and ``loss`` log their process's memory in the folder ``gates``.
+
+    Each then blocks while a file named "init" or "loss", respectively, exists there.
+    """
 
     defaults = weft.Defaults(batch=4, steps=4, epochs=None)
 

@@ -42,7 +42,7 @@ def test_a_package_is_its_files_in_order_of_path(tmp_path: Path) -> None:
     assert read_packages(tmp_path) == {"Zoo": b"5", "ast": b"4", "json": b"6231"}
 
 
-def test_leaves_out_tests_tables_the_builds_settings_and_what_is_no_package(tmp_path: Path) -> None:
+def test_skips_tests_data_tables_build_config_and_non_packages(tmp_path: Path) -> None:
     write(tmp_path, ast="4", json__tool="5", json__tests__a="no", idlelib__idle_test__a="no", encodings__cp1="no")
     write(tmp_path, pydoc_data__topics="no", test__support="no", _sysconfigdata_x="no")
     for folder in ("site-packages", "lib-dynload", "config-3.11-x86_64-linux-gnu", "__pycache__"):
@@ -60,7 +60,7 @@ def test_windows_share_one_byte_and_never_cross_packages(tmp_path: Path) -> None
     assert test.counts.tolist() == [Counter(b"ABCDEFGHIVWXYZ")[byte] for byte in range(256)]
 
 
-def test_the_split_goes_by_name_alone() -> None:
+def test_the_split_depends_only_on_the_package_name() -> None:
     """Pinned: another split makes all earlier results incomparable."""
     assert all(is_held_out(name) for name in ("email", "urllib", "re", "dataclasses", "socket", "pdb"))
     assert not any(is_held_out(name) for name in ("os", "ast", "json", "typing", "asyncio", "tkinter", "idlelib"))
@@ -125,7 +125,7 @@ def test_layers_and_positions_can_be_chosen() -> None:
     assert {n for n, _ in rotary.named_parameters()} == names - {"position.weight"}
 
 
-def test_the_head_is_the_embedding_also_in_another_dtype() -> None:
+def test_head_and_embedding_stay_tied_after_a_dtype_change() -> None:
     model = CodeLM(size="tiny").model().double()
     assert model.head.weight is model.embed.weight
     assert "head.weight" not in dict(model.named_parameters())
@@ -137,7 +137,7 @@ def tiny(seed: int = 0) -> tuple[CodeLM, nn.Module]:
     return task, task.model().double()
 
 
-def test_a_byte_changes_no_earlier_logits() -> None:
+def test_the_model_is_causal() -> None:
     _, model = tiny()
     tokens = torch.randint(256, (2, 16))
     changed = tokens.clone()
@@ -147,7 +147,7 @@ def test_a_byte_changes_no_earlier_logits() -> None:
     assert (before[:, 9:] - after[:, 9:]).abs().amax(2).gt(0).all()
 
 
-def test_equals_torch_s_own_transformer() -> None:
+def test_matches_torch_transformer_encoder_layers() -> None:
     _, model = tiny()
     for p in model.parameters():  # biases and norms too, so that each place they are used is seen
         nn.init.normal_(p, std=0.2)
@@ -176,7 +176,7 @@ def test_equals_torch_s_own_transformer() -> None:
         for kind in (
             "weight",
             "bias",
-        ):  # torch has all queries, all keys, all values; we have a head's query, key and value together
+        ):  # torch stores all queries, then keys, then values; we group them by head
             ours = getattr(block.qkv, kind).unflatten(0, (heads, 3, -1)).transpose(0, 1).flatten(0, 2)
             setattr(layer.self_attn, f"in_proj_{kind}", nn.Parameter(ours))
         x = layer(x, src_mask=nn.Transformer.generate_square_subsequent_mask(16, dtype=torch.float64), is_causal=True)
@@ -184,8 +184,8 @@ def test_equals_torch_s_own_transformer() -> None:
     torch.testing.assert_close(model(tokens), truth, rtol=1e-10, atol=1e-10)
 
 
-def test_rotary_is_a_turn_in_the_complex_plane_by_position() -> None:
-    """And so what a query and a key have in common depends on how far apart they stand alone."""
+def test_rotary_embedding_is_a_complex_rotation_by_position() -> None:
+    """The dot product of a query and a key therefore depends only on their relative position."""
     x = torch.randn(2, 3, 10, 8, dtype=torch.float64)
     rates = 10_000.0 ** (-torch.arange(4, dtype=torch.float64) / 4)
     turn = torch.polar(torch.ones(10, 4, dtype=torch.float64), torch.arange(10, dtype=torch.float64)[:, None] * rates)
@@ -200,7 +200,7 @@ def test_rotary_is_a_turn_in_the_complex_plane_by_position() -> None:
 
 
 @pytest.mark.full
-def test_with_rotary_positions_order_matters_and_no_byte_sees_later_ones() -> None:
+def test_rotary_model_is_order_sensitive_and_causal() -> None:
     torch.manual_seed(0)
     model = CodeLM(size="tiny", positions="rotary").model().double()
     tokens = torch.randint(256, (2, 200))  # longer than any window that it was made for
@@ -243,7 +243,7 @@ def test_evaluation_is_per_byte_and_adds_up_over_shards() -> None:
         assert (total, count) == (pytest.approx(truth, rel=1e-9), 40 * 16)
 
 
-def test_the_rate_rises_for_a_twentieth_and_falls_on_a_cosine_to_zero() -> None:
+def test_lr_warms_up_for_5_percent_then_follows_a_cosine_to_zero() -> None:
     task, model = tiny()
     optimizer = task.optimizer(model.parameters())
     schedule = task.schedule(optimizer, 100)
@@ -257,7 +257,7 @@ def test_the_rate_rises_for_a_twentieth_and_falls_on_a_cosine_to_zero() -> None:
 
 
 @pytest.mark.parametrize("total_steps", [1, 5])
-def test_the_rate_of_a_very_short_run_is_never_zero_before_its_end(total_steps: int) -> None:
+def test_lr_stays_positive_in_a_very_short_run(total_steps: int) -> None:
     task, model = tiny()
     optimizer = task.optimizer(model.parameters())
     schedule = task.schedule(optimizer, total_steps)
@@ -269,7 +269,7 @@ def test_the_rate_of_a_very_short_run_is_never_zero_before_its_end(total_steps: 
 
 @pytest.mark.full
 @pytest.mark.usefixtures("one_thread")
-def test_learns_more_than_how_often_each_byte_occurs() -> None:
+def test_training_beats_the_unigram_entropy() -> None:
     """From ln 256 = 5.5 nats to below the unigram entropy of 3.1, on packages it has not seen, in a few seconds."""
     torch.manual_seed(0)
     task = CodeLM(size="tiny", seq_len=64, lr=5e-3, test_windows=64)

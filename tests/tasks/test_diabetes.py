@@ -35,7 +35,7 @@ def raw_split() -> tuple[np.ndarray, np.ndarray, np.ndarray, np.ndarray]:
     return x[~held_out], y[~held_out], x[held_out], y[held_out]
 
 
-def test_every_fifth_patient_is_held_out_and_the_others_set_the_scale() -> None:
+def test_every_fifth_patient_is_held_out_and_scaling_uses_the_training_set() -> None:
     x, y, x_test, y_test = raw_split()
     train, test = Diabetes().data()
     assert (len(train), len(test)) == (354, 88)
@@ -47,7 +47,7 @@ def test_every_fifth_patient_is_held_out_and_the_others_set_the_scale() -> None:
 # -- training
 
 
-def test_the_note_is_scikit_learn_s() -> None:
+def test_baseline_r2_matches_scikit_learn() -> None:
     x, y, x_test, y_test = raw_split()
     truth = r2_score(y_test, LinearRegression().fit(x, y).predict(x_test))
     assert Diabetes().notes() == {"r2 of least squares": pytest.approx(truth, rel=1e-9)}
@@ -56,7 +56,7 @@ def test_the_note_is_scikit_learn_s() -> None:
 @pytest.mark.full
 @few_examples
 @given(st.lists(st.tuples(st.floats(-9, 9), st.floats(-9, 9)), min_size=3, max_size=40), st.integers(1, 4))
-def test_metrics_are_scikit_learn_s_however_the_examples_are_cut(pairs: list, shards: int) -> None:
+def test_metrics_match_scikit_learn_for_any_sharding(pairs: list, shards: int) -> None:
     predicted, target = torch.tensor(pairs, dtype=torch.float64).T
     if target.std() < 0.1:
         return
@@ -68,8 +68,8 @@ def test_metrics_are_scikit_learn_s_however_the_examples_are_cut(pairs: list, sh
 
 
 @pytest.mark.full
-def test_linear_ends_at_least_squares(tmp_path: Path) -> None:
-    """Descent on the whole training set goes to the closed form, and the run's metrics are those of that model."""
+def test_linear_model_converges_to_least_squares(tmp_path: Path) -> None:
+    """Full-batch gradient descent converges to the closed-form solution, and the run reports that model's metrics."""
     run_dir = tmp_path / "run"
     result = weft.run(
         Diabetes(model="linear", lr=0.3),
@@ -93,7 +93,7 @@ def test_linear_ends_at_least_squares(tmp_path: Path) -> None:
 @pytest.mark.full
 @pytest.mark.usefixtures("one_thread")
 @pytest.mark.parametrize("model", ["linear", "mlp"])
-def test_explains_two_fifths_of_the_variance_after_its_default_epochs(model: str) -> None:
+def test_r2_exceeds_0_4_after_the_default_epochs(model: str) -> None:
     task = Diabetes(model=model)  # type: ignore[arg-type]
     train, test = task.data()
     x, y = train.tensors
@@ -110,7 +110,7 @@ def test_explains_two_fifths_of_the_variance_after_its_default_epochs(model: str
     assert r2_score(test.tensors[1].numpy(), predicted.numpy()) > 0.4
 
 
-def test_the_models_are_what_they_say() -> None:
+def test_number_of_parameters() -> None:
     assert sum(p.numel() for p in Diabetes(model="linear").model().parameters()) == 11
     assert sum(p.numel() for p in Diabetes(model="mlp", hidden=7).model().parameters()) == 7 * 11 + 8
 

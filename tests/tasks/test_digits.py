@@ -70,7 +70,7 @@ def test_evaluation_adds_up_over_shards() -> None:
 @pytest.mark.full
 @pytest.mark.parametrize("make", [Digits, DigitsMLP])
 @pytest.mark.usefixtures("one_thread")
-def test_reads_97_of_100_after_its_default_epochs(make: type[Digits]) -> None:
+def test_reaches_97_percent_accuracy_after_the_default_epochs(make: type[Digits]) -> None:
     task = make()
     train, test = task.data()
     x, y = train.tensors

@@ -1,4 +1,4 @@
-"""The photograph that peers learn from one another, and what runs show of it."""
+"""The Field task, in which peers jointly fit a photograph, and the pictures that its runs log."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from weft.storage.run_folder import RunFolder
 from weft.tasks.field import HEIGHT, PATCHES, WIDTH, Field, by_patch, places, read_photograph
 
 
-def test_examples_lie_patch_by_patch() -> None:
+def test_examples_are_ordered_by_patch() -> None:
     train, test = Field().data()
     assert len(train) == 3 * len(test) == 3 * HEIGHT * WIDTH // 4
     xy, colours = train.tensors
@@ -34,7 +34,7 @@ def test_examples_lie_patch_by_patch() -> None:
 
 
 @pytest.mark.full
-def test_each_peer_shows_its_own_picture_of_the_whole(tmp_path: Path) -> None:
+def test_each_peer_logs_its_own_full_picture(tmp_path: Path) -> None:
     result = weft.run(
         "field",
         Gossip(),
@@ -57,13 +57,13 @@ def test_each_peer_shows_its_own_picture_of_the_whole(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("shape", [(3, 5), (4, 2, 3)])
-def test_png_files_are_read_by_others(shape: tuple[int, ...]) -> None:
+def test_png_files_are_readable_by_pillow(shape: tuple[int, ...]) -> None:
     pixels = torch.randint(256, shape, dtype=torch.uint8, generator=torch.Generator().manual_seed(0))
     with Image.open(io.BytesIO(png(pixels))) as image:
         assert torch.equal(torch.tensor(list(image.tobytes()), dtype=torch.uint8).view(shape), pixels)
 
 
-def test_pictures_that_are_none() -> None:
+def test_a_picture_with_an_invalid_shape_is_rejected() -> None:
     class Wrong(Field):
         def picture(self, model: nn.Module) -> Tensor:
             return torch.zeros(5)

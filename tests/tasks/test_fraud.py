@@ -45,7 +45,7 @@ def forget_the_stream() -> Iterator[None]:
 # -- the stream
 
 
-def test_equal_keys_give_equal_streams_and_others_do_not() -> None:
+def test_the_stream_is_determined_by_the_seed() -> None:
     first = generate(SMALL, 3)
     generate.cache_clear()
     again = generate(SMALL, 3)
@@ -56,7 +56,7 @@ def test_equal_keys_give_equal_streams_and_others_do_not() -> None:
 
 @pytest.mark.full
 @pytest.mark.parametrize("seed", [0])
-def test_one_in_a_hundred_and_nobody_can_tell_which(seed: int) -> None:
+def test_fraud_rate_is_one_percent_and_the_best_score_is_far_from_perfect(seed: int) -> None:
     task = Fraud(data_seed=seed)
     stream = task.stream()
     assert stream.probability.mean() == pytest.approx(BASE_RATE, rel=1e-6)
@@ -67,7 +67,7 @@ def test_one_in_a_hundred_and_nobody_can_tell_which(seed: int) -> None:
 
 @pytest.mark.full
 def test_labels_are_drawn_with_their_probabilities() -> None:
-    """In each tenth of the transactions by probability, the frauds are as many as the probabilities add up to."""
+    """In each probability decile, the number of frauds matches the sum of the probabilities."""
     stream = generate(120_000, 0)
     order = np.argsort(stream.probability)
     for tenth in np.array_split(order, 10):
@@ -88,7 +88,7 @@ GROUPS = arrays(np.int64, st.integers(1, 40), elements=st.integers(0, 4))
 @pytest.mark.full
 @few_examples
 @given(GROUPS, st.randoms(use_true_random=False))
-def test_what_is_counted_before_a_transaction(card: np.ndarray, random) -> None:
+def test_count_before_matches_brute_force(card: np.ndarray, random) -> None:
     hour = np.sort(np.array([random.choice([0.0, 1.0, 2.5, 7.0, 24.0, 25.0, 31.0]) for _ in card]))
     counted = np.array([random.randrange(3) for _ in card])
     for oldest, newest in ((24.0, 0.0), (7.0, 1.0)):
@@ -115,7 +115,7 @@ def test_means_are_of_earlier_transactions_alone(card: np.ndarray, random) -> No
 
 
 @pytest.mark.full
-def test_only_frauds_known_by_then_are_seen() -> None:
+def test_features_count_only_frauds_already_reported() -> None:
     stream = generate(SMALL, 0)
     for i in range(0, SMALL, 37):
         known = (
@@ -127,8 +127,8 @@ def test_only_frauds_known_by_then_are_seen() -> None:
     assert stream.figures[:, -1].max() > 0
 
 
-def test_nothing_later_changes_what_was_seen() -> None:
-    """All eight figures, also where they are computed over the whole stream at once."""
+def test_features_do_not_depend_on_later_transactions() -> None:
+    """Covers all eight features, including those computed over the entire stream at once."""
     rng = np.random.default_rng(0)
     hour, card = np.sort(rng.uniform(0, 200, 400)), rng.integers(20, size=400)
     amount, far, fraud = rng.normal(size=400), rng.random(400) < 0.3, rng.integers(2, size=400)
@@ -147,7 +147,7 @@ def test_nothing_later_changes_what_was_seen() -> None:
 # -- the split and the shards
 
 
-def test_the_held_out_part_is_later_and_standardised_by_the_earlier() -> None:
+def test_validation_set_is_later_and_uses_training_statistics() -> None:
     task = Fraud(transactions=SMALL)
     train, test = task.data()
     assert (len(train), len(test)) == (4800, 1200)
@@ -160,16 +160,16 @@ def test_the_held_out_part_is_later_and_standardised_by_the_earlier() -> None:
     assert torch.allclose(test.tensors[2], torch.tensor(truth).float(), atol=1e-5)
 
 
-def test_a_stream_so_short_that_no_fraud_was_reported_is_finite_too() -> None:
+def test_features_are_finite_when_no_fraud_was_reported() -> None:
     task = Fraud(transactions=1000, data_seed=64)
-    assert not task.stream().figures[:800, -1].any()  # else this test says nothing
+    assert not task.stream().figures[:800, -1].any()  # otherwise the test is vacuous
     for dataset in task.data():
         assert dataset.tensors[2].isfinite().all()
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("seed", [0])
-def test_contiguous_shards_see_other_frauds_and_stratified_ones_the_same(seed: int) -> None:
+def test_fraud_counts_vary_across_contiguous_shards_but_not_stratified(seed: int) -> None:
     task = Fraud(data_seed=seed)
     train, _ = task.data()
     labels = labels_of(train)
@@ -201,7 +201,7 @@ SCORED = st.lists(st.tuples(st.floats(-20, 20), st.booleans()), min_size=1, max_
 
 @few_examples
 @given(SCORED, st.integers(1, 5))
-def test_average_precision_is_scikit_learn_s_of_binned_scores_however_cut(scored: list, shards: int) -> None:
+def test_binned_average_precision_matches_scikit_learn_if_sharded(scored: list, shards: int) -> None:
     logits = torch.tensor([score for score, _ in scored], dtype=torch.float64)
     labels = torch.tensor([int(label) for _, label in scored])
     parts = zip(logits.tensor_split(shards), labels.tensor_split(shards), strict=True)
@@ -211,7 +211,7 @@ def test_average_precision_is_scikit_learn_s_of_binned_scores_however_cut(scored
 
 
 @pytest.mark.parametrize("seed", [0])
-def test_bins_are_narrow_enough_to_change_little(seed: int) -> None:
+def test_binning_changes_average_precision_by_under_2_percent(seed: int) -> None:
     generator = torch.Generator().manual_seed(seed)
     labels = (torch.rand(24_000, generator=generator) < 0.01).long()
     logits = torch.randn(24_000, generator=generator) + 1.5 * labels - 5
@@ -219,13 +219,13 @@ def test_bins_are_narrow_enough_to_change_little(seed: int) -> None:
     assert average_precision(score_histogram(logits, labels)) == pytest.approx(truth, rel=0.02)
 
 
-def test_who_knows_nothing_gets_the_base_rate() -> None:
+def test_constant_scores_give_the_base_rate() -> None:
     labels = (torch.arange(1000) % 50 == 0).long()
     assert average_precision(score_histogram(torch.zeros(1000), labels)) == pytest.approx(0.02)
     assert np.isnan(average_precision(score_histogram(torch.zeros(3), torch.zeros(3))))
 
 
-def test_scores_without_bounds_are_counted() -> None:
+def test_non_finite_and_out_of_range_scores_go_to_the_edge_bins() -> None:
     scores = torch.tensor([float("nan"), float("-inf"), -100, 100, float("inf")])
     histogram = score_histogram(scores, torch.tensor([1, 0, 0, 1, 1]))
     assert histogram[:, 0].tolist() == [2, 1]
@@ -237,7 +237,7 @@ def test_scores_without_bounds_are_counted() -> None:
 
 
 @pytest.mark.full
-def test_a_run_s_average_precision_is_scikit_learn_s_on_three_workers(tmp_path: Path) -> None:
+def test_average_precision_of_a_three_worker_run_matches_scikit_learn(tmp_path: Path) -> None:
     task = Fraud(transactions=SMALL)
     *inputs, labels = task.data()[1].tensors
     run_dir = tmp_path / "run"

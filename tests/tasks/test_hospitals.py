@@ -21,7 +21,7 @@ def test_reads_what_scikit_learn_reads() -> None:
     assert [truth.target_names[1 - m] for m in malignant] == [truth.target_names[t] for t in truth.target]
 
 
-def test_every_hospital_has_ill_and_healthy_in_both_parts() -> None:
+def test_every_hospital_has_both_classes_in_both_splits() -> None:
     _, malignant = read_records()
     for number in range(10):
         site, held_out = deal(malignant, number)
@@ -30,7 +30,7 @@ def test_every_hospital_has_ill_and_healthy_in_both_parts() -> None:
         assert 0.18 <= held_out.mean() <= 0.22
 
 
-def test_a_hospital_alone_has_its_own_records() -> None:
+def test_site_option_selects_the_training_records_of_one_hospital() -> None:
     whole, held_out = Hospitals().data()
     parts = [Hospitals(site=site).data() for site in range(NUM_SITES)]
     assert sum(len(train) for train, _ in parts) == len(whole)
@@ -39,7 +39,7 @@ def test_a_hospital_alone_has_its_own_records() -> None:
         Hospitals(site=5)
 
 
-def test_area_is_scikit_learns() -> None:
+def test_roc_auc_matches_scikit_learn() -> None:
     ill = torch.arange(400) % 3 == 0
     places = (torch.rand(400) * 50 + 5 * ill).long()  # many ties
     scores = torch.stack([torch.bincount(places[ill == which], minlength=60) for which in (False, True)])
@@ -47,8 +47,8 @@ def test_area_is_scikit_learns() -> None:
 
 
 @pytest.mark.soak
-def test_together_they_do_nearly_as_well_as_with_all_records_in_one_place(tmp_path: Path) -> None:
-    """Log loss, mean of five deals: within 5 % of that, and under half of a hospital alone."""
+def test_federated_loss_is_close_to_centralized_training(tmp_path: Path) -> None:
+    """Mean log loss over five splits is within 5% of centralized training, and under half that of a single hospital."""
     alone, federated, pooled = [], [], []
     for number in range(5):
         runs = [*((Hospitals(site=s, deal=number), "allreduce") for s in range(NUM_SITES))]
@@ -65,7 +65,7 @@ def test_together_they_do_nearly_as_well_as_with_all_records_in_one_place(tmp_pa
 
 
 @pytest.mark.full
-def test_each_hospital_is_judged_by_its_own(tmp_path: Path) -> None:
+def test_ditto_reaches_high_global_and_personal_auc(tmp_path: Path) -> None:
     result = weft.run(
         Hospitals(), Federated(rounds=20, personal=Personal("ditto")), cluster="inprocess", run_dir=tmp_path / "run"
     )

@@ -12,7 +12,7 @@ from weft.tasks import keyboard
 from weft.tasks.keyboard import START, SUGGESTED, UNKNOWN, Keyboard, numbered, read_people
 
 
-def test_people_are_packages_and_write_docstrings(tmp_path: Path) -> None:
+def test_read_people_groups_docstrings_by_package(tmp_path: Path) -> None:
     (tmp_path / "pkg").mkdir()
     (tmp_path / "pkg" / "a.py").write_text(f'"""{"One word. " * 200}"""\nx = 1\n')
     (tmp_path / "pkg" / "b.py").write_text('def f():\n    """Don\'t stop"""\n')
@@ -23,7 +23,7 @@ def test_people_are_packages_and_write_docstrings(tmp_path: Path) -> None:
     assert people["pkg"][1] == ["don't", "stop"]
 
 
-def test_asks_for_words_of_the_vocabulary_only() -> None:
+def test_targets_are_only_words_in_the_vocabulary() -> None:
     place_of = {"a": 2, "b": 3, ".": 4}
     texts = numbered([(7, ["a", "strange", "b", ".", "a"])], place_of)
     assert texts.following.tolist() == [2, 3, 2]
@@ -39,9 +39,9 @@ def test_without_a_standard_library(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.full
-def test_one_may_type(tmp_path: Path) -> None:
+def test_suggester_predicts_next_words_from_a_run(tmp_path: Path) -> None:
     weft.run(Keyboard(vocabulary=50, dim=4), steps=5, cluster="inprocess", run_dir=tmp_path / "run")
-    with pytest.raises(weft.WeftError):  # a task that was given as an object can only be asked by who has it
+    with pytest.raises(weft.WeftError):  # a task passed as an object cannot be rebuilt from the run
         suggester(tmp_path / "run")
     weft.run("keyboard", task_options={"vocabulary": 50}, steps=300, cluster="inprocess", run_dir=tmp_path / "other")
     suggestions = suggester(tmp_path / "other")("one of")
@@ -50,14 +50,14 @@ def test_one_may_type(tmp_path: Path) -> None:
 
 
 @pytest.mark.full
-def test_others_suggest_nothing(tmp_path: Path) -> None:
+def test_suggester_rejects_a_task_without_suggest(tmp_path: Path) -> None:
     weft.run("diabetes", steps=1, cluster="inprocess", run_dir=tmp_path / "run")
     with pytest.raises(Incompatible, match="Diabetes has no method suggest"):
         suggester(tmp_path / "run")
 
 
 @pytest.mark.soak
-def test_who_trains_on_is_suggested_more(tmp_path: Path) -> None:
+def test_personal_fine_tuning_improves_the_hit_rate(tmp_path: Path) -> None:
     pattern = Federated(sample=30, personal=Personal("tune"))
     result = weft.run(Keyboard(), pattern, cluster="inprocess", run_dir=tmp_path / "run")
     assert result.metrics["personal_hit_rate"] > result.metrics["hit_rate"] + 0.03

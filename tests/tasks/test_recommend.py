@@ -16,10 +16,10 @@ from weft.errors import ConfigError, TaskError, UnknownName
 from weft.finished_run.difference import final_parameters
 from weft.tasks.recommend import MIN_FILES, MIN_NAMES, Recommend, called, read_calls, read_table, recall, split
 
-# -- who calls what
+# -- data
 
 
-def test_called_names_are_those_before_the_brackets() -> None:
+def test_called_returns_the_names_of_called_functions() -> None:
     source = b"""
 from os import open as opened
 @decorated(1)
@@ -34,7 +34,7 @@ class Mine(Base, metaclass=made()): named
     assert called(source) == truth
 
 
-def test_folders_left_out_and_files_of_another_python_are_passed_over(tmp_path: Path) -> None:
+def test_excluded_folders_and_unparsable_files_are_skipped(tmp_path: Path) -> None:
     for place in ("b.py", "a/c.py", "a/test/no.py", "site-packages/no.py", "encodings/no.py"):
         path = tmp_path / place
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -58,7 +58,7 @@ CALLS = st.dictionaries(
 @pytest.mark.full
 @few_examples
 @given(CALLS)
-def test_the_split_keeps_every_call_that_counts_on_one_side(calls: dict[str, set[str]]) -> None:
+def test_the_split_puts_each_eligible_call_in_exactly_one_set(calls: dict[str, set[str]]) -> None:
     table = split(calls)
     names = sorted(n for n in "klmnopqrst" if sum(n in own for own in calls.values()) >= MIN_FILES)
     assert table.names == names
@@ -77,11 +77,11 @@ def test_other_files_do_not_change_what_is_held_out() -> None:
     few, many = split(calls), split({"another": set(names[:9]), **calls})
     assert many.files[1:] == few.files
     assert torch.equal(many.held[1:], few.held)
-    assert len({tuple(row.tolist()) for row in few.held}) > 1  # each file its own
+    assert len({tuple(row.tolist()) for row in few.held}) > 1  # each file has its own split
 
 
 @pytest.mark.full
-def test_the_standard_library_is_a_table_worth_the_name() -> None:
+def test_the_standard_library_gives_a_large_sparse_table() -> None:
     table = read_table(Path(sysconfig.get_path("stdlib")))
     assert len(table.files) > 300
     assert len(table.names) > 300
@@ -95,7 +95,7 @@ def test_the_standard_library_is_a_table_worth_the_name() -> None:
 
 @few_examples
 @given(st.integers(0, 1000), st.integers(3, 40))
-def test_recall_is_the_share_found_among_ten(seed: int, num: int) -> None:
+def test_recall_at_10_matches_brute_force(seed: int, num: int) -> None:
     generator = torch.Generator().manual_seed(seed)
     scores = torch.rand(4, num, generator=generator)
     held = torch.rand(4, num, generator=generator) < 0.3
@@ -108,7 +108,7 @@ def test_recall_is_the_share_found_among_ten(seed: int, num: int) -> None:
 
 
 @pytest.mark.full
-def test_the_note_is_the_recall_of_the_most_called_names() -> None:
+def test_baseline_is_the_recall_of_the_most_called_names() -> None:
     table = Recommend().table()
     count = table.known.sum(0).tolist()
     found = []
@@ -120,13 +120,13 @@ def test_the_note_is_the_recall_of_the_most_called_names() -> None:
         places = 10 - sum(count[k] > tenth for k in unknown)
         found.append((sure + sum(bool(held[k]) for k in tied) * places / len(tied)) / held.sum().item())
     popular, most = Recommend().notes().values()
-    assert popular == pytest.approx(sum(found) / len(found), abs=0.01)  # which of those tied come first is left open
+    assert popular == pytest.approx(sum(found) / len(found), abs=0.01)  # the order of ties is unspecified
     assert 0.1 < popular < 0.3
     assert 0.9 < most <= 1
 
 
 @pytest.mark.usefixtures("small_library")
-def test_with_all_names_the_loss_is_the_softmax_s_and_the_price_of_lengths() -> None:
+def test_loss_without_sampling_is_cross_entropy_plus_l2_penalty() -> None:
     task = Recommend(negatives=0, decay=0.3)
     torch.manual_seed(0)
     model = task.model().double()
@@ -138,7 +138,7 @@ def test_with_all_names_the_loss_is_the_softmax_s_and_the_price_of_lengths() -> 
 
 
 @pytest.mark.full
-def test_names_drawn_estimate_the_softmax_over_all() -> None:
+def test_sampled_softmax_approximates_the_full_softmax() -> None:
     torch.manual_seed(0)
     model = Recommend().model()
     batch = [c[:40] for c in Recommend().data()[0].tensors]
@@ -168,15 +168,15 @@ def test_only_touched_rows_get_a_gradient() -> None:
 
 @pytest.mark.full
 @pytest.mark.usefixtures("one_thread")
-def test_finds_nearly_twice_as_many_as_popularity_and_says_so(tmp_path: Path) -> None:
-    """Default settings. The run's metrics are those of its model, whatever the number of workers that judge it."""
+def test_recall_is_nearly_twice_the_popularity_baseline(tmp_path: Path) -> None:
+    """Uses the default settings. The run reports its final model's metrics, however many workers evaluate it."""
     task = Recommend()
     result = weft.run(task, workers=1, cluster="inprocess", run_dir=tmp_path / "run")
     popular, _ = task.notes().values()
     assert result.metrics["recall@10"] > 1.75 * popular
     assert (
         result.metrics["recall@10"] > 0.36
-    )  # with another version's library a little less than the 0.38 to 0.41 of 3.11's
+    )  # 0.38 to 0.41 with the standard library of Python 3.11, and slightly less with other versions
     model = task.model()
     model.load_state_dict(final_parameters(tmp_path / "run"))
     with torch.no_grad():

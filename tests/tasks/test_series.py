@@ -20,8 +20,8 @@ from weft.tasks.series import DELAY, HELD_OUT, LENGTH, Series, generated, mackey
 
 
 @pytest.mark.full
-def test_solves_the_equation() -> None:
-    """The method of steps, by another solver: on each stretch of one delay the delayed term is a known function."""
+def test_mackey_glass_matches_scipy() -> None:
+    """Uses the method of steps with SciPy's solver: within each delay interval, the delayed term is a known function."""
     past = 1.2
     stretches = [lambda t: np.full_like(np.asarray(t, float), past)]
     for k in range(3):
@@ -41,14 +41,14 @@ def test_solves_the_equation() -> None:
         assert value == pytest.approx(float(stretches[min(t // DELAY, 2) + 1](t)), abs=1e-6), t
 
 
-def test_on_the_first_stretch_it_is_known_in_closed_form() -> None:
-    """There x(t - tau) is constant: x relaxes to ten times the growth."""
+def test_first_delay_interval_matches_the_closed_form() -> None:
+    """In this interval x(t - tau) is constant, so x relaxes to ten times the growth term."""
     level = 10 * 0.2 * 1.2 / (1 + 1.2**10)
     for t, value in enumerate(mackey_glass(DELAY + 1)):
         assert value == pytest.approx(level + (1.2 - level) * math.exp(-0.1 * t), abs=1e-9)
 
 
-def test_its_error_falls_with_the_fourth_power_of_the_step() -> None:
+def test_integrator_has_fourth_order_convergence() -> None:
     truth = mackey_glass(81, substeps=80)[-1]
     errors = [abs(mackey_glass(81, substeps=n)[-1] - truth) for n in (5, 10, 20)]
     for coarse, fine in itertools.pairwise(errors):
@@ -56,7 +56,7 @@ def test_its_error_falls_with_the_fourth_power_of_the_step() -> None:
 
 
 @pytest.mark.full
-def test_is_on_the_attractor_and_always_the_same() -> None:
+def test_generated_series_is_on_the_attractor_and_deterministic() -> None:
     series = generated()
     assert len(series) == LENGTH
     assert 0.2 < series.min() < 0.6
@@ -120,7 +120,7 @@ def test_reads_a_column(tmp_path: Path, text: str, column: str) -> None:
         (b"\xff\xfe\x00", "", DataError, ["mine.csv", "UTF-8"]),
     ],
 )
-def test_what_is_wrong_with_a_file_is_named(
+def test_errors_describe_the_problem_in_the_file(
     tmp_path: Path, text: str | bytes, column: str, kind: type[WeftError], words: list[str]
 ) -> None:
     with pytest.raises(kind) as caught:
@@ -139,7 +139,7 @@ def test_a_file_that_is_not_there_or_is_a_folder(tmp_path: Path) -> None:
 @few_examples
 @pytest.mark.full
 @given(st.lists(st.floats(allow_nan=False, allow_infinity=False), min_size=1, max_size=30))
-def test_numbers_come_back_as_they_were_written(tmp_path_factory: pytest.TempPathFactory, values: list[float]) -> None:
+def test_floats_round_trip_through_csv(tmp_path_factory: pytest.TempPathFactory, values: list[float]) -> None:
     path = write(tmp_path_factory.mktemp("csv"), "x\n" + "".join(f"{value!r}\n" for value in values))
     assert read_column(path, "x", na_values="no").tolist() == values
 
@@ -151,7 +151,7 @@ def ramp(folder: Path, num: int) -> str:
     return str(write(folder, "".join(f"{k}\n" for k in range(num))))
 
 
-def test_windows_share_nothing_over_the_split_and_are_standardised_by_the_past(tmp_path: Path) -> None:
+def test_windows_do_not_cross_the_split_and_use_training_statistics(tmp_path: Path) -> None:
     train, test = Series(data=ramp(tmp_path, 100), window=5, ahead=2).data()
     past = np.arange(80)
     for dataset, first, last in ((train, 0, 79), (test, 80, 99)):
@@ -165,7 +165,7 @@ def test_windows_share_nothing_over_the_split_and_are_standardised_by_the_past(t
 @few_examples
 @pytest.mark.full
 @given(st.integers(1, 20), st.integers(1, 6))
-def test_what_is_too_short_says_how_much_is_enough(
+def test_error_for_a_short_series_gives_a_sufficient_length(
     tmp_path_factory: pytest.TempPathFactory, window: int, ahead: int
 ) -> None:
     folder = tmp_path_factory.mktemp("short")
@@ -196,7 +196,7 @@ def test_persistence_and_nrmse_by_hand() -> None:
     truth = math.sqrt(((last - target) ** 2).mean()) / target.std()
     assert list(task.notes().values()) == [pytest.approx(truth, rel=1e-5)]
 
-    # a model whose head is 0 says that nothing changes: it is persistence, however the examples are cut
+    # A model with a zero head predicts no change, so it equals the persistence baseline for any sharding.
     model = task.model()
     torch.nn.init.zeros_(model.head.weight)
     torch.nn.init.zeros_(model.head.bias)

@@ -17,7 +17,10 @@ def sizes_of(task: Synthetic) -> np.ndarray:
 
 @pytest.mark.full
 def test_sizes() -> None:
-    """By a power law: the median near 50 + e^4, few with most; or as told, also of two, of which one is held out."""
+    """Sizes follow a power law: the median is near 50 + e^4, and a few clients hold most examples.
+
+    ``examples`` fixes the size instead. It can be as low as two, of which one is held out.
+    """
     sizes = sizes_of(Synthetic(num_clients=500))
     assert sizes.min() >= LEAST
     assert 90 < np.median(sizes) < 120
@@ -26,8 +29,8 @@ def test_sizes() -> None:
 
 
 @pytest.mark.full
-def test_clients_label_by_models_of_their_own() -> None:
-    """Least squares on one client's scores tells its own labels well, and others' no better than chance allows; alike, all."""
+def test_each_client_has_its_own_labeling_model_unless_iid() -> None:
+    """A least-squares fit on one client predicts its own labels well, and other clients' labels only if ``iid``."""
     for iid in (False, True):
         task = Synthetic(num_clients=6, examples=3000, iid=iid)
         x, y = (t.double() for t in task.data()[0].tensors)
@@ -41,13 +44,13 @@ def test_clients_label_by_models_of_their_own() -> None:
 
 
 @pytest.mark.full
-def test_another_number_draws_others_and_the_same_the_same() -> None:
+def test_the_number_option_seeds_the_data() -> None:
     first, again, other = (Synthetic(number=n).data()[0].tensors[0] for n in (0, 0, 1))
     assert torch.equal(first, again)
     assert first.shape != other.shape or not torch.equal(first, other)
 
 
 @pytest.mark.parametrize("options", [{"num_clients": 0}, {"examples": 1}, {"beta": -1.0}, {"iid": True, "beta": 0.5}])
-def test_refused(options: dict[str, float]) -> None:
+def test_invalid_options_are_rejected(options: dict[str, float]) -> None:
     with pytest.raises(ConfigError):
         Synthetic(**options)

@@ -1,4 +1,4 @@
-"""The table of shipped tasks: cheap to import, and every line of it leads to a task."""
+"""The registry of built-in tasks is cheap to import, and every entry resolves to a task."""
 
 from __future__ import annotations
 

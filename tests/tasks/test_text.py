@@ -54,7 +54,7 @@ def test_what_is_held_out_is_bounded() -> None:
 
 
 @pytest.mark.full
-def test_the_model_is_that_of_codelm_and_data_comes_first() -> None:
+def test_model_matches_codelm_and_data_is_the_first_option() -> None:
     text = construct(Text, {"data": "x.txt", "size": "small", "seq_len": "64"}, "task 'text'")
     code = CodeLM(size="small", seq_len=64)
     assert [p.shape for p in text.model().parameters()] == [p.shape for p in code.model().parameters()]
@@ -73,7 +73,7 @@ def test_too_little_text_is_refused(books: list[Path]) -> None:
 @pytest.mark.full
 @pytest.mark.multiprocess
 def test_learns_a_file_from_the_command_line(tmp_path: Path) -> None:
-    """Four of Python's own modules, on two workers: below the entropy of their bytes in a few seconds."""
+    """Two workers train on four standard library modules and beat the unigram entropy in a few seconds."""
     source = b"".join((STDLIB / f"{name}.py").read_bytes() for name in ("argparse", "typing", "tarfile", "inspect"))
     (tmp_path / "mine.txt").write_bytes(source)
     done = weft_command(

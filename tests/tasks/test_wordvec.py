@@ -29,18 +29,18 @@ SMALL: dict[str, Any] = {"text": TEXT, "dim": 8}
 # -- words and pairs
 
 
-def test_a_word_is_a_name_as_it_is_written() -> None:
+def test_words_are_case_sensitive_identifiers() -> None:
     text = "os.path.join(Error, error) 3d 0xFF x2 __init__ naïve don't"
     truth = ["os", "path", "join", "Error", "error", "x2", "__init__", "naïve", "don", "t"]
     assert WORD.findall(text) == truth
 
 
-def test_a_word_goes_on_after_signs_that_only_guide_the_printing() -> None:
+def test_soft_hyphens_and_word_joiners_do_not_split_words() -> None:
     assert words_of("Donau\u00addampf\u00adschiff fährt, co\u2060op") == ["Donaudampfschiff", "fährt", "coop"]
-    assert words_of("\ufeffone\u200btwo") == ["one", "two"]  # a space without width, as between words of Thai
+    assert words_of("\ufeffone\u200btwo") == ["one", "two"]  # a zero-width space, as between Thai words
 
 
-def test_the_end_of_a_file_is_held_out_and_tells_nothing_of_itself() -> None:
+def test_the_end_of_a_file_is_held_out_and_not_counted_in_the_vocabulary() -> None:
     words = re.findall(r"\b[A-Za-z_]\w*", Path(TEXT).read_text(encoding="utf-8"))
     cut = len(words) - len(words) // 10
     counts = Counter(words[:cut])
@@ -68,7 +68,7 @@ def test_whole_packages_of_the_standard_library_are_held_out() -> None:
 
 @few_examples
 @given(st.lists(st.integers(0, 9), max_size=30), st.integers(1, 6), st.integers(0, 100))
-def test_pairs_are_those_of_the_paper_s_loop(words: list[int], window: int, seed: int) -> None:
+def test_pairs_match_the_loop_in_the_paper(words: list[int], window: int, seed: int) -> None:
     document, chance = np.array(words, np.int64), np.linspace(0.2, 1, 10)
     got = pairs([document], chance, window, np.random.default_rng(seed))
     rng = np.random.default_rng(seed)
@@ -83,13 +83,13 @@ def test_pairs_are_those_of_the_paper_s_loop(words: list[int], window: int, seed
     assert sorted(map(tuple, got.tolist())) == sorted(truth)
 
 
-def test_frequent_words_are_passed_over() -> None:
+def test_frequent_words_are_subsampled() -> None:
     counts = np.array([900, 90, 10])
     assert kept(counts, 0.09) == pytest.approx([math.sqrt(0.09 / 0.9), 1, 1])
     assert kept(counts, 0).tolist() == [1, 1, 1]
 
 
-def test_negatives_come_by_counts_to_the_power_three_quarters() -> None:
+def test_negatives_are_sampled_by_count_to_the_power_three_quarters() -> None:
     counts = np.array([5000, 400, 300, 16, 5])
     drawn = Noise(counts).draw(40_000, 5, torch.Generator().manual_seed(0)).flatten().numpy()
     p = counts**0.75 / (counts**0.75).sum()
@@ -118,7 +118,7 @@ def test_a_file_that_changed_is_read_again(tmp_path: Path) -> None:
 # -- rows
 
 
-def test_with_more_rows_than_words_each_word_has_its_own_and_the_others_stay() -> None:
+def test_each_word_has_its_own_row_and_unused_rows_are_not_updated() -> None:
     task = WordVec(**SMALL, rows=20_000)
     row = task._prepared().row
     num = len(task.corpus().words)
@@ -155,10 +155,10 @@ def test_only_touched_rows_get_a_gradient() -> None:
         assert grad.coalesce().indices()[0].tolist() == sorted(set(rows.tolist()))
 
 
-# -- loss and figures
+# -- loss and metrics
 
 
-def test_the_loss_is_the_paper_s() -> None:
+def test_the_loss_matches_the_paper() -> None:
     task = WordVec(**SMALL)
     torch.manual_seed(0)
     model = task.model().double()
@@ -174,22 +174,22 @@ def test_the_loss_is_the_paper_s() -> None:
     assert (total.item(), count) == (pytest.approx(truth, rel=1e-12), 20)
 
 
-def test_a_model_that_knows_nothing_has_the_loss_in_the_notes() -> None:
+def test_an_untrained_model_has_the_baseline_loss() -> None:
     task = WordVec(**SMALL, negatives=3)
     nothing, _ = task.notes().values()
     assert task.loss(task.model(), [task.data()[0].tensors[0][:100]]).item() == pytest.approx(nothing)
 
 
-def test_who_wins_over_how_many() -> None:
+def test_win_rate_counts_ties_as_half() -> None:
     true, false = torch.tensor([[2.0], [0.0]]), torch.tensor([[1.0, 2.0, 3.0, -1.0], [1, 1, 1, 1]])
     assert win_rate(true, false).tolist() == [0.625, 0]
 
 
-def test_the_note_is_the_auc_of_scoring_by_frequency() -> None:
+def test_baseline_is_the_auc_of_scoring_by_frequency() -> None:
     task = WordVec(**SMALL)
     corpus = task.corpus()
     (_, near), false = task.data()[1].tensors[0].T.tolist(), task.data()[1].tensors[1].tolist()
-    score = corpus.counts.tolist()  # without more rows a word's number is its row
+    score = corpus.counts.tolist()  # without extra rows, a word's index is its row
     wins = [
         (score[a] > score[b]) + 0.5 * (score[a] == score[b])
         for a, others in zip(near, false, strict=True)
@@ -202,7 +202,7 @@ def test_the_note_is_the_auc_of_scoring_by_frequency() -> None:
 
 
 @pytest.mark.full
-def test_a_run_s_metrics_are_those_of_its_model_on_three_workers(tmp_path: Path) -> None:
+def test_metrics_of_a_three_worker_run_match_its_final_model(tmp_path: Path) -> None:
     task = WordVec(**SMALL, test_pairs=500)
     run_dir = tmp_path / "run"
     result = weft.run(task, workers=3, steps=20, dtype="float64", cluster="inprocess", run_dir=run_dir)
@@ -221,8 +221,8 @@ def test_a_run_s_metrics_are_those_of_its_model_on_three_workers(tmp_path: Path)
 
 @pytest.mark.full
 @pytest.mark.usefixtures("one_thread")
-def test_soon_tells_words_that_stand_near_from_others(tmp_path: Path) -> None:
-    """On packages that it never saw; an epoch is ten times as long."""
+def test_short_training_beats_the_frequency_baseline(tmp_path: Path) -> None:
+    """Evaluates on unseen packages, after a tenth of an epoch."""
     task = WordVec()
     result = weft.run(task, steps=200, cluster="inprocess", workers=1, run_dir=tmp_path / "run")
     nothing, frequency = task.notes().values()

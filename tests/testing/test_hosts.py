@@ -1,4 +1,4 @@
-"""Hosts talk to each other and to nobody else, as fast as they may, and nothing of them stays."""
+"""Virtual hosts reach only each other, obey their rate limit, and leave nothing behind."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ with socket.create_server((sys.argv[1], 5000)) as server:
 
 
 def transfer(a: Host, b: Host, num_bytes: int) -> tuple[int, float]:
-    """Bytes that came, and bits per second."""
+    """Send bytes from ``a`` to ``b``. Return the bytes received, and the rate in bits per second."""
     with b.popen([sys.executable, "-c", RECEIVE, b.address], stdout=subprocess.PIPE, text=True) as receiver:
         assert receiver.stdout.readline() == "ready\n"
         a.run([sys.executable, "-c", SEND, b.address, str(num_bytes)])
@@ -80,7 +80,7 @@ def test_a_rate_caps_both_what_a_host_sends_and_what_it_receives() -> None:
 
 @pytest.mark.multiprocess
 @pytest.mark.hosts(alone=True)
-def test_all_that_runs_there_ends_with_it() -> None:
+def test_processes_end_with_their_host() -> None:
     with hosts(1) as (host,):
         shell = host.popen(["sh", "-c", "sleep 1000 & setsid sleep 1000 & echo; wait"], stdout=subprocess.PIPE)
         shell.stdout.readline()
@@ -93,7 +93,7 @@ def test_all_that_runs_there_ends_with_it() -> None:
 
 @pytest.mark.multiprocess
 @pytest.mark.hosts(alone=True)
-def test_an_error_of_the_user_leaves_nothing() -> None:
+def test_exception_in_the_context_leaves_no_namespace() -> None:
     before = networks()
 
     def fail() -> None:
@@ -108,8 +108,8 @@ def test_an_error_of_the_user_leaves_nothing() -> None:
 
 @pytest.mark.multiprocess
 @pytest.mark.hosts(alone=True)
-def test_a_user_that_is_killed_leaves_nothing(tmp_path: Path) -> None:
-    """The kernel removes the namespaces; what has forked itself away from its parents is swept by the next user."""
+def test_killed_owner_leaves_no_namespace(tmp_path: Path) -> None:
+    """The kernel removes the namespaces. The next ``sweep`` kills processes that detached from their parents."""
     code = """
 import sys, time
 from weft.testing.hosts import hosts
@@ -135,7 +135,7 @@ with hosts(2) as (a, b):
 
 @pytest.mark.multiprocess
 @pytest.mark.hosts(alone=True)
-def test_sweeping_spares_the_living() -> None:
+def test_sweep_spares_hosts_in_use() -> None:
     with hosts(1) as (host,):
         process = host.popen(["sleep", "1000"])
         sweep()
@@ -145,14 +145,14 @@ def test_sweeping_spares_the_living() -> None:
 @pytest.mark.parametrize(
     ("number", "rate", "words"), [(0, None, "Cannot create 0 virtual hosts"), (2, "fast", "'fast'"), (251, None, "251")]
 )
-def test_what_is_not_possible_is_refused(number: int, rate: str | None, words: str) -> None:
+def test_invalid_arguments_are_rejected(number: int, rate: str | None, words: str) -> None:
     with pytest.raises(ConfigError, match=words), hosts(number, rate=rate):
         pass
 
 
 @pytest.mark.multiprocess
 @pytest.mark.hosts(alone=True)
-def test_an_ordinary_user_has_them_within_a_user_namespace(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_non_root_user_gets_hosts_in_a_user_namespace(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     if why := why_not():
         pytest.skip(why)
@@ -164,7 +164,7 @@ def test_an_ordinary_user_has_them_within_a_user_namespace(monkeypatch: pytest.M
 
 @pytest.mark.multiprocess
 @pytest.mark.hosts(alone=True)
-def test_where_the_kernel_allows_none_it_says_so(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_unavailable_namespaces_are_reported(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     (tmp_path / "unshare").write_text("#!/bin/sh\necho unshare failed: Operation not permitted >&2\nexit 1\n")
     (tmp_path / "unshare").chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
@@ -177,13 +177,13 @@ def test_where_the_kernel_allows_none_it_says_so(monkeypatch: pytest.MonkeyPatch
 
 @pytest.mark.multiprocess
 @pytest.mark.hosts(alone=True)
-def test_a_short_message_waits_for_its_turn_too() -> None:
-    """What a host may send at once after a pause is a few packets."""
+def test_short_messages_are_rate_limited_too() -> None:
+    """The burst after an idle period is only a few packets."""
     with hosts(2, rate="10mbit") as (a, b):
         assert transfer(a, b, 50_000)[1] < 12e6
 
 
-def test_without_its_tools_it_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_iproute2_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", "/nonexistent")
     with pytest.raises(ConfigError, match=r"ip, tc.*iproute2"), hosts(1):
         pass

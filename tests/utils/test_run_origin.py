@@ -1,4 +1,4 @@
-"""Where a run comes from: its surroundings are those of its first processes, and who began it is known again."""
+"""A run's origin: a resume restores the first launch's environment, and a restarted launch is recognized."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from weft.utils.run_origin import HASH_SEED, Launch, Origin, Sample, differing, 
 SETTINGS = {"partition": "shuffle", "steps": 5}
 
 
-# -- by whom it was begun
+# -- which launch started the run
 
 RESTARTED = Launch(agents=("here 7 123",), rendezvous="job")
 
@@ -35,7 +35,7 @@ RESTARTED = Launch(agents=("here 7 123",), rendezvous="job")
     ("before", "now", "unfinished", "finished"),
     [
         (Launch(), Launch(), False, False),
-        (RESTARTED, Launch(agents=("here 7 123", "there 8 5")), True, True),  # one host of two is left, or has come
+        (RESTARTED, Launch(agents=("here 7 123", "there 8 5")), True, True),  # one of two hosts remains, or has joined
         (RESTARTED, Launch(agents=("here 9 456",), rendezvous="job"), True, False),  # by hand, or by Kubernetes
         (Launch(agents=("here 7 123",)), Launch(agents=("here 9 456",)), False, False),
         (Launch(batch_job="17"), Launch(batch_job="17", requeued=1), True, True),
@@ -49,12 +49,12 @@ RESTARTED = Launch(agents=("here 7 123",), rendezvous="job")
         ),  # the program's second run
     ],
 )
-def test_a_launch_is_known_again(before: Launch, now: Launch, unfinished: bool, finished: bool) -> None:
+def test_restarted_launch_is_recognized(before: Launch, now: Launch, unfinished: bool, finished: bool) -> None:
     assert now.is_restart_of(before, finished=False) == unfinished
     assert now.is_restart_of(before, finished=True) == finished
 
 
-def test_only_the_command_that_began_a_run_takes_it_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_the_original_command_resumes_a_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     config = make_config("digits-mlp", "allreduce", "local", {}, {}, None, 1, **SETTINGS)
     first, again = Launch(batch_job="17"), Launch(batch_job="17", requeued=1)
@@ -82,18 +82,18 @@ def test_only_the_command_that_began_a_run_takes_it_up(tmp_path: Path, monkeypat
         assert find(None, again, command)[1] is False, "another of the job's processes is at it"
 
 
-# -- what its processes find
+# -- the environment of its processes
 
 
-def test_the_hash_seed_is_the_user_s_or_always_the_same() -> None:
+def test_hash_seed_comes_from_the_user_or_defaults_to_zero() -> None:
     assert hash_seed_for({}) == hash_seed_for({HASH_SEED: ""}) == 0
     assert hash_seed_for({HASH_SEED: "12"}) == 12
     assert len({hash_seed_for({HASH_SEED: "random"}) for _ in range(9)}) > 1
 
 
 @pytest.mark.multiprocess
-def test_a_resume_finds_what_the_run_began_with(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """From another folder, and with another hash seed around it, it comes to the bits of a run that never stopped."""
+def test_resume_restores_the_directory_and_hash_seed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A resume from another directory and with another hash seed is bit-equal to an uninterrupted run."""
     first, other = two_folders(tmp_path)
     monkeypatch.chdir(first)
     monkeypatch.setenv(HASH_SEED, "7")
@@ -110,7 +110,7 @@ def test_a_resume_finds_what_the_run_began_with(tmp_path: Path, monkeypatch: pyt
 
 
 @pytest.mark.full
-def test_a_run_of_before_surroundings_were_kept_still_opens(tmp_path: Path) -> None:
+def test_old_run_without_an_origin_file_resumes(tmp_path: Path) -> None:
     with pytest.raises(weft.MemberFailed):
         weft.run(
             "digits-mlp",
@@ -133,7 +133,7 @@ def test_a_damaged_origin_is_named(tmp_path: Path) -> None:
 # -- whether its data is the same
 
 
-def test_samples_tell_other_examples_and_no_others() -> None:
+def test_samples_detect_changed_examples_but_ignore_rounding() -> None:
     x = torch.randn(100, 7)
     pairs = [(row, k % 3, f"name {k}") for k, row in enumerate(x)]
     then = samples_of(pairs)
@@ -144,7 +144,7 @@ def test_samples_tell_other_examples_and_no_others() -> None:
     assert differing(then, samples_of(pairs[:50]))[0] > 0
 
 
-def test_examples_drawn_anew_each_time_are_not_compared() -> None:
+def test_random_examples_are_not_compared() -> None:
     class Noisy:
         def __len__(self) -> int:
             return 30
@@ -155,7 +155,7 @@ def test_examples_drawn_anew_each_time_are_not_compared() -> None:
     assert differing(samples_of(Noisy()), samples_of(Noisy())) == (0, 0)
 
 
-def test_a_sample_of_anything() -> None:
+def test_sample_of_handles_any_type() -> None:
     class Own:
         def __init__(self, value: object) -> None:
             self.value = value
@@ -169,8 +169,8 @@ def test_a_sample_of_anything() -> None:
 
 
 @pytest.mark.smoke
-def test_other_data_than_when_the_run_began_is_told(tmp_path: Path) -> None:
-    """In threads of this program no hash seed can be set."""
+def test_resume_warns_if_the_data_changed(tmp_path: Path) -> None:
+    """The hash seed cannot be set for workers that are threads of this process."""
     data = tmp_path / "words.txt"
     data.write_text(" ".join(f"{'ab'[k % 2]}{k}" for k in range(60)))
     task = tmp_path / "task.py"

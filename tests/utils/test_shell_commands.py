@@ -1,4 +1,4 @@
-"""A command that Weft prints does, pasted into a shell, what it says."""
+"""Commands that Weft prints can be pasted into a shell."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def as_a_shell_reads(command: str) -> list[str]:
 
 @pytest.mark.smoke
 @pytest.mark.multiprocess
-def test_every_name_arrives_whole() -> None:
+def test_special_characters_survive_the_shell() -> None:
     assert as_a_shell_reads(weft_command("resume", *NAMES)) == ["resume", *NAMES]
 
 
@@ -31,5 +31,5 @@ def test_a_path_is_not_taken_for_an_option() -> None:
     assert weft_command("resume", Path("-x")) == "weft resume ./-x"
 
 
-def test_a_plain_name_stays_plain() -> None:
+def test_plain_name_is_not_quoted() -> None:
     assert weft_command("resume", Path("runs/digits-allreduce-1")) == "weft resume runs/digits-allreduce-1"

@@ -1,4 +1,4 @@
-"""What a task raises is shown as its author would look for it."""
+"""Tracebacks of a task's errors show the frames that matter to its author."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ TORCH = '  File "/venv/lib/python3.11/site-packages/torch/nn/functional.py", lin
 HEAD, ERROR = "Traceback (most recent call last):\n", "RuntimeError: shapes differ\n  File this is no frame"
 
 
-def test_the_frames_of_a_task_stand_without_ours() -> None:
+def test_weft_frames_are_removed_from_a_task_traceback() -> None:
     assert for_user(HEAD + OWN + TASK + TORCH + ERROR) == HEAD + TASK + TORCH + ERROR
     assert for_user(HEAD + OWN + SHIPPED + ERROR) == HEAD + SHIPPED + ERROR
 
 
-def test_chained_errors_are_all_told() -> None:
+def test_chained_errors_are_all_shown() -> None:
     between = "\nDuring handling of the above exception, another exception occurred:\n\n"
     chained = HEAD + OWN + TASK + "KeyError: 1\n" + between + HEAD + TASK + OWN + ERROR
     assert for_user(chained) == HEAD + TASK + "KeyError: 1\n" + between + HEAD + TASK + ERROR
 
 
-def test_where_no_task_is_at_fault_all_is_shown_but_for_errors_that_speak_for_themselves() -> None:
+def test_traceback_without_task_frames_is_kept_except_for_weft_errors() -> None:
     assert for_user(HEAD + OWN + TORCH + ERROR) == HEAD + OWN + TORCH + ERROR
     assert for_user(HEAD + OWN + "weft.errors.CheckpointError: no room\n") == ""
     assert for_user("") == ""

@@ -1,5 +1,7 @@
-"""Text in old encodings is never guessed: names and values alike are refused until their encoding is said, and the message shows
-what fits."""
+"""Legacy encodings are never guessed.
+
+Column names and values are rejected until the encoding is specified, and the error lists the encodings that fit.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,7 @@ def read(path: Path, **options: Any) -> Any:
     return reader.records(np.arange(len(reader)))
 
 
-def test_names_are_refused_as_values_are_and_read_once_the_encoding_is_said(tmp_path: Path) -> None:
+def test_non_utf8_column_names_require_the_encoding_option(tmp_path: Path) -> None:
     names = ("Дата", "Нагрузка", "Город")
     path = write(tmp_path / "t.csv", names, "Москва", "cp1251")
     for attempt in (lambda: read(path), lambda: read_column(path, "1")):
@@ -44,7 +46,7 @@ def test_names_are_refused_as_values_are_and_read_once_the_encoding_is_said(tmp_
 
 
 def test_only_what_is_used_needs_an_encoding(tmp_path: Path) -> None:
-    """Titles above the names do not, nor do the values of other columns."""
+    """Title rows above the header and the values of other columns need no encoding."""
     path = write(tmp_path / "t.csv", ("day", "load", "city"), "Москва", "cp1251")
     path.write_bytes("Отчёт\n\n".encode("cp1251") + path.read_bytes())
     assert read(path)["load"].tolist() == read_column(path, "load").tolist() == LOADS
@@ -70,7 +72,7 @@ WORDS = {
 
 
 @pytest.mark.parametrize("encoding", WORDS)
-def test_the_message_shows_the_right_reading_among_few(tmp_path: Path, encoding: str) -> None:
+def test_error_lists_the_right_encoding_among_at_most_five(tmp_path: Path, encoding: str) -> None:
     path = write(tmp_path / "t.csv", ("day", "load", WORDS[encoding]), "x", encoding)
     with pytest.raises(DataError) as caught:
         read(path)
@@ -79,12 +81,12 @@ def test_the_message_shows_the_right_reading_among_few(tmp_path: Path, encoding:
     assert message.count("encoding=") <= 5
 
 
-def test_a_total_in_an_old_encoding_is_no_value(tmp_path: Path) -> None:
+def test_a_total_row_in_a_legacy_encoding_is_skipped(tmp_path: Path) -> None:
     path = write(tmp_path / "t.csv", ("day", "load", "city"), "x", "cp1251", last=f"Итого;{sum(LOADS)};")
     assert read_column(path, "load").tolist() == read(path)["load"].tolist() == LOADS
 
 
-def test_thousands_parted_by_a_space_of_an_old_encoding(tmp_path: Path) -> None:
+def test_non_breaking_space_as_thousands_separator_in_cp1252(tmp_path: Path) -> None:
     (tmp_path / "t.csv").write_bytes("jour;ventes\n2024-01-01;1\xa0234,50\n2024-01-02;987,00\n".encode("cp1252"))
     for attempt in (lambda: read(tmp_path / "t.csv")["ventes"], lambda: read_column(tmp_path / "t.csv", "ventes")):
         with pytest.raises(DataError, match="line 2: .* not UTF-8.*encoding=cp1252"):
@@ -92,7 +94,7 @@ def test_thousands_parted_by_a_space_of_an_old_encoding(tmp_path: Path) -> None:
     assert read(tmp_path / "t.csv", encoding="cp1252")["ventes"].tolist() == [1234.5, 987]
 
 
-def test_text_in_utf8_is_not_read_by_another_encoding(tmp_path: Path) -> None:
+def test_another_encoding_is_rejected_for_a_utf8_file(tmp_path: Path) -> None:
     path = write(tmp_path / "t.csv", ("day", "load", "Größe"), "Köln", "utf-8")
     for attempt in (lambda: read(path, encoding="cp1252"), lambda: WordVec(text=str(path), encoding="cp1252").corpus()):
         with pytest.raises(ConfigError, match=r"t.csv is UTF-8, and encoding=cp1252 would garble"):
@@ -101,7 +103,7 @@ def test_text_in_utf8_is_not_read_by_another_encoding(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("ends", [("\r", "\n"), ("\r", "\r\n"), ("\r\n", "\n"), ("\r", "\r")])
-def test_line_ends_of_several_systems(tmp_path: Path, ends: tuple[str, str]) -> None:
+def test_mixed_line_endings(tmp_path: Path, ends: tuple[str, str]) -> None:
     rows = ["day,load,note", *(f'2024-01-{k + 1:02},{load},"a\nb"' for k, load in enumerate(LOADS))]
     (tmp_path / "t.csv").write_bytes("".join(row + ends[k % 2] for k, row in enumerate(rows)).encode())
     records = read(tmp_path / "t.csv")

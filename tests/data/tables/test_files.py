@@ -1,5 +1,7 @@
-"""One small table and one text in the forms in which people, Windows and spreadsheets save them: the same records come out, or a
-DataError that names cause, line and option."""
+"""One small table and one text, in the formats that people, Windows and spreadsheet programs save.
+
+Each format yields the same records, or a DataError that names the cause, the line and the option to set.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +65,7 @@ def zstd(text: str) -> bytes:
 
 
 def page(head: str = "", *, closed: bool = True) -> str:
-    """As portals name it .xls: the table stands in another, beside a small one."""
+    """Return HTML like the .xls exports of web portals: the table is nested in another, next to a small one."""
     cells = [NAMES, *[(day, f"{load:,.2f}", str(change), place) for day, load, change, place in ROWS]]
     end = "</td>" if closed else ""
     rows = "".join(f"<tr>{''.join(f'<td class=x>{cell}{end}' for cell in row)}" for row in cells)
@@ -141,7 +143,7 @@ def test_a_table_reads_the_same_in_every_form(tmp_path: Path, form: str) -> None
     assert read_column(path, "load").tolist() == [row[1] for row in ROWS]
 
 
-def test_a_table_without_names_goes_by_numbers(tmp_path: Path) -> None:
+def test_columns_of_a_headerless_table_are_numbered(tmp_path: Path) -> None:
     path = tmp_path / "t.csv"
     path.write_text(table(names=None))
     records = read(path)
@@ -163,8 +165,8 @@ WITH_SEPARATORS_IN_CELLS = {
     ("form", "end"),
     [*((form, "") for form in WITH_SEPARATORS_IN_CELLS), ("colours", "40 rows\n"), ("names of people", "40 rows\n")],
 )
-def test_the_names_tell_which_separator_parts_columns(tmp_path: Path, form: str, end: str) -> None:
-    """That within the cells cuts these more evenly, or into cleaner numbers."""
+def test_the_header_determines_the_separator(tmp_path: Path, form: str, end: str) -> None:
+    """The separator inside the cells would split the rows more evenly, or into cleaner numbers."""
     head, row, name, value = WITH_SEPARATORS_IN_CELLS[form]
     (tmp_path / "t.csv").write_text(head + "".join(row.format(k=k) for k in range(40)) + end)
     records = read(tmp_path / "t.csv", footer=1 if end else 0)
@@ -172,7 +174,7 @@ def test_the_names_tell_which_separator_parts_columns(tmp_path: Path, form: str,
     assert records[name][7] == value
 
 
-def test_a_comma_in_the_title_is_no_separator(tmp_path: Path) -> None:
+def test_a_comma_in_the_title_is_not_a_separator(tmp_path: Path) -> None:
     (tmp_path / "t.csv").write_text("Port, Berlin\nid;load, MW\n" + "".join(f"{k};{k},5\n" for k in range(40)))
     assert read(tmp_path / "t.csv")["load, MW"][7] == 7.5
 
@@ -189,7 +191,7 @@ COMMENTED = {
 
 
 @pytest.mark.parametrize("form", rest_full(COMMENTED, keep=2))
-def test_names_may_stand_in_a_comment(tmp_path: Path, form: str) -> None:
+def test_the_header_may_be_in_a_comment(tmp_path: Path, form: str) -> None:
     separator, head = COMMENTED[form]
     rows = [separator.join([f"{k}.5", f"{20 + k % 7}.25", f"{1000 + k}.75"]) for k in range(40)]
     (tmp_path / "t.csv").write_text(head + "\n".join(rows))
@@ -201,13 +203,13 @@ def test_names_may_stand_in_a_comment(tmp_path: Path, form: str) -> None:
 
 
 @pytest.mark.parametrize("separator", [",", " "])
-def test_a_column_may_be_named_by_the_sign_of_comments(tmp_path: Path, separator: str) -> None:
+def test_a_column_may_be_named_with_the_comment_character(tmp_path: Path, separator: str) -> None:
     rows = [separator.join([str(k + 1), f"{1000 + k}.75"]) for k in range(40)]
     (tmp_path / "t.csv").write_text(f"#{separator}load\n" + "\n".join(rows))
     assert read_column(tmp_path / "t.csv", "load", TableOptions(separator=separator))[0] == 1000.75
 
 
-def test_more_words_than_columns_are_no_names(tmp_path: Path) -> None:
+def test_a_header_with_more_words_than_columns_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "t.csv").write_text("Load MW Temp C\n" + "".join(f"{1000 + k}.5 {k}.25\n" for k in range(40)))
     with pytest.raises(DataError, match=r"line 1 \(Load MW Temp C\) .* has 4 words for 2 columns.*header=1"):
         read_column(tmp_path / "t.csv", "Temp", TableOptions(separator=" "))
@@ -226,20 +228,20 @@ def test_names_may_be_numbers(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("names", [",2019,2020", ",0,1", ",0"])
-def test_numbers_are_names_above_an_index_without_one(tmp_path: Path, names: str) -> None:
-    """As pandas writes them."""
+def test_numeric_header_is_detected_with_an_unnamed_index_column(tmp_path: Path, names: str) -> None:
+    """pandas writes such headers."""
     rows = [f"{k}" + f",{1000 + k}.5" * names.count(",") for k in range(9)]
     (tmp_path / "t.csv").write_text("\n".join([names, *rows]))
     assert read_column(tmp_path / "t.csv", names.split(",")[1]).tolist() == [1000.5 + k for k in range(9)]
 
 
-def test_a_count_with_a_gap_after_its_first_row_is_data(tmp_path: Path) -> None:
+def test_first_row_of_a_counter_with_a_gap_is_not_a_header(tmp_path: Path) -> None:
     (tmp_path / "t.csv").write_text("".join(f"{k};{k * 7 % 5}\n" for k in range(20) if k != 1))
     assert len(read_column(tmp_path / "t.csv", "1")) == 19
 
 
 @pytest.mark.parametrize("name", ["773869.0", '"773,869"', "7.73869E+05", "773 869"])
-def test_a_number_that_spreadsheets_wrote_anew_is_still_a_name(tmp_path: Path, name: str) -> None:
+def test_a_reformatted_numeric_column_name_is_still_a_header(tmp_path: Path, name: str) -> None:
     (tmp_path / "t.csv").write_text(table(names=("time", name, "767541", "0")))
     assert read_column(tmp_path / "t.csv", "1").tolist() == [row[1] for row in ROWS]
 
@@ -259,7 +261,7 @@ def test_a_column_of_numbers(tmp_path: Path, form: str) -> None:
     assert read_column(tmp_path / "t.csv", "").tolist() == values
 
 
-def test_a_spoilt_first_value_is_no_name(tmp_path: Path) -> None:
+def test_a_malformed_first_value_is_not_a_header(tmp_path: Path) -> None:
     (tmp_path / "t.csv").write_text("about 5.1,3.5,a\n" + "4.9,3.1,b\n" * 30)
     (tmp_path / "one.csv").write_text("load\nabout 970\n" + "980\n" * 30)
     records = read(tmp_path / "t.csv")
@@ -270,7 +272,7 @@ def test_a_spoilt_first_value_is_no_name(tmp_path: Path) -> None:
         read_column(tmp_path / "one.csv", "")
 
 
-def test_cells_of_a_web_page_may_go_over_several_columns_and_rows(tmp_path: Path) -> None:
+def test_html_cells_with_colspan_and_rowspan(tmp_path: Path) -> None:
     rows = "".join(f"<tr><td rowspan=2>day {k}<td>1<td>{k}.5<tr><td>2<td>{k}.75" for k in range(9))
     (tmp_path / "t.xls").write_text(f"<table><tr><th colspan=3>Loads<tr><th>day<th>half<th>load{rows}</table>")
     records = read(tmp_path / "t.xls")
@@ -285,14 +287,14 @@ def test_cells_of_a_web_page_may_go_over_several_columns_and_rows(tmp_path: Path
         ("<table><tr><td>a<td>b<tr><td>1<td>2</table>" * 2, r"with 2 tables\. .*save the table that you need as CSV"),
     ],
 )
-def test_a_web_page_without_the_one_table_is_told(tmp_path: Path, body: str, words: str) -> None:
+def test_html_without_exactly_one_table_is_rejected(tmp_path: Path, body: str, words: str) -> None:
     (tmp_path / "t.csv").write_text(f"<html><head><title>Sign in</title></head><body>{body}</body></html>")
     with pytest.raises(DataError, match=words):
         read(tmp_path / "t.csv")
 
 
-def test_formulas_without_values_are_told(tmp_path: Path) -> None:
-    """As programs write them that do not calculate."""
+def test_formulas_without_cached_values_are_rejected(tmp_path: Path) -> None:
+    """Programs that do not evaluate formulas write such files."""
     content = io.BytesIO(spreadsheet([("day", "load", "twice"), *[(f"day {k}", k, 12345) for k in range(9)]]))
     out = io.BytesIO()
     with zipfile.ZipFile(content) as old, zipfile.ZipFile(out, "w") as new:
@@ -312,7 +314,7 @@ def test_formulas_without_values_are_told(tmp_path: Path) -> None:
 
 @pytest.mark.full
 def test_quotes_escaped_by_backslashes(tmp_path: Path) -> None:
-    """As MySQL, Spark and Python's csv write them where they are told to."""
+    """MySQL, Spark and Python's csv module can be configured to write this format."""
     some = ['say "hi", you', "C:\\", 'two\nlines "x"', '5" pipe', "a\\b", '\\"', "plain", ""]
     texts = [
         some[k % len(some)] + "x" * (k % 97) * (k % 3) for k in range(40_000)
@@ -325,7 +327,7 @@ def test_quotes_escaped_by_backslashes(tmp_path: Path) -> None:
     assert records["text"].tolist() == texts
 
 
-def test_quotes_escaped_here_and_there_are_refused(tmp_path: Path) -> None:
+def test_inconsistent_quote_escaping_is_rejected(tmp_path: Path) -> None:
     r"""Where a value ends with a backslash, "say \"hi\"" can only be a mistake."""
     (tmp_path / "t.csv").write_text('name,x\n"C:\\",1\n"say \\"hi\\"",2\n')
     with pytest.raises(DataError, match="t.csv: the quotation marks on line 3 do not follow .*RFC 4180"):
@@ -344,8 +346,8 @@ def test_columns_aligned_by_spaces(tmp_path: Path) -> None:
     assert read_column(tmp_path / "t.csv", "load", TableOptions(separator="space")).tolist() == [row[1] for row in ROWS]
 
 
-def test_types_hold_for_the_whole_file(tmp_path: Path) -> None:
-    """Whatever comes after the first parts, of which there are many here."""
+def test_column_types_are_inferred_from_the_entire_file(tmp_path: Path) -> None:
+    """The file has many parts, and values far beyond the first parts affect the types."""
     rows = [[str(k), str(k), str(k), str(k), "1"] for k in range(5000)]
     rows[4000] = ["", "0.5", "0123", "12345678901234567890", "NA"]
     (tmp_path / "t.csv").write_text("\n".join(["missing,broken,code,long,na", *map(",".join, rows)]))
@@ -371,14 +373,14 @@ IDS_OR_NUMBERS: dict[str, tuple[list[str], Any]] = {
 
 
 @pytest.mark.parametrize("form", rest_full(IDS_OR_NUMBERS, keep=2))
-def test_ids_with_an_e_are_no_numbers(tmp_path: Path, form: str) -> None:
+def test_ids_with_an_e_are_not_parsed_as_floats(tmp_path: Path, form: str) -> None:
     cells, first = IDS_OR_NUMBERS[form]
     (tmp_path / "t.csv").write_text("\n".join(["id,x", *(f"{cell},1" for cell in cells)]))
     assert read(tmp_path / "t.csv", buffer_mb=0.05)["id"][0] == first
     assert read(tmp_path / "t.csv", format=Csv(types={"id": "double"}))["id"][0] == float(first)
 
 
-def test_what_nobody_uses_cannot_fail(tmp_path: Path) -> None:
+def test_invalid_columns_raise_only_when_accessed(tmp_path: Path) -> None:
     rows = ["used,strange", *(f"{k},{k}" for k in range(99)), "99,oops"]
     (tmp_path / "t.csv").write_text("\n".join(rows))
     (tmp_path / "old.csv").write_bytes(table().encode("cp1252"))
@@ -399,7 +401,7 @@ def test_what_nobody_uses_cannot_fail(tmp_path: Path) -> None:
         records["lode"]
 
 
-def test_columns_of_parquet_that_nobody_uses(tmp_path: Path) -> None:
+def test_parquet_columns_with_nulls_are_readable(tmp_path: Path) -> None:
     from pyarrow import parquet
 
     times = pa.array([1704067200123456789, None, 3], pa.timestamp("ns"))
@@ -429,8 +431,8 @@ def test_row_groups_larger_than_the_buffer(tmp_path: Path) -> None:
 
 
 @pytest.mark.multiprocess
-def test_memory_does_not_follow_the_row_group(tmp_path: Path) -> None:
-    """Of 100 MB in one group, by the most that the process ever had in memory."""
+def test_memory_does_not_grow_with_the_row_group_size(tmp_path: Path) -> None:
+    """Measures peak resident memory while reading from a single 100 MB row group."""
     from pyarrow import parquet
 
     ids = np.arange(6_000_000)
@@ -452,7 +454,7 @@ def test_memory_does_not_follow_the_row_group(tmp_path: Path) -> None:
     assert int(done.stdout) < 40 << 10, "kilobytes"
 
 
-DOUBTS = {
+AMBIGUITIES = {
     "a thousand or a decimal": (
         "x;y\n1.234;2.345\n3.456;4.567\n",
         "t.csv, line 2: 1.234 could mean 1234 or 1.234. Set decimal=',' or decimal='.'.",
@@ -512,9 +514,9 @@ DOUBTS = {
 }
 
 
-@pytest.mark.parametrize("doubt", DOUBTS)
-def test_a_doubt_is_asked_in_one_line_and_settled_by_its_option(tmp_path: Path, doubt: str) -> None:
-    text, message, option, values = DOUBTS[doubt]
+@pytest.mark.parametrize("doubt", AMBIGUITIES)
+def test_ambiguity_gives_a_short_error_and_an_option_resolves_it(tmp_path: Path, doubt: str) -> None:
+    text, message, option, values = AMBIGUITIES[doubt]
     path = tmp_path / "t.csv"
     path.write_text(text)
     with pytest.raises(DataError) as caught:
@@ -546,7 +548,7 @@ def test_options_are_applied_or_refused(tmp_path: Path) -> None:
     assert TableOptions(separator="tab").separator == "\t"
 
 
-def test_a_resume_reads_as_the_run_began(tmp_path: Path) -> None:
+def test_resume_rejects_changed_table_options(tmp_path: Path) -> None:
     path = tmp_path / "t.csv"
     path.write_text(table(";", german))
     index = Shards(path).scan()
@@ -600,7 +602,7 @@ def test_text_in_other_encodings(tmp_path: Path) -> None:
         WordVec(text=str(tmp_path / "old.txt")).corpus()
 
 
-def test_what_is_no_text_or_not_there_is_refused(tmp_path: Path) -> None:
+def test_empty_binary_corrupt_or_missing_files_are_rejected(tmp_path: Path) -> None:
     (tmp_path / "empty.txt").touch()
     (tmp_path / "picture.txt").write_bytes(b"\x89PNG\r\n" + bytes(range(256)) * 9)
     (tmp_path / "cut.txt.gz").write_bytes(gzip.compress(b"some text " * 999)[:-20])

@@ -1,4 +1,4 @@
-"""Two quotes that were meant as text must not make one value of the records between them."""
+"""Two literal quotation marks must not merge the records between them into one value."""
 
 from pathlib import Path
 
@@ -27,7 +27,7 @@ def test_values_of_several_lines_are_read(separator: str, tmp_path: Path) -> Non
 
 
 @pytest.mark.full
-def test_also_in_a_late_part_of_a_file(tmp_path: Path) -> None:
+def test_stray_quotes_are_detected_late_in_a_file(tmp_path: Path) -> None:
     odd = {90_000: '"it begins', 90_003: 'it ends"'}
     (path := tmp_path / "a.tsv").write_text(
         "id\ttext\n" + "".join(f"{k}\t{odd.get(k, 'words')}\n" for k in range(99_000))

@@ -1,4 +1,4 @@
-"""The advice to take fewer workers where each has the whole model: from facts that are told, and from a clock that the task itself moves."""
+"""The advice to use fewer workers with a replicated model, from given facts and from a task with a fake clock."""
 
 from __future__ import annotations
 
@@ -64,11 +64,11 @@ def test_workers_that_share_cores_repeat_the_fixed_part(pattern: str) -> None:
     assert advised(small(DIVISIBLE), pattern) == ""
 
 
-def test_it_names_no_number_that_the_options_refuse() -> None:
+def test_advice_never_suggests_a_worker_count_that_the_options_forbid() -> None:
     assert advised(small(HALF_FIXED), "localsgd", pattern_options={"island": 4}) == ""
 
 
-def test_a_slow_network_counts_where_it_was_measured_and_one_host_has_the_memory() -> None:
+def test_slow_network_advice_needs_a_measurement_and_enough_memory() -> None:
     def over(**known: Any) -> str:
         facts = facts_of(step_cost=DIVISIBLE, per_host=1, between_hosts=True, **known)
         return advised(facts, transport="tcp", cluster="torchrun")
@@ -92,11 +92,11 @@ def test_a_slow_network_counts_where_it_was_measured_and_one_host_has_the_memory
     ],
     ids=str,
 )
-def test_it_is_silent_where_little_is_gained_or_workers_are_the_point(settings: dict[str, Any]) -> None:
+def test_no_advice_if_the_gain_is_small_or_workers_are_required(settings: dict[str, Any]) -> None:
     assert advised(small(TINY), **settings) == ""
 
 
-def test_it_says_what_one_process_would_refuse() -> None:
+def test_advice_names_the_options_to_remove_for_one_process() -> None:
     advice = advised(small(TINY), "gossip", link="tcp", pattern_options={"every": 2, "clip_norm": 1.0})
     assert advice.endswith("--workers 1 without -o every and --link.")
 
@@ -113,7 +113,7 @@ class Clocked(Regression):
 
 
 @pytest.mark.parametrize("light_bytes", [0, step_cost.LIGHT_BYTES], ids=["heavy", "light"])
-def test_from_the_task_to_the_plan(light_bytes: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_measured_step_cost_reaches_the_plan(light_bytes: int, monkeypatch: pytest.MonkeyPatch) -> None:
     task, config = Clocked(), config_of(device="cpu")
     monkeypatch.setattr(step_cost, "time", SimpleNamespace(perf_counter=lambda: task.now))
     monkeypatch.setattr(step_cost, "LIGHT_BYTES", light_bytes)

@@ -1,4 +1,4 @@
-"""`weft probe` and `--compress auto` in whole: on threads, processes, hosts of 100 Mbit/s; what was chosen survives a resume."""
+"""`weft probe` and `--compress auto` end to end, on threads, processes and 100 Mbit/s hosts, and across a resume."""
 
 from __future__ import annotations
 
@@ -49,8 +49,8 @@ def plan_of(run_dir: Path) -> dict[str, Any]:
     return plan
 
 
-def assert_whole(found: Probe, world: int) -> None:
-    """Structure only: how quick this machine is, is its own affair."""
+def assert_complete_probe(found: Probe, world: int) -> None:
+    """Check only the structure, because timings depend on the machine."""
     pairs = [row.members for row in found.links[:-1]]
     assert pairs == [[a, b] for a in range(world) for b in range(a + 1, world)]
     assert found.links[-1].members == list(range(world))
@@ -75,7 +75,7 @@ def test_threads_are_probed_with_and_without_a_task(task: str | None, monkeypatc
     config = make_probe_config(task, place, {}, 3, **SETTINGS)
     with place.open(PRELOAD) as session:
         found = driver.probe(config, session, SilentObserver(), said.append)
-    assert_whole(found, 3)
+    assert_complete_probe(found, 3)
     assert (found.step_s > 0) == (task is not None)
     assert found.choice.why == "compression does not help on one host"
     assert said[1:5] == [
@@ -88,7 +88,7 @@ def test_threads_are_probed_with_and_without_a_task(task: str | None, monkeypatc
 
 
 class WithoutMomentum(Regression):
-    """None of its optimizers has a momentum that could be taken before a codec."""
+    """A task whose optimizers have no momentum that could be applied before a codec."""
 
     def __init__(self, kind: str = "adagrad") -> None:
         super().__init__()
@@ -104,9 +104,7 @@ class WithoutMomentum(Regression):
 
 @pytest.mark.full
 @pytest.mark.parametrize("kind", ["adagrad", "sgd", "nesterov"])
-def test_a_task_without_momentum_is_probed_and_runs_by_auto(
-    kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_probe_and_auto_work_without_momentum(kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(link_benchmark, "THOROUGH", link_benchmark.QUICK)
     monkeypatch.setattr(benchmark, "BUDGET_S", {True: 0.0})
     place = pick_cluster("inprocess")
@@ -122,7 +120,7 @@ def test_a_task_without_momentum_is_probed_and_runs_by_auto(
 
 
 @pytest.mark.multiprocess
-def test_between_processes_auto_is_told_what_has_no_momentum_to_take(tmp_path: Path) -> None:
+def test_auto_explains_codecs_excluded_for_lack_of_momentum(tmp_path: Path) -> None:
     slow = [throttle(rank, 400_000) for rank in range(2)]
     auto = AllReduce(compress="auto")
     weft.run(WithoutMomentum("sgd"), auto, workers=2, steps=2, link="tcp", faults=slow, run_dir=tmp_path / "run")
@@ -130,13 +128,13 @@ def test_between_processes_auto_is_told_what_has_no_momentum_to_take(tmp_path: P
 
 
 @pytest.mark.multiprocess
-def test_the_command_prints_one_object() -> None:
+def test_probe_command_prints_one_json_object() -> None:
     done = weft_command("probe", "--link", "tcp", "--json")
     assert done.returncode == 0, done.stderr
     told = json.loads(done.stdout)
     advice = told.pop("advice")
     found = msgspec.convert(told, Probe)
-    assert_whole(found, 2)
+    assert_complete_probe(found, 2)
     assert found.nbytes == 6 * 1024 * 1024 * 4
     assert advice.endswith(".")
 
@@ -161,7 +159,7 @@ def test_the_table_has_a_row_for_each_link_and_codec() -> None:
         (None, {}, 2, {"link": "tpc"}, "Unknown link 'tpc'"),
     ],
 )
-def test_what_cannot_be_probed_is_refused(
+def test_invalid_probe_settings_are_rejected(
     task: str | None, options: dict[str, str], workers: int, settings: dict[str, Any], says: str
 ) -> None:
     place = pick_cluster("inprocess")
@@ -188,17 +186,17 @@ def probe_two_hosts() -> Probe:
 @pytest.mark.hosts
 @pytest.mark.soak
 @pytest.mark.multiprocess
-def test_two_hosts_at_100_mbit_are_found_to_be_so() -> None:
+def test_probe_measures_a_100_mbit_link() -> None:
     """What else runs on the machine may spoil a measurement: one of three must be right."""
     rates = []
     for _ in range(3):
         found = probe_two_hosts()
-        assert_whole(found, 2)
+        assert_complete_probe(found, 2)
         assert found.choice.compress != "none"
         rates.append([row.bytes_per_s for row in found.links])
         if rates[-1] == pytest.approx(
             [HUNDRED_MBIT] * len(rates[-1]), rel=0.15
-        ):  # a busy machine lets a link rest now and then
+        ):  # on a busy machine, the link is sometimes idle
             return
     pytest.fail(f"bytes per second of each link, three times: {rates}, and they are {HUNDRED_MBIT:g}")
 
@@ -217,7 +215,7 @@ def test_two_hosts_at_100_mbit_are_found_to_be_so() -> None:
         keep=2,
     ),
 )
-def test_where_nothing_can_pay_nothing_is_measured(tmp_path: Path, workers: int, pattern: Any, why: str) -> None:
+def test_auto_skips_measuring_if_compression_cannot_help(tmp_path: Path, workers: int, pattern: Any, why: str) -> None:
     run_dir = tmp_path / "run"
     weft.run(Regression(), pattern, "inprocess", workers=workers, steps=4, run_dir=run_dir)
     assert plan_of(run_dir)["choices"]["compress"] == f"none (auto: {why})"
@@ -227,9 +225,11 @@ def test_where_nothing_can_pay_nothing_is_measured(tmp_path: Path, workers: int,
 
 @pytest.mark.full
 @pytest.mark.multiprocess
-def test_auto_is_recorded_and_a_stopped_run_goes_on_by_it(tmp_path: Path) -> None:
-    """On a slow link a codec is chosen. When the run is resumed the link is quick: who measured again would choose another.
-    The truth is a run that was told the codec by name, and never stopped."""
+def test_auto_choice_is_recorded_and_reused_on_resume(tmp_path: Path) -> None:
+    """A codec is chosen on a slow link. The resume has a fast link, where measuring again would choose another.
+
+    The reference is an uninterrupted run with that codec set explicitly.
+    """
     job: dict[str, Any] = {"workers": 2, "steps": 24, "batch": 60, "save_every": 8, "link": "tcp"}
     slow = [throttle(rank, 400_000) for rank in range(2)]
     with pytest.raises(MemberFailed):
@@ -253,8 +253,8 @@ def test_auto_is_recorded_and_a_stopped_run_goes_on_by_it(tmp_path: Path) -> Non
 @pytest.mark.full
 @pytest.mark.multiprocess
 @pytest.mark.parametrize(("before", "after"), [(2, 3), (1, 2)])
-def test_in_another_world_it_is_measured_anew(tmp_path: Path, before: int, after: int) -> None:
-    """A codec that holds something back stays; where there was none, one may be chosen."""
+def test_auto_measures_again_when_the_world_size_changes(tmp_path: Path, before: int, after: int) -> None:
+    """A codec with a residual is kept. A run that had no codec may get one."""
     run_dir = tmp_path / "run"
     slow = [throttle(rank, 400_000) for rank in range(after)]
     job: dict[str, Any] = {"steps": 24, "batch": 60, "save_every": 8, "run_dir": run_dir}
@@ -279,7 +279,7 @@ def test_in_another_world_it_is_measured_anew(tmp_path: Path, before: int, after
 
 @pytest.mark.full
 @pytest.mark.multiprocess
-def test_meetings_are_compressed_by_what_is_known_to_learn(tmp_path: Path) -> None:
+def test_local_sgd_auto_chooses_among_its_supported_codecs(tmp_path: Path) -> None:
     slow = [throttle(rank, 100_000) for rank in range(2)]
     pattern = LocalSGD(every=4, compress="auto")
     weft.run("digits-mlp", pattern, workers=2, steps=12, link="tcp", faults=slow, run_dir=tmp_path / "run")
@@ -287,7 +287,7 @@ def test_meetings_are_compressed_by_what_is_known_to_learn(tmp_path: Path) -> No
 
 
 @pytest.mark.multiprocess
-def test_who_dies_while_the_link_is_measured_is_named(tmp_path: Path) -> None:
+def test_worker_that_dies_during_link_measurement_is_named(tmp_path: Path) -> None:
     always = Fault("kill", 1)
     with pytest.raises(MemberFailed, match="Worker 1 failed while measuring the link: killed by SIGKILL"):
         weft.run(
@@ -296,7 +296,7 @@ def test_who_dies_while_the_link_is_measured_is_named(tmp_path: Path) -> None:
     assert not (tmp_path / "run").exists()
 
 
-def test_auto_stands_only_where_all_workers_meet() -> None:
+def test_auto_compression_is_rejected_within_an_island() -> None:
     with pytest.raises(Incompatible, match="compress=auto"):
         LocalSGD(island=2, within=AllReduce(compress="auto"))
 
@@ -326,7 +326,7 @@ def test_between_hosts_probe_recommends_compression_and_auto_uses_it(tmp_path: P
         assert (code, other_code) == (0, 0), err + other_err
     (report,) = (json.loads(line) for line in (out + other_out).splitlines() if line.startswith("{"))
     assert "Use --compress" in report.pop("advice")
-    assert_whole(msgspec.convert(report, Probe), 2)
+    assert_complete_probe(msgspec.convert(report, Probe), 2)
     config = RunFolder(tmp_path / "run").config()
     assert config.measured is not None
     assert HUNDRED_MBIT / 7 < config.measured.bytes_per_s < 1.5 * HUNDRED_MBIT  # a busy machine only makes it less

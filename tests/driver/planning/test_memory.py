@@ -1,4 +1,4 @@
-"""What a worker takes: measured by the kernel, predicted by the plan, refused where it cannot be."""
+"""Worker memory: measurement by the kernel, prediction by the plan, and rejection of runs that do not fit."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def measure() -> PeakMemory:
 
 
 def take(nbytes: int) -> mmap.mmap:
-    """From the kernel: of what malloc gives out, this process may have some already."""
+    """Allocate directly from the kernel, because malloc may reuse memory that this process already holds."""
     taken = mmap.mmap(-1, nbytes, mmap.MAP_PRIVATE)
     for at in range(0, nbytes, mmap.PAGESIZE):
         taken[at] = 1
@@ -57,10 +57,10 @@ def take(nbytes: int) -> mmap.mmap:
 
 
 @pytest.mark.full
-def test_a_peak_is_what_was_taken_within_a_stretch() -> None:
-    take(200 * MB).close()  # before: a mark that must not count
+def test_peak_counts_only_memory_used_between_begin_and_end() -> None:
+    take(200 * MB).close()  # an earlier peak, which must not count
     memory = measure()
-    take(160 * MB).close()  # between stretches
+    take(160 * MB).close()  # outside a measured interval
     memory.begin()
     with take(40 * MB):
         take(60 * MB).close()
@@ -74,8 +74,8 @@ def test_a_peak_is_what_was_taken_within_a_stretch() -> None:
 
 @pytest.mark.multiprocess
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="another allocator")
-def test_what_is_freed_goes_back_to_the_kernel_or_stays_as_asked() -> None:
-    """In a process of its own: there is no way back to what glibc does by itself."""
+def test_freed_memory_is_released_or_retained_as_configured() -> None:
+    """Runs in a subprocess, because glibc's default behavior cannot be restored."""
     script = """
 import mmap, resource
 import torch
@@ -104,7 +104,7 @@ print(pages())
 
 
 @pytest.mark.full
-def test_files_do_not_count_and_what_is_shared_does(tmp_path: Path) -> None:
+def test_peak_counts_shared_memory_but_not_mapped_files(tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(b"x" * 64 * MB)
     memory = measure()
     memory.begin()
@@ -123,7 +123,7 @@ KEPT: list[int] = []  # each member works on a copy of the task
 
 
 class Watching(Regression):
-    """Looks in each loss whether gradients of an earlier step are still there."""
+    """Records in each loss call how many gradients of the previous step are still alive."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -153,7 +153,7 @@ def test_gradients_do_not_outlive_the_next_step(tmp_path: Path) -> None:
     assert not any(KEPT[3:])
 
 
-# -- what is short
+# -- memory shortage
 
 
 def planned(pattern: str, blocks: int = 24, frozen: int = 0, why: str = "", **changes: Any) -> tuple[Any, ...]:
@@ -237,7 +237,11 @@ def test_a_run_that_cannot_fit_ends_before_its_workers_start(
 
 
 class Wide(Regression):
-    """32 blocks of 4 MB. ``room_mb``: what a worker may take while it makes them, held to by the kernel; ``looks``: cannot be made late."""
+    """32 blocks of 4 MB.
+
+    ``room_mb`` is the kernel-enforced memory limit of a worker while it builds them. With ``looks``, the task reads a
+    weight during construction, which prevents deferred initialization.
+    """
 
     def __init__(self, seen: Path, room_mb: int, looks: bool = False) -> None:
         super().__init__()
@@ -287,9 +291,10 @@ def events(run_dir: Path) -> Iterable[dict[str, Any]]:
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(("pattern", "workers", "within"), [(Sharded(), 4, 0.1), ("allreduce", 2, 0.2)])
 def test_the_plan_predicts_what_the_kernel_measures(tmp_path: Path, pattern: Any, workers: int, within: float) -> None:
-    """25M parameters. Of a sharded worker all but activations: a quarter of one process's state, and three of its eight blocks.
+    """The model has 25M parameters.
 
-    To a tenth, but where two workers leave glibc's gaps among what lives on: in some 25 runs they took 440 to 547 MB.
+    Apart from activations, a sharded worker holds a quarter of one process's state and three of the eight blocks. The
+    tolerance is 10%, except with two workers, where glibc's heap fragments: about 25 runs used 440 to 547 MB.
     """
     task = CodeLM(size="medium", test_windows=4)
     settings = {"workers": workers, "cluster": "local", "pattern": pattern, "batch": 4, "steps": 2}
@@ -305,7 +310,7 @@ def test_the_plan_predicts_what_the_kernel_measures(tmp_path: Path, pattern: Any
 
 
 class Heavy(Regression):
-    """40 MB of numbers."""
+    """40 MB of parameters."""
 
     def model(self) -> nn.Module:
         return nn.Sequential(nn.Linear(6, 2000), nn.Tanh(), nn.Linear(2000, 5000), nn.Tanh(), nn.Linear(5000, 1))
@@ -315,11 +320,14 @@ class Heavy(Regression):
 
 
 class Light(Regression):
-    """What a member takes without a model."""
+    """The baseline: a process with a negligible model."""
 
 
 def taken(task: Regression, pattern: ParameterServer, link: str, run_dir: Path) -> tuple[int, int]:
-    """By all members together, at most, and how many were asked. What several map counts in parts that change: only a sum holds."""
+    """Return the peak total memory of all processes, and how many were sampled.
+
+    Shared pages are attributed to processes in varying proportions, so only the sum is meaningful.
+    """
     sums, pids = [0], set[int]()
     over = threading.Event()
 
@@ -347,10 +355,10 @@ def taken(task: Regression, pattern: ParameterServer, link: str, run_dir: Path) 
 @pytest.mark.multiprocess
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(("options", "link"), [({}, "tcp"), ({"servers": 2, "replicas": 2}, "shm")])
-def test_the_plan_counts_what_members_of_a_parameter_server_share(
+def test_plan_counts_the_shared_memory_of_a_parameter_server(
     tmp_path: Path, options: dict[str, Any], link: str
 ) -> None:
-    """Pushes lie where a worker has written them: with it, not with the server that reads them."""
+    """Pushed gradients count for the worker that wrote them, not for the server that reads them."""
     pattern = ParameterServer(**options)
     empty, _ = taken(Light(), pattern, link, tmp_path / "light")
     full, seen = taken(Heavy(), pattern, link, tmp_path / "run")

@@ -1,4 +1,4 @@
-"""What a plan says of a pattern is true of whatever was picked for it."""
+"""A plan's description of a pattern holds whichever options are selected for it."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ def test_no_collective_is_named_before_one_is_picked(pattern: Pattern) -> None:
     assert not set(words) & set(COLLECTIVES)
 
 
-def test_a_preflight_module_without_learn_is_not_passed_over(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The plan would lack what the pattern had to find out, and nobody would be told."""
+def test_preflight_module_without_learn_raises(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise the plan would silently lack the facts that the pattern needs."""
     monkeypatch.delattr(f"{AllReduce.preflight}.learn")
     config = Config(task=TaskRef("none"), pattern="allreduce", workers=2, batch=24, steps=20)
     with pytest.raises(AttributeError, match="allreduce.preflight' has no attribute 'learn'"):

@@ -1,4 +1,4 @@
-"""Before a long run what may be quickest is tried: which few, when, what follows of it, and that a run goes by it, once."""
+"""Timing of pipeline schedules before a long run: which are tried, when, and how the run uses the result."""
 
 from __future__ import annotations
 
@@ -64,9 +64,12 @@ def links_of(pattern: Any, facts: Facts, speed: Any = None) -> list[LinkSpec]:
     return [LinkSpec("shm", 2, 60.0)]
 
 
-class Takes:
-    """Stands for the members of a trial: seconds of a step, by schedule, at a ``pace`` that changes from turn to turn. ``fails``: who does;
-    ``room``: for so many side by side."""
+class FakeTrial:
+    """A stand-in for the workers of a trial.
+
+    ``seconds`` is the step time of each schedule, scaled by ``pace`` in each turn. The schedules in ``fails`` raise,
+    and ``room`` is how many fit in memory at once.
+    """
 
     def __init__(
         self,
@@ -95,7 +98,7 @@ class Takes:
 
 def decided(
     monkeypatch: pytest.MonkeyPatch,
-    takes: Takes,
+    takes: FakeTrial,
     resolved: Resolved,
     steps: int = 1000,
     watching: Watching | None = None,
@@ -114,7 +117,7 @@ def settled_in(resolved: Resolved) -> PipelineChoice:
 
 
 @pytest.mark.parametrize(("workers", "output_mb"), [(2, 0), (2, 8), (4, 1)])
-def test_contenders_are_the_quickest_by_prediction_and_the_simplest_of_them(workers: int, output_mb: int) -> None:
+def test_candidates_are_the_fastest_predicted_and_the_simplest(workers: int, output_mb: int) -> None:
     pattern, facts = Pipeline(), facts_of(microbatches=8, output_bytes=output_mb * MB)
     ranked = _rank(ScheduleInputs(facts, pattern.pipelined), pattern.pipelined, workers)
     found = pattern.placement.candidates(facts, workers)
@@ -141,21 +144,21 @@ def test_contenders_are_the_quickest_by_prediction_and_the_simplest_of_them(work
     assert {one.of for one in found} == {pattern.placement.key(facts, workers)}
 
 
-def test_what_does_not_fit_is_not_tried() -> None:
+def test_schedules_that_do_not_fit_are_not_tried() -> None:
     facts = facts_of(microbatches=8, memory_left=4 * 100 * MB)
     assert _rank(ScheduleInputs(facts, Pipeline().pipelined), Pipeline().pipelined, 2)[0].fits is False
     assert Pipeline(trial="always").placement.candidates(facts, 2) == []
 
 
-def test_what_does_the_same_is_tried_once() -> None:
-    """Of one micro-batch, one stage a worker and a backward that is whole, gpipe is 1f1b."""
+def test_equivalent_schedules_are_tried_once() -> None:
+    """With one micro-batch, one stage per worker and an unsplit backward pass, gpipe equals 1f1b."""
     facts = facts_of(microbatches=1)
     facts = msgspec.structs.replace(facts, pipeline=msgspec.structs.replace(facts.pipeline, unsplit="as it is"))  # type: ignore[type-var]
     found = contenders(facts, Pipeline(stages_per_worker=1).pipelined, 2, "")
     assert [one.schedule for one in found] == ["1f1b"]
 
 
-def test_what_was_asked_for_is_all_that_is_tried() -> None:
+def test_explicit_options_restrict_the_candidates() -> None:
     assert {one.schedule for one in Pipeline(schedule="zbv").placement.candidates(facts_of(microbatches=8), 2)} == {
         "zbv"
     }
@@ -163,7 +166,7 @@ def test_what_was_asked_for_is_all_that_is_tried() -> None:
     assert Mesh(data=2).placement.candidates(facts_of(), 2) == []
 
 
-def test_it_pays_before_a_long_run_where_there_is_a_choice() -> None:
+def test_trial_runs_only_before_a_long_run_with_several_candidates() -> None:
     assert not schedule_trial.pays(resolved_of(Pipeline()), links_of, 100)
     assert schedule_trial.pays(resolved_of(Pipeline()), links_of, 100_000)
     assert not schedule_trial.pays(resolved_of(Pipeline(schedule="1f1b")), links_of, 100_000), (
@@ -175,14 +178,14 @@ def test_it_pays_before_a_long_run_where_there_is_a_choice() -> None:
     assert not schedule_trial.pays(resolved_of(Pipeline(trial="always")), links_of, 1), "one step is none to time"
 
 
-def test_trials_end_when_they_have_taken_what_they_may(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Where there is room for one at a time, one that takes longer than was thought leaves less for others; one is always tried."""
+def test_trials_stop_at_their_time_budget(monkeypatch: pytest.MonkeyPatch) -> None:
+    """If only one candidate fits at a time, a slow one leaves less time for the others. One is always tried."""
     clock = [0.0]
     monkeypatch.setattr(schedule_trial.time, "monotonic", lambda: clock[0])
     resolved, given = resolved_of(Pipeline()), list[float]()
     allowed = schedule_trial.TRIAL_FRACTION * 10_000 * schedule_trial.predicted_s(resolved, links_of)
 
-    class Slow(Takes):
+    class Slow(FakeTrial):
         def __call__(self, resolved: Resolved, order: schedule_trial.ScheduleRequest, *rest: Any) -> list[list[float]]:
             given.append(order.seconds)
             clock[0] += 0.4 * allowed
@@ -197,15 +200,15 @@ def test_trials_end_when_they_have_taken_what_they_may(monkeypatch: pytest.Monke
     assert len(takes.seen) > 2
 
 
-# -- what follows
+# -- the result of a trial
 
 
-def test_the_quickest_is_taken_and_the_plan_says_what_was_seen(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fastest_schedule_is_chosen_and_the_plan_reports_its_time(monkeypatch: pytest.MonkeyPatch) -> None:
     pattern = Pipeline(trial="always")
     before = resolved_of(pattern)
     names = [one.schedule for one in pattern.placement.candidates(before.facts, 2)]
     slow = dict.fromkeys(names, 3.0) | {names[-1]: 2.0}
-    after = decided(monkeypatch, Takes(slow), before)
+    after = decided(monkeypatch, FakeTrial(slow), before)
     assert settled_in(after).schedule == names[-1]
     assert after.tried_s == 2.0
     assert after.config.measured is not None
@@ -224,33 +227,33 @@ def test_the_quickest_is_taken_and_the_plan_says_what_was_seen(monkeypatch: pyte
     assert step.alternatives == simulated.alternatives
 
 
-def test_one_that_fails_is_left_out_and_told(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Who it was shows when each is tried by itself."""
+def test_failing_schedule_is_skipped_with_a_warning(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The failing schedule is identified by trying each one separately."""
     pattern, watching = Pipeline(trial="always"), Watching()
     names = [one.schedule for one in pattern.placement.candidates(resolved_of(pattern).facts, 2)]
-    takes = Takes({names[0]: 3.0, names[1]: 1.0, names[2]: 2.0} | dict.fromkeys(names[3:], 4.0), fails=(names[1],))
+    takes = FakeTrial({names[0]: 3.0, names[1]: 1.0, names[2]: 2.0} | dict.fromkeys(names[3:], 4.0), fails=(names[1],))
     assert settled_in(decided(monkeypatch, takes, resolved_of(pattern), watching=watching)).schedule == names[2]
     assert takes.seen == [names, *([name] for name in names)]
     assert len(watching.warnings) == 1
     assert "is skipped, because its trial failed: worker 1 failed: no memory" in watching.warnings[0]
     with pytest.raises(MemberFailed, match="no memory"):
-        decided(monkeypatch, Takes({}, fails=(names[0],)), resolved_of(pattern))
+        decided(monkeypatch, FakeTrial({}, fails=(names[0],)), resolved_of(pattern))
 
 
-def test_for_whom_there_is_no_room_comes_later(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_candidates_that_do_not_fit_together_are_tried_later(monkeypatch: pytest.MonkeyPatch) -> None:
     pattern = Pipeline(trial="always")
     names = [one.schedule for one in pattern.placement.candidates(resolved_of(pattern).facts, 2)]
     for room in (1, 2, 4):
-        takes = Takes(dict.fromkeys(names, 1.2) | {names[-1]: 1.1}, room=room)
+        takes = FakeTrial(dict.fromkeys(names, 1.2) | {names[-1]: 1.1}, room=room)
         assert settled_in(decided(monkeypatch, takes, resolved_of(pattern))).schedule == names[-1]
         assert takes.seen == [names[k:] for k in range(0, len(names), room)]
 
 
-# -- who is quicker
+# -- finding the fastest schedule
 
 
 def race(seconds: Sequence[float], pace_sd: float, own_sd: float, seed: int) -> tuple[int, list[list[float]]]:
-    """Who is found to be quickest, and what all turns took, where each turn has a pace and each step a noise of its own."""
+    """Return the winner's index and all step times. Each turn has a random machine speed, and each step has noise."""
     draw = random.Random(seed)
     paces, took = (
         [math.exp(draw.gauss(0, pace_sd)) for _ in range(schedule_trial.MAX_TURNS)],
@@ -266,8 +269,8 @@ def race(seconds: Sequence[float], pace_sd: float, own_sd: float, seed: int) -> 
     return min(found, key=found.__getitem__), took
 
 
-def test_the_quickest_is_found_however_the_pace_changes() -> None:
-    """By 4 %, where steps are 5 % off and the machine's pace 20 %, as was seen."""
+def test_fastest_schedule_is_found_despite_varying_machine_speed() -> None:
+    """The winner leads by 4%, with 5% noise per step and 20% in the machine's speed, as observed in practice."""
     seconds = [1.04, 1.0, 1.08, 1.08, 1.1]
     found = [race(seconds, 0.2, 0.05, seed) for seed in range(300)]
     assert sum(best == 1 for best, _ in found) >= 0.95 * len(found)
@@ -275,7 +278,7 @@ def test_the_quickest_is_found_however_the_pace_changes() -> None:
     assert sum(turns) / len(turns) < 0.75 * schedule_trial.MAX_TURNS * len(seconds), "who is behind leaves early"
 
 
-def test_who_is_far_behind_leaves_first_and_one_that_is_left_has_won() -> None:
+def test_slow_candidates_are_dropped_early_and_the_last_one_wins() -> None:
     _, took = race([1.0, 1.0, 1.5], 0.2, 0.01, seed=1)
     assert [len(turns) for turns in took] == [
         schedule_trial.MAX_TURNS,
@@ -288,15 +291,15 @@ def test_who_is_far_behind_leaves_first_and_one_that_is_left_has_won() -> None:
     assert [len(turns) for turns in took] == [schedule_trial.MAX_TURNS]
 
 
-def test_seconds_are_told_as_if_all_had_run_at_one_pace() -> None:
-    """Also of who left while the machine was slow."""
+def test_step_times_are_normalized_for_machine_speed() -> None:
+    """This includes a candidate that was dropped while the machine was slow."""
     found = schedule_trial.steps_of({0: [3.0, 3.0, 1.0, 1.0, 1.0], 1: [3.3, 3.3], 2: [2.7, 2.7, 0.9, 0.9, 0.9]})
     assert found[1] / found[0] == pytest.approx(1.1)
     assert found[2] / found[0] == pytest.approx(0.9)
     assert found[0] == pytest.approx(1.0)
 
 
-def test_it_is_of_pipelines() -> None:
+def test_trial_option_requires_a_pipeline_and_a_valid_value() -> None:
     with pytest.raises(Incompatible, match="trial require a pipeline"):
         Mesh(data=2, trial="always")
     with pytest.raises(ConfigError, match="always"):
@@ -319,8 +322,8 @@ class Lazy(Blocks):
 
 @pytest.mark.full
 @pytest.mark.multiprocess
-def test_a_run_goes_by_its_trial_and_a_resume_keeps_to_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What was tried is real; what it is said to take makes it the one that simulations like least."""
+def test_run_uses_the_trial_result_and_resume_keeps_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The trial really runs, but its timings are replaced so that the simulation's least favored schedule wins."""
     run_dir, watching, real = tmp_path / "run", Watching(), schedule_trial.try_out
     tried: list[tuple[PipelineChoice, list[float]]] = []
 
@@ -371,7 +374,7 @@ class Looks(SilentObserver):
 
 
 @pytest.mark.multiprocess
-def test_a_plan_alone_tries_nothing_unless_asked(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_explain_runs_no_trial_unless_asked(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     called = list[Any]()
     monkeypatch.setattr(schedule_trial, "try_out", lambda *a: called.append(a) or [[1.0]])
     monkeypatch.setattr(importlib.import_module("weft.driver.planning.prepare"), "pays", lambda *_: True)
@@ -390,7 +393,7 @@ def test_a_plan_alone_tries_nothing_unless_asked(monkeypatch: pytest.MonkeyPatch
 
 @pytest.mark.full
 @pytest.mark.multiprocess
-def test_a_resume_goes_by_what_is_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resume_decides_on_a_trial_by_the_remaining_steps(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     left = 10_000_000
     seen = list[int]()
     monkeypatch.setattr(
@@ -425,7 +428,7 @@ class Raises(Blocks):
 
 
 @pytest.mark.multiprocess
-def test_what_fails_in_a_trial_is_told_before_the_run(tmp_path: Path) -> None:
+def test_error_in_a_trial_is_reported_before_the_run(tmp_path: Path) -> None:
     pattern = Pipeline(trial="always", schedule="1f1b", microbatches=12)
     with pytest.raises(MemberFailed, match="in a trial of") as caught:
         weft.run(Raises(), pattern, workers=2, steps=9, batch=24, run_dir=tmp_path / "run")

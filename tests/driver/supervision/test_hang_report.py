@@ -1,6 +1,6 @@
-"""A rank that others wait for in vain: one page says which, at which line it stands, and what all others did last.
+"""The hang report: which rank is stuck, at which line, and what the other ranks did last.
 
-One that is frozen is in test_recovery.py.
+Frozen ranks are tested in test_recovery.py.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ JOB = {"workers": 3, "steps": 40, "batch": 60, "deadline_s": 2.0, "restarts": 0}
 
 
 class Stuck(DigitsMLP):
-    """Some steps after the trial ones, the first worker that comes is stuck in its loss."""
+    """A few steps after the preflight, the first worker to get there hangs in its loss."""
 
     def __init__(self, how: str, marker: str) -> None:
         super().__init__()
@@ -79,7 +79,7 @@ def line_of(how: str) -> str:
         ("inproc", "sleep"),
     ],
 )
-def test_a_rank_that_never_comes_back_from_the_loss_shows_its_line(tmp_path: Path, link: str, how: str) -> None:
+def test_report_shows_the_line_of_a_rank_stuck_in_the_loss(tmp_path: Path, link: str, how: str) -> None:
     run_dir = tmp_path / "run"
     cluster = "inprocess" if link == "inproc" else "local"
     with pytest.raises(MemberFailed) as caught:
@@ -106,8 +106,8 @@ def test_a_rank_that_never_comes_back_from_the_loss_shows_its_line(tmp_path: Pat
 
 
 @pytest.mark.multiprocess
-def test_a_rank_that_skipped_a_call_is_told_by_its_step(tmp_path: Path) -> None:
-    """Its calls look like those of all others, one step late; in the end it has fewer."""
+def test_skipped_call_is_detected_by_its_step(tmp_path: Path) -> None:
+    """The rank's calls match those of the others, but are one step off, so it makes fewer in total."""
     with pytest.raises(MemberFailed) as caught:
         weft.run("digits-mlp", **JOB, link="tcp", run_dir=tmp_path / "run", faults=[skip(rank=1, step=5)])
     page = caught.value.page
@@ -120,10 +120,10 @@ TORCHRUN = ("-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "
 
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("launch", [LOCAL, TORCHRUN], ids=["local", "torchrun"])
-def test_the_command_line_shows_the_page(tmp_path: Path, launch: tuple[str, ...]) -> None:
+def test_command_line_prints_the_hang_report(tmp_path: Path, launch: tuple[str, ...]) -> None:
     """Under torchrun each process has a supervisor of its own, and rank 0's collects what they say."""
     run_dir = tmp_path / "run"
-    own = ("--workers", "2", "--deadline", "2") if launch == LOCAL else ("--deadline", "40")  # also for all to meet
+    own = ("--workers", "2", "--deadline", "2") if launch == LOCAL else ("--deadline", "40")  # includes the rendezvous
     settings = (*own, "--restarts", "0", "--steps", "40", "--run-dir", str(run_dir))
     done = subprocess.run(
         [sys.executable, *launch, "run", f"{__file__}:FromFile", *settings],
@@ -148,7 +148,7 @@ class FromFile(Stuck):
         super().__init__("sleep", os.environ["STUCK_MARKER"])
 
 
-# -- the page, from facts
+# -- the report, from given facts
 
 
 def asked(member: int, number: int, step: int, ended: bool, what: str = "all_reduce", **more) -> ProcessSnapshot:
@@ -201,12 +201,12 @@ def hang(
     ],
     ids=["stopped", "slow link", "skipped", "one too many", "disk", "ended", "all there", "host gone", "mismatch"],
 )
-def test_the_page_says_what_to_do(page: Hang, line: str, advice: str) -> None:
+def test_report_gives_the_cause_and_advice(page: Hang, line: str, advice: str) -> None:
     assert line in page.line()
     assert advice in page.page().split("What to do: ")[1]
 
 
-def test_frames_of_the_thread_that_does_the_work() -> None:
+def test_stack_frames_come_from_the_training_thread() -> None:
     own = runtime.__file__
     text = (
         "Thread 0x1 (most recent call first):\n"
@@ -246,14 +246,14 @@ LATE = "DeadlineExceeded"
 @pytest.mark.parametrize(
     ("blames", "stopped", "expected"),
     [
-        ({0: (1,), 1: (2,)}, (), 2),  # who gave up waited for somebody else
+        ({0: (1,), 1: (2,)}, (), 2),  # the blamed rank was itself waiting for another
         ({0: (2,), 1: (2,), 2: (3,)}, (), 3),
         ({0: (1,), 1: (0,)}, (), 1),
-        ({0: (1,), 1: (2,)}, (3,), 3),  # nobody came so far as to wait for it
+        ({0: (1,), 1: (2,)}, (3,), 3),  # no rank got far enough to wait for the stopped one
         ({0: (1,), 2: (1,)}, (), 1),
     ],
 )
-def test_of_those_who_waited_it_is_none(
+def test_root_cause_is_not_a_rank_that_only_waited(
     blames: dict[int, tuple[int, ...]], stopped: tuple[int, ...], expected: int
 ) -> None:
     failures = [Failure(m, kind=LATE, message=f"{m} waited", blames=who) for m, who in blames.items()]
@@ -262,12 +262,12 @@ def test_of_those_who_waited_it_is_none(
     assert found.is_secondary
 
 
-def test_an_error_of_its_own_comes_before_who_is_stopped() -> None:
+def test_own_error_takes_precedence_over_a_stopped_rank() -> None:
     failures = [Failure(0, kind=LATE, blames=(3,)), Failure(1, kind="ValueError", message="mine")]
     assert root_cause(failures, (3,)).member == 1
 
 
-def test_who_is_missing_is_called_by_its_own_role() -> None:
+def test_missing_process_is_named_with_its_own_role() -> None:
     failures = [Failure(0, kind=LATE, blames=(3,)), Failure(2, "server", kind=LATE, blames=(3,))]
     assert root_cause(failures, roles={0: "worker", 2: "server", 3: "server"}).role == "server"
     assert root_cause(failures, (3,), {3: "server"}).role == "server"
@@ -288,7 +288,7 @@ def test_who_is_missing_is_called_by_its_own_role() -> None:
         ("RuntimeError", "mine", False),
     ],
 )
-def test_who_had_no_memory_may_be_done_without(kind: str, message: str, spared: bool) -> None:
+def test_out_of_memory_is_an_isolated_failure(kind: str, message: str, spared: bool) -> None:
     failure = Failure(3, "server", kind=kind, message=message)
     assert failure.is_isolated() is spared
     assert failure.cause == f"{kind}: {message or 'out of memory'}"

@@ -1,4 +1,4 @@
-"""Real kills of real processes: who is named, that nobody stays, and that what comes back is bit-equal."""
+"""Killing real processes: the failed rank is named, no process is orphaned, and the resumed run is bit-equal."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def assert_bit_equal(run_dir: Path, truth: dict[str, torch.Tensor]) -> None:
 
 
 def members(run_dir: Path) -> list[psutil.Process]:
-    """Every process that a run told of, fork server included."""
+    """Return every live process in the run's event log, including the fork server."""
     pids = [e.values["pid"] for e in read_events(run_dir / "events.jsonl") if e.kind == "started"]
     return [psutil.Process(pid) for pid in pids if psutil.pid_exists(pid)]
 
@@ -66,8 +66,8 @@ def test_a_killed_worker_is_named_and_resume_is_bit_equal(tmp_path: Path, undist
 
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("step", [pytest.param(45, marks=pytest.mark.ci), 3])
-def test_a_run_comes_back_by_itself(tmp_path: Path, step: int, undisturbed: dict) -> None:
-    """Step 3 is before the first checkpoint: the run begins anew."""
+def test_run_restarts_automatically(tmp_path: Path, step: int, undisturbed: dict) -> None:
+    """Step 3 is before the first checkpoint, so the run restarts from scratch."""
     run_dir = tmp_path / "run"
     result = weft.run(**JOB, run_dir=run_dir, restarts=1, faults=[kill(rank=1, step=step)])
     assert result.steps == 60
@@ -78,7 +78,7 @@ def test_a_run_comes_back_by_itself(tmp_path: Path, step: int, undisturbed: dict
 
 @pytest.mark.multiprocess
 @pytest.mark.ci
-def test_noise_of_every_generator_goes_on_where_it_was(tmp_path: Path) -> None:
+def test_restart_restores_every_random_generator(tmp_path: Path) -> None:
     job = {"workers": 2, "steps": 30, "save_every": 10, "eval_every": 7}
     truth = final_parameters(weft.run(Augmented(), **job, run_dir=tmp_path / "truth").run_dir)
     run_dir = tmp_path / "run"
@@ -87,7 +87,7 @@ def test_noise_of_every_generator_goes_on_where_it_was(tmp_path: Path) -> None:
 
 
 @pytest.mark.multiprocess
-def test_an_error_of_the_task_leads_with_its_own_traceback(tmp_path: Path) -> None:
+def test_task_error_is_reported_with_its_traceback(tmp_path: Path) -> None:
     with pytest.raises(MemberFailed, match=r"Worker 2 failed.*RuntimeError: Raised by the injected") as caught:
         weft.run(**JOB, run_dir=tmp_path / "run", faults=[raise_error(rank=2, step=10)])
     assert "Traceback" in caught.value.traceback
@@ -120,7 +120,7 @@ def test_a_killed_worker_is_named_over_gloo(tmp_path: Path) -> None:
 
 
 def start(run_dir: Path, *extra: str) -> subprocess.Popen[str]:
-    """A run that takes long, once it has begun to train."""
+    """Start a long run, and return once it is training."""
     command = [
         sys.executable,
         "-m",
@@ -166,7 +166,7 @@ def test_killing_the_launcher_ends_everything(tmp_path: Path, monkeypatch: pytes
 
 
 @pytest.mark.multiprocess
-def test_killing_the_fork_server_ends_everything_and_is_told(tmp_path: Path) -> None:
+def test_killing_the_fork_server_stops_all_workers_and_is_reported(tmp_path: Path) -> None:
     launcher = start(tmp_path / "run")
     fork_server = psutil.Process(launcher.pid).children()[0]
     workers = fork_server.children(recursive=True)
@@ -202,7 +202,7 @@ def test_ctrl_c_saves_and_says_how_to_resume(tmp_path: Path) -> None:
 
 @pytest.mark.multiprocess
 def test_ctrl_c_twice_stops_at_once(tmp_path: Path) -> None:
-    """The second comes while a worker is frozen and the first cannot be followed."""
+    """The second Ctrl-C arrives while a frozen worker blocks the graceful stop."""
     run_dir = tmp_path / "run"
     launcher = start(run_dir)
     everyone = psutil.Process(launcher.pid).children(recursive=True)
@@ -265,7 +265,7 @@ class DiesOnce(Augmented):
         return super().loss(model, batch)
 
     def evaluate(self, model, batch):
-        if self.trained >= 30:  # which the preflight does not
+        if self.trained >= 30:  # never true in the preflight
             try:
                 os.close(os.open(self.marker, os.O_CREAT | os.O_EXCL))
             except FileExistsError:
@@ -276,7 +276,7 @@ class DiesOnce(Augmented):
 
 
 @pytest.mark.multiprocess
-def test_a_death_after_the_last_update_costs_no_result(tmp_path: Path) -> None:
+def test_failure_after_the_last_step_keeps_the_result(tmp_path: Path) -> None:
     job = {"workers": 2, "steps": 30}
     truth = weft.run(Augmented(), **job, run_dir=tmp_path / "truth")
     result = weft.run(DiesOnce(str(tmp_path / "dead")), **job, run_dir=tmp_path / "run", restarts=1)
@@ -319,7 +319,7 @@ def test_json_is_the_last_line(tmp_path: Path) -> None:
     assert result["bytes_sent"] > 0
 
 
-def test_the_result_of_a_resumed_run_tells_its_parts_apart(tmp_path: Path) -> None:
+def test_resumed_result_reports_the_resume_step_and_total_time(tmp_path: Path) -> None:
     run_dir, settings = tmp_path / "run", {"steps": 10, "save_every": 2, "cluster": "inprocess"}
     with pytest.raises(MemberFailed):
         weft.run(Regression(), run_dir=run_dir, faults=[raise_error(rank=0, step=7)], **settings)

@@ -1,4 +1,4 @@
-"""Parameters that an optimizer is given in the course of training: each run equals one process, or is refused before it begins."""
+"""Parameters added to the optimizer during training: a run equals one process, or is rejected before it starts."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ class ByLoss(Regression):
 
 
 class ByCallback(ByLoss):
-    """Its own code does not show what it does."""
+    """Adds the parameters in a callback, so the task's own code does not reveal it."""
 
     def __init__(self, callback: Callable[[ByLoss], None] = ByLoss.thaw) -> None:
         super().__init__()
@@ -88,14 +88,14 @@ class ByCallback(ByLoss):
     ],
     ids=["schedule", "loss"],
 )  # fmt: skip
-def test_is_refused_where_it_is_settled_what_is_stepped(task: weft.Task, says: str, pattern: Pattern) -> None:
+def test_patterns_with_fixed_parameters_reject_additions(task: weft.Task, says: str, pattern: Pattern) -> None:
     with pytest.raises(Incompatible, match=says):
         prepare(task, pattern, 2)
 
 
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("task", [BySchedule, ByLoss])
-def test_is_equal_to_one_process_where_each_worker_steps_all(task: type[Regression], tmp_path: Path) -> None:
+def test_allreduce_with_added_parameters_equals_one_process(task: type[Regression], tmp_path: Path) -> None:
     got = final_parameters(weft.run(task(), run_dir=tmp_path / "run", **SETTINGS).run_dir)
     assert distance(got, train_reference(task(), steps=6, batch=24, run_seed=3)) < 1e-9
 
@@ -112,7 +112,7 @@ def test_is_equal_to_one_process_where_each_worker_steps_all(task: type[Regressi
         ),
     ],
 )
-def test_what_no_code_has_shown_ends_the_run_with_its_cause(
+def test_an_addition_missed_by_the_preflight_fails_with_its_cause(
     pattern: str, cluster: str, says: str, tmp_path: Path
 ) -> None:
     with pytest.raises(MemberFailed, match=says):

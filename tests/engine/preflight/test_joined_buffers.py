@@ -1,4 +1,4 @@
-"""Before training it is told which buffers workers cannot join by a mean, and of nothing else."""
+"""The preflight warns about buffers that cannot be averaged across workers, and about no others."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from weft.patterns.model_parallel.pipeline.data_flow import TaskCall, trace_data
 
 
 class Net(nn.Module):
-    """Keeps something of its inputs, ``how``."""
+    """Stores a statistic of its inputs in a buffer. ``how`` selects the statistic."""
 
     def __init__(self, how: str) -> None:
         super().__init__()
@@ -65,7 +65,7 @@ class Keeps(Regression):
         ("place in a queue", "next"),
     ],
 )
-def test_what_a_mean_does_not_join_is_named(how: str, named: str) -> None:
+def test_warning_names_buffers_that_cannot_be_averaged(how: str, named: str) -> None:
     task = Keeps(how)
     train, _ = task.data()
     model = task.model()
@@ -77,7 +77,7 @@ def test_what_a_mean_does_not_join_is_named(how: str, named: str) -> None:
     assert all(torch.equal(t, before[name]) for name, t in model.state_dict().items())
 
 
-def test_hooks_on_gradients_and_rows_that_are_shortened_are_told_where_there_are_several_workers() -> None:
+def test_gradient_hooks_and_max_norm_warn_only_with_several_workers() -> None:
     model = nn.Sequential(nn.Embedding(4, 8, max_norm=0.5), nn.Linear(8, 1))
     model[1].register_full_backward_hook(lambda module, given, taken: (given[0] / given[0].norm(),))
     assert "gradient of '1' in Task's model" in gradient_hook_warning(model, "Task", 2)
@@ -85,7 +85,7 @@ def test_hooks_on_gradients_and_rows_that_are_shortened_are_told_where_there_are
     assert gradient_hook_warning(model, "Task", 1) == max_norm_warning(model, "Task", 1) == ""
 
 
-def test_a_norm_that_is_to_join_workers_and_does_not_is_told() -> None:
+def test_sync_batch_norm_that_does_not_synchronize_warns() -> None:
     model = nn.Sequential(nn.Linear(4, 8), nn.SyncBatchNorm(8))
     assert "'1' of Task's model is a SyncBatchNorm, which does not synchronize" in sync_batch_norm_warning(
         model, "Task", 2, False
@@ -101,7 +101,7 @@ def test_a_norm_that_is_to_join_workers_and_does_not_is_told() -> None:
     ],
     ids=str,
 )
-def test_a_buffer_that_each_micro_batch_moves_is_told(
+def test_a_buffer_updated_per_micro_batch_warns(
     tmp_path: Path, pattern: weft.Pattern, workers: int, cluster: str
 ) -> None:
     class InStages(Regression):
@@ -114,7 +114,7 @@ def test_a_buffer_that_each_micro_batch_moves_is_told(
 
 @pytest.mark.full
 def test_a_buffer_that_is_replaced_is_not_mistaken_for_later_tensors() -> None:
-    """Python gives one of the many the address that the buffer had."""
+    """Python reuses the address of the old buffer for one of the many new tensors."""
 
     class MakesMany(nn.Linear):
         def forward(self, x: Tensor) -> Tensor:

@@ -1,4 +1,7 @@
-"""The preflight tells a loss that workers cannot join as a mean, and keeps silent about those that they can, or of which nobody can say."""
+"""The preflight warns about a loss that cannot be averaged across workers.
+
+It is silent if it can be, or if that is undecidable.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +40,7 @@ class Constant(Regression):
 
 
 class Weighted(Regression):
-    """As a cross entropy with padding, or with weights of classes."""
+    """A weighted mean, like cross entropy with padding or class weights."""
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
         x, y = batch
@@ -92,7 +95,7 @@ class RareClassByHand(RareClass):
 
 
 class RareClassByHandInAList(RareClassByHand):
-    """Whose dataset shows no targets."""
+    """The dataset does not expose its targets."""
 
     def data(self) -> tuple[Any, Any]:
         x, y = RareClass.data(self)[0].tensors
@@ -104,7 +107,7 @@ class RareClassByHandInAList(RareClassByHand):
 
 
 class RarelyIgnored(RareClass):
-    """Of two examples one of four targets is missing."""
+    """In two examples, one of the four targets is ignored."""
 
     def data(self) -> tuple[Any, Any]:
         train, test = super().data()
@@ -122,7 +125,7 @@ class DividedByExamples(RareClass):
 
 
 class Boxes(Regression):
-    """As losses of detectors: what is nowhere costs something too, and all is divided by the number of boxes."""
+    """Like a detection loss: the background contributes too, and the sum is divided by the number of boxes."""
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
         return F.mse_loss(model(batch[0]), batch[1], reduction="sum") / max(1, self.num_examples(batch))
@@ -138,7 +141,7 @@ class Contrastive(Regression):
 
 
 class Augmented(Regression):
-    """Whose dataset draws what it returns."""
+    """The dataset adds random noise to each example."""
 
     def data(self) -> tuple[Any, Any]:
         class Shaken(Dataset[Any]):
@@ -164,7 +167,7 @@ class Dropping(Regression):
 
 
 class Disturbed(Regression):
-    """Sharpness-aware: the gradient is taken where that of the batch leads."""
+    """Sharpness-aware: the gradient is taken at parameters perturbed along the batch's gradient."""
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
         x, y = batch
@@ -187,7 +190,7 @@ class Balanced(Regression):
 
 
 class Centred(Regression):
-    """Pulls what the model finds towards its mean, which a buffer follows."""
+    """Pulls the outputs toward their running mean, which is stored in a buffer."""
 
     def model(self) -> nn.Module:
         model = super().model()
@@ -220,7 +223,7 @@ class Autocast(Regression):
         return F.mse_loss(found.float(), batch[1])
 
 
-def told_of_gradients(task: weft.Task) -> str:
+def gradient_warning_of(task: weft.Task) -> str:
     torch.manual_seed(0)
     model, (train, _) = task.model(), task.data()
     attributes = AttributeState(task, model)
@@ -234,8 +237,8 @@ def told_of_gradients(task: weft.Task) -> str:
 
 
 @pytest.mark.parametrize("task", [Disturbed(), Balanced(), Centred()], ids=lambda task: type(task).__name__)
-def test_tells_gradients_that_do_not_add_up(task: weft.Task) -> None:
-    assert "is not the mean of its parts' gradients" in told_of_gradients(task)
+def test_warns_if_gradients_cannot_be_averaged(task: weft.Task) -> None:
+    assert "is not the mean of its parts' gradients" in gradient_warning_of(task)
 
 
 @pytest.mark.parametrize(
@@ -243,11 +246,11 @@ def test_tells_gradients_that_do_not_add_up(task: weft.Task) -> None:
     [Regression(), Autocast(), Augmented(), Noisy(), Dropping(), Counted()],
     ids=lambda task: type(task).__name__,
 )
-def test_says_nothing_of_gradients_that_do(task: weft.Task) -> None:
-    assert told_of_gradients(task) == ""
+def test_no_warning_if_gradients_can_be_averaged(task: weft.Task) -> None:
+    assert gradient_warning_of(task) == ""
 
 
-def test_adapters_are_out_of_the_weights_again_after_it() -> None:
+def test_adapters_are_unmerged_after_the_gradient_check() -> None:
     task, model = Regression(), nn.Sequential(Merging(6, 12), nn.Tanh(), Merging(12, 1))
     batch = BatchLoader(task.data()[0], task, torch.device("cpu"), Casting(dtype="float32"))
     assert gradient_averaging_warning(task, model, batch, 100, []) == ""
@@ -284,7 +287,7 @@ def told(task: weft.Task, dtype: str = "float32", examples: int | None = None) -
         (Contrastive(), "depends on which examples are together in a batch"),
     ],
 )
-def test_tells_a_loss_that_is_no_mean_over_what_is_counted(task: weft.Task, said: str) -> None:
+def test_warns_if_the_loss_is_not_a_mean_over_num_examples(task: weft.Task, said: str) -> None:
     import re
 
     assert re.search(said, told(task))
@@ -307,7 +310,7 @@ def test_tells_a_loss_that_is_no_mean_over_what_is_counted(task: weft.Task, said
     ],
     ids=lambda task: type(task).__name__,
 )
-def test_says_nothing_of_others(task: weft.Task) -> None:
+def test_no_warning_for_correctly_weighted_or_random_losses(task: weft.Task) -> None:
     assert told(task) == told(task, "float64") == ""
 
 
@@ -351,7 +354,7 @@ def test_a_few_examples_are_enough() -> None:
 
 
 @pytest.mark.parametrize(("shape", "fewest"), [((4,), 2), ((4, 5, 5), 1)])
-def test_a_norm_over_the_batch_takes_one_image_and_not_one_row(shape: tuple[int, ...], fewest: int) -> None:
+def test_batch_norm_needs_one_image_but_two_rows(shape: tuple[int, ...], fewest: int) -> None:
     class Normed(Regression):
         def loss(self, model: nn.Module, batch: Any) -> Tensor:
             return model(batch).pow(2).mean()
@@ -361,7 +364,7 @@ def test_a_norm_over_the_batch_takes_one_image_and_not_one_row(shape: tuple[int,
     assert int(model.num_batches_tracked) == 0
 
 
-def test_asked_wherever_a_batch_is_cut_also_into_micro_batches() -> None:
+def test_splits_batches_is_true_for_accumulation_and_pipelines() -> None:
     cut = [weft.AllReduce(accumulate=2), weft.LocalSGD(within=weft.AllReduce(accumulate=2)), weft.Sharded(accumulate=2)]
     assert all(pattern.workload.splits_batches(1) for pattern in cut)
     assert weft.Pipeline().workload.splits_batches(2)
@@ -379,7 +382,7 @@ class Counting(Regression):
 
 
 @pytest.mark.full
-def test_what_micro_batches_change_several_times_in_a_step_is_told(tmp_path: Path) -> None:
+def test_an_attribute_changed_per_micro_batch_warns(tmp_path: Path) -> None:
     settings: dict[str, Any] = {"cluster": "inprocess", "workers": 2, "batch": 16, "steps": 1}
     with pytest.warns(UserWarning, match="Counting.loss changes self.calls on every call, .* once per micro-batch"):
         weft.run(Counting(), pattern=weft.AllReduce(accumulate=2), run_dir=tmp_path / "cut", **settings)
@@ -389,7 +392,7 @@ def test_what_micro_batches_change_several_times_in_a_step_is_told(tmp_path: Pat
 
 
 class KeptScores(Regression):
-    """The share of positive predictions, of scores that it has kept."""
+    """Computes the fraction of positive predictions from scores that it stores on the task."""
 
     def evaluate(self, model: nn.Module, batch: Any) -> dict[str, Any]:
         self.scores = [*getattr(self, "scores", []), model(batch[0])]
@@ -401,7 +404,7 @@ class KeptScores(Regression):
 
 
 @pytest.mark.full
-def test_metrics_of_what_each_worker_keeps_are_told(tmp_path: Path) -> None:
+def test_metrics_that_depend_on_per_worker_state_warn(tmp_path: Path) -> None:
     settings: dict[str, Any] = {"cluster": "inprocess", "batch": 16, "steps": 1}
     with pytest.warns(UserWarning, match="of KeptScores depends on state that evaluate stores in self.scores"):
         weft.run(KeptScores(), workers=2, run_dir=tmp_path / "two", **settings)
@@ -411,7 +414,7 @@ def test_metrics_of_what_each_worker_keeps_are_told(tmp_path: Path) -> None:
 
 
 class Scored(Regression):
-    """By the largest error of each batch, or by the mean error."""
+    """Reports the largest error of each batch, or the mean error."""
 
     def __init__(self, of_batch: bool) -> None:
         super().__init__()
@@ -423,7 +426,7 @@ class Scored(Regression):
 
 
 @pytest.mark.full
-def test_metrics_that_depend_on_how_the_held_out_set_is_cut_are_told(tmp_path: Path) -> None:
+def test_metrics_that_depend_on_validation_sharding_warn(tmp_path: Path) -> None:
     settings: dict[str, Any] = {"cluster": "inprocess", "workers": 2, "batch": 16, "steps": 1}
     with pytest.warns(UserWarning, match="The metric 'error' of Scored depends on how the validation set is split"):
         weft.run(Scored(of_batch=True), run_dir=tmp_path / "largest", **settings)
@@ -479,7 +482,7 @@ class Freezes(Regression):
     ],
     ids=["in place", "closure", "optimizer attribute"],
 )
-def test_what_cannot_be_trained_so_is_refused_before_training(
+def test_untrainable_tasks_are_rejected_before_training(
     tmp_path: Path, task: weft.Task, pattern: str, said: str
 ) -> None:
     with pytest.raises((TaskError, Incompatible), match=said):
@@ -499,7 +502,7 @@ def test_freezing_a_parameter_of_a_split_model_is_rejected(pattern: weft.Pattern
         prepare(Freezes(), pattern, 2, batch=16)
 
 
-def test_a_python_program_hears_of_it_and_the_run_keeps_it(tmp_path: Path) -> None:
+def test_the_warning_reaches_the_caller_and_the_event_log(tmp_path: Path) -> None:
     settings: dict[str, Any] = {"cluster": "inprocess", "workers": 2, "batch": 16, "steps": 1}
     with pytest.warns(UserWarning, match="Summed.loss is a sum over the examples") as caught:
         weft.run(Summed(), run_dir=tmp_path / "run", **settings)

@@ -1,4 +1,4 @@
-"""What training changes in plain attributes is taken back by objects that are made anew, whatever they keep it in."""
+"""Changes that training makes to plain attributes are restored in new objects, for any container type."""
 
 from __future__ import annotations
 
@@ -103,7 +103,7 @@ CASES: dict[
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_is_taken_back(name: str) -> None:
+def test_changed_attribute_is_restored(name: str) -> None:
     make, change, seen = CASES[name]
     task, model, attributes = made(make)
     assert not attributes.changed()
@@ -118,7 +118,7 @@ def test_is_taken_back(name: str) -> None:
 
 
 @pytest.mark.parametrize("value", [{"x": Slots(3)}, {(1, 2): 3}, 2**70], ids=repr)
-def test_what_cannot_be_is_named(value: Any) -> None:
+def test_an_attribute_that_cannot_be_saved_is_reported(value: Any) -> None:
     task, _, attributes = made(lambda _: None)
     task.kept = value
     assert "self.kept" in attributes.state()[1][0]
@@ -127,7 +127,7 @@ def test_what_cannot_be_is_named(value: Any) -> None:
 @pytest.mark.parametrize(
     "large", [torch.zeros(3000, 7, 400), np.zeros((50, 120_000), np.float64)], ids=["tensor", "array"]
 )
-def test_of_large_numbers_some_are_looked_at(large: Any) -> None:
+def test_large_arrays_are_sampled_to_detect_changes(large: Any) -> None:
     assert large.nbytes > LARGE
     assert 1000 <= np.prod(sampled(large).shape) <= 2 * SAMPLES
     task, _, attributes = made(lambda model: large)
@@ -136,7 +136,7 @@ def test_of_large_numbers_some_are_looked_at(large: Any) -> None:
     assert attributes.changed() == ["self.kept"]
 
 
-def test_one_row_of_a_large_tensor_is_seen_to_change() -> None:
+def test_a_change_in_one_row_of_a_large_tensor_is_detected() -> None:
     task, _, attributes = made(lambda model: torch.zeros(3000, 7, 400))
     task.kept[1234, 5, 67] = 1.0
     assert attributes.changed() == ["self.kept"]

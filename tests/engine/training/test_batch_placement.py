@@ -1,4 +1,4 @@
-"""Numbers keep the type that the task gave them, as far as torch computes with it so."""
+"""Tensors keep the dtype that the task gave them, unless torch cannot compute with it."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from weft.engine.training.batches import BatchCollator
 
 
 class Table(Regression):
-    """As numpy makes it, in float64, with times by which examples are weighted."""
+    """Data in NumPy's float64, with timestamps that weight the examples."""
 
     def data(self) -> Any:
         rng = np.random.default_rng(0)
@@ -36,7 +36,7 @@ class Table(Regression):
 
 
 class Given(Regression):
-    """Tensors of any type, by a model of any type."""
+    """A task with the given dtypes for its data and its model."""
 
     def __init__(self, data: torch.dtype, model: torch.dtype, **buffers: Tensor) -> None:
         super().__init__()
@@ -54,7 +54,7 @@ class Given(Regression):
 
 
 class Scaled(Given):
-    """By means that numpy has computed."""
+    """Centers its inputs with means that NumPy computed."""
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
         x, y = batch
@@ -94,7 +94,7 @@ def test_casts_no_more_than_it_must(task: weft.Task, casting: Casting) -> None:
     assert chosen(task, "float64") == (Casting(dtype="float64"), "")
 
 
-def test_tells_of_times_that_a_layer_takes_in_float32() -> None:
+def test_warns_if_timestamps_are_cast_to_float32() -> None:
     class Raw(Table):
         def loss(self, model: nn.Module, batch: Any) -> Tensor:
             times = torch.stack([batch["now"], batch["then"], *batch["x"].T[:4]], 1)
@@ -105,7 +105,7 @@ def test_tells_of_times_that_a_layer_takes_in_float32() -> None:
     assert casting.inputs == ["y"]
 
 
-def test_a_model_s_own_types_stay() -> None:
+def test_place_model_keeps_exempt_and_integer_dtypes() -> None:
     model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2).to(F64))
     model.register_buffer("codes", torch.tensor([1, 2], dtype=torch.int8))
     place_model(model, None, Casting(model=["1.weight"]))
@@ -113,13 +113,13 @@ def test_a_model_s_own_types_stay() -> None:
     assert model.codes.dtype == torch.int8
 
 
-def test_a_tensor_in_two_batches_tells_each_its_number() -> None:
-    """As an adjacency matrix that all examples share."""
+def test_batches_that_share_a_tensor_keep_their_own_example_counts() -> None:
+    """An example is an adjacency matrix that all examples share."""
     place, shared = BatchPlacer(torch.device("cpu"), Casting()), torch.eye(3)
     large, small = place({"edges": shared}, 5), place({"edges": shared}, 4)
     task = Regression()
     assert (task.num_examples(large), task.num_examples(small)) == (5, 4)
     assert task.num_examples({**large}) == 5  # taken apart and put together again
-    assert task.num_examples(large["edges"][:2]) == 2  # a part of it, as ever
+    assert task.num_examples(large["edges"][:2]) == 2  # a slice is counted by its length, as usual
     texts = place([("a text", 3)] * 4, 4)
     assert task.num_examples(texts) == 4

@@ -1,4 +1,4 @@
-"""Each worker has a GPU of its own or computes on the CPU. There need be none here: torch's count is replaced."""
+"""Each worker has its own GPU or runs on the CPU. The tests mock torch's device count, so they need no GPU."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from weft.patterns.registry import PATTERNS
 
 @pytest.fixture
 def show(monkeypatch: pytest.MonkeyPatch) -> Any:
-    """``show(n)``: torch sees so many GPUs, and has NCCL."""
+    """Return ``show(n)``, which makes torch report ``n`` GPUs and NCCL support."""
 
     def show(num: int, first: int = 0) -> None:
         monkeypatch.setattr(torch.cuda, "is_available", lambda: num > 0)
@@ -95,7 +95,7 @@ class OnlyOnCpus(weft.AllReduce):
     capabilities = Capabilities(supports_gpus=False)
 
 
-def test_a_pattern_that_runs_on_cpus_finds_its_way_there(show: Any) -> None:
+def test_a_cpu_only_pattern_ignores_the_gpus(show: Any) -> None:
     show(8)
     assert choose_device(config_of(), OnlyOnCpus(), 2) == (torch.device("cpu"), "auto: allreduce runs only on CPUs")
 
@@ -109,15 +109,13 @@ def test_a_pattern_that_runs_on_cpus_finds_its_way_there(show: Any) -> None:
         (1, {"device": "cuda", "cluster": "torchrun"}, "torch sees 1 GPU here. Use --nproc-per-node 1"),
     ],
 )
-def test_what_was_asked_for_and_is_not_there_is_refused(
-    show: Any, num: int, settings: dict[str, Any], said: str
-) -> None:
+def test_requesting_unavailable_gpus_is_rejected(show: Any, num: int, settings: dict[str, Any], said: str) -> None:
     show(num)
     with pytest.raises(ConfigError, match=said):
         choose_device(config_of(**settings), PATTERNS["allreduce"](), 3)
 
 
-def test_a_torch_without_nccl_is_told_so(show: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_nccl_is_reported_or_falls_back_to_the_cpu(show: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     show(2)
     monkeypatch.setattr(devices, "has_nccl", lambda: False)
     with pytest.raises(
@@ -128,7 +126,7 @@ def test_a_torch_without_nccl_is_told_so(show: Any, monkeypatch: pytest.MonkeyPa
     assert choose_device(config_of(), None, 1).device.type == "cuda"
 
 
-def test_a_worker_takes_the_gpu_of_its_place_on_its_host(show: Any) -> None:
+def test_a_worker_uses_the_gpu_of_its_local_rank(show: Any) -> None:
     facts = msgspec.structs.replace(
         facts_of(), device="cuda", hosts=[[0, 1], [2, 3, 4]], gpus=3, worker_gpus=(0, 1, 0, 1, 2)
     )
@@ -143,10 +141,10 @@ def test_a_worker_takes_the_gpu_of_its_place_on_its_host(show: Any) -> None:
 
 @pytest.mark.parametrize("apart", [True, False])
 @pytest.mark.parametrize("asked", ["auto", "cuda"])
-def test_under_a_launcher_workers_tell_which_gpu_they_see(
+def test_torchrun_workers_detect_whether_they_share_a_gpu(
     show: Any, monkeypatch: pytest.MonkeyPatch, apart: bool, asked: str
 ) -> None:
-    """Two processes, of which each sees one: its own, or both the same."""
+    """Each of two processes sees one GPU, which is either its own or the same for both."""
     config = config_of(cluster="torchrun", device=asked)
 
     def call(session: Any, observer: Any, entry: str, job: dict[str, Any]) -> dict[str, Any]:
@@ -174,7 +172,7 @@ def test_under_a_launcher_workers_tell_which_gpu_they_see(
 
 
 class OnOneGpu(Regression):
-    """As on a machine that has one."""
+    """Makes torch report one GPU in every process that unpickles the task."""
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         self.__dict__.update(state)

@@ -1,4 +1,4 @@
-"""A step without what torch puts around it is the same step."""
+"""An optimizer step without torch's wrappers equals the regular step."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def stepped(kind: Any, plain: bool) -> list[torch.Tensor]:
 
 
 @pytest.mark.parametrize("kind", ELEMENTWISE)
-def test_it_is_the_same_to_the_bit(kind: Any) -> None:
+def test_unwrapped_step_is_bit_exact(kind: Any) -> None:
     assert all(map(torch.equal, stepped(kind, plain=True), stepped(kind, plain=False)))
 
 
@@ -38,7 +38,7 @@ def test_hooks_are_called() -> None:
     assert seen == ["after"]
 
 
-def test_who_changes_step_has_its_own() -> None:
+def test_an_overridden_step_is_called() -> None:
     class Own(torch.optim.SGD):
         def step(self, closure: Any = None) -> Any:
             raise NotImplementedError

@@ -1,4 +1,4 @@
-"""A task's sums and counts make the same metrics however the held-out set is cut, and what cannot be a metric is named."""
+"""Metrics do not depend on how the validation set is sharded, and errors name invalid metrics."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Others(SoloLink):
 
 
 class Spread(Regression):
-    """Largest and smallest of a histogram: a metric that is no mean."""
+    """Reports the range of a histogram, a metric that is not a mean."""
 
     def evaluate(self, model: Any, batch: Any) -> dict[str, Any]:
         x, _ = batch
@@ -58,7 +58,7 @@ def batch_of(values: list[int]) -> tuple[torch.Tensor, torch.Tensor]:
 
 @few_examples
 @given(st.lists(st.lists(st.lists(st.integers(0, 9), min_size=1), max_size=4), min_size=1, max_size=4))
-def test_metrics_are_those_of_all_examples_however_they_are_cut(ranks: list[list[list[int]]]) -> None:
+def test_metrics_do_not_depend_on_sharding_or_batching(ranks: list[list[list[int]]]) -> None:
     task = Spread()
     model = task.model().double()
     shapes = {"loss": (), "histogram": (10,), "mean": ()}
@@ -80,7 +80,7 @@ def test_metrics_are_those_of_all_examples_however_they_are_cut(ranks: list[list
 
 
 @pytest.mark.smoke
-def test_a_run_s_metrics_do_not_depend_on_the_number_of_workers(tmp_path: Path) -> None:
+def test_run_metrics_do_not_depend_on_the_number_of_workers(tmp_path: Path) -> None:
     results = [
         weft.run(
             Spread(), workers=n, steps=2, dtype="float64", cluster="inprocess", run_dir=tmp_path / f"{n}", eval_every=1
@@ -120,7 +120,7 @@ class Wrong(Regression):
         keep=3,
     ),
 )
-def test_what_cannot_be_a_metric_is_refused_before_a_step_is_made(
+def test_invalid_metrics_are_rejected_before_training(
     sums: Any, metrics: Any, words: list[str], tmp_path: Path
 ) -> None:
     with pytest.raises(TaskError) as caught:

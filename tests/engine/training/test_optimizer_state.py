@@ -1,4 +1,4 @@
-"""State by name: between layouts that hold parameters in another order, and the mean of several workers'."""
+"""Optimizer state keyed by name: loading it with another parameter order, and averaging it across workers."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def params(*names: str) -> dict[str, nn.Parameter]:
 
 
 def stepped(own: dict[str, nn.Parameter], groups: list[dict[str, Any]] | None = None) -> torch.optim.Optimizer:
-    """An SGD whose momentum buffers say whose they are."""
+    """Return an SGD optimizer whose momentum buffers identify their parameters."""
     optimizer = torch.optim.SGD(groups or list(own.values()), lr=0.1, momentum=0.9)
     for p in own.values():
         p.grad = torch.full((2,), float(ord(next(n for n, q in own.items() if q is p))))
@@ -36,7 +36,7 @@ def buffers(optimizer: torch.optim.Optimizer, own: dict[str, nn.Parameter]) -> d
 
 
 @pytest.mark.parametrize("order", ["abc", "cab", "bca"])
-def test_another_order_of_parameters(order: str) -> None:
+def test_state_loads_with_another_parameter_order(order: str) -> None:
     before, after = params("a", "b", "c"), params(*order)
     optimizer = torch.optim.SGD(after.values(), lr=0.5, momentum=0.9)
     load_optimizer_state_by_name(optimizer, after, optimizer_state_by_name(stepped(before), before))
@@ -88,6 +88,6 @@ def test_each_transform_finds_its_own_state() -> None:
     assert [each.count for each in chain] == [0, 1, 2]
 
 
-def test_state_that_nobody_takes_is_refused() -> None:
+def test_state_of_a_missing_transform_is_rejected() -> None:
     with pytest.raises(CheckpointError, match="contains the state of Noise"):
         load_chain([Counting()], [["Counting", {"count": 1}], ["Noise", {"count": 2}]])

@@ -1,4 +1,4 @@
-"""Buckets that leave during backward: the same numbers as one process, the same bytes as planned, errors as without."""
+"""Bucketed all-reduce during backward: results match one process, bytes match the plan, and errors propagate."""
 
 from __future__ import annotations
 
@@ -31,17 +31,17 @@ from weft.testing import kill
 OVERLAPPED: dict[str, Any] = {"cluster": "local", "link": "tcp", "pattern": AllReduce(overlap="on")}
 
 
-# -- where to cut
+# -- bucket boundaries
 
 
-def test_buckets_are_cut_from_the_last_parameter_on() -> None:
+def test_buckets_are_filled_in_reverse_parameter_order() -> None:
     assert cost.split_buckets([5, 3, 1, 4, 2], 6) == [range(3, 5), range(0, 3)]
     assert cost.split_buckets([5, 3, 1, 4, 2], 1) == [range(k, k + 1) for k in (4, 3, 2, 1, 0)]
     assert cost.split_buckets([1, 9, 9], 9) == [range(2, 3), range(1, 2), range(0, 1)], "what is left is the last"
     assert cost.split_buckets([], 9) == []
 
 
-def test_a_bucket_is_as_small_as_latency_lets_it() -> None:
+def test_bucket_size_is_the_smallest_that_amortizes_latency() -> None:
     slow, far = cost.LinkSpeed(1e-4, 12.5e6), cost.LinkSpeed(20e-3, 12.5e6)
     assert cost.bucket_bytes(2, slow) == cost.MIN_BUCKET_BYTES
     nbytes = cost.bucket_bytes(4, far)
@@ -52,7 +52,7 @@ def test_a_bucket_is_as_small_as_latency_lets_it() -> None:
 
 
 class Slow(SoloLink):
-    """Each call waits for leave, and is recorded."""
+    """A link that records each call and blocks it until ``leave`` is released."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -71,7 +71,7 @@ def exchange_threads() -> list[threading.Thread]:
     return [t for t in threading.enumerate() if t.name == SECOND_THREAD]
 
 
-def test_exchanges_go_on_in_order_while_the_caller_does_something_else() -> None:
+def test_all_reduces_run_in_order_in_the_background() -> None:
     link = Slow()
     background = AsyncAllReduce(link)
     for name in "abc":
@@ -83,7 +83,7 @@ def test_exchanges_go_on_in_order_while_the_caller_does_something_else() -> None
     assert exchange_threads() == []
 
 
-def test_an_error_is_the_callers_and_nothing_is_begun_after_it() -> None:
+def test_join_raises_the_error_and_later_all_reduces_are_skipped() -> None:
     link = Slow()
     background = AsyncAllReduce(link)
     for name in ("a", "bad", "c"):
@@ -95,7 +95,7 @@ def test_an_error_is_the_callers_and_nothing_is_begun_after_it() -> None:
     assert exchange_threads() == []
 
 
-def test_after_an_error_of_the_caller_only_what_has_begun_ends() -> None:
+def test_close_finishes_only_the_running_all_reduce() -> None:
     link = Slow()
     background = AsyncAllReduce(link)
     for name in "abc":
@@ -108,11 +108,11 @@ def test_after_an_error_of_the_caller_only_what_has_begun_ends() -> None:
     background.close()
 
 
-# -- laws
+# -- invariants
 
 
 class Wide(Regression):
-    """Five buckets in float64: three layers of 1.3 MB, what is before them, and a branch that only some examples use."""
+    """Five buckets in float64: three 1.3 MB layers, the parameters before them, and a branch that few examples use."""
 
     def model(self) -> nn.Module:
         return WideNet()
@@ -126,7 +126,7 @@ class Wide(Regression):
 
 
 def slow_sgd(params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
-    """Weight decay moves what zeros in place of no gradient would move."""
+    """Return SGD with weight decay, which exposes a missing gradient that was replaced by zeros."""
     return torch.optim.SGD(params, lr=1e-3, momentum=0.9, weight_decay=0.1)
 
 
@@ -166,7 +166,7 @@ class WideRagged(Ragged):
 
 
 class Reentrant(Wide):
-    """One layer is computed in two checkpointed pieces, each of which goes backward by itself."""
+    """Applies one layer in two reentrant checkpoints, each of which runs its own backward pass."""
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
         x, y = batch
@@ -186,7 +186,7 @@ class Reentrant(Wide):
         pytest.param(Reentrant, 24, 2, {"compress": "topk:1:full"}, id="compressed and reentrant"),
     ],
 )
-def test_equals_one_process_on_the_joined_batch(
+def test_equals_one_process_on_the_global_batch(
     tmp_path: Path, make: type[weft.Task], batch: int, workers: int, options: dict[str, Any]
 ) -> None:
     steps = 18 if batch == 26 else STEPS  # the epoch's last batch of 3 leaves one of four ranks with nothing
@@ -197,8 +197,11 @@ def test_equals_one_process_on_the_joined_batch(
 
 @pytest.mark.ci
 @pytest.mark.multiprocess
-def test_it_leaves_as_many_bytes_as_planned_and_some_of_them_early(tmp_path: Path) -> None:
-    """Two workers add up in one order whatever is cut: so all is bit-equal, and also after a kill and a resume."""
+def test_overlap_sends_the_planned_bytes_partly_during_backward(tmp_path: Path) -> None:
+    """With two workers, bucketing cannot change the summation order.
+
+    Results are bitwise equal, even after a kill and a resume.
+    """
     settings = {"batch": 24, "trace": True, "save_every": 4, "steps": STEPS, "workers": 2}
     plain = train(tmp_path / "off", Wide(), **(OVERLAPPED | settings | {"pattern": AllReduce(overlap="off")}))
     disturbed = settings | {"restarts": 1, "faults": [kill(rank=1, step=7)]}
@@ -263,7 +266,7 @@ def test_an_error_in_backward_ends_the_run_with_its_cause(tmp_path: Path, make: 
         train(tmp_path, make(), 2, **OVERLAPPED, batch=24)
 
 
-# -- where it may be
+# -- supported configurations
 
 
 @pytest.mark.parametrize(
@@ -278,7 +281,7 @@ def test_an_error_in_backward_ends_the_run_with_its_cause(tmp_path: Path, make: 
         ("inprocess", "inproc", "none", "link 'inproc' .* backward pass. Use --cluster local --link tcp, or"),
     ],
 )
-def test_where_it_cannot_be_it_is_refused(cluster: str, transport: str, compress: str, words: str) -> None:
+def test_unsupported_overlap_is_rejected(cluster: str, transport: str, compress: str, words: str) -> None:
     config = Config(task=TaskRef(name="t"), pattern="allreduce", workers=2, cluster=cluster)
     with pytest.raises(Incompatible, match=words):
         AllReduce(overlap="on", compress=compress).resolver.choices(facts_of(), config, transport)

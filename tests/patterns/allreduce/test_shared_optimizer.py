@@ -1,4 +1,4 @@
-"""A shared step is the step of one worker: the same bits, a part of the work and of the state."""
+"""The shared optimizer step is bitwise equal to an unshared one, with a fraction of the work and state per rank."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ multiprocess = pytest.mark.multiprocess
 here = pytest.mark.skipif(supported() is not None, reason=f"{supported()}")
 STEPS = 12
 
-# -- which optimizers treat each number by itself
+# -- elementwise optimizers
 
 FLAGS: dict[str, list[dict[str, Any]]] = {
     "SGD": [{}, {"momentum": 0.9, "nesterov": True, "weight_decay": 0.1}, {"momentum": 0.9, "dampening": 0.1}],
@@ -70,8 +70,8 @@ def variants() -> Iterator[Any]:
 
 
 @pytest.mark.parametrize(("kind", "options", "dtype"), list(variants()))
-def test_elementwise_optimizers_step_a_cut_tensor_as_the_whole(kind: Any, options: Any, dtype: torch.dtype) -> None:
-    """Bit for bit over 30 steps, with the state cut after the 10th; sizes that leave every kernel a rest."""
+def test_sliced_elementwise_step_equals_the_full_step(kind: Any, options: Any, dtype: torch.dtype) -> None:
+    """Bitwise equal over 30 steps, with the state sliced after step 10. The sizes leave every kernel a remainder."""
     generator = torch.Generator().manual_seed(1)
     shapes = [(37, 11), (5,), (), (128, 64)]
     whole = [nn.Parameter(torch.randn(s, generator=generator, dtype=dtype)) for s in shapes]
@@ -109,13 +109,13 @@ def test_elementwise_optimizers_step_a_cut_tensor_as_the_whole(kind: Any, option
                 assert key in PER_PARAMETER or value is None or state[key].shape == whole[number].shape
 
 
-# -- ranks that share a memory
+# -- ranks with shared memory
 
 HEAP = 4 << 20
 
 
 class Uneven(Odd):
-    """As Odd without the sparse table: tied, frozen, at times unused and never used weights, two groups, a schedule."""
+    """Odd without the sparse table: tied, frozen, sometimes unused and never used weights, two groups and a schedule."""
 
     def __init__(self, optimizer: str = "adamw") -> None:
         self.kind = optimizer
@@ -159,9 +159,9 @@ def in_ranks(
     until: int = STEPS,
     resume: Resume | None = None,
     dtype: str = "float64",
-    dawdler: int | None = None,
+    slow_rank: int | None = None,
 ) -> list[Any]:
-    """Of each rank that trained: (what rank 0 saves after ``until`` steps, meta, bytes sent, bytes planned)."""
+    """Return per rank: (what rank 0 saves after ``until`` steps, meta, bytes sent, bytes planned)."""
     config = Config(
         task=TaskRef("none"), pattern="allreduce", workers=world, batch=batch, steps=steps, dtype=dtype, seed=3
     )
@@ -170,7 +170,7 @@ def in_ranks(
     group = pattern.groups(facts, world)[0]
 
     def fn(link: Link) -> Any:
-        if link.rank == dawdler:
+        if link.rank == slow_rank:
             step = torch.optim.AdamW.step
             torch.optim.AdamW.step = lambda self: (time.sleep(0.02), step(self))[1]  # in this process alone
         ctx = Context(
@@ -189,7 +189,7 @@ def in_ranks(
         sent = 0
         for point in train(ctx):
             sent += point.report.bytes_sent
-            if dawdler is None:  # an evaluation waits for all, too
+            if slow_rank is None:  # an evaluation would also act as a barrier
                 point.evaluate()  # at any safe point, and it changes nothing
             if point.version == until:
                 return copy.deepcopy(point.parts()), point.meta() | {"step": until}, sent
@@ -235,7 +235,7 @@ def assert_equal(a: Any, b: Any, path: str = "") -> None:
 @pytest.mark.parametrize(
     ("name", "world", "dtype"), [("uneven-adamw", 3, "float32"), ("uneven-sgd", 4, "float64"), ("normed", 2, "float32")]
 )
-def test_same_bits_as_steps_of_their_own(name: str, world: int, dtype: str) -> None:
+def test_shared_step_is_bitwise_equal_to_unshared(name: str, world: int, dtype: str) -> None:
     """Parameters, buffers, optimizer state and schedule, as rank 0 saves them."""
     make, batch = TASKS[name]
     shared = in_ranks(make(), world, batch, AllReduce(), dtype=dtype)
@@ -247,7 +247,7 @@ def test_same_bits_as_steps_of_their_own(name: str, world: int, dtype: str) -> N
 @pytest.mark.smoke
 @here
 @multiprocess
-def test_equals_one_process_on_the_joined_batch() -> None:
+def test_equals_one_process_on_the_global_batch() -> None:
     """Cover uneven token counts, gradient accumulation, and clipping by the norm over all ranks' slices."""
     truth, unclipped = (
         train_reference(Ragged("adamw"), steps=STEPS, batch=10, run_seed=3, clip=clip) for clip in (0.05, None)
@@ -259,20 +259,20 @@ def test_equals_one_process_on_the_joined_batch() -> None:
 
 @here
 @multiprocess
-def test_nobody_goes_on_before_all_have_stepped() -> None:
+def test_no_rank_continues_before_all_have_stepped() -> None:
     truth = in_ranks(Ragged("adamw"), 3, 10, AllReduce(shared_step="off"))
-    slowed = in_ranks(Ragged("adamw"), 3, 10, AllReduce(), dawdler=2)
+    slowed = in_ranks(Ragged("adamw"), 3, 10, AllReduce(), slow_rank=2)
     assert_equal(saved(slowed)["model"], saved(truth)["model"])
 
 
 @here
 @multiprocess
 def test_counted_bytes_are_the_planned_ones() -> None:
-    """Over all ranks, evaluations left out: what these send is in the step after them."""
+    """Sums over all ranks. Evaluations are excluded, because their bytes count toward the next step."""
     outcomes = in_ranks(Regression(), 3, 24, AllReduce(clip_norm=0.05), until=1)
     assert sum(o[2] for o in outcomes) == pytest.approx(
         3 * outcomes[0][3], rel=0.1
-    )  # parts begin at lines of the cache
+    )  # slices are aligned to cache lines
 
 
 def resume_from(outcomes: list[Any]) -> Resume:
@@ -336,7 +336,7 @@ def test_each_rank_keeps_its_part_of_the_state_and_no_parameters() -> None:
         clean_up=lambda region: region.close(),
     )
     got = [outcome.get() for outcome in run(2)(fn)]
-    assert sum(state for _, state in got) == 2 * got[0][0]  # two moments of each number
+    assert sum(state for _, state in got) == 2 * got[0][0]  # two moments per element
     assert all(abs(state - got[0][0]) <= 32 for _, state in got)
     assert pattern.costs.worker_memory(facts, 2, "shm")["optimizer"] == facts.optimizer.state_bytes // 2
 
@@ -349,12 +349,12 @@ class Diverges(Regression):
 
 @here
 @multiprocess
-def test_a_loss_that_is_not_a_number_updates_nothing() -> None:
+def test_a_nan_loss_updates_nothing() -> None:
     with pytest.raises(TaskError, match="no update was made"):
         in_ranks(Diverges(), 2, 24, AllReduce())
 
 
-# -- where it cannot be
+# -- unsupported configurations
 
 
 class Clamps(Regression):
@@ -364,7 +364,7 @@ class Clamps(Regression):
 
 
 class WritesLate(Regression):
-    """Its ``method`` scales a parameter, from the third time in a process on, for as long as it runs."""
+    """A task whose ``method`` writes to a parameter in every call, from the third call in a process onward."""
 
     def __init__(self, method: str, way: str = "in place") -> None:
         super().__init__()
@@ -392,7 +392,7 @@ class WritesLate(Regression):
 
 
 class Swaps(Regression):
-    """Evaluates with other parameters, as who averages them does, and puts the trained ones back."""
+    """Evaluates with other parameters, as weight averaging does, and then restores the trained ones."""
 
     def evaluate(self, model: nn.Module, batch: Any) -> dict[str, Any]:
         kept = copy.deepcopy(model.state_dict())
@@ -427,7 +427,7 @@ class HalvingAtTheEnd(torch.optim.lr_scheduler.LambdaLR):
 
 
 class Scheduled(Regression):
-    """By a schedule that writes to parameters, as one that puts their average there at the end."""
+    """Has a schedule that writes to parameters, like one that swaps in averaged weights at the end."""
 
     def schedule(self, optimizer: torch.optim.Optimizer, steps: int) -> Any:
         return HalvingAtTheEnd(optimizer, lambda step: 1.0)
@@ -454,7 +454,7 @@ class Overlapping(Regression):
     ],
     ids=lambda value: type(value).__name__ if isinstance(value, weft.Task) else "",
 )
-def test_where_it_would_be_another_step_each_steps_for_itself(task: weft.Task, why: str) -> None:
+def test_an_incompatible_task_disables_the_shared_step(task: weft.Task, why: str) -> None:
     config = Config(task=TaskRef("none"), pattern="allreduce", workers=2, batch=16, steps=5)
     facts = preflight(task, AllReduce(), config)
     assert facts.allreduce.why_not_shared_step.startswith(why)
@@ -473,8 +473,8 @@ def test_where_it_would_be_another_step_each_steps_for_itself(task: weft.Task, w
         ("shm", "local", "int8", "averages the gradients itself. Leave it at auto"),
     ],
 )
-def test_what_cannot_be_is_refused_or_left(transport: str, cluster: str, compress: str, end: str) -> None:
-    """With advice that helps."""
+def test_unsupported_link_or_compression_is_rejected(transport: str, cluster: str, compress: str, end: str) -> None:
+    """The error suggests a remedy that fits the configuration."""
     config = Config(task=TaskRef("none"), pattern="allreduce", workers=2, batch=16, steps=5, cluster=cluster)
     facts = preflight(Regression(), AllReduce(), config)
     assert AllReduce(compress=compress).why_not_shared(facts, 2, transport)
@@ -482,7 +482,7 @@ def test_what_cannot_be_is_refused_or_left(transport: str, cluster: str, compres
         AllReduce(compress=compress, shared_step="on").resolver.choices(facts, config, transport)
 
 
-def test_one_worker_is_told_that_it_has_nobody_to_share_with() -> None:
+def test_shared_step_with_one_worker_gives_a_note() -> None:
     config = Config(task=TaskRef("none"), pattern="allreduce", workers=1, batch=16, steps=5)
     pattern = AllReduce(shared_step="on")
     facts = preflight(Regression(), pattern, config)
@@ -492,7 +492,7 @@ def test_one_worker_is_told_that_it_has_nobody_to_share_with() -> None:
 
 @here
 @multiprocess
-def test_lookups_that_write_equal_one_process() -> None:
+def test_embedding_with_max_norm_equals_one_process() -> None:
     truth = train_reference(MaxNorm(), steps=STEPS, batch=64, run_seed=3)
     assert truth["0.weight"].norm(dim=1).max() > 0.3, "some are cut"
     assert distance(parameters(in_ranks(MaxNorm(), 3, 64, AllReduce())), truth) <= 1e-9
@@ -501,7 +501,7 @@ def test_lookups_that_write_equal_one_process() -> None:
 @here
 @multiprocess
 @pytest.mark.parametrize(("method", "way"), [("loss", "in place"), ("evaluate", "moved")])
-def test_who_writes_later_to_what_all_read_is_told(method: str, way: str) -> None:
+def test_a_late_write_to_shared_parameters_raises(method: str, way: str) -> None:
     task = WritesLate(method, way)
     told = f"WritesLate.{method} wrote to parameter '0.weight' .*Use -o shared_step=off"
     with pytest.raises(TaskError, match=told):
@@ -510,18 +510,18 @@ def test_who_writes_later_to_what_all_read_is_told(method: str, way: str) -> Non
     in_ranks(task, 2, 24, AllReduce(shared_step="off"))
 
 
-def test_workers_apart_cannot_share() -> None:
+def test_local_sgd_and_invalid_values_reject_shared_step() -> None:
     with pytest.raises(Incompatible, match="Remove the option"):
         weft.LocalSGD(within=AllReduce(shared_step="on"))
     with pytest.raises(ConfigError, match="shared_step"):
         weft.run(Regression(), pattern="allreduce", pattern_options={"shared_step": "perhaps"}, cluster="inprocess")
 
 
-# -- whole runs
+# -- end-to-end runs
 
 
 class KilledInTheStep(Uneven):
-    """One of the workers ends between its part of the eighth step and the moment when all have stepped; only once."""
+    """Kills one worker, once, after its part of step 8 and before all ranks have stepped."""
 
     def __init__(self, mark: Path) -> None:
         super().__init__()
@@ -545,8 +545,8 @@ class Undisturbed(KilledInTheStep):
 
 @here
 @multiprocess
-def test_a_worker_killed_within_the_step_is_brought_back(tmp_path: Path) -> None:
-    """Nobody goes on with parameters that are half stepped: all begin again at the checkpoint, and it is as if nothing was."""
+def test_a_worker_killed_within_the_step_is_restarted(tmp_path: Path) -> None:
+    """No rank continues with half-updated parameters. All restart from the checkpoint and match an undisturbed run."""
     settings = {
         "workers": 2,
         "steps": STEPS,

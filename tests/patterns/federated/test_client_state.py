@@ -1,4 +1,4 @@
-"""What clients keep, in memory and in a file."""
+"""Per-client state, stored in memory and in a file."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("in_memory", [0, 100, 1 << 20])
-def test_keeps_what_it_was_given(in_memory: int) -> None:
-    """All in a file, some, none."""
+def test_client_state_round_trips(in_memory: int) -> None:
+    """The memory limits put all, some or none of the state in the file."""
     like = {"weight": torch.zeros(3, 5), "count": torch.tensor(0), "nothing": torch.zeros(0, 2)}
     kept, given = ClientState(like, in_memory), {}
     for turn in range(2):
@@ -39,13 +39,13 @@ def test_keeps_what_it_was_given(in_memory: int) -> None:
     assert other.get(1, [like["weight"]]) == [like["weight"]]
 
 
-def test_what_does_not_fit_into_memory_leaves_no_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_spilling_to_disk_leaves_no_visible_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     ClientState({"weight": torch.zeros(3, 5)}, 0).put(0, [torch.ones(3, 5)])
     assert not list(tmp_path.iterdir())
 
 
-def test_parts_that_stay() -> None:
+def test_personal_parameter_names() -> None:
     model = nn.Sequential(nn.Linear(2, 3), nn.BatchNorm1d(3), nn.LayerNorm(3), nn.Linear(3, 2))
     assert personal_parameter_names(model, "norms") == ["1.weight", "1.bias", "2.weight", "2.bias"]
     assert personal_parameter_names(model, "head") == ["3.weight", "3.bias"]

@@ -1,4 +1,4 @@
-"""The virtual clock against what a round is."""
+"""Federated rounds on simulated devices with a virtual clock."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from weft.patterns.federated.device_simulation import DAY_S, HOUR_S, Devices, Fl
 EVEN = Devices("silos", example_s=0.1, mbit=8.0)
 
 
-def test_alike_devices_take_what_they_compute_and_send() -> None:
+def test_round_time_of_equal_devices_is_compute_plus_transfer() -> None:
     """10 examples of 0.1 s; 1 MB each way at 8 Mbit/s."""
     rounds = list(islice(Fleet(EVEN, [10] * 5, 2_000_000, 5, 0).rounds(), 3))
     assert [r.clients for r in rounds] == [[0, 1, 2, 3, 4]] * 3
@@ -28,7 +28,7 @@ def test_alike_devices_take_what_they_compute_and_send() -> None:
 @pytest.mark.full
 @few_examples
 @given(st.integers(0, 99), st.integers(1, 8), st.floats(1, 3), st.floats(0, 0.5), st.floats(0.1, 1))
-def test_a_round_is_closed_by_the_last_that_is_needed(
+def test_a_round_ends_with_the_last_required_client(
     seed: int, needed: int, over: float, leaves: float, available: float
 ) -> None:
     devices = Devices("phones", example_s=0.1, mbit=1.0, spread=1.0, available=available, leaves=leaves, over=over)
@@ -42,7 +42,7 @@ def test_a_round_is_closed_by_the_last_that_is_needed(
         assert k == 0 or one.begun == pytest.approx(rounds[k - 1].begun + rounds[k - 1].seconds)
 
 
-def test_who_is_slow_is_dropped_where_more_are_asked() -> None:
+def test_over_selection_drops_the_slow_clients() -> None:
     devices = Devices("phones", example_s=0.1, mbit=8.0, over=2.0)
     fleet = Fleet(devices, [1] * 10 + [100] * 10, 0, 10, 0)
     taken = np.zeros(20)
@@ -52,7 +52,7 @@ def test_who_is_slow_is_dropped_where_more_are_asked() -> None:
     assert (taken == [50] * 10 + [0] * 10).all()
 
 
-def test_a_deadline_ends_a_round_with_those_that_are_there() -> None:
+def test_a_round_timeout_keeps_the_clients_that_finished() -> None:
     devices = Devices("phones", example_s=1.0, mbit=8.0, deadline_s=5.0)
     (one,) = islice(Fleet(devices, [1, 2, 3, 10], 0, 4, 0).rounds(), 1)
     assert (one.clients, one.seconds, one.dropped["late"]) == ([0, 1, 2], 5.0, 1)
@@ -62,8 +62,8 @@ def test_a_deadline_ends_a_round_with_those_that_are_there() -> None:
 
 @pytest.mark.full
 @given(st.integers(0, 99), st.integers(1, 20), st.integers(1, 30), st.floats(0, 0.5), st.floats(0.1, 1), st.booleans())
-def test_nobody_waits(seed: int, needed: int, concurrency: int, leaves: float, available: float, limit: bool) -> None:
-    """By the moments at which clients begin and end: so many are under way, with the parameters of then."""
+def test_async_rounds(seed: int, needed: int, concurrency: int, leaves: float, available: float, limit: bool) -> None:
+    """Client start and end times must agree with the concurrency limit and the model version each client began with."""
     devices = Devices("phones", example_s=1, spread=1.0, available=available, leaves=leaves, deadline_s=100.0 * limit)
     fleet = Fleet(devices, list(range(1, 31)), 1000, needed, seed, concurrency)
     rounds = list(islice(fleet.rounds(), 30))
@@ -81,8 +81,8 @@ def test_nobody_waits(seed: int, needed: int, concurrency: int, leaves: float, a
         assert len(one.needed) <= concurrency
 
 
-def test_who_is_slow_is_late_and_does_not_hold_others() -> None:
-    """Two of 1 s and one of 10: in 10 s the two report 10 times each."""
+def test_a_slow_async_client_is_stale_and_does_not_block_others() -> None:
+    """Two clients take 1 s and one takes 10 s, so the fast ones report 10 times each in 10 s."""
     fleet = Fleet(Devices("silos", example_s=1.0, mbit=8.0), [1, 1, 10], 0, 1, 0, 3)
     rounds = list(islice(fleet.rounds(), 21))
     assert sum(one.clients == [2] for one in rounds) == 1
@@ -91,7 +91,7 @@ def test_who_is_slow_is_late_and_does_not_hold_others() -> None:
     assert slow >= 17
 
 
-def test_devices_that_never_come_in_time_are_not_waited_for_without_end(tmp_path: Path) -> None:
+def test_devices_that_always_time_out_raise_instead_of_hanging(tmp_path: Path) -> None:
     slow = Devices("phones", example_s=1.0, deadline_s=5.0)
     with pytest.raises(ConfigError, match="Only 1 of the 2 required clients returned an update within"):
         next(Fleet(slow, [1, 50, 50, 50], 0, 2, 0, 3).rounds())
@@ -132,7 +132,7 @@ def test_traces(tmp_path: Path) -> None:
             Fleet(Devices("phones", example_s=1.0, trace=str(path)), [1, 1, 1], 0, 2, 0)
 
 
-def test_so_many_are_never_there() -> None:
+def test_too_few_available_devices_are_rejected() -> None:
     devices = Devices("phones", example_s=1.0, available=0.01)
     with pytest.raises(ConfigError, match="never available at once"):
         next(Fleet(devices, [1] * 10, 0, 10, 0).rounds())
@@ -140,7 +140,7 @@ def test_so_many_are_never_there() -> None:
 
 
 @pytest.mark.parametrize("options", [{"mbit": 0.0}, {"available": 1.5}, {"over": 0.5}, {"leaves": 1.0}])
-def test_options_that_cannot_be(options: dict[str, float]) -> None:
+def test_invalid_options_are_rejected(options: dict[str, float]) -> None:
     with pytest.raises(ConfigError, match=f"devices.{next(iter(options))}="):
         Devices("phones", example_s=1.0, **options)
 

@@ -1,4 +1,4 @@
-"""What was traced does the same with less to do."""
+"""A simplified traced graph computes the same results with fewer operations."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def classified(x: Tensor, w: Tensor, b: Tensor, c: Tensor) -> Tensor:
 
 
 def in_place(x: Tensor, w: Tensor, b: Tensor, c: Tensor) -> Tensor:
-    """relu_ changes what tanh had given; the zeros are filled."""
+    """Uses in-place operations: relu_ on a copy of the tanh output, and an addition into zeros."""
     y = torch.tanh(x @ w + b)
     z = torch.zeros_like(y)
     z += torch.relu_(y * 1) + c
@@ -50,7 +50,7 @@ def gradients(loss: Callable[..., Tensor]) -> Callable[..., Sequence[Tensor]]:
 
 
 @pytest.mark.parametrize("loss", rest_full([classified, in_place, linear, alike], keep=2))
-def test_gives_the_same_also_by_other_numbers(loss: Callable[..., Tensor]) -> None:
+def test_compiled_graph_matches_eager_on_new_inputs(loss: Callable[..., Tensor]) -> None:
     with torch.no_grad():
         step = compiled(simplified(make_fx(gradients(loss))(*GIVEN), GIVEN), GIVEN)
         for factor in (1.0, -0.3):
@@ -60,8 +60,8 @@ def test_gives_the_same_also_by_other_numbers(loss: Callable[..., Tensor]) -> No
 
 
 @pytest.mark.parametrize("loss", rest_full([alike, linear, classified, in_place], keep=2))
-def test_changing_a_result_changes_nothing_else(loss: Callable[..., Tensor]) -> None:
-    """Two that are added have the same gradient, which is worked out once."""
+def test_outputs_do_not_alias_inputs_or_each_other(loss: Callable[..., Tensor]) -> None:
+    """Two summands have the same gradient, which is computed only once."""
     with torch.no_grad():
         step = compiled(simplified(make_fx(gradients(loss))(*GIVEN), GIVEN), GIVEN)
         given = [t.clone() for t in GIVEN]
@@ -73,14 +73,14 @@ def test_changing_a_result_changes_nothing_else(loss: Callable[..., Tensor]) -> 
         torch.testing.assert_close(list(step(*given)), before, rtol=0, atol=0)
 
 
-def test_has_less_to_do() -> None:
+def test_simplification_removes_nodes() -> None:
     with torch.no_grad():
         traced = make_fx(gradients(classified))(*GIVEN)
         before = len(traced.graph.nodes)
         assert len(simplified(traced, GIVEN).graph.nodes) < 0.8 * before
 
 
-def test_what_is_drawn_is_drawn_at_each_call() -> None:
+def test_random_ops_are_resampled_on_each_call() -> None:
     def noisy(x: Tensor) -> tuple[Tensor, Tensor]:
         return x + torch.rand_like(torch.ones_like(x)), x + torch.rand_like(torch.ones_like(x))
 

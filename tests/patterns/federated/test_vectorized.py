@@ -1,4 +1,4 @@
-"""Which tasks' clients can be trained side by side; that it gives the same is a law (tests/laws/test_federated.py)."""
+"""Which tasks support vectorized client training. tests/laws/test_federated.py checks that the results match."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Unused(Regression):
 
 
 class Weighted(Regression):
-    """Some examples count for more, among those of their batch."""
+    """Weights some examples more, normalized within the batch."""
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
         x, y = batch
@@ -70,7 +70,7 @@ class Looking(Regression):
     ],
     ids=lambda value: type(value).__name__ if isinstance(value, weft.Task) else None,
 )
-def test_says_why_not(task: weft.Task, says: str) -> None:
+def test_why_not_vectorizable_gives_the_reason(task: weft.Task, says: str) -> None:
     torch.manual_seed(1)
     train, _ = task.data()
     model = task.model().double()

@@ -1,4 +1,4 @@
-"""What cannot be split is refused in the preflight, or by the choice that follows it, with the cure: no worker has started by then."""
+"""A model that cannot be split is rejected with a remedy, in the preflight or in planning, before any worker starts."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Block(nn.Module):
 
 
 class Row(nn.Module):
-    """Blocks in a row; what stands round them is for others to say."""
+    """A sequence of blocks. Subclasses change the code around them."""
 
     def __init__(self, block: Callable[[], nn.Module] = Block, num: int = 4) -> None:
         super().__init__()
@@ -54,11 +54,11 @@ class Row(nn.Module):
         return self.end(x)
 
 
-# -- beside the blocks' results
+# -- how blocks are called
 
 
 class Reentrant(Row):
-    """Each pair runs, and exchanges, once more within backward."""
+    """Each pair of Linear layers runs and communicates again during the backward pass."""
 
     def __init__(self) -> None:
         super().__init__(lambda: nn.Sequential(nn.Linear(6, 16), nn.Tanh(), nn.Linear(16, 6)))
@@ -90,7 +90,7 @@ class AddsInPlace(Row):
 
 
 class Rectified(Block):
-    """In place, but only what it has made itself."""
+    """Modifies only its own intermediate result in place."""
 
     def forward(self, x: Tensor) -> Tensor:
         return nn.functional.relu(self.linear(x), inplace=True)
@@ -103,7 +103,7 @@ class Fades(Block):
 
 
 class FadesShared(Row):
-    """Nothing that is needed for gradients: torch would not mind."""
+    """Blocks modify a shared tensor in place. Autograd does not need it, so torch allows that."""
 
     def __init__(self) -> None:
         super().__init__(Fades)
@@ -169,7 +169,7 @@ class KeepsAside(Row):
 
 
 class Returns(Row):
-    """``make``: of a tensor what a block returns; ``take``: back."""
+    """``make`` converts a tensor to a block's return value, and ``take`` converts it back."""
 
     def __init__(self, make: Callable[[Tensor, bool], Any], take: Callable[[Any], Tensor]) -> None:
         class Made(Block):
@@ -198,7 +198,7 @@ class Mlp(nn.Module):
 
 
 class Centred(nn.Module):
-    """Between its pairs it needs all of the sequence."""
+    """Needs the full sequence between its pairs of Linear layers."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -267,7 +267,10 @@ class WithBlocks(Of):
 
 
 class SplitsByThree(nn.Module):
-    """Query, key and value in one piece, parted before heads are: no worker's third is its heads. The MLP can be cut all the same."""
+    """A fused QKV projection that is split in three before the heads, so it cannot be sharded by head.
+
+    The MLP can still be sharded.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -356,7 +359,7 @@ class Centre(nn.Module):
 
 
 class Normalised(nn.Module):
-    """Between its Linears stands what needs all of it."""
+    """Has a softmax between its Linear layers, which needs the unsharded activation."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -409,7 +412,7 @@ BAD: dict[str, tuple[weft.Task, Pattern, int, type[WeftError], str]] = {
     # in place
     "the batch": (Of(ScalesBatch), P2, 2, TaskError, r"modifies its batch in place \(clamp_\)"),
     "a buffer": (Of(KeepsMean), P2, 3, TaskError, "into 3 stages.*buffer 'seen' changes in training and is used on both sides"),
-    # what cannot be in parts
+    # what cannot be sharded
     "a single number": (Of(WithScale), Sharded(), 2, Incompatible, r"Parameter 'scale' of Of's model is a scalar.*Give it one"),
     "parts alone": (CallsParts(lambda: nn.ModuleList([nn.Linear(6, 4), nn.Linear(4, 1)])), Sharded(), 2, Incompatible, r"ModuleList.* never model\(...\) itself.*the model's forward"),
     "a penalty": (Penalised(Row), Sharded(), 2, TaskError, "uses parameter 'blocks.0.linear.weight' outside the forward pass of block 'blocks.0' .pow.*weight_decay"),
@@ -465,7 +468,7 @@ UNIT_TIER = {
 
 
 @pytest.mark.parametrize("bad", [pytest.param(bad, marks=() if bad in UNIT_TIER else pytest.mark.full) for bad in BAD])
-def test_is_refused_with_the_cure(bad: str) -> None:
+def test_unsupported_splits_are_rejected_with_a_remedy(bad: str) -> None:
     task, pattern, workers, kind, says = BAD[bad]
     with pytest.raises(kind, match=says):
         prepare(task, pattern, workers)
@@ -511,5 +514,5 @@ def test_is_refused_with_the_cure(bad: str) -> None:
         "write to a shared tensor",
     ],
 )
-def test_what_can_be_is_not(task: weft.Task, pattern: Pattern, batch: int) -> None:
+def test_supported_splits_are_accepted(task: weft.Task, pattern: Pattern, batch: int) -> None:
     prepare(task, pattern, 4 if isinstance(pattern, Mesh) else 2, batch)

@@ -1,4 +1,4 @@
-"""Where a model may be taken apart: found by its structure, or as the task says."""
+"""The blocks of a model are detected from its structure, or specified by the task."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Resnet(nn.Module):
 
 
 class Part(nn.Module):
-    """Its own sequence is its own affair."""
+    """A block whose inner Sequential must not be split into further blocks."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -49,11 +49,11 @@ class Flat(nn.Module):
         self.a, self.act, self.b = nn.Linear(2, 3), nn.Tanh(), nn.Linear(3, 1)
 
 
-def test_a_block_is_not_looked_into() -> None:
+def test_detection_does_not_recurse_into_a_block() -> None:
     assert list(find_blocks(Regression(), Resnet())) == ["stages.0.0", "stages.0.1", "stages.1.0", "stages.1.1"]
 
 
-def test_a_model_without_lists_has_its_children() -> None:
+def test_a_model_without_lists_uses_its_children_as_blocks() -> None:
     assert list(find_blocks(Regression(), Flat())) == ["a", "b"]
     assert find_blocks(Regression(), nn.Linear(2, 1)) == {}
 
@@ -67,7 +67,7 @@ class Says(Regression):
         return self.says(model)
 
 
-def test_what_the_task_says_is_taken_in_its_order() -> None:
+def test_blocks_specified_by_the_task_keep_their_order() -> None:
     assert list(find_blocks(Says(lambda m: [m.head, m.stem]), Resnet())) == ["head", "stem"]
     assert list(find_blocks(Says(lambda m: m.stages), Resnet())) == ["stages.0", "stages.1"]
     assert find_blocks(Says(lambda m: []), Resnet()) == {}
@@ -83,7 +83,7 @@ def test_what_the_task_says_is_taken_in_its_order() -> None:
         (lambda m: [m.stages[0][0].inner[1]], "'stages.0.0.inner.1', which has no parameters"),
     ],
 )
-def test_what_cannot_be_a_block_is_refused(blocks: Callable[[Any], Any], says: str) -> None:
+def test_invalid_blocks_are_rejected(blocks: Callable[[Any], Any], says: str) -> None:
     with pytest.raises(TaskError, match=says):
         find_blocks(Says(blocks), Resnet())
 

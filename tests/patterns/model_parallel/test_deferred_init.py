@@ -1,4 +1,4 @@
-"""A model that is made late, block by block, is bit for bit the one that is made at once."""
+"""Deferred, block-by-block initialization is bitwise equal to eager initialization."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ from weft.tasks.codelm import CodeLM
 
 
 def then_changed() -> nn.Module:
-    """Drawn, overwritten, scaled, seen through views, copied from each other; buffers that are computed."""
+    """Weights are sampled, overwritten, scaled, written through views and copied from each other.
+
+    Buffers are computed.
+    """
     model = nn.Sequential(nn.Linear(300, 300), nn.Embedding(300, 300, padding_idx=2), nn.Linear(300, 300))
     first, second, third = (module.weight for module in model)  # type: ignore[union-attr]
     nn.init.normal_(first, std=0.3)
@@ -51,7 +54,7 @@ def unseeded() -> nn.Module:
     return nn.ParameterList([torch.full((300, 300), np.random.default_rng().random())])
 
 
-def looks() -> nn.Module:
+def reads_weight_values() -> nn.Module:
     model = nn.Linear(300, 300)
     model.scale = float(model.weight.detach().std())  # type: ignore[assignment]
     return model
@@ -101,7 +104,7 @@ def made(make: Callable[[], nn.Module]) -> tuple[nn.Module, torch.Tensor]:
     ],
 )
 @pytest.mark.usefixtures("small_heap")
-def test_late_is_the_same_as_at_once_whatever_comes_first(make: Callable[[], nn.Module]) -> None:
+def test_deferred_init_equals_eager_init_in_any_order(make: Callable[[], nn.Module]) -> None:
     truth, drawn = made(make)
     with DeferredInit() as deferred:
         model, drawn_late = made(make)
@@ -116,7 +119,7 @@ def test_late_is_the_same_as_at_once_whatever_comes_first(make: Callable[[], nn.
     assert why_not(make, truth) == ""
 
 
-def test_tied_parameters_stay_one() -> None:
+def test_tied_parameters_stay_tied() -> None:
     def tied() -> Any:
         model: Any = nn.ModuleDict({"a": nn.Embedding(300, 300), "b": nn.Linear(300, 300)})
         model["b"].weight = model["a"].weight
@@ -135,7 +138,7 @@ def test_tied_parameters_stay_one() -> None:
 @pytest.mark.parametrize(
     ("make", "says"),
     [
-        (looks, "_local_scalar_dense"),
+        (reads_weight_values, "_local_scalar_dense"),
         (unseeded, "different values"),
         (from_numpy, "outside PyTorch"),
         (lambda: nn.LSTM(256, 256), "weakref"),
@@ -143,7 +146,7 @@ def test_tied_parameters_stay_one() -> None:
         (keeps_a_mask, "besides the model's parameters"),
     ],
 )
-def test_what_cannot_be_late_is_found_out(make: Callable[[], nn.Module], says: str) -> None:
+def test_init_that_cannot_be_deferred_is_detected(make: Callable[[], nn.Module], says: str) -> None:
     truth, _ = made(make)
     torch.manual_seed(1)
     assert says in why_not(make, truth)

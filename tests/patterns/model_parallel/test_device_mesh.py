@@ -1,4 +1,4 @@
-"""Every worker stands at one place of a mesh, and in one group on each axis."""
+"""Every worker has one mesh coordinate, and belongs to one group on each axis."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ layouts = st.builds(Layout, degrees, degrees, degrees, degrees)
 
 @few_examples
 @given(layouts)
-def test_place_and_rank_are_inverse(layout: Layout) -> None:
+def test_coordinates_follow_row_major_rank_order(layout: Layout) -> None:
     places = [layout.place(rank) for rank in range(layout.world)]
     assert [tuple(place[axis] for axis in AXES) for place in places] == list(product(*map(range, layout.degrees)))
 
 
 @few_examples
 @given(layouts)
-def test_each_axis_parts_the_workers(layout: Layout) -> None:
+def test_each_axis_partitions_the_workers(layout: Layout) -> None:
     for axis in AXES:
         groups = layout.groups(axis)
         assert sorted(rank for ranks in groups for rank in ranks) == list(range(layout.world))
@@ -36,12 +36,12 @@ def test_each_axis_parts_the_workers(layout: Layout) -> None:
 
 @few_examples
 @given(layouts)
-def test_as_many_workers_draw_each_share(layout: Layout) -> None:
+def test_each_local_batch_is_read_by_equally_many_workers(layout: Layout) -> None:
     drawn = [layout.local_batch_of(rank) for rank in range(layout.world)]
     assert {drawn.count(share) for share in range(layout.shares)} == {layout.pipeline * layout.tensor}
 
 
-def test_who_talk_most_stand_side_by_side() -> None:
+def test_tensor_parallel_ranks_are_adjacent() -> None:
     layout = Layout(data=2, tensor=2)
     assert layout.groups("tensor") == [(0, 1), (2, 3)]
     assert layout.groups("data") == [(0, 2), (1, 3)]
@@ -55,14 +55,14 @@ def test_the_innermost_axis_stays_inside_hosts_that_it_divides(layout: Layout, t
     assert layout.crossing("tensor", hosts) == []
 
 
-def test_groups_that_stand_on_several_hosts_are_found() -> None:
+def test_groups_that_span_hosts_are_found() -> None:
     layout = Layout(data=3, tensor=2)
     assert layout.crossing("tensor", [(0, 1, 2), (3, 4, 5)]) == [(2, 3)]
     assert layout.crossing("data", [(0, 1, 2), (3, 4, 5)]) == [(0, 2, 4), (1, 3, 5)]
     assert layout.crossing("tensor", [range(6)]) == layout.crossing("tensor", []) == []
 
 
-def test_a_world_that_does_not_fill_it_is_refused() -> None:
+def test_a_world_size_that_does_not_match_the_mesh_is_rejected() -> None:
     with pytest.raises(
         ConfigError,
         match=r"\(pipeline=2 x tensor=2\) needs 4 workers, but the run has 7",

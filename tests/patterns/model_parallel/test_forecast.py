@@ -1,4 +1,4 @@
-"""Seconds of a step by its parts, and the note where fewer workers are quicker: by hand, from facts that are told."""
+"""Predicted step time by component, and the advice to use fewer workers. Expected values are computed by hand."""
 
 from __future__ import annotations
 
@@ -35,13 +35,13 @@ from weft.plan import StepPlan
 
 SPEED = LinkSpeed(1e-3, 1e8)
 WHOLE = NUM_BLOCKS * 10 * MB  # of the parameters
-SNAIL = LinkSpeed(0.1, 1e6)  # nothing that travels over it pays
+SNAIL = LinkSpeed(0.1, 1e6)  # too slow for any communication to pay off
 GB = 1 << 30
-SHARDING_S = (3 * NUM_BLOCKS + 2) * 0.5e-3  # of a core in a step
+SHARDING_S = (3 * NUM_BLOCKS + 2) * 0.5e-3  # CPU seconds per step
 
 
 def on_link(speed: LinkSpeed, **known: Any) -> Facts:
-    """Of which all links were measured."""
+    """Return facts in which every link was measured at ``speed``."""
     facts = facts_of(speed=speed, **known)
     if facts.pipeline is None:
         return facts
@@ -72,22 +72,22 @@ def takes_s(exchanges: int, nbytes: float, speed: LinkSpeed = SPEED) -> float:
     return exchanges * speed.latency_s + nbytes / speed.bytes_per_s
 
 
-def told_s(workers: int) -> float:
-    """What all must agree on, once a step."""
+def sync_s(workers: int) -> float:
+    """Return the time of the small all-reduce that synchronizes all workers once per step."""
     return takes_s(1, ring(8 * tail_numel(workers, NUM_BLOCKS), workers))
 
 
 # -- each part
 
 
-def test_tensor_is_a_part_of_the_computing_and_its_exchanges() -> None:
+def test_tensor_parallel_step_time_is_partial_compute_plus_communication() -> None:
     facts = facts_of(tensor=2, speed=SPEED)
     step = predicted(Tensor(), 2, facts)
     assert step.seconds == pytest.approx(
         {
             "computing": 0.8,
             "optimizer": 0.05,
-            "exchanging": takes_s(2 * NUM_BLOCKS, ring(8 * MB, 2)) + told_s(2),
+            "exchanging": takes_s(2 * NUM_BLOCKS, ring(8 * MB, 2)) + sync_s(2),
         }
     )
     assert step.link == "link 800 Mbit/s measured"
@@ -97,17 +97,17 @@ def test_tensor_is_a_part_of_the_computing_and_its_exchanges() -> None:
 def test_sharded_gathers_twice_and_scatters_once() -> None:
     gathered, reduced = all_gather_bytes("shm", 2 * WHOLE // 4, 4), reduce_scatter_bytes("shm", WHOLE, 4, ring)
     step = predicted(Sharded(), 4, facts_of(speed=SPEED))
-    exchanging = takes_s(3 * NUM_BLOCKS + 2, gathered + reduced) + told_s(4) + SHARDING_S
+    exchanging = takes_s(3 * NUM_BLOCKS + 2, gathered + reduced) + sync_s(4) + SHARDING_S
     assert step.seconds == pytest.approx({"computing": 1.6, "optimizer": 0.025, "exchanging": exchanging})
 
 
-def test_copies_exchange_their_part() -> None:
+def test_data_parallel_replicas_all_reduce_only_their_shard() -> None:
     step = predicted(Mesh(data=2, tensor=2), 4, facts_of(tensor=2, speed=SPEED))
-    exchanging = takes_s(2 * NUM_BLOCKS, ring(8 * MB, 2)) + told_s(4) + takes_s(1, ring(WHOLE // 2, 2))
+    exchanging = takes_s(2 * NUM_BLOCKS, ring(8 * MB, 2)) + sync_s(4) + takes_s(1, ring(WHOLE // 2, 2))
     assert step.seconds == pytest.approx({"computing": 0.8, "optimizer": 0.05, "exchanging": exchanging})
 
 
-def test_of_stages_each_copy_exchanges_its_own() -> None:
+def test_pipeline_replicas_all_reduce_only_their_stage() -> None:
     facts = facts_of(microbatches=8, speed=SPEED)
     step = predicted(Mesh(data=2, pipeline=2), 4, facts)
     costs = ScheduleInputs(facts, PipelineOptions()).costs
@@ -117,7 +117,7 @@ def test_of_stages_each_copy_exchanges_its_own() -> None:
             "computing": max(flow.busy_s),
             "waiting for stages": flow.step_s - max(flow.busy_s),
             "optimizer": 0.05,
-            "exchanging": told_s(4) + takes_s(1, ring(WHOLE // 2, 2)),
+            "exchanging": sync_s(4) + takes_s(1, ring(WHOLE // 2, 2)),
         }
     )
 
@@ -132,7 +132,7 @@ def test_workers_that_share_cores_take_longer() -> None:
     assert disjoint["computing"] == pytest.approx(alone["computing"])
 
 
-def test_tensor_within_hosts_does_not_go_by_the_link_between_them() -> None:
+def test_tensor_parallelism_within_a_host_ignores_the_inter_host_link() -> None:
     """Ranks of a host are consecutive, and tensor is the innermost axis."""
     inside = predicted(Mesh(data=2, tensor=2), 4, facts_of(tensor=2, between_hosts=True, per_host=2, speed=SPEED))
     across = predicted(Mesh(data=2, tensor=2), 4, facts_of(tensor=2, between_hosts=True, per_host=1, speed=SPEED))
@@ -141,7 +141,7 @@ def test_tensor_within_hosts_does_not_go_by_the_link_between_them() -> None:
 
 
 @pytest.mark.parametrize("pattern", [Tensor(), Mesh(data=2, tensor=2)])
-def test_tensor_across_hosts_is_said_in_the_plan(pattern: SplitPattern) -> None:
+def test_the_plan_notes_tensor_parallelism_across_hosts(pattern: SplitPattern) -> None:
     workers = pattern.layout(2 if pattern.name == "tensor" else 4).world
     config = config_of(pattern, workers)
     across = facts_of(tensor=2, between_hosts=True, per_host=1)
@@ -150,7 +150,7 @@ def test_tensor_across_hosts_is_said_in_the_plan(pattern: SplitPattern) -> None:
     assert not any("spans hosts" in note for note in pattern.notes(inside, config))
 
 
-def test_who_was_not_measured_predicts_nothing() -> None:
+def test_no_prediction_without_a_measured_step_or_a_cost_model() -> None:
     facts = facts_of(step_s=0.0)
     assert Sharded().costs.step_time(facts, config_of(Sharded(), 2), ring, "shm") is None
     assert AllReduce().costs.step_time(facts_of(), config_of(AllReduce(), 2), ring, "shm") is None
@@ -175,7 +175,7 @@ def test_one_worker_is_advised_only_on_a_slow_link_and_with_enough_memory(
 ) -> None:
     facts = on_link(SNAIL, **known)
     step = predicted(pattern, workers, facts)
-    joined_s = pattern.workload.num_local_batches(workers) * 1.6 + 0.1  # one worker computes all shares
+    joined_s = pattern.workload.num_local_batches(workers) * 1.6 + 0.1  # one worker computes all local batches
     advice = advised(pattern, workers, facts)
     assert f"than {workers}: {joined_s:.3g} s per step instead of {step.whole_s:.3g} s" in advice
     assert "For a faster run, use --pattern allreduce --workers 1" in advice
@@ -187,42 +187,42 @@ def test_one_worker_is_advised_only_on_a_slow_link_and_with_enough_memory(
     assert "One worker is" in advised(pattern, workers, msgspec.structs.replace(tight, memory_left=4 * GB))
 
 
-def test_a_step_that_was_tried_counts_as_it_took() -> None:
+def test_a_measured_step_time_overrides_the_prediction() -> None:
     assert "1.7 s per step instead of 3 s" in advised(Pipeline(), 2, facts_of(microbatches=8), tried_s=3.0)
 
 
-def test_one_worker_does_once_what_does_not_shrink_with_the_batch() -> None:
+def test_one_worker_pays_the_fixed_step_cost_once() -> None:
     facts = facts_of(step_cost=StepCost(1.0, 0.05, 0.1))
     assert predicted(Sharded(), 2, facts).alternatives[0].step_s == pytest.approx(1.0 + 2 * 0.6 + 0.1)
 
 
 @pytest.mark.parametrize("pattern", [Sharded(), Sharded(accumulate=4)])
-def test_alone_it_may_have_to_take_the_batch_in_pieces(pattern: SplitPattern) -> None:
-    """320 MB of state, 320 MB of activations of both shares, 420 MB of memory: four pieces of 80 MB."""
+def test_single_worker_advice_adds_accumulation_to_fit_memory(pattern: SplitPattern) -> None:
+    """320 MB of state and 320 MB of activations of both local batches fit in 420 MB as four 80 MB micro-batches."""
     facts = facts_of(speed=SNAIL, memory_left=420 * MB)
     advice = advised(pattern, 2, facts)
     assert predicted(pattern, 2, facts).alternatives[0].bytes_on_host == 400 * MB
     assert "--pattern allreduce --workers 1 -o accumulate=4" in advice
 
 
-def test_tensor_alone_takes_the_activations_of_the_whole() -> None:
-    """Not those of a part: 320 + 160 MB do not go into 450."""
+def test_single_worker_advice_counts_unsharded_activations() -> None:
+    """Unsharded, 320 + 160 MB do not fit in 450 MB."""
     facts = facts_of(speed=SNAIL, tensor=2, memory_left=450 * MB)
     assert "-o accumulate=2" in advised(Tensor(), 2, facts)
 
 
-def test_half_of_them_may_be_enough() -> None:
-    """Where all of them would share the cores that are enough for two."""
+def test_half_the_workers_may_be_advised() -> None:
+    """The four workers would share two cores."""
     facts = facts_of(tensor=4, speed=SPEED, cores=2.0)
     step = predicted(Tensor(), 4, facts)
-    halves = 0.8 + 0.05 + takes_s(2 * NUM_BLOCKS, ring(8 * MB, 2)) + told_s(2)
+    halves = 0.8 + 0.05 + takes_s(2 * NUM_BLOCKS, ring(8 * MB, 2)) + sync_s(2)
     assert (step.alternatives[1].workers, step.alternatives[1].step_s) == (2, pytest.approx(halves))
     assert advised(Tensor(), 4, facts) == "", "it is close"
     assert "For a faster run, use --workers 2" in advised(Tensor(), 4, facts, tried_s=1.5)
 
 
-def test_a_half_of_a_pipeline_goes_by_the_slowest_link_where_its_own_was_not_measured() -> None:
-    """Of eight in a row the ends talk; of four others are the ends."""
+def test_a_shorter_pipeline_assumes_the_slowest_link_for_unmeasured_pairs() -> None:
+    """The first and last stage communicate, and they are a different pair of ranks with four stages than with eight."""
     speeds = dict.fromkeys((pair_name(a, b) for a, b in pairs_of(8)), SNAIL)
     facts = facts_of(speed=SNAIL, microbatches=8)
     assert facts.pipeline is not None
@@ -230,7 +230,7 @@ def test_a_half_of_a_pipeline_goes_by_the_slowest_link_where_its_own_was_not_mea
     assert "One worker is" in advised(Pipeline(), 8, facts)
 
 
-def test_as_many_copies_may_be_quickest() -> None:
+def test_data_parallelism_with_the_same_workers_may_be_advised() -> None:
     facts = facts_of(tensor=2, speed=LinkSpeed(0.08, 1e9))
     advice = advised(Tensor(), 2, facts)
     copies = 0.8 + 0.1 + takes_s(2, ring(WHOLE, 2) + ring(8 * tail_numel(2, NUM_BLOCKS), 2), LinkSpeed(0.08, 1e9))

@@ -1,4 +1,7 @@
-"""Both sides agree on a compressor's bytes; small tensors and running buffers come as they are; what is left out comes later."""
+"""Shard compression: both sides agree on the size, and small tensors and running buffers are sent uncompressed.
+
+Error feedback sends the residual later.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +34,7 @@ def flat_of(dtype: torch.dtype = torch.float32) -> ShardLayout:
         *((spec, torch.float64) for spec in ("bf16", "int8", "topk:0.1")),
     ],
 )
-def test_what_is_packed_is_unpacked(spec: str, dtype: torch.dtype) -> None:
+def test_pack_and_unpack_round_trip(spec: str, dtype: torch.dtype) -> None:
     layout = flat_of(dtype)
     sender, receiver = (ShardCompressor(layout, SHAPES, parse(spec), 100, 5) for _ in range(2))
     torch.manual_seed(0)
@@ -52,7 +55,7 @@ def test_what_is_packed_is_unpacked(spec: str, dtype: torch.dtype) -> None:
 
 
 @pytest.mark.parametrize("spec", rest_full(["int8", "randomk:0.2", "sign", "topk:0.1", "blocks:0.3"], keep=2))
-def test_what_is_left_out_comes_later_and_what_does_not_count_is_taken_back(spec: str) -> None:
+def test_error_feedback_conserves_the_sum_across_rollbacks(spec: str) -> None:
     layout = flat_of(torch.float64)
     sender, receiver = (ShardCompressor(layout, SHAPES, parse(spec), 100, 5) for _ in range(2))
     length = sum(piece.stop - piece.start for piece in layout.pieces)
@@ -62,7 +65,7 @@ def test_what_is_left_out_comes_later_and_what_does_not_count_is_taken_back(spec
         memory, found = layout.memory(), layout.memory()
         (numbers,) = layout.parameters(memory)
         numbers.copy_(torch.randn(len(numbers), dtype=torch.float64))
-        if batch % 3 == 1:  # lost on its way, and made again
+        if batch % 3 == 1:  # lost in transit and packed again
             sender.pack(memory, batch, 0, feedback=True)
             sender.rollback()
         receiver.unpack(sender.pack(memory, batch, 0, feedback=True), found, batch, 0)

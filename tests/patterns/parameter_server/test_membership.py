@@ -1,4 +1,8 @@
-"""Views on paper: whatever is left of a view, the next one has every shard on as many servers as there are, none twice, and nothing that was applied is given up."""
+"""View changes, tested without processes.
+
+Whichever servers survive, the next view has as many replicas of each shard as possible, on distinct servers, and no
+applied update is discarded.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,7 @@ from weft.patterns.parameter_server.membership import CopyState, ServerStatus, V
 SERVERS = st.integers(2, 5)
 
 
-def told_by(view: View, member: int, version: int, pending: set[int], batch: int = 7) -> ServerStatus:
+def status_of(view: View, member: int, version: int, pending: set[int], batch: int = 7) -> ServerStatus:
     copies = [
         CopyState(s, version, version + 1 if s in pending else -1, 1.0, batch if s in pending else -1)
         for s in view.held_by(member)
@@ -25,13 +29,13 @@ def told_by(view: View, member: int, version: int, pending: set[int], batch: int
 
 @few_examples
 @given(SERVERS, st.data())
-def test_what_is_left_is_shared_again(n: int, data: st.DataObject) -> None:
+def test_shards_are_re_replicated_across_the_survivors(n: int, data: st.DataObject) -> None:
     replicas = data.draw(st.integers(2, n))
     members = list(range(10, 10 + n))
     view = first_view(members, replicas)
     for epoch in range(1, 5):
         left = data.draw(st.sets(st.sampled_from(members), min_size=1))
-        told = {m: told_by(view, m, 3, set()) for m in left}
+        told = {m: status_of(view, m, 3, set()) for m in left}
         if any(not set(chain) & left for chain in view.chains):
             with pytest.raises(PeerLost, match="No replica of parameter shard"):
                 decide(epoch, min(left), view, told, replicas)
@@ -51,8 +55,11 @@ def test_what_is_left_is_shared_again(n: int, data: st.DataObject) -> None:
 
 @few_examples
 @given(SERVERS, st.data())
-def test_an_update_is_kept_if_all_that_are_left_have_it_and_given_up_if_not(n: int, data: st.DataObject) -> None:
-    """Kept: it may have been applied somewhere. Given up: it was applied nowhere, for not all had it."""
+def test_a_pending_update_is_kept_only_if_all_survivors_have_it(n: int, data: st.DataObject) -> None:
+    """A kept update may have been applied somewhere.
+
+    A discarded one was applied nowhere, because some replica lacked it.
+    """
     members = list(range(n))
     view = first_view(members, 2)
     left = data.draw(st.sets(st.sampled_from(members), min_size=1))
@@ -63,9 +70,9 @@ def test_an_update_is_kept_if_all_that_are_left_have_it_and_given_up_if_not(n: i
     told = {}
     for m in left:
         pending = {s for s, who in copies if who == m} - {s for s, who in lacking if who == m}
-        told[m] = told_by(view, m, 3, pending)
+        told[m] = status_of(view, m, 3, pending)
     applied = not lacking and data.draw(st.booleans())
-    if applied:  # somebody was told to already
+    if applied:  # one server has already applied it
         some = data.draw(st.sampled_from(sorted(left)))
         copies_of = [CopyState(c.shard, 4, -1, 1.0) for c in told[some].copies]
         told[some] = ServerStatus(0, 4, copies_of, 4, []) if copies_of else told[some]
@@ -75,29 +82,29 @@ def test_an_update_is_kept_if_all_that_are_left_have_it_and_given_up_if_not(n: i
     assert applied or made.version == 3 or done == 4, "the batch of the update that is kept is not open any more"
 
 
-def test_copies_of_before_one_was_left_out_do_not_count() -> None:
+def test_stale_replicas_of_a_rejoining_server_are_ignored() -> None:
     first = first_view([0, 1, 2], 2)
-    without = decide(1, 1, first, {m: told_by(first, m, 5, set()) for m in (1, 2)}, 2).view
+    without = decide(1, 1, first, {m: status_of(first, m, 5, set()) for m in (1, 2)}, 2).view
     again = decide(
         2,
         1,
         without,
-        {1: told_by(without, 1, 9, set()), 2: told_by(without, 2, 9, set()), 0: told_by(first, 0, 5, set())},
+        {1: status_of(without, 1, 9, set()), 2: status_of(without, 2, 9, set()), 0: status_of(first, 0, 5, set())},
         2,
     )
     assert again.version == 9
     assert {shard for shard, member in again.fresh if member == 0} == set(again.view.held_by(0))
-    told = {m: told_by(again.view, m, 9, set()) for m in (1, 2)} | {0: told_by(first, 0, 5, set())}
+    told = {m: status_of(again.view, m, 9, set()) for m in (1, 2)} | {0: status_of(first, 0, 5, set())}
     assert decide(3, 1, again.view, told, 2).version == 9, "it is in the view, and was not given its copies yet"
 
 
-def test_a_view_that_only_some_have_is_not_in_the_way() -> None:
-    """1 has the second view, 2 does not yet, and both have the update that it was to go to."""
+def test_a_partly_installed_view_does_not_block_the_next() -> None:
+    """Server 1 has installed the second view and server 2 has not. Both hold the update that this view commits."""
     first = first_view([0, 1, 2], 2)
-    second = decide(1, 1, first, {m: told_by(first, m, 5, {0, 1, 2}) for m in (1, 2)}, 2)
+    second = decide(1, 1, first, {m: status_of(first, m, 5, {0, 1, 2}) for m in (1, 2)}, 2)
     assert second.version == 6
     one = ServerStatus(1, 6, [CopyState(s, 6) for s in second.view.held_by(1) if (s, 1) not in second.fresh], 6, [])
-    third = decide(2, 2, second.view, {1: one, 2: told_by(first, 2, 5, {0, 1, 2})}, 2)
+    third = decide(2, 2, second.view, {1: one, 2: status_of(first, 2, 5, {0, 1, 2})}, 2)
     assert third.version == 6
 
 
@@ -112,7 +119,7 @@ def test_no_two_majorities_grant_one_epoch() -> None:
     assert sum(count >= majority(6) for count in granted.values()) <= 1
 
 
-def test_who_hears_the_lead_follows_nobody_else() -> None:
+def test_a_voter_rejects_candidates_while_its_leader_is_alive() -> None:
     view = first_view([3, 4], 2)
     voter = Voter(view)
     assert not voter.grants(1, 4, view, lambda _: True)
@@ -126,7 +133,7 @@ def test_who_hears_the_lead_follows_nobody_else() -> None:
     assert voter.is_free
 
 
-def test_one_in_whose_place_is_another_leads_no_more() -> None:
+def test_a_replaced_leader_no_longer_blocks_an_election() -> None:
     view = first_view([3, 4], 2)
     voter = Voter(view)
     voter.replaced.add(3)
@@ -135,7 +142,7 @@ def test_one_in_whose_place_is_another_leads_no_more() -> None:
     assert not voter.grants(2, 4, voter.view, lambda _: True), "the new one leads"
 
 
-def test_who_takes_a_place_is_bound_by_what_was_promised_there() -> None:
+def test_a_replacement_voter_inherits_the_promises() -> None:
     view = first_view([3, 4], 2)
     before, after, fresh = Voter(view), Voter(view), Voter(view)
     before.adopts(View(2, 4, [[4], [4]], [[0], [0]]))
@@ -146,8 +153,8 @@ def test_who_takes_a_place_is_bound_by_what_was_promised_there() -> None:
     assert (fresh.promised, fresh.view) == (0, view)
 
 
-def test_nobody_follows_one_whose_view_is_older_than_his_own() -> None:
-    """What was done in the newer one would be undone."""
+def test_a_voter_rejects_a_candidate_with_an_older_view() -> None:
+    """Otherwise the updates of the newer view would be undone."""
     view = first_view([3, 4], 2)
     newer = View(2, 4, [[4], [4]], [[0], [0]])
     voter = Voter(view)
@@ -156,8 +163,8 @@ def test_nobody_follows_one_whose_view_is_older_than_his_own() -> None:
     assert voter.grants(3, 4, newer, lambda _: False)
 
 
-def test_the_norm_is_that_of_the_update_that_is_made() -> None:
-    """One server has applied update 7, and its part of update 8 is joined already; the others have 7 joined."""
+def test_the_gradient_norm_belongs_to_the_committed_update() -> None:
+    """One server has applied update 7 and aggregated its part of update 8. The others have only aggregated update 7."""
     view = first_view([1, 2], 2)
     ahead = ServerStatus(0, 7, [CopyState(0, 7, 8, 100.0, 7), CopyState(1, 7, 8, 100.0, 7)], 7, [], norm=5.0)
     behind = ServerStatus(0, 6, [CopyState(0, 6, 7, 9.0, 6), CopyState(1, 6, 7, 16.0, 6)], 6, [])

@@ -1,5 +1,8 @@
-"""Frames to a live server, drawn by key, as a broken, old or hostile member may send them: refused by name, or taken for what they are. Never
-another error, never memory beyond what the server gave for such a frame, and nothing of them is in the model."""
+"""Seeded fuzzing of a live server with frames that a broken, outdated or hostile process may send.
+
+Each frame is handled, or rejected with a specific error. No frame causes any other error, uses more memory than the
+server allows for it, or changes the model.
+"""
 
 from __future__ import annotations
 
@@ -76,7 +79,7 @@ def mutated(dice: random.Random, data: bytes) -> bytes:
 
 
 def attack(process: ServerProcess, frames: int, senders: tuple[int, ...]) -> dict[str, int]:
-    """How many were refused, taken, or ended the run by name."""
+    """Count the frames that were rejected, were accepted, or ended the run with a specific error."""
     seen = {"refused": 0, "taken": 0, "ended": 0}
     server = process.server
     server.outbox.send = lambda *_: None  # type: ignore[method-assign,assignment]
@@ -112,8 +115,11 @@ def attack(process: ServerProcess, frames: int, senders: tuple[int, ...]) -> dic
 @pytest.mark.full
 @pytest.mark.parametrize("replicas", [1, 2])
 @pytest.mark.parametrize("frames", rest_soak([4000, 50_000]))
-def test_a_server_takes_anything(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, frames: int, replicas: int) -> None:
-    """Of another server everything, of workers and strangers; servers of a run with replicas believe each other about who leads."""
+def test_server_survives_fuzzing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, frames: int, replicas: int) -> None:
+    """Frames come from workers, unknown senders and another server.
+
+    With replicas the server is left out, because servers trust each other about the leader.
+    """
     seen: list[dict[str, int]] = []
     model: list[bool] = []
 
@@ -128,7 +134,7 @@ def test_a_server_takes_anything(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(ServerProcess, "run", run)
     settings: dict[str, Any] = {"cluster": "inprocess", "workers": 3, "steps": 5, "batch": 17, "dtype": "float64"}
     pattern = weft.ParameterServer(servers=2, replicas=replicas)
-    with pytest.raises(weft.WeftError):  # it never began
+    with pytest.raises(weft.WeftError):  # training never started
         weft.run(Odd(), pattern, run_dir=tmp_path / "run", **settings)
     assert [sum(each.values()) for each in seen] == [frames]
     assert all(count > frames // 200 for count in (seen[0]["refused"], seen[0]["taken"])), seen
@@ -136,8 +142,8 @@ def test_a_server_takes_anything(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.full
-def test_another_server_may_say_anything(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Then it is wrong about who leads, or what is held; no other error than that comes of it."""
+def test_fuzzed_frames_from_a_replica_raise_only_known_errors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Such frames may mislead the server about the leader or the replicas, but cause no other error."""
     seen: list[dict[str, int]] = []
 
     def run(process: ServerProcess) -> Any:

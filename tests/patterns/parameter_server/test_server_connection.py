@@ -1,4 +1,4 @@
-"""A worker's side of the talk with servers, where what comes does so in an order that real members seldom find."""
+"""A worker's connection to the servers, with message orders that are rare in real runs."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from weft.patterns.parameter_server.worker import ParameterTransfer
 
 
 class Scripted:
-    """An endpoint that hears what it is given, and then, for a long time, nothing."""
+    """An endpoint that receives the given events and then times out repeatedly."""
 
     deadline_s, silent = 0.0, frozenset[int]()
 
@@ -54,15 +54,15 @@ def connection_of(endpoint: Scripted, joins: bool) -> ServerConnection:
     return ServerConnection(ctx, [layout, layout])
 
 
-def test_who_comes_when_all_servers_have_ended_has_nothing_to_do() -> None:
+def test_joining_after_all_servers_exited_raises_run_ended() -> None:
     endpoint = Scripted([])
     endpoint.peers = (0,)
     with pytest.raises(RunEnded):
         connection_of(endpoint, joins=True).join([], 0)
 
 
-def test_a_server_that_says_hello_after_the_view_that_takes_it_in_is_not_missed() -> None:
-    """Both lie in the worker's sockets while it computes, and the kernel tells of them in any order."""
+def test_a_server_that_connects_after_the_view_that_adds_it_is_not_lost() -> None:
+    """Both messages wait in the worker's sockets while it computes, and the kernel reports them in any order."""
     moved = m.Moved(View(1, 1, [[1, 2], [1, 2]], [[0, 1], [0, 1]]))
     endpoint = Scripted([Arrival(1, Head(FrameKind.DATA, 1, 0, 0, m.encode(moved), 0), ()), Joined(2, 1)])
     connection = connection_of(endpoint, joins=False)
@@ -74,8 +74,11 @@ def test_a_server_that_says_hello_after_the_view_that_takes_it_in_is_not_missed(
     assert connection.gone_since is None
 
 
-def test_what_came_by_itself_after_what_was_lent_stays() -> None:
-    """A server that has no room left to lend from sends its values; a worker that then does two shares of a batch reads them once."""
+def test_release_keeps_copied_parameters_that_replaced_borrowed_ones() -> None:
+    """A server without memory left to lend sends a copy.
+
+    A worker that then computes two local batches reads it only once.
+    """
     p = nn.Parameter(torch.zeros(2))
     layout = ShardLayout([Piece("p", 0, 2)], {"p": torch.float32}, [])
     connection: Any = SimpleNamespace(layouts=[layout], lent=set[int](), pop_values=lambda shard: came)

@@ -1,4 +1,4 @@
-"""What a server holds: versions that are read while the next is made, shares that are joined."""
+"""A server's shard store: reading one version while the next is computed, and aggregating pushed gradients."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def step(store: ShardStore, value: float) -> None:
     assert all(left is not store.memory for left in store.buffers._left), "somebody may write to what is stepped"
 
 
-def test_a_version_stays_while_it_is_read_and_no_longer() -> None:
+def test_a_version_is_kept_only_while_it_is_being_read() -> None:
     store = held(ParameterServer())
     read, sending = store.read(), Sending(1)
     store.buffers.sent(read, sending)
@@ -73,7 +73,7 @@ def test_a_version_stays_while_it_is_read_and_no_longer() -> None:
     assert all(p.eq(-3).all() for p in store.stepped.values())
 
 
-def test_dc_keeps_what_was_read_for_as_long_as_it_is_needed() -> None:
+def test_delay_compensation_keeps_old_versions_while_needed() -> None:
     store = held(ParameterServer(staleness=2, correction="dc"))
     store.read()
     store.aggregate([pushed(store, 1.0)], 1.0)
@@ -88,8 +88,8 @@ def test_dc_keeps_what_was_read_for_as_long_as_it_is_needed() -> None:
     assert 0 not in store.versions
 
 
-def test_what_is_read_ahead_is_not_what_is_stepped() -> None:
-    """Steps of 1, 2, 3, ...: versions lie on a parabola, and so does where they lead."""
+def test_read_ahead_extrapolates_without_changing_the_parameters() -> None:
+    """With steps of 1, 2, 3, ..., the versions lie on a parabola, and so does their extrapolation."""
     store = held(ParameterServer(staleness=2, ahead=1.5))
     where = [-n * (n + 1) / 2 for n in range(5)]
     assert store.read_ahead() is store.memory
@@ -118,7 +118,7 @@ def test_before_start_and_after_a_copy_nothing_is_read_ahead() -> None:
     assert store.read_ahead() is store.memory
 
 
-def test_a_share_alone_is_applied_from_where_it_lies() -> None:
+def test_a_single_gradient_is_applied_without_a_copy() -> None:
     store, share = held(ParameterServer()), None
     share = pushed(store, 1.0)
     store.aggregate([share], 1.0)
@@ -145,7 +145,7 @@ def test_a_share_alone_is_applied_from_where_it_lies() -> None:
     correction=st.sampled_from(["none", "rate", "dc"]),
     data=st.data(),
 )
-def test_blocks_join_to_the_same_bits(shares: int, block: int, factor: float, correction: Any, data: Any) -> None:
+def test_blockwise_aggregation_is_bit_exact(shares: int, block: int, factor: float, correction: Any, data: Any) -> None:
     pattern = ParameterServer(staleness=4, correction=correction)
     store = held(pattern)
     dice = np.random.default_rng(shares)
@@ -171,7 +171,7 @@ def test_blocks_join_to_the_same_bits(shares: int, block: int, factor: float, co
 
 @few_examples
 @given(st.lists(st.integers(0, 50), max_size=8), st.sampled_from([torch.float32, torch.bfloat16, torch.float64]))
-def test_large_and_small_are_copied_alike(sizes: list[int], dtype: torch.dtype) -> None:
+def test_copy_all_handles_large_and_small_tensors(sizes: list[int], dtype: torch.dtype) -> None:
     bounds = np.cumsum([0, *sizes]).tolist()
     source = torch.arange(bounds[-1], dtype=torch.float32).to(dtype)
     target = torch.zeros_like(source)

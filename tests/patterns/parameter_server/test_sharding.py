@@ -1,4 +1,4 @@
-"""Every number of every tensor lies on one server, in order, and the servers hold as many bytes each as can be."""
+"""Every element of every tensor is on exactly one server, in order, and the servers' bytes are balanced."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def named(sizes: list[Size]) -> dict[str, Size]:
 
 @few_examples
 @given(sizes=SIZES, servers=st.integers(1, 6))
-def test_cut_covers_each_number_once(sizes: list[Size], servers: int) -> None:
+def test_cut_covers_each_element_once(sizes: list[Size], servers: int) -> None:
     by_name = named(sizes)
     try:
         pieces = cut(by_name, servers)
@@ -46,7 +46,7 @@ def test_cut_is_even(sizes: list[Size], servers: int) -> None:
 
 @few_examples
 @given(sizes=SIZES, servers=st.integers(1, 6))
-def test_whole_tensors_lie_on_one_server_within_grahams_bound(sizes: list[Size], servers: int) -> None:
+def test_unsplit_tensors_are_balanced_within_grahams_bound(sizes: list[Size], servers: int) -> None:
     by_name = named(sizes)
     if len(sizes) < servers:
         with pytest.raises(ConfigError, match=f"servers={len(sizes)} or fewer"):
@@ -60,7 +60,7 @@ def test_whole_tensors_lie_on_one_server_within_grahams_bound(sizes: list[Size],
     assert max(nbytes(each, by_name) for each in pieces) <= 2 * best
 
 
-def test_a_large_tensor_lies_on_all() -> None:
+def test_a_large_tensor_is_split_across_all_servers() -> None:
     assert cut({"a": Size(1024, 4)}, 2) == [[Piece("a", 0, 512)], [Piece("a", 512, 1024)]]
 
 

@@ -1,4 +1,6 @@
-"""Whatever the workers do, and whoever is lost: each share counts once, nobody is further ahead than the bound, and all batches close."""
+"""In any order of work and worker failures, each local batch counts once, staleness is bounded, and all batches
+complete.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,7 @@ from weft.patterns.parameter_server.work_queue import Patience, Share, WorkQueue
     start=st.integers(0, 8),
     seed=st.integers(0, 2**32),
 )
-def test_any_course_of_events(
+def test_invariants_hold_for_random_event_sequences(
     shares: int, staleness: int | None, backups: int, begin: int, start: int, seed: int
 ) -> None:
     rng = random.Random(seed)  # drawing each event from Hypothesis is much slower
@@ -27,8 +29,8 @@ def test_any_course_of_events(
     queue = WorkQueue(shares, begin, staleness, backups, start)
     end = begin + 6
     queue.pause(end)
-    at_work: dict[int, Share] = {}  # by worker, as it thinks
-    lost: set[int] = set()  # given up by the queue, though it may come back with its share
+    at_work: dict[int, Share] = {}  # what each worker believes it is working on
+    lost: set[int] = set()  # dropped by the queue, but may still deliver a result
     closed: dict[int, list[int]] = {}
     begun: set[int] = set()
     for _ in range(400):
@@ -42,7 +44,7 @@ def test_any_course_of_events(
             share = at_work.pop(worker)
             was_open = queue.is_open(share.batch)
             joined = queue.done(share)
-            assert queue.done(share) == []  # said again
+            assert queue.done(share) == []  # a duplicate report
             if joined:
                 assert was_open
                 assert share.batch not in closed
@@ -74,7 +76,7 @@ def test_any_course_of_events(
     assert (queue.closed, queue.lowest) == (end, end)
 
 
-def test_own_share_first_then_what_is_free() -> None:
+def test_a_worker_takes_its_own_local_batch_first() -> None:
     queue = WorkQueue(2, 0, staleness=1)
     queue.pause(10)
     assert [queue.take(1), queue.take(1), queue.take(1), queue.take(0)] == [
@@ -86,7 +88,7 @@ def test_own_share_first_then_what_is_free() -> None:
     assert queue.take(0) is None  # batch 2 waits for batch 0
 
 
-def test_in_step_with_one_process_a_share_is_left_to_its_worker_if_that_answers() -> None:
+def test_synchronous_mode_reserves_local_batches_for_reachable_workers() -> None:
     queue = WorkQueue(3, 0, staleness=0, start=0)
     queue.pause(10)
     assert queue.take(0, reachable={0, 1}) == Share(0, 0)
@@ -97,7 +99,7 @@ def test_in_step_with_one_process_a_share_is_left_to_its_worker_if_that_answers(
     assert queue.take(0, reachable={0}) == Share(0, 1)
 
 
-def test_a_pause_takes_nothing_back() -> None:
+def test_a_pause_does_not_revoke_started_batches() -> None:
     queue = WorkQueue(1, 0, staleness=None)
     queue.pause(10)
     assert [queue.take(0), queue.take(0), queue.take(0)] == [Share(0, 0), Share(1, 0), Share(2, 0)]
@@ -106,7 +108,7 @@ def test_a_pause_takes_nothing_back() -> None:
     assert queue.take(0) is None
 
 
-def test_who_is_patient_begins_no_batch_while_one_is_open() -> None:
+def test_without_ahead_no_batch_starts_while_one_is_open() -> None:
     queue = WorkQueue(2, 0, None)
     queue.pause(5)
     assert [queue.take(0, ahead=False), queue.take(1, ahead=False)] == [Share(0, 0), Share(0, 1)]
@@ -118,7 +120,7 @@ def test_who_is_patient_begins_no_batch_while_one_is_open() -> None:
     assert queue.take(0, ahead=False) == Share(1, 1)
 
 
-def test_patience_is_of_what_a_share_usually_takes() -> None:
+def test_patience_is_a_fraction_of_the_median_compute_time() -> None:
     patience = Patience(0.5)
     patience.record_finish(0, 100.0)
     assert patience.remaining_s(0, 100.0) == math.inf, "nobody knows how long a share takes"

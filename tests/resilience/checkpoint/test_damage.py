@@ -1,4 +1,4 @@
-"""Every byte of a checkpoint is vouched for: flipped, cut, missing, added or foreign, it is noticed and named."""
+"""Every byte of a checkpoint is verified: flipped, truncated, missing, extra or foreign data is reported."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def save_steps(root: Path, *steps: int) -> list[Path]:
 
 @pytest.fixture(scope="module")
 def saved(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Tests put back what they change."""
+    """A shared checkpoint. Tests must undo their changes to it."""
     return save_steps(tmp_path_factory.mktemp("root"), 3)[0]
 
 
@@ -70,7 +70,7 @@ def assert_damaged(path: Path, *names: str) -> None:
 
 
 def regions(file: Path) -> dict[str, range]:
-    """Where what lies in a safetensors file, by its published format."""
+    """Return the byte range of each part of a safetensors file, following the published format."""
     content = file.read_bytes()
     (length,) = struct.unpack("<Q", content[:8])
     header = content[8 : 8 + length]
@@ -87,7 +87,7 @@ def regions(file: Path) -> dict[str, range]:
 
 
 @pytest.mark.full
-def test_every_single_byte_counts(saved: Path) -> None:
+def test_flipping_any_byte_is_detected(saved: Path) -> None:
     rng = random.Random(1)
     for file in saved.iterdir():
         content = file.read_bytes()
@@ -145,7 +145,7 @@ def test_tensors_are_aligned(saved: Path) -> None:
             assert where.start % 4 == 0, name
 
 
-# ---- cut, missing, added, exchanged
+# ---- truncated, missing, added and swapped files
 
 
 @settings(max_examples=30)
@@ -157,7 +157,7 @@ def test_truncation_anywhere_is_detected(saved: Path, data: st.DataObject, name:
 
 
 @pytest.mark.parametrize(("name", "tail"), [("worker-0.safetensors", b"\0"), ("manifest.json", b"\n")])
-def test_bytes_too_many_are_detected(saved: Path, name: str, tail: bytes) -> None:
+def test_trailing_bytes_are_detected(saved: Path, name: str, tail: bytes) -> None:
     with changed(saved / name, (saved / name).read_bytes() + tail):
         assert_damaged(saved, name)
 
@@ -193,7 +193,7 @@ def test_another_programs_safetensors_in_place_of_ours_is_detected(saved: Path) 
 # ---- foreign
 
 
-def test_what_is_no_checkpoint_is_refused_saying_where_checkpoints_lie(tmp_path: Path) -> None:
+def test_non_checkpoint_path_error_says_where_checkpoints_are(tmp_path: Path) -> None:
     model = tmp_path / "model.safetensors"
     safetensors.torch.save_file({"x": torch.zeros(2)}, model)
     for path in (tmp_path, model, tmp_path / "nothing"):
@@ -243,7 +243,7 @@ def test_a_directory_in_place_of_a_file_is_named(tmp_path: Path, name: str) -> N
 # ---- the newest good one
 
 
-def test_damaged_ones_are_skipped_and_named(tmp_path: Path) -> None:
+def test_damaged_checkpoints_are_skipped_and_named(tmp_path: Path) -> None:
     saved = save_steps(tmp_path, 1, 2, 3, 4)
     (saved[3] / "manifest.json").unlink()
     file = saved[2] / "worker-0.safetensors"
@@ -258,7 +258,7 @@ def test_damaged_ones_are_skipped_and_named(tmp_path: Path) -> None:
     assert "worker-0.safetensors" in skipped[1]
 
 
-def test_none_good(tmp_path: Path) -> None:
+def test_newest_good_without_an_intact_checkpoint(tmp_path: Path) -> None:
     assert newest_good(tmp_path / "not there") == (None, [])
     assert list_checkpoints(tmp_path / "not there") == []
     (path,) = save_steps(tmp_path, 1)

@@ -23,7 +23,7 @@ ROOT = Path(__file__).parents[3]
 
 @pytest.fixture
 def directory(tmp_path: Path) -> Iterator[Path]:
-    """In memory if there is room: a kill is as sudden there, and hundreds of fsyncs do not wait for a busy disk."""
+    """Use tmpfs if it has room: a kill is just as abrupt there, and hundreds of fsyncs do not wait for a busy disk."""
     memory = Path("/dev/shm")
     if not os.access(memory, os.W_OK) or shutil.disk_usage(memory).free < 32e6:
         yield tmp_path
@@ -35,7 +35,7 @@ def directory(tmp_path: Path) -> Iterator[Path]:
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("how", ["before_every_call", pytest.param("at_random_times", marks=pytest.mark.soak)])
 def test_sigkill_while_saving_leaves_a_good_checkpoint(directory: Path, how: str) -> None:
-    """In a process of its own, whose threads and memory are few, since it forks for every kill."""
+    """Runs in a subprocess with few threads and little memory, because it forks for every kill."""
     run = subprocess.run(
         [sys.executable, __file__, how, str(directory)],
         env={**os.environ, "PYTHONPATH": os.pathsep.join([str(ROOT / "src"), str(ROOT)])},
@@ -48,7 +48,7 @@ def test_sigkill_while_saving_leaves_a_good_checkpoint(directory: Path, how: str
     assert kills >= 20, f"only {kills} savers died"
 
 
-#: What changes a file system, and its neighbours.
+#: Calls that change the file system, and related ones.
 CALLS = {"mkdir", "open", "write", "flush", "fsync", "close", "rename", "scandir", "unlink", "rmdir"}
 
 
@@ -65,7 +65,7 @@ def save_step(root: Path, step: int, numel: int) -> None:
 
 
 def newest_step(root: Path, numel: int) -> int:
-    """The step of the newest good checkpoint; nothing that is listed may be damaged, and its content is its step's."""
+    """Return the step of the newest checkpoint. Assert that its content matches, and that no listed one is damaged."""
     import torch
 
     from weft.resilience import checkpoint
@@ -73,7 +73,7 @@ def newest_step(root: Path, numel: int) -> int:
     newest, skipped = checkpoint.newest_good(root)
     assert newest is not None, "no good checkpoint is left"
     assert skipped == []
-    for path in checkpoint.list_checkpoints(root):  # some, if one saver after the other died before it could prune
+    for path in checkpoint.list_checkpoints(root):  # several, if successive savers died before pruning
         assert checkpoint.verify(path) == []
     expected = parts(newest.step, numel)
     assert newest.parts.keys() == expected.keys()

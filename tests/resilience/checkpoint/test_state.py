@@ -1,4 +1,4 @@
-"""Nested states come back the same: by property, through the files, and as real optimizers and schedules have them."""
+"""Nested states round-trip: property tests, real files, and the states of real optimizers and schedulers."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ states = st.recursive(
 
 @settings(max_examples=40)
 @given(states)
-def test_any_state_comes_back_from_tree_and_tensors(state: Any) -> None:
+def test_any_state_round_trips_through_encode_and_decode(state: Any) -> None:
     tree, tensors = encode("worker-0", state)
     assert_same(state, decode(msgspec.json.decode(msgspec.json.encode(tree)), tensors))
 
@@ -76,7 +76,7 @@ def test_any_state_comes_back_from_tree_and_tensors(state: Any) -> None:
 @pytest.mark.full
 @settings(max_examples=40)
 @given(st.dictionaries(st.sampled_from(["worker-0", "worker-1", "server.0"]), states), st.integers(0, 10**10))
-def test_any_state_comes_back_from_disk(tmp_path_factory: pytest.TempPathFactory, parts: Any, step: int) -> None:
+def test_any_state_round_trips_through_disk(tmp_path_factory: pytest.TempPathFactory, parts: Any, step: int) -> None:
     root = tmp_path_factory.mktemp("root")
     meta = {"cursor": (step, 2), "seen": {3: "c"}, "best": math.inf}
     saved = save(root, parts, step=step, world=2, meta=meta)
@@ -115,7 +115,7 @@ def test_tied_tensors_are_stored_once_and_come_back_tied(tmp_path: Path) -> None
     assert part.stat().st_size < 40_000 + 40_000 + 20_000 + 1_000
 
 
-def test_the_same_memory_read_differently_is_not_the_same_tensor(tmp_path: Path) -> None:
+def test_different_views_of_one_storage_are_not_tied(tmp_path: Path) -> None:
     z = torch.tensor([1 + 2j])
     state = {"z": z, "conj": z.conj(), "neg": z.conj().imag, "imag": z.imag, "bits": z.view(torch.int64)}
     assert_same(state, roundtrip(tmp_path, state))
@@ -137,7 +137,7 @@ def test_loaded_tensors_do_not_share_memory_with_the_saved_or_each_other(tmp_pat
 
 
 def test_saving_leaves_the_tensors_resizable(tmp_path: Path) -> None:
-    """Tensor.numpy() does not, and whoever frees a parameter's storage (as FSDP does) fails long after."""
+    """Tensor.numpy() makes a storage non-resizable, so code that frees it (as FSDP does) would fail much later."""
     weight = nn.Parameter(torch.randn(4))
     back = roundtrip(tmp_path, {"weight": weight})
     for tensor in (weight, back["weight"]):
@@ -204,7 +204,7 @@ itself.append(itself)
         (itself, "contains itself"),
     ],
 )
-def test_other_kinds_are_refused(value: Any, says: str) -> None:
+def test_unsupported_types_are_rejected(value: Any, says: str) -> None:
     with pytest.raises(CheckpointError, match=says):
         encode("worker-0", {"x": [value]})
 
@@ -232,7 +232,7 @@ def test_part_names_are_file_names(tmp_path: Path, name: str) -> None:
         save(tmp_path, {name: {}}, step=1, world=1, meta={})
 
 
-# ---- training goes on bit for bit
+# ---- training resumes bit for bit
 
 
 class Net(nn.Module):

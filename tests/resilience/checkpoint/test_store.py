@@ -1,4 +1,4 @@
-"""A folder of checkpoints: order on disk, several members, pruning, and disks that refuse."""
+"""A folder of checkpoints: write ordering, several writers, pruning and disk errors."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ def test_everything_is_durable_before_it_is_visible(tmp_path: Path, monkeypatch:
 # ---- pruning
 
 
-def test_the_last_k_stay(tmp_path: Path) -> None:
+def test_last_k_checkpoints_are_kept(tmp_path: Path) -> None:
     for step in range(1, 7):
         save_step(tmp_path, step * 100, keep=3)
     assert names(tmp_path) == ["step-00000400", "step-00000500", "step-00000600"]
@@ -113,13 +113,13 @@ def test_order_is_by_number_also_past_eight_digits(tmp_path: Path) -> None:
     assert steps(tmp_path) == [100_000_000, 100_000_001]
 
 
-def test_keep_must_leave_something(tmp_path: Path) -> None:
+def test_keep_zero_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="keep=0"):
         save_step(tmp_path / "root", 1, keep=0)
     assert not (tmp_path / "root").exists()
 
 
-def test_damaged_ones_do_not_count_and_go_when_they_are_old(tmp_path: Path) -> None:
+def test_damaged_checkpoints_do_not_count_for_keep_and_are_pruned_when_old(tmp_path: Path) -> None:
     paths = [save_step(tmp_path, step, keep=9) for step in (1, 2, 3, 4)]
     damage(paths[2])
     damage(paths[3])
@@ -129,7 +129,7 @@ def test_damaged_ones_do_not_count_and_go_when_they_are_old(tmp_path: Path) -> N
     assert names(tmp_path) == ["step-00000005", "step-00000006"]
 
 
-def test_a_step_saved_again_replaces_the_first_only_once_it_is_there(tmp_path: Path) -> None:
+def test_saving_a_step_again_replaces_it_after_the_write(tmp_path: Path) -> None:
     first = save_step(tmp_path, 1)
     damage(first)
     again = save_step(tmp_path, 1)
@@ -139,15 +139,15 @@ def test_a_step_saved_again_replaces_the_first_only_once_it_is_there(tmp_path: P
     assert names(tmp_path) == [third.name]
 
 
-def test_what_was_just_saved_stays_even_if_later_steps_exist(tmp_path: Path) -> None:
+def test_new_checkpoint_is_kept_even_if_later_steps_exist(tmp_path: Path) -> None:
     for step in (1, 2, 3):
         save_step(tmp_path, step)
     path = save_step(tmp_path, 1, keep=1)
     assert path in list_checkpoints(tmp_path)
 
 
-def test_who_saves_late_takes_nothing_from_who_has_followed_it(tmp_path: Path) -> None:
-    """A server that was frozen while it saved, and woke."""
+def test_late_save_of_an_old_step_does_not_prune_newer_ones(tmp_path: Path) -> None:
+    """This happens when a server is frozen during a save and resumes later."""
     save_step(tmp_path, 24, keep=1)
     save_step(tmp_path, 8, keep=1)
     assert steps(tmp_path) == [8, 24]
@@ -157,7 +157,7 @@ def test_who_saves_late_takes_nothing_from_who_has_followed_it(tmp_path: Path) -
 
 @pytest.mark.smoke
 @pytest.mark.multiprocess
-def test_what_another_process_is_writing_stays_as_long_as_that_lives(tmp_path: Path) -> None:
+def test_staging_folder_is_kept_while_its_writer_is_alive(tmp_path: Path) -> None:
     with subprocess.Popen(["sleep", "60"]) as other:
         theirs = tmp_path / f".saving-00000008-{other.pid}-00000000"
         theirs.mkdir()
@@ -168,7 +168,7 @@ def test_what_another_process_is_writing_stays_as_long_as_that_lives(tmp_path: P
     assert not theirs.exists()
 
 
-def test_leftovers_of_killed_writers_go_and_other_files_stay(tmp_path: Path) -> None:
+def test_leftovers_of_killed_writers_are_removed_and_other_files_kept(tmp_path: Path) -> None:
     write_part(begin(tmp_path, 1), "worker-0", {"w": torch.zeros(3)})  # and then it was killed
     (tmp_path / ".removing-step-00000000-abcd").mkdir()
     (tmp_path / "notes.txt").write_text("mine")
@@ -177,7 +177,7 @@ def test_leftovers_of_killed_writers_go_and_other_files_stay(tmp_path: Path) -> 
     assert names(tmp_path) == ["notes.txt", "step-00000002", "step-9"]
 
 
-# ---- disks that refuse
+# ---- disk errors
 
 
 @pytest.fixture

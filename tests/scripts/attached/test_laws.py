@@ -1,4 +1,4 @@
-"""A script on several workers does what it does without Weft, or what the pattern's rule says; and goes on from a checkpoint to the bit."""
+"""A script on several workers matches the plain script or the pattern's rule, and resumes bit for bit."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ pytestmark = pytest.mark.multiprocess
 
 
 class Plain:
-    """In the place of a run, for the same script without Weft."""
+    """A stand-in for the run object, to execute the same script without Weft."""
 
     is_main, rank, device = True, 0, torch.device("cpu")
     any = bool
@@ -76,7 +76,7 @@ class Stream(IterableDataset):
 
 
 def make_loader(kind: str, dataset: Any) -> DataLoader[Any]:
-    """Batches of 10, 10, 10 and 1: three workers get unequal parts, and of the last not each one."""
+    """Yield batches of 10, 10, 10 and 1. Three workers get unequal parts, and some get nothing of the last batch."""
     options: dict[str, Any] = {
         "weighted": {"sampler": WeightedRandomSampler(range(1, 32), 31)},
         "endless": {"sampler": RandomSampler(dataset, replacement=True, num_samples=10**10)},
@@ -173,7 +173,7 @@ def test_equal_to_the_script_without_weft(tmp_path: Path, pattern: str, kinds: t
     check_equal({kind: partial(train, kind=kind) for kind in kinds}, tmp_path, 3, pattern)
 
 
-def test_alone_it_also_draws_the_same_random_numbers(tmp_path: Path) -> None:
+def test_single_worker_uses_the_same_random_numbers(tmp_path: Path) -> None:
     def script(attach: Any) -> Any:
         run, model = attach(), Net("noisy")
         loader = DataLoader(examples(), batch_size=8, shuffle=True)
@@ -317,8 +317,8 @@ def test_other_loops_are_equal_too(tmp_path: Path, pattern: str) -> None:
         ("gossip every=3 graph=complete", 3, 5),
     ],
 )
-def test_local_steps_by_the_rule(tmp_path: Path, pattern: str, skipped: int, last: int) -> None:
-    """Worker 1 does not make step ``skipped``. The loop is left after step ``last`` of 7, and worker 0 alone asks for the model."""
+def test_local_steps_match_a_manual_loop(tmp_path: Path, pattern: str, skipped: int, last: int) -> None:
+    """Worker 1 skips step ``skipped``. The loop exits after step ``last`` of 7, and only worker 0 reads the model."""
 
     def by_hand() -> Any:
         models = [model := Net(), copy.deepcopy(model)]
@@ -418,7 +418,7 @@ def saving(kind: str, crashes_at: int = 0, noisy: bool = True) -> Any:
         ("gossip rule=tracking", ""),
     ],
 )
-def test_goes_on_to_the_bit(tmp_path: Path, pattern: str, kind: str) -> None:
+def test_resume_is_bit_exact(tmp_path: Path, pattern: str, kind: str) -> None:
     whole = on_workers(partial(saving, kind), tmp_path / "whole", 2, pattern)
     for crashes_at in (7, 9):
         with pytest.raises(ZeroDivisionError):
@@ -428,7 +428,7 @@ def test_goes_on_to_the_bit(tmp_path: Path, pattern: str, kind: str) -> None:
     assert distance(resumed[0], whole[0]) == distance(resumed[1], whole[0]) == 0
 
 
-def test_goes_on_under_another_pattern(tmp_path: Path) -> None:
+def test_resume_under_another_pattern(tmp_path: Path) -> None:
     on_workers(partial(saving, "", noisy=False), tmp_path / "whole", 1)
     for crashes_at, workers, pattern in ((7, 2, "allreduce"), (9, 3, "sharded")):
         with pytest.raises(ZeroDivisionError):
@@ -438,13 +438,13 @@ def test_goes_on_under_another_pattern(tmp_path: Path) -> None:
         assert distance(final_parameters(tmp_path / "run"), final_parameters(tmp_path / "whole" / "run")) < 1e-9
 
 
-def test_a_codec_forgets_an_overflow(tmp_path: Path) -> None:
+def test_overflow_does_not_corrupt_the_codec_state(tmp_path: Path) -> None:
     first, second = on_workers(partial(train, weft.attach, "overflow"), tmp_path, 2, "allreduce compress=topk:0.1")
     assert distance(first, second) == 0
     assert first["told"] == 0.25  # two steps were skipped, and no more
 
 
-def test_workers_drop_out_other_units_and_copies_need_no_weft(tmp_path: Path) -> None:
+def test_dropout_differs_between_workers_and_copies_have_no_hooks(tmp_path: Path) -> None:
     def script() -> Any:
         run = weft.attach()
         model, loader = run.prepare(nn.Sequential(nn.Linear(4, 50), nn.Dropout()), make_loader("", examples()))

@@ -1,4 +1,4 @@
-"""What a script cannot have is refused with its cause and cure: at once, and never by a deadline or another result."""
+"""Unsupported scripts fail immediately with a cause and a remedy, never with a timeout or a wrong result."""
 
 from __future__ import annotations
 
@@ -123,7 +123,7 @@ def start(folder: Path, pattern: str = "allreduce", **lines: str) -> None:
         ({"after": "run.gather(['a', 'b'])"}, "got a value of type str"),
     ],
 )
-def test_is_refused(tmp_path: Path, lines: dict[str, str], said: str) -> None:
+def test_unsupported_script_is_rejected(tmp_path: Path, lines: dict[str, str], said: str) -> None:
     with pytest.raises(WeftError, match=said):
         start(tmp_path, **lines)
 
@@ -239,7 +239,7 @@ def test_an_earlier_run_is_not_written_over(tmp_path: Path) -> None:
         ),
     ],
 )
-def test_what_may_be_wrong_is_told(tmp_path: Path, lines: dict[str, str], said: str) -> None:
+def test_likely_mistakes_get_a_warning(tmp_path: Path, lines: dict[str, str], said: str) -> None:
     start(tmp_path, **lines)
     assert [said in text for text in warnings_in(tmp_path)] == [True] * bool(said)
 
@@ -279,7 +279,7 @@ def test_warning_for_a_loss_that_is_not_a_mean_over_examples(
         ("localsgd evry=2", "every"),
     ],
 )
-def test_is_refused_before_anything_starts(pattern: str, said: str) -> None:
+def test_unsupported_pattern_is_rejected_before_launch(pattern: str, said: str) -> None:
     with pytest.raises(ConfigError, match=said):
         make_config(request_from_environment({PATTERN: pattern}), ["train.py"], 2)
 
@@ -291,7 +291,7 @@ def test_command_and_script_must_not_contradict_each_other() -> None:
         command.merged(ScriptRequest(pattern="localsgd", options={"every": 6}), "the script")
 
 
-def test_a_run_that_goes_on_keeps_its_trackers(tmp_path: Path) -> None:
+def test_resumed_run_keeps_its_trackers(tmp_path: Path) -> None:
     run_dir = str(tmp_path / "run")
     first = make_config(ScriptRequest(run_dir=run_dir, track="tensorboard", keep=7), ["train.py"], 2)
     RunFolder.create(tmp_path / "run").write_config(first)
@@ -302,14 +302,14 @@ def test_a_run_that_goes_on_keeps_its_trackers(tmp_path: Path) -> None:
 
 
 @pytest.mark.multiprocess
-def test_what_is_for_tasks_and_what_is_for_scripts_is_told(tmp_path: Path) -> None:
+def test_mixing_up_tasks_and_scripts_is_explained(tmp_path: Path) -> None:
     (tmp_path / "train.py").touch()
     done = weft_command("launch", "--keep-best", "loss", "train.py", cwd=tmp_path)
     assert (done.returncode, "--keep-best applies only to tasks" in done.stderr) == (2, True)
     assert "weft launch train.py" in weft_command("run", "train.py", cwd=tmp_path).stderr
 
 
-def test_trackers_get_each_argument_of_a_script_but_its_secrets() -> None:
+def test_trackers_get_script_arguments_with_secrets_masked() -> None:
     command = ["train.py", "--lr", "0.1", "--shift", "-2", "--amp", "--hf-token", "abcdefgh", "--batch-size=8"]
     settings = settings_of(make_config(ScriptRequest(), command, 2), None)
     options = [settings[f"task_options.{name}"] for name in ("lr", "shift", "amp", "hf_token", "batch_size")]

@@ -232,7 +232,7 @@ OBSTACLES = {
 
 
 @pytest.mark.parametrize("said", OBSTACLES)
-def test_an_obstacle_is_a_warning_by_default_and_an_error_with_settings(tmp_path, said):
+def test_unsupported_setup_warns_by_default_and_raises_with_a_pattern(tmp_path, said):
     found, expected = both(tmp_path, workers=2, **OBSTACLES[said])
     assert distance(found[0], expected[0]) < 1e-12
     assert [said in text for text in warnings_in(tmp_path)] == [True]

@@ -51,7 +51,7 @@ def logged_steps(run: Path) -> list[int]:
 
 
 @pytest.mark.ci
-def test_a_failure_is_named_and_the_same_command_goes_on(tmp_path: Path) -> None:
+def test_failure_is_reported_and_the_same_command_resumes(tmp_path: Path) -> None:
     command = [*LAUNCH, "-p", "localsgd", "-o", "every=2", "--track", "tensorboard", "train.py", "--workers", "7", "-o"]
     failed = start(tmp_path, command, TRAINS)
     assert failed.returncode == 1
@@ -70,7 +70,7 @@ def test_a_failure_is_named_and_the_same_command_goes_on(tmp_path: Path) -> None
 
 
 @pytest.mark.cold
-def test_torchrun_starts_it_again(tmp_path: Path) -> None:
+def test_script_resumes_after_a_torchrun_restart(tmp_path: Path) -> None:
     torchrun = (
         "-m torch.distributed.run --standalone --local-addr 127.0.0.1 --nproc-per-node 2 --max-restarts 1 train.py"
     )

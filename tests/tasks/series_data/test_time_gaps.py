@@ -1,4 +1,4 @@
-"""Where much time is left out, a series breaks off, and no example goes over it; nights, weekends and holidays belong to it."""
+"""Long time gaps split a series, and no example spans one. Nights, weekends and holidays are not gaps."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ FORMS: dict[str, Callable[[datetime.datetime], object]] = {
 
 
 @pytest.mark.parametrize("form", rest_full(FORMS))
-def test_a_long_gap_parts_the_series(tmp_path: Path, form: str) -> None:
+def test_a_long_gap_splits_the_series(tmp_path: Path, form: str) -> None:
     times = [FORMS[form](day + GAP * (k >= 120)) for k, day in enumerate(days(300))]
     assert lengths(write(tmp_path / "t.csv", times)) == [120, 180]
     assert lengths(write(tmp_path / "t.csv", times[::-1])) == [120, 180], "the newest first"
@@ -61,7 +61,7 @@ def events(num: int) -> list[datetime.datetime]:
     return [time := time + datetime.timedelta(seconds=1 + draw.expovariate(1 / 300)) for _ in range(num)]
 
 
-WHOLE: dict[str, list[datetime.datetime]] = {
+CONTINUOUS: dict[str, list[datetime.datetime]] = {
     "weekdays": days(500, weekends=False),
     "trading by the hour": trading(900, 60),
     "trading by the minute": trading(9000, 1),
@@ -76,21 +76,21 @@ WHOLE: dict[str, list[datetime.datetime]] = {
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("form", WHOLE)
-def test_what_belongs_to_a_series_does_not_part_it(tmp_path: Path, form: str) -> None:
-    times = WHOLE[form]
+@pytest.mark.parametrize("form", CONTINUOUS)
+def test_normal_gaps_do_not_split_the_series(tmp_path: Path, form: str) -> None:
+    times = CONTINUOUS[form]
     assert lengths(write(tmp_path / "t.csv", times)) == [len(times)]
 
 
 @pytest.mark.full
-def test_a_gap_among_nights_is_found(tmp_path: Path) -> None:
+def test_a_long_gap_is_found_among_overnight_gaps(tmp_path: Path) -> None:
     times = [time + GAP * (k >= 5000) for k, time in enumerate(trading(9000, 1))]
     assert lengths(write(tmp_path / "t.csv", times)) == [5000, 4000]
 
 
 @pytest.mark.smoke
-def test_no_example_goes_over_a_gap(tmp_path: Path) -> None:
-    """Values count the days, so that neighbours in an example differ by as much everywhere."""
+def test_no_example_spans_a_gap(tmp_path: Path) -> None:
+    """Each value is its day number, so consecutive values in an example always differ by the same amount."""
     rows = [f"{day + GAP * (k >= 120):%Y-%m-%d},{k + 60 * (k >= 120)}" for k, day in enumerate(days(300))]
     (tmp_path / "t.csv").write_text("\n".join(["day,load", *rows]))
     task = Series(str(tmp_path / "t.csv"), "load", window=20)
@@ -112,7 +112,7 @@ def test_values_are_not_filled_in_over_a_gap(tmp_path: Path) -> None:
 
 
 @pytest.mark.full
-def test_stretches_too_short_for_an_example(tmp_path: Path) -> None:
+def test_segments_shorter_than_the_window_are_rejected(tmp_path: Path) -> None:
     times = [day + GAP * min(k // 50, 4) for k, day in enumerate(days(300))]
     (tmp_path / "t.csv").write_text("\n".join(["day,load", *(f"{t},{math.sin(k)}" for k, t in enumerate(times))]))
     with pytest.raises(

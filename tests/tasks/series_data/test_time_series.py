@@ -1,4 +1,4 @@
-"""A column with missing values: refused, or filled in as the user says, in the same way however the file was saved."""
+"""Reading a time series column. Missing values are rejected or filled as configured, in every file format."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def test_missing_values_are_filled_in_alike_in_every_form(tmp_path: Path, form: 
 
 @pytest.mark.parametrize("end", rest_full(["\n", "\r\n", "  \n"]))
 def test_empty_lines_of_a_single_column_are_missing_values(tmp_path: Path, end: str) -> None:
-    """But for those above and below the values."""
+    """Empty lines before the first value and after the last are ignored."""
     (tmp_path / "t.csv").write_bytes("".join(line + end for line in ["load", *cells(""), ""]).encode())
     (tmp_path / "t.xlsx").write_bytes(spreadsheet([("load",), *((value or "",) for value in VALUES)]))
     for name in ("t.csv", "t.xlsx"):
@@ -81,7 +81,7 @@ ODD_CELLS = {
 
 
 @pytest.mark.parametrize("cell", ODD_CELLS)
-def test_what_is_no_number_is_filled_in_only_if_it_is_named(tmp_path: Path, cell: str) -> None:
+def test_non_numeric_cell_is_missing_only_if_in_na_values(tmp_path: Path, cell: str) -> None:
     (tmp_path / "t.csv").write_text(f"load\n1\n{cell}\n3\n\n5\n")
     with pytest.raises(DataError, match=f"line 3, column 'load' contains '{cell}'. {ODD_CELLS[cell]}"):
         read_column(tmp_path / "t.csv", "load", missing="drop")
@@ -96,7 +96,7 @@ def test_what_is_no_number_is_filled_in_only_if_it_is_named(tmp_path: Path, cell
         (["16:40", "16:41", "16:45"], "The column contains dates or times. Choose a numeric column"),
     ],
 )
-def test_a_column_without_numbers_is_told(tmp_path: Path, cells: list[str], words: str) -> None:
+def test_a_non_numeric_column_is_rejected(tmp_path: Path, cells: list[str], words: str) -> None:
     (tmp_path / "t.csv").write_text("\n".join(["x,load", *(f"{k},{cell}" for k, cell in enumerate(cells))]))
     with pytest.raises(DataError, match=f"line 2, column 'load' contains '{cells[0]}'. {words}"):
         read_column(tmp_path / "t.csv", "load")
@@ -113,13 +113,13 @@ def test_a_column_without_numbers_is_told(tmp_path: Path, cells: list[str], word
         ("price\n1\n2\n", "The table has only one column"),
     ],
 )
-def test_why_a_table_seems_to_have_one_column(tmp_path: Path, text: str, words: str) -> None:
+def test_error_explains_why_a_table_has_one_column(tmp_path: Path, text: str, words: str) -> None:
     (tmp_path / "t.csv").write_text(text)
     with pytest.raises(UnknownName, match=words):
         read_column(tmp_path / "t.csv", "load")
 
 
-def test_names_that_come_again_further_down_are_told(tmp_path: Path) -> None:
+def test_a_repeated_header_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "t.csv").write_text("day,load\n" + "2024-01-01,5\n" * 9 + "day,load\n2024-01-01,5\n")
     with pytest.raises(
         DataError, match="line 11, column 'load' contains 'load'. The header is repeated there. Remove that line"
@@ -140,7 +140,7 @@ AMOUNTS: dict[str, Callable[[float], str]] = {
 
 
 @pytest.mark.parametrize("form", rest_full(AMOUNTS, keep=3))
-def test_amounts_as_accounts_have_them(tmp_path: Path, form: str) -> None:
+def test_accounting_number_formats_are_parsed(tmp_path: Path, form: str) -> None:
     values = [round((-1) ** k * (1000 + 37.25 * k), 2) for k in range(40)]
     rows = [f"2024-01-01T{k // 2:02}:{k % 2 * 30:02};{AMOUNTS[form](x)}" for k, x in enumerate(values)]
     (tmp_path / "t.csv").write_text("\n".join(["day;load", *rows]), encoding="utf-8")
@@ -161,7 +161,7 @@ def wave(low: float, high: float, digits: int = 1) -> list[float]:
     return [round(low + (high - low) * (0.5 + 0.5 * math.sin(k / 5)), digits) for k in range(300)]
 
 
-MADE_UP: dict[str, tuple[list[float], list[float], str]] = {
+SENTINELS: dict[str, tuple[list[float], list[float], str]] = {
     "temperature": (wave(-20, 35), [-999.9], "-999.9"),
     "once": (wave(-20, 35), [-9999], "-9999"),
     "in the cold": (wave(-55, 30), [-99.9] * 3, "-99.9"),
@@ -175,9 +175,9 @@ MADE_UP: dict[str, tuple[list[float], list[float], str]] = {
 }
 
 
-@pytest.mark.parametrize("form", rest_full(MADE_UP))
-def test_numbers_that_stand_for_missing_values_are_asked_about(tmp_path: Path, form: str) -> None:
-    measured, others, names = MADE_UP[form]
+@pytest.mark.parametrize("form", rest_full(SENTINELS))
+def test_sentinel_values_require_na_values(tmp_path: Path, form: str) -> None:
+    measured, others, names = SENTINELS[form]
     values = [*measured[:9], *others, *measured[9:]]
     (tmp_path / "t.csv").write_text("\n".join(["load", *map(str, values)]))
     with pytest.raises(DataError, match=f"column 'load' contains .* na_values={re.escape(names)} and missing=ffill"):
@@ -203,19 +203,19 @@ MEASURED_NINES: dict[str, list[float]] = {
 
 
 @pytest.mark.parametrize("form", rest_full(MEASURED_NINES, keep=3))
-def test_nines_that_may_be_measured_are_kept(tmp_path: Path, form: str) -> None:
+def test_plausible_values_that_resemble_sentinels_are_kept(tmp_path: Path, form: str) -> None:
     (tmp_path / "t.csv").write_text("\n".join(["load", *map(str, MEASURED_NINES[form])]))
     assert read_column(tmp_path / "t.csv", "").tolist() == MEASURED_NINES[form]
 
 
 @pytest.mark.parametrize("cell", ["-999,9", "-999.9", "-999,90,k.A."])
-def test_what_is_missing_is_named_as_the_table_has_it_or_with_a_point(tmp_path: Path, cell: str) -> None:
+def test_na_values_accepts_a_decimal_comma_or_point(tmp_path: Path, cell: str) -> None:
     rows = [f"{k};{german(x)}" for k, x in enumerate([20.5, -999.9, 21.25, 22])]
     (tmp_path / "t.csv").write_text("\n".join(["t;load", *rows]))
     assert read_column(tmp_path / "t.csv", "load", missing="drop", na_values=cell).tolist() == [20.5, 21.25, 22]
 
 
-def test_the_option_of_the_task(tmp_path: Path) -> None:
+def test_missing_option_of_the_series_task(tmp_path: Path) -> None:
     wave = [str(math.sin(k / 5)) if k % 7 else "" for k in range(1, 200)]
     (tmp_path / "t.csv").write_text("\n".join(["day,load", *(f"{k},{cell}" for k, cell in enumerate(wave))]))
     options = {"data": str(tmp_path / "t.csv"), "column": "load", "window": 5}
@@ -240,8 +240,8 @@ DATES = {
 
 
 @pytest.mark.parametrize("form", rest_full(DATES))
-def test_a_table_with_the_newest_first_is_read_from_its_end(tmp_path: Path, form: str) -> None:
-    """Otherwise the past would be forecast by the future."""
+def test_a_newest_first_table_is_reversed(tmp_path: Path, form: str) -> None:
+    """Otherwise the model would predict the past from the future."""
     start = datetime.datetime(2023, 11, 20, 6)
     rows = [f"a,{start + datetime.timedelta(hours=12 * k):{DATES[form]}},{k or 'NA'}" for k in range(100)]
     for name, some in (("oldest.csv", rows), ("newest.csv", rows[::-1])):
@@ -250,7 +250,7 @@ def test_a_table_with_the_newest_first_is_read_from_its_end(tmp_path: Path, form
 
 
 @pytest.mark.parametrize("form", rest_full(["%Y,%m,%d", "%d,%m,%Y", "%m,%d,%Y"]))
-def test_a_date_in_three_columns_tells_that_the_newest_is_first(tmp_path: Path, form: str) -> None:
+def test_newest_first_is_detected_from_three_date_columns(tmp_path: Path, form: str) -> None:
     start = datetime.date(2022, 1, 1)
     rows = [f"{start + datetime.timedelta(k):{form}},{k * 7 % 11}" for k in range(400)]
     for name, some in (("oldest.csv", rows), ("newest.csv", rows[::-1])):
@@ -283,21 +283,21 @@ FRENCH = ["janv.", "févr.", "mars", "avr.", "mai", "juin", "juil.", "août", "s
 
 
 @pytest.mark.parametrize("form", rest_full(SPELLED))
-def test_dates_with_a_month_in_words_tell_that_the_newest_is_first(tmp_path: Path, form: str) -> None:
+def test_newest_first_is_detected_from_dates_with_month_names(tmp_path: Path, form: str) -> None:
     days = [datetime.date(2023, 1, 1) + datetime.timedelta(9 * k) for k in range(80)]
     rows = [f"{SPELLED[form](day)};{k}" for k, day in enumerate(days)]
     (tmp_path / "t.csv").write_text("\n".join(["day;load", *rows[::-1]]), encoding="utf-8")
     assert read_column(tmp_path / "t.csv", "load").tolist() == [*range(80)]
 
 
-def test_a_last_column_without_a_name_is_not_taken_for_the_first(tmp_path: Path) -> None:
+def test_an_unnamed_last_column_is_rejected(tmp_path: Path) -> None:
     rows = [f"2023-01-{k + 1:02},{20 + k}.5,50.0,ok" for k in range(28)]
     (tmp_path / "t.csv").write_text("\n".join(["date,temp,hum", *rows]))
     with pytest.raises(DataError, match="has 4 values, but the header has 3 names.*name all columns"):
         read_column(tmp_path / "t.csv", "temp")
 
 
-def test_of_names_and_units_both_are_proposed(tmp_path: Path) -> None:
+def test_error_suggests_both_name_row_and_unit_row_as_header(tmp_path: Path) -> None:
     rows = [f"2024-01-{k + 1:02},{20 + k}.5,50.0" for k in range(28)]
     (tmp_path / "t.csv").write_text(
         "\n".join(["# moved, on 3 May; new", "", "time,temp,humidity", "UTC,degC,%", *rows])
@@ -307,7 +307,7 @@ def test_of_names_and_units_both_are_proposed(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("cents", ["00", "05", "25"])
-def test_decimal_commas_between_commas_are_no_columns(tmp_path: Path, cents: str) -> None:
+def test_decimal_commas_in_a_comma_separated_file_are_rejected(tmp_path: Path, cents: str) -> None:
     (tmp_path / "t.csv").write_text("\n".join(["t,load", *(f"{k},{1000 + k},{cents}" for k in range(100))]))
     with pytest.raises(DataError, match=r"line 2 \(0,1000,.*3 values, but the header has 2 names.*decimal comma"):
         read_column(tmp_path / "t.csv", "load")
@@ -320,7 +320,7 @@ def test_dates_in_no_order_are_refused(tmp_path: Path) -> None:
         read_column(tmp_path / "t.csv", "load")
 
 
-def test_clocks_set_back_do_no_harm(tmp_path: Path) -> None:
+def test_end_of_daylight_saving_time_is_accepted(tmp_path: Path) -> None:
     hours = [0, 1, 2, 2, 3, 4, 5, 6, 7]
     (tmp_path / "t.csv").write_text("".join(f"2024-10-27 0{h}:{30 * (k % 2):02},{k}\n" for k, h in enumerate(hours)))
     assert read_column(tmp_path / "t.csv", "1").tolist() == [*range(9)]
@@ -345,7 +345,7 @@ FALLING: dict[str, Callable[[int], str]] = {
 
 
 @pytest.mark.parametrize("form", rest_full(FALLING))
-def test_years_and_the_like_tell_that_the_newest_is_first(tmp_path: Path, form: str) -> None:
+def test_newest_first_is_detected_from_periods_timestamps_and_ids(tmp_path: Path, form: str) -> None:
     rows = [f"{FALLING[form](k)},{k * 7 % 11}" for k in range(250)]
     names = ["time", "month", "load"] if rows[0].count(",") == 2 else ["time", "load"]
     for name, some in (("oldest.csv", rows), ("newest.csv", rows[::-1])):
@@ -353,15 +353,15 @@ def test_years_and_the_like_tell_that_the_newest_is_first(tmp_path: Path, form: 
         assert read_column(tmp_path / name, "load").tolist() == [k * 7 % 11 for k in range(250)], name
 
 
-def test_row_numbers_that_rise_beside_falling_times_do_not_mislead(tmp_path: Path) -> None:
-    """As pandas writes them."""
+def test_ascending_row_index_does_not_hide_descending_times(tmp_path: Path) -> None:
+    """pandas writes such an index column."""
     rows = [f"{k},{2000 - k},{k % 5}" for k in range(100)]
     (tmp_path / "t.csv").write_text("\n".join([",year,load", *rows]))
     assert read_column(tmp_path / "t.csv", "load").tolist() == [k % 5 for k in range(100)][::-1]
 
 
-def test_what_may_be_a_countdown_is_asked_about(tmp_path: Path) -> None:
-    """As the years and ids that it looks like, it would turn the series round."""
+def test_a_possible_countdown_column_is_rejected(tmp_path: Path) -> None:
+    """A countdown looks like descending years or ids, which would cause the series to be reversed."""
     for first in (2000, 700):
         (tmp_path / "t.csv").write_text("\n".join(["cycles left,load", *(f"{first - k},{k % 7}" for k in range(300))]))
         with pytest.raises(DataError, match="'cycles left' decreases in every row.*countdown, remove it"):
@@ -379,14 +379,14 @@ MEASURED: dict[str, Callable[[int], str]] = {
 
 
 @pytest.mark.parametrize("form", rest_full(MEASURED, keep=2))
-def test_a_measurement_that_falls_is_no_order_of_rows(tmp_path: Path, form: str) -> None:
+def test_a_decreasing_measurement_does_not_reverse_the_rows(tmp_path: Path, form: str) -> None:
     rows = [f"{MEASURED[form](k)},{k % 5}" for k in range(300)]
     names = ["measured", "t", "load"] if rows[0].count(",") == 2 else ["measured", "load"]
     (tmp_path / "t.csv").write_text("\n".join([",".join(names), *rows]))
     assert read_column(tmp_path / "t.csv", "load").tolist() == [k % 5 for k in range(300)]
 
 
-def test_a_total_without_a_label_is_asked_about_also_if_it_is_rounded(tmp_path: Path) -> None:
+def test_an_unlabeled_total_is_rejected_even_if_rounded(tmp_path: Path) -> None:
     loads = [1000 + 300 * math.sin(k / 5) for k in range(400)]
     rows = [f"{k},{load:.2f}" for k, load in enumerate(loads)]
     for total in (f"{sum(loads):.2f}", f"{sum(loads):.0f}"):
@@ -396,7 +396,7 @@ def test_a_total_without_a_label_is_asked_about_also_if_it_is_rounded(tmp_path: 
 
 
 @pytest.mark.filterwarnings("error")
-def test_sums_beyond_all_numbers_are_no_totals(tmp_path: Path) -> None:
+def test_an_overflowing_sum_is_not_detected_as_a_total(tmp_path: Path) -> None:
     values = [1e308, 1e308, 1e308, -1e308, 1.7e308]
     (tmp_path / "t.csv").write_text("".join(f"{value}\n" for value in values))
     assert read_column(tmp_path / "t.csv", "").tolist() == values
@@ -458,7 +458,7 @@ ONE: dict[str, Callable[[int], str]] = {
 
 
 @pytest.mark.parametrize("form", rest_full(ONE))
-def test_times_that_come_again_in_a_single_series_do_no_harm(tmp_path: Path, form: str) -> None:
+def test_repeated_times_in_a_single_series_are_accepted(tmp_path: Path, form: str) -> None:
     rows = [f"{ONE[form](k)},{k % 7}" for k in range(500)]
     (tmp_path / "t.csv").write_text("\n".join(["time,more,load", *rows]))
     assert read_column(tmp_path / "t.csv", "load").tolist() == [k % 7 for k in range(500)]
@@ -473,7 +473,7 @@ TURNS: dict[str, Callable[[int], str]] = {
 
 
 @pytest.mark.parametrize("form", rest_full(TURNS))
-def test_series_that_take_turns_are_not_taken_for_one(tmp_path: Path, form: str) -> None:
+def test_interleaved_series_are_rejected(tmp_path: Path, form: str) -> None:
     rows = [f"{k % 7},{TURNS[form](k)}" for k in range(300)]
     names = ["load", "place", "t"][: rows[0].count(",") + 1]
     (tmp_path / "t.csv").write_text("\n".join([",".join(names), *rows]), encoding="utf-8")
@@ -498,7 +498,7 @@ IN_TURN_OF_ONE: dict[str, Callable[[int], str]] = {
 
 
 @pytest.mark.parametrize("form", rest_full(IN_TURN_OF_ONE))
-def test_words_that_come_again_in_a_single_series_do_no_harm(tmp_path: Path, form: str) -> None:
+def test_repeated_labels_in_a_single_series_are_accepted(tmp_path: Path, form: str) -> None:
     (tmp_path / "t.csv").write_text(
         "\n".join(["load,more", *(f"{k % 7},{IN_TURN_OF_ONE[form](k)}" for k in range(336))]), encoding="utf-8"
     )

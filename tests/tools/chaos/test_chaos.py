@@ -117,7 +117,7 @@ def test_invalid_arguments_are_rejected(arguments, message):
 
 
 @pytest.mark.parametrize(("kind", "pattern"), [("corrupt", "federated"), ("hang", "ps"), ("reset", "gossip")])
-def test_a_fault_without_a_recovery_is_rejected_before_the_twin(kind, pattern, tmp_path):
+def test_an_unrecoverable_fault_is_rejected_before_the_reference_run(kind, pattern, tmp_path):
     with pytest.raises(weft.ConfigError, match=f"'{kind}' under {pattern}"):
         weft.chaos("digits", pattern, faults=["kill", kind], run_dir=tmp_path)
     assert not (tmp_path / "twin").exists()

@@ -1,4 +1,4 @@
-"""What `weft compare` makes of what it is asked, and of what runs have shown."""
+"""How `weft compare` parses its arguments and draws conclusions from the measured runs."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_an_entry_has_options_whose_values_may_have_colons() -> None:
     assert parse_entry("localsgd:outer.lr=0.5").options == {"outer": {"lr": "0.5"}}
 
 
-def test_all_are_all_that_there_are_and_a_mesh_takes_four_workers() -> None:
+def test_all_expands_to_every_pattern_and_mesh_needs_four_workers() -> None:
     assert [entry.pattern for entry in parse_entries("all", 4)] == [*PATTERNS]
     assert not any(entry.refusal for entry in parse_entries("all", 4))
     assert [entry.pattern for entry in parse_entries("all", 2) if entry.refusal] == ["mesh"]
@@ -52,7 +52,7 @@ def test_all_are_all_that_there_are_and_a_mesh_takes_four_workers() -> None:
         ("localsgd:evry=10", "Did you mean 'every'"),
     ],
 )
-def test_what_cannot_be_compared_is_refused(patterns: str, said: str) -> None:
+def test_invalid_pattern_lists_are_rejected(patterns: str, said: str) -> None:
     with pytest.raises(ConfigError, match=said):
         parse_entries(patterns, 2)
 
@@ -73,7 +73,7 @@ def test_a_target_has_a_metric_a_value_and_a_direction_that_is_known() -> None:
             parse_target(text)
 
 
-def test_an_unknown_metric_is_no_unknown_name_of_a_pattern() -> None:
+def test_an_unknown_pattern_raises_unknown_name() -> None:
     with pytest.raises(UnknownName, match="Unknown pattern 'gosip'"):
         parse_entries("gosip", 2)
 
@@ -81,7 +81,7 @@ def test_an_unknown_metric_is_no_unknown_name_of_a_pattern() -> None:
 # -- what was measured
 
 
-def test_the_goal_is_reached_between_two_evaluations() -> None:
+def test_time_to_goal_is_interpolated_between_evaluations() -> None:
     goal = Goal(metric="accuracy", direction="max", value=0.7, asked=True)
     found = trial(evaluation(1, accuracy=0.5), evaluation(3, accuracy=0.9), evaluation(4, accuracy=0.6))
     assert found.seconds_to(goal) == pytest.approx(2)
@@ -92,7 +92,7 @@ def test_the_goal_is_reached_between_two_evaluations() -> None:
     assert trial(evaluation(1, loss=1.5)).seconds_to(falling) == 1
 
 
-def test_without_a_target_the_goal_is_nearly_the_best_end() -> None:
+def test_the_default_goal_is_close_to_the_best_final_value() -> None:
     goal = derive_goal([row("a", rising(2, 0.9)), row("b", rising(2, 1.0))], {"accuracy": "max", "loss": "min"})
     assert goal is not None
     assert (goal.metric, goal.asked) == ("accuracy", False)
@@ -126,8 +126,8 @@ def ticks(member: int, first: int, last: int, seconds: float, sent: int, role: s
     return Event(kind="ticks", role=role, member=member, step=last, values=values)
 
 
-def test_a_trial_counts_training_alone() -> None:
-    """Neither the clock, which evaluations and checkpoints take too, nor the start of processes."""
+def test_trial_time_counts_only_training() -> None:
+    """Wall time is not used, because it includes evaluations, checkpoints and process startup."""
     events = [
         ticks(0, 1, 10, 1.0, 100, examples=640),
         ticks(1, 1, 10, 0.5, 100, examples=640, wait_s=0.25),
@@ -156,12 +156,12 @@ def test_calibration_skips_the_warmup_and_waits_for_a_synchronization(period, la
     assert steps_of(1000, 64) == 16
 
 
-# -- what follows
+# -- recommendations
 
 GOAL = Goal(metric="accuracy", direction="max", value=0.8, asked=True)
 
 
-def test_the_first_is_recommended_with_its_reason() -> None:
+def test_the_fastest_is_recommended_with_a_reason() -> None:
     quick = [trial(evaluation(1, accuracy=0.9), bytes_per_worker=10.0, waiting=0.0)] * 2
     slow = [trial(evaluation(2, accuracy=0.9), evaluation(2.1, accuracy=0.9), waiting=0.5)] * 2
     found = advise([row("slow", *slow), row("quick", *quick)], GOAL)
@@ -169,7 +169,7 @@ def test_the_first_is_recommended_with_its_reason() -> None:
     assert found.text.startswith("Use quick: it reaches accuracy 0.8 in 1 s, 2x faster than the runner-up, slow (2 s).")
 
 
-def test_what_runs_of_one_pattern_differ_by_decides_nothing() -> None:
+def test_a_difference_within_run_to_run_variation_is_a_tie() -> None:
     found = advise([row("a", rising(2.0), rising(3.0)), row("b", rising(2.8), rising(2.9))], GOAL)
     assert found.is_close
     assert found.text.startswith("Too close to call")
@@ -178,14 +178,14 @@ def test_what_runs_of_one_pattern_differ_by_decides_nothing() -> None:
     assert not advise([row("a", rising(2.0)), row("b", rising(4.0))], GOAL).is_close
 
 
-def test_short_runs_that_were_not_repeated_differ_by_chance() -> None:
+def test_short_unrepeated_runs_are_too_close_to_call() -> None:
     once = advise([row("a", rising(0.5)), row("b", rising(0.7))], GOAL)
     assert once.is_close
     assert "Use --rounds 3 to find out" in once.text
     assert not advise([row("a", rising(100.0)), row("b", rising(140.0))], GOAL).is_close
 
 
-def test_fewer_examples_are_a_reason_and_as_many_are_none() -> None:
+def test_advice_mentions_needing_fewer_examples() -> None:
     def learning(examples_per_s: int, seconds: float) -> list[Trial]:
         done = round(examples_per_s * seconds)
         last = evaluation(seconds, accuracy=0.8)
@@ -195,13 +195,13 @@ def test_fewer_examples_are_a_reason_and_as_many_are_none() -> None:
     assert found.text.endswith("It needs only 50 % of the examples that many needs.")
 
 
-def test_who_passed_nearest_came_nearest() -> None:
-    """Also if it went away again."""
+def test_best_values_use_the_best_evaluation() -> None:
+    """This holds even if the metric got worse afterward."""
     away = trial(evaluation(1, accuracy=0.79), evaluation(2, accuracy=0.6))
     assert "Best values: a 0.7900, b 0.7000" in advise([row("a", away), row("b", rising(1.0, 0.7))], GOAL).text
 
 
-def test_a_goal_that_nobody_reaches_says_who_came_nearest() -> None:
+def test_an_unreached_goal_lists_the_best_values() -> None:
     found = advise([row("a", rising(2.0, 0.6)), row("b", rising(1.0, 0.7))], GOAL)
     assert found.winner == ""
     assert "Best values: b 0.7000" in found.text
@@ -260,7 +260,7 @@ def test_an_early_crossing_of_a_noisy_curve_does_not_beat_a_row_that_ends_sooner
     assert "lucky missed loss 2 again" in goal_warnings([lucky], goal)[0]
 
 
-def test_a_lead_at_the_users_target_stands_if_it_lasts():
+def test_a_lasting_lead_at_the_user_target_wins():
     early = row("early", trial(*(evaluation(30 * k, loss=x) for k, x in enumerate((3, 1.9, 1.9, 1.9), 1))))
     late = row("late", trial(*(evaluation(25 * k, loss=x) for k, x in enumerate((3, 3, 2.5, 1.8), 1))))
     advice = advise([early, late], Goal(metric="loss", direction="min", value=2, asked=True))

@@ -1,4 +1,4 @@
-"""`weft compare --network`: what workers exchange goes over a link of that rate, and everything else is as without it."""
+"""`weft compare --network` limits the bandwidth between workers and changes nothing else."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ LIMIT_S = 120.0
         ("-5mbit", "is not a valid rate"),
     ],
 )
-def test_a_rate_that_says_nothing_is_refused(text: str, said: str) -> None:
+def test_an_invalid_rate_is_rejected(text: str, said: str) -> None:
     with pytest.raises(ConfigError, match=said):
         weft.compare("digits-mlp", network=text)
 
@@ -50,7 +50,7 @@ def test_one_worker_has_no_network() -> None:
         weft.compare("digits-mlp", "allreduce", workers=1, network="1gbit")
 
 
-def test_a_rate_may_be_written_as_people_do() -> None:
+def test_rates_are_parsed_and_formatted_in_common_notation() -> None:
     assert parse_rate("100 Mbit/s") == "100mbit"
     assert [describe_rate(rate) for rate in ("100mbit", "2.5gbit", "1000mbit", "64kbit")] == [
         "100 Mbit/s",
@@ -69,7 +69,7 @@ def compared(folder: Path, patterns: str, network: str | None = None, hidden: in
 
 
 def assert_no_quicker_than(rate: float, row: Row) -> None:
-    """What a worker sends in exchanges takes it, or who waits for it, at least as long as the link does."""
+    """Assert that communication plus waiting takes at least the time to send a worker's bytes at ``rate``."""
     (trial,) = row.trials
     exchanging = trial.seconds * (trial.time["communication"] + trial.time["waiting"])
     assert trial.bytes_per_worker > 100_000
@@ -78,7 +78,7 @@ def assert_no_quicker_than(rate: float, row: Row) -> None:
 
 @pytest.mark.hosts
 @pytest.mark.multiprocess
-def test_exchanges_take_as_long_as_the_link_does_and_change_nothing_else(tmp_path: Path) -> None:
+def test_a_slow_network_slows_communication_but_keeps_the_result(tmp_path: Path) -> None:
     near = compared(tmp_path / "near", "allreduce,ps")
     far = compared(tmp_path / "far", "allreduce,ps", "20mbit")
     assert far.network == "20 Mbit/s between workers (network namespaces)"
@@ -89,7 +89,7 @@ def test_exchanges_take_as_long_as_the_link_does_and_change_nothing_else(tmp_pat
 
 
 @pytest.mark.multiprocess
-def test_where_there_are_no_hosts_weft_paces_what_workers_send(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_weft_throttles_sends_without_network_namespaces(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shaped_network, "why_not", lambda: "network namespaces need root here")
     found = compared(tmp_path / "paced", "allreduce", "100mbit", hidden=512)
     assert found.network.startswith("paced to 100 Mbit/s by Weft itself")
@@ -99,7 +99,7 @@ def test_where_there_are_no_hosts_weft_paces_what_workers_send(tmp_path: Path, m
 
 @pytest.mark.hosts
 @pytest.mark.multiprocess
-def test_an_ordinary_user_has_the_same_hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_non_root_user_gets_network_namespaces(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     if why := shaped_network.why_not():
         pytest.skip(why)
@@ -112,7 +112,7 @@ def test_an_ordinary_user_has_the_same_hosts(tmp_path: Path, monkeypatch: pytest
 
 
 class Dies(DigitsMLP):
-    """Once, in a worker that stands on a host of its own."""
+    """A task that kills one worker, once, when it runs in its own network namespace."""
 
     def __init__(self, here: str, mark: str) -> None:
         super().__init__()
@@ -127,7 +127,7 @@ class Dies(DigitsMLP):
 
 @pytest.mark.hosts
 @pytest.mark.multiprocess
-def test_a_worker_that_is_killed_leaves_a_reason_and_the_next_pattern_goes_on(tmp_path: Path) -> None:
+def test_a_killed_worker_is_reported_and_the_next_pattern_runs(tmp_path: Path) -> None:
     mark = tmp_path / "mark"
     mark.touch()
     task = Dies(os.readlink("/proc/self/ns/net"), str(mark))
@@ -144,8 +144,8 @@ def test_a_worker_that_is_killed_leaves_a_reason_and_the_next_pattern_goes_on(tm
 
 @pytest.mark.hosts
 @pytest.mark.multiprocess
-def test_ctrl_c_ends_all_and_leaves_nothing(tmp_path: Path) -> None:
-    """A terminal sends it to all who were started there."""
+def test_ctrl_c_saves_and_leaves_no_orphan_processes(tmp_path: Path) -> None:
+    """A terminal sends SIGINT to the entire process group."""
     command = ["compare", "digits-mlp", "-p", "allreduce", "--steps", "1000000", "--network", "100mbit"]
     process = subprocess.Popen(
         [sys.executable, "-m", "weft", *command, "--run-dir", str(tmp_path / "run")],

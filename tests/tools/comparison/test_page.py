@@ -1,4 +1,4 @@
-"""The page of a comparison: what it says, what it draws, and how it does in a real browser."""
+"""The HTML page of a comparison: its text, its charts, and its behavior in a real browser."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ EVIL = '"><img src=x onerror=alert(1)></script><b>&'
 
 
 def learning(seconds: float, end: float = 0.95, sent: int = 1_000_000) -> Trial:
-    """Ten evaluations, evenly up to ``end``."""
+    """Return a trial with ten evaluations whose accuracy rises linearly to ``end``."""
     steps = range(1, 11)
     known = [evaluation(seconds * k / 10, accuracy=end * k / 10, loss=3.0 - 2.9 * k / 10) for k in steps]
     return trial(*(msgspec.structs.replace(each, bytes=sent * k) for each, k in zip(known, steps)))
@@ -80,7 +80,7 @@ def predictions() -> list[Prediction]:
 
 
 class Text(HTMLParser):
-    """What a page says, without its style and script; ``tags``: how often it has each."""
+    """The text of a page, without styles and scripts. ``tags`` lists every start tag."""
 
     def __init__(self, page: str) -> None:
         super().__init__()
@@ -100,7 +100,7 @@ class Text(HTMLParser):
 # -- what it says
 
 
-def test_the_page_says_what_to_take_and_on_what_grounds() -> None:
+def test_the_page_shows_the_recommendation_and_its_evidence() -> None:
     found = usual(warnings=["2 workers share 1 core"], predictions=predictions())
     text = Text(render(found)).text
     for words in (
@@ -139,14 +139,14 @@ def test_a_pattern_without_a_prediction_is_named(predicted: list[Prediction]) ->
     assert "No prediction for ps," in render(found)
 
 
-def test_figures_stand_in_the_order_of_arrival_also_without_scripts() -> None:
+def test_rows_are_sorted_by_time_to_goal_without_javascript() -> None:
     found = comparison(row("slow", learning(5.0)), row("never", learning(1.0, end=0.2)), row("quick", learning(1.0)))
     page = render(found)
     assert re.findall(r'<th scope="row" data-value="(\w+)"', page) == ["quick", "slow", "never"]
     assert page.count('aria-sort="ascending"') == 1
 
 
-def test_user_text_is_text_wherever_it_stands() -> None:
+def test_user_text_is_escaped_everywhere() -> None:
     goal = msgspec.structs.replace(GOAL, metric=EVIL)
     renamed = [
         msgspec.structs.replace(
@@ -189,7 +189,7 @@ def test_a_comparison_without_a_result_has_a_page_too() -> None:
     assert "No pattern reaches accuracy 0.9" in Text(render(comparison(row("ps", learning(1.0, end=0.5))))).text
 
 
-def test_the_page_is_written_whole_or_not_at_all(tmp_path: Path) -> None:
+def test_the_page_is_written_atomically(tmp_path: Path) -> None:
     assert write_page(usual(), tmp_path) == tmp_path / "comparison.html"
     assert [path.name for path in tmp_path.iterdir()] == ["comparison.html"]
     with pytest.raises(RunFolderError, match="Cannot write the page"):
@@ -199,7 +199,7 @@ def test_the_page_is_written_whole_or_not_at_all(tmp_path: Path) -> None:
 # -- what it draws
 
 
-def test_who_is_much_later_is_cut_off_and_told_of() -> None:
+def test_a_much_slower_curve_is_clipped_and_labeled_with_its_time() -> None:
     found = comparison(row("quick", learning(1.0)), row("slow", learning(100.0)))
     page = render(found)
     late = found["slow"].seconds_to(GOAL).middle
@@ -223,7 +223,7 @@ def test_curves_are_medians_of_all_runs() -> None:
 
 @pytest.mark.parametrize("widths", [[0.1] * 6, [0.3, 0.1, 0.4, 0.2, 0.3, 0.25]])
 @pytest.mark.parametrize("places", [[0.1, 0.12, 0.14, 0.5, 0.55, 0.9], [0.95, 0.9, 0.1, 0.7, 0.71, 1.0], [0.3] * 6])
-def test_no_words_of_flags_stand_on_others(places: list[float], widths: list[float]) -> None:
+def test_flag_labels_do_not_overlap(places: list[float], widths: list[float]) -> None:
     laid = lay_out(places, widths)
     spans = [(at - w, at) if flip else (at, at + w) for at, w, (_, flip) in zip(places, widths, laid)]
     for i, j in permutations(range(6), 2):
@@ -239,8 +239,8 @@ def test_flags_leave_no_lane_empty(flags: list[tuple[float, float]]) -> None:
     assert lanes == set(range(len(lanes)))
 
 
-def test_the_map_shows_who_is_first_and_how_far_off_predictions_were() -> None:
-    """As measured, where that is known."""
+def test_prediction_table_shows_the_fastest_and_the_prediction_error() -> None:
+    """Measured times take precedence over predicted ones."""
     page = render(usual(predictions=predictions()))
     first = re.findall(r'<td style="--own:var\(--c\d\)"><b>(\w+)</b>', page)
     assert first == ["localsgd", "allreduce"]
@@ -303,8 +303,8 @@ def press_enter(chromium: Any) -> None:
 
 
 @pytest.mark.multiprocess
-def test_the_command_of_the_page_goes_on_with_the_same_comparison(tmp_path: Path) -> None:
-    """Where another would be refused, since the folder holds this one."""
+def test_the_command_of_the_page_resumes_the_same_comparison(tmp_path: Path) -> None:
+    """A command with different settings would be rejected, because the folder holds this comparison."""
     folder = tmp_path / "race"
     settings = ["--steps", "6", "--batch", "40", "--deadline", "70", "--target", "loss=0.01", "--rounds", "1"]
     words = ["compare", "digits-mlp", "-t", "hidden=16", "-p", "allreduce,localsgd:every=2", *settings]

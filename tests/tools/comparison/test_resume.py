@@ -1,4 +1,4 @@
-"""What a folder remembers: the task's code, and how many steps a budget in seconds became."""
+"""A comparison folder records the task's code and the number of steps that a time budget was converted to."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def pace(monkeypatch: pytest.MonkeyPatch, *step_s: float) -> None:
 
 
 @pytest.mark.multiprocess
-def test_a_run_that_misses_its_seconds_is_kept_and_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missed_time_budget_is_kept_and_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pace(monkeypatch, 0.2, 0.1)
     found = weft.compare(Regression(), "allreduce", rounds=1, run_dir=tmp_path, **JOB)
     assert [trial.seconds for trial in found["allreduce"].trials] == pytest.approx([1])
@@ -53,7 +53,7 @@ def test_a_run_that_misses_its_seconds_is_kept_and_reported(tmp_path: Path, monk
 
 
 @pytest.mark.multiprocess
-def test_going_on_keeps_the_steps_and_tells_of_a_miss(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resume_keeps_the_steps_and_warns_of_a_missed_budget(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pace(monkeypatch, 0.2)
     weft.compare(Regression(), "allreduce", rounds=1, run_dir=tmp_path, **JOB)
     pace(monkeypatch, 0.1)

@@ -80,7 +80,7 @@ def test_an_attached_script_is_ranked_by_what_it_logs():
         ({"metric": "loss=never (.)"}, "did not report 'loss'"),
     ],
 )
-def test_is_rejected(job, said):
+def test_invalid_script_options_are_rejected(job, said):
     with pytest.raises(ConfigError, match=said):
         weft.compare("train.py", **job)
 

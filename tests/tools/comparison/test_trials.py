@@ -1,4 +1,4 @@
-"""Whole comparisons, with real processes."""
+"""End-to-end comparisons with real processes."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ SYNCHRONOUS = ("allreduce", "sharded", "ps")
 
 
 @pytest.mark.ci
-def test_each_row_trains_what_a_run_does(tmp_path: Path) -> None:
-    """With the same settings, whatever ran before it."""
+def test_each_trial_matches_a_standalone_run(tmp_path: Path) -> None:
+    """A trial equals ``weft.run`` with the same settings, regardless of the trials before it."""
     found = weft.compare(
         Regression(),
         ",".join(SYNCHRONOUS),
@@ -59,14 +59,14 @@ def test_each_row_trains_what_a_run_does(tmp_path: Path) -> None:
 
 
 class Refuses(Regression):
-    """What only some patterns can do."""
+    """A task that freezes a parameter in its loss, which only some patterns support."""
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
         next(model.parameters()).requires_grad_(False)
         return super().loss(model, batch)
 
 
-def test_one_that_cannot_run_says_why_and_the_others_go_on(tmp_path: Path) -> None:
+def test_an_incompatible_pattern_is_reported_and_the_others_run(tmp_path: Path) -> None:
     found = weft.compare(Refuses(), "sharded,allreduce,mesh", rounds=1, run_dir=tmp_path / "all", **SETTINGS)
     assert [len(row.trials) for row in found] == [0, 1, 0]
     assert "freezes parameter" in found["sharded"].failure
@@ -80,7 +80,7 @@ class Wrong(Regression):
         raise ValueError("no such column")
 
 
-def test_a_task_that_no_pattern_can_train_is_told_once(tmp_path: Path) -> None:
+def test_a_task_that_no_pattern_can_train_raises_one_error(tmp_path: Path) -> None:
     with pytest.raises(TaskError, match="no such column"):
         weft.compare(Wrong(), "allreduce,localsgd", run_dir=tmp_path / "all", **SETTINGS)
     assert not (tmp_path / "all").exists()
@@ -100,8 +100,8 @@ weft.compare(Slow(), "allreduce,localsgd", workers=2, batch=24, steps=40, rounds
 """
 
 
-def test_after_an_interruption_the_same_call_goes_on(tmp_path: Path) -> None:
-    """What was done stays, to the byte; the run under way is made anew."""
+def test_the_same_call_resumes_an_interrupted_comparison(tmp_path: Path) -> None:
+    """Finished trials are kept unchanged, and the interrupted trial is run again."""
     folder = tmp_path / "all"
     program = PROGRAM.format(root=os.getcwd(), folder=str(folder))
     with subprocess.Popen([sys.executable, "-c", program], stderr=subprocess.DEVNULL) as process:
@@ -124,8 +124,8 @@ def test_after_an_interruption_the_same_call_goes_on(tmp_path: Path) -> None:
         weft.compare(Slow(), "allreduce", workers=3, batch=24, steps=40, run_dir=folder)
 
 
-def test_a_task_that_has_changed_begins_anew(tmp_path: Path) -> None:
-    """What was measured of the old one does not stand beside what comes of the new one."""
+def test_resume_is_rejected_if_the_task_code_changed(tmp_path: Path) -> None:
+    """Results of the old code must not be mixed with results of the new code."""
     file = tmp_path / "task.py"
     file.write_text("from tests.support.reference import Regression\n\n\nclass Mine(Regression):\n    pass\n")
     how: dict[str, Any] = {"rounds": 1, "checks": False, "run_dir": tmp_path / "all", **SETTINGS}
@@ -135,8 +135,8 @@ def test_a_task_that_has_changed_begins_anew(tmp_path: Path) -> None:
         weft.compare(str(file), "allreduce,localsgd", **how)
 
 
-def test_what_is_done_is_not_done_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nor are more rounds added because they took no time now."""
+def test_finished_trials_are_not_repeated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """No rounds are added either, although the reused trials took no time."""
     monkeypatch.setattr("weft.tools.comparison.trials.ROUNDS_S", 0.5)
     job: dict[str, Any] = {"checks": False, "run_dir": tmp_path / "all", **SETTINGS}
     found = weft.compare(Slow(), "allreduce", **job | {"steps": 20})
@@ -145,7 +145,7 @@ def test_what_is_done_is_not_done_again(tmp_path: Path, monkeypatch: pytest.Monk
 
 
 @pytest.mark.smoke
-def test_the_command_tells_the_same_as_json(tmp_path: Path) -> None:
+def test_the_command_prints_the_comparison_as_json(tmp_path: Path) -> None:
     command = ["compare", "diabetes", "-p", "allreduce,localsgd:every=5", "--steps", "20"]
     more = ["--rounds", "1", "--no-checks", "--target", "r2=0.99", "--json", "--run-dir", str(tmp_path / "all")]
     done = weft_command(*command, *more)
@@ -160,13 +160,13 @@ def test_the_command_tells_the_same_as_json(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("target", [None, "loss=1"])
-def test_if_none_can_be_tried_that_is_refused(target: str | None, tmp_path: Path) -> None:
+def test_a_comparison_with_no_runnable_pattern_is_rejected(target: str | None, tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"mesh cannot run: .* Use --workers 4"):
         weft.compare(Regression(), "mesh", target=target, run_dir=tmp_path / "all", **SETTINGS)
     assert not (tmp_path / "all").exists()
 
 
-def test_what_fails_under_every_pattern_is_told_once(tmp_path: Path) -> None:
+def test_a_failure_common_to_all_patterns_is_reported_once(tmp_path: Path) -> None:
     class Tires(DigitsMLP):
         def schedule(self, optimizer: torch.optim.Optimizer, total_steps: int) -> torch.optim.lr_scheduler.LRScheduler:
             return torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1e30 if step > 5 else 1.0)
@@ -185,7 +185,7 @@ def test_what_fails_under_every_pattern_is_told_once(tmp_path: Path) -> None:
     assert told[1:] == ["it failed in the same way"]
 
 
-def test_a_race_that_shows_nothing_is_told(tmp_path: Path) -> None:
+def test_an_uninformative_comparison_gives_warnings(tmp_path: Path) -> None:
     found = weft.compare(
         Regression(), "allreduce:compress=topk:0.1", target="loss=100", checks=False, run_dir=tmp_path, **SETTINGS
     )

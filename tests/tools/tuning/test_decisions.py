@@ -1,4 +1,4 @@
-"""What a search decides without training anything: the space, fronts, halving, room, proposals."""
+"""Search decisions that need no training: spaces, Pareto fronts, successive halving, resources and proposals."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def space_of(**given: Any) -> list[Dimension]:
         ("start", "1..4", "task.start or pattern.start"),
     ],
 )
-def test_spaces_that_are_none(name: str, values: Any, cause: str) -> None:
+def test_invalid_search_spaces_are_rejected(name: str, values: Any, cause: str) -> None:
     with pytest.raises(ConfigError, match=cause):
         space_of(**{name: values})
 
@@ -130,7 +130,7 @@ def test_an_option_is_searched_and_set_only_under_a_pattern_that_has_it() -> Non
     assert grid(space, 2) is grid(space_of(width="1..1e12"), 20) is None
 
 
-def test_goals_go_the_way_that_the_task_declares() -> None:
+def test_goals_use_the_direction_that_the_task_declares() -> None:
     known = {"rmse": "", "accuracy": "max", "loss": "min"}
     assert parse_goals([], known) == [Objective("accuracy", "max")]
     assert parse_goals(["rmse:min", "bytes"], known) == [Objective("rmse", "min"), Objective("bytes", "min")]
@@ -152,7 +152,7 @@ def test_a_task_object_is_built_again_or_refused() -> None:
 
 @few_examples
 @given(st.lists(st.tuples(st.integers(0, 5), st.integers(0, 5)), unique=True))
-def test_the_front_is_what_nothing_dominates(points: list[tuple[int, int]]) -> None:
+def test_pareto_front_is_the_set_of_non_dominated_points(points: list[tuple[int, int]]) -> None:
     results = {k: {"a": a, "b": b} for k, (a, b) in enumerate(points)}
     truth = {k for k, p in enumerate(points) if not any(q != p and q[0] <= p[0] and q[1] >= p[1] for q in points)}
     assert set(pareto_front(results, [Objective("a", "min"), Objective("b", "max")])) == truth
@@ -177,7 +177,7 @@ def test_the_best_quarter_of_each_bracket_finishes_in_whatever_order_trials_run(
     assert {losses[trial.number] for trial in trials if trial.state == "finished"} == best
 
 
-def test_halving_keeps_the_whole_front() -> None:
+def test_halving_keeps_the_entire_pareto_front() -> None:
     points = [(1, 9), (2, 5), (9, 1), (3, 6)]
     trials = [
         Trial(number=k, params={}, results=[Result(1, {"loss": a, "bytes": b})]) for k, (a, b) in enumerate(points)
@@ -214,7 +214,7 @@ def searched(definition: Definition, loss: Any) -> list[Trial]:
 
 
 @pytest.mark.smoke
-def test_proposals_come_nearer_and_importance_tells_what_mattered() -> None:
+def test_proposals_converge_and_importance_finds_the_key_option() -> None:
     space = space_of(pattern="allreduce,localsgd", every="1..50", lr="1e-6..1:log", noise="0..1")
     definition = Definition(request=StudyRequest(), space=space, goals=LOSS, trials=48)
     trials = searched(definition, lambda params: abs(math.log10(params["lr"]) + 2))
@@ -237,7 +237,7 @@ def test_no_trial_is_pruned_for_one_that_has_trained_longer() -> None:
         assert halving.decide(trials[0], trials, 2, LOSS) == decision
 
 
-def test_a_setting_at_its_default_is_not_left_open() -> None:
+def test_an_explicit_default_must_match_the_saved_study() -> None:
     saved = StudyRequest(settings={"seed": 3}, task_options={"width": "8"})
     StudyRequest(settings={"dtype": "auto"}).check_same(saved, "s")
     for asked in (StudyRequest(settings={"seed": 0}), StudyRequest(task_options={})):
@@ -245,7 +245,7 @@ def test_a_setting_at_its_default_is_not_left_open() -> None:
             asked.check_same(saved, "s")
 
 
-def test_a_script_may_change_its_call_and_not_its_task(tmp_path: Path) -> None:
+def test_code_digest_ignores_the_main_block_but_not_the_task(tmp_path: Path) -> None:
     def digest(rate: int, trials: int) -> str:
         (tmp_path / "s.py").write_text(f'if __name__ == "__main__":\n\n    tune({trials})\nRATE = {rate}\n')
         return code_of(f"{tmp_path}/s.py:T")

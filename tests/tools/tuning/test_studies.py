@@ -1,4 +1,4 @@
-"""Whole studies, with real processes: what they find can be trained again, and no kill, signal or full disk loses a trial."""
+"""End-to-end studies with real processes. Results are reproducible, and no kill, signal or full disk loses a trial."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def assert_as_undisturbed(study: Study, trial: Trial, run_dir: Path) -> None:
         pytest.param("pipeline", {"schedule": "1f1b", "microbatches": 2}, "local", marks=pytest.mark.multiprocess),
     ],
 )
-def test_pauses_change_no_bit(tmp_path: Path, pattern: str, options: dict[str, Any], cluster: str) -> None:
+def test_pausing_is_bit_exact(tmp_path: Path, pattern: str, options: dict[str, Any], cluster: str) -> None:
     settings = {"steps": 60, "dtype": "float64", "partition": "shuffle"}
     config = make_config(Regression("adamw"), pattern, cluster, {}, options, 24, 2, **settings)
     with open_cluster(config) as session:
@@ -96,7 +96,7 @@ def study(tmp_path_factory: pytest.TempPathFactory) -> Study:
 
 
 @pytest.mark.multiprocess
-def test_the_best_trial_is_what_its_command_trains(study: Study, tmp_path: Path) -> None:
+def test_the_printed_command_reproduces_the_best_trial(study: Study, tmp_path: Path) -> None:
     assert sorted(trial.steps for trial in study.searched) == [4] * 4 + [8] * 2 + [20] * 2
     assert study.best is not None
     assert [event.values["step"] for event in events_of(study.run_dir(study.best), "resumed")] == [4, 8]
@@ -111,7 +111,7 @@ def test_the_best_trial_is_what_its_command_trains(study: Study, tmp_path: Path)
 
 
 @pytest.mark.multiprocess
-def test_studies_that_cannot_be_joined_stay_as_they_are(study: Study, tmp_path: Path) -> None:
+def test_a_mismatched_or_damaged_study_is_rejected_and_unchanged(study: Study, tmp_path: Path) -> None:
     journal = (study.folder / JOURNAL).read_bytes()
     for asked, cause in [
         ({"task": "digits"}, "has task 'digits-mlp', but 'digits' was requested"),
@@ -134,7 +134,7 @@ def test_studies_that_cannot_be_joined_stay_as_they_are(study: Study, tmp_path: 
 
 
 @pytest.mark.multiprocess
-def test_a_moved_study_with_half_a_last_line_takes_more_trials(study: Study, tmp_path: Path) -> None:
+def test_a_moved_study_with_a_truncated_journal_can_be_extended(study: Study, tmp_path: Path) -> None:
     moved = shutil.copytree(study.folder, tmp_path / "moved")
     with (moved / JOURNAL).open("ab") as file:
         file.write(b'{"op_code":8,"wor')
@@ -155,7 +155,7 @@ def test_the_page_in_chromium(study: Study, tmp_path: Path) -> None:
         assert chromium.value("document.querySelectorAll('rect.importance').length") == 2
 
 
-#: The first process that comes to step 30 stands still there, and says who it is.
+#: The first process to reach step 30 stalls there and records its PID.
 STALLS = """
 import contextlib, os, time, torch
 from weft.tasks.digits import DigitsMLP
@@ -215,7 +215,7 @@ def test_two_launchers_and_a_kill_finish_each_trial_once(tmp_path: Path, victim:
 
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("signals", [1, 2])
-def test_it_goes_on_after_ctrl_c(tmp_path: Path, signals: int) -> None:
+def test_a_study_resumes_after_ctrl_c(tmp_path: Path, signals: int) -> None:
     class Stops(SearchWatcher):
         left = signals
 
@@ -301,7 +301,7 @@ def test_a_page_that_cannot_be_written_hides_no_result(tmp_path: Path, monkeypat
         ({"space": SPACE, "goal": "acuracy"}, "accuracy"),
     ],
 )
-def test_what_no_trial_could_do_leaves_nothing(tmp_path: Path, asked: dict[str, Any], cause: str) -> None:
+def test_an_invalid_study_leaves_no_folder(tmp_path: Path, asked: dict[str, Any], cause: str) -> None:
     with pytest.raises(ConfigError, match=cause):
         weft.tune("digits-mlp", study=tmp_path / "study", **asked)
     assert not (tmp_path / "study").exists()
@@ -322,7 +322,7 @@ def test_loss_and_bytes_are_those_of_a_comparison(tmp_path: Path) -> None:
 
 
 @pytest.mark.multiprocess
-def test_a_pruned_trial_goes_on_when_the_better_one_fails(tmp_path: Path) -> None:
+def test_a_pruned_trial_resumes_when_the_better_one_fails(tmp_path: Path) -> None:
     @dataclass
     class BreaksLate(DigitsMLP):
         def schedule(self, optimizer: Any, total_steps: int) -> Any:

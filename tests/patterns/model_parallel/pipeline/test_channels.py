@@ -1,4 +1,4 @@
-"""What runs and what does not; the order and the number of messages, against runs in any order."""
+"""Schedule validation, and the order and number of messages, compared with randomly interleaved executions."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def with_rows(lists: Program, *rows: str) -> Program:
 TWO = program("1f1b", 2, 2)
 
 
-def test_what_cannot_run_is_refused() -> None:
+def test_invalid_schedules_are_rejected() -> None:
     wrong = {
         (
             "0F0 0F1 0B0 0B1",
@@ -55,7 +55,7 @@ def test_what_cannot_run_is_refused() -> None:
             validate(with_rows(TWO, *rows))
 
 
-def test_lists_that_wait_for_one_another_are_refused() -> None:
+def test_a_deadlocking_schedule_is_rejected() -> None:
     with pytest.raises(
         ConfigError,
         match="deadlocks: rank 0 waits before 0B0 for 1B or I of micro-batch 0; rank 1 waits before 1F1 for 0F of micro-batch 1",
@@ -66,7 +66,7 @@ def test_lists_that_wait_for_one_another_are_refused() -> None:
 @pytest.mark.full
 @few_examples
 @given(programs(), st.randoms(use_true_random=False))
-def test_two_neighbours_swapped_run_if_and_only_if_any_order_says_so(lists: Program, rnd: random.Random) -> None:
+def test_validate_agrees_with_simulation_after_a_swap(lists: Program, rnd: random.Random) -> None:
     rows = [list(row) for row in lists.actions]
     row = rows[rnd.randrange(len(rows))]
     k = rnd.randrange(len(row) - 1)
@@ -82,7 +82,7 @@ def test_two_neighbours_swapped_run_if_and_only_if_any_order_says_so(lists: Prog
 
 @few_examples
 @given(programs())
-def test_both_sides_know_the_order_of_messages(lists: Program) -> None:
+def test_channel_order_matches_the_sends_and_receives(lists: Program) -> None:
     order = channel_order(lists)
     sent = Counter(action for actions in order.values() for action in actions)
     needed = [
@@ -132,8 +132,8 @@ def arrivals(lists: Program) -> dict[tuple[int, int], Arrivals]:
     }
 
 
-def test_messages_come_in_the_order_of_need_but_for_a_v() -> None:
-    """Down one arm of the V go outputs, down the other gradients, on one channel: one of them may come before its turn."""
+def test_messages_arrive_in_order_of_use_except_in_v_schedules() -> None:
+    """In a V schedule, activations and gradients share a channel, so one message may arrive before it is needed."""
     for name in ("gpipe", "1f1b", "interleaved-1f1b", "looped-bfs", "interleaved-zb"):
         for ranks in (3, 4, 7):
             assert all(a.overtaken == 0 for a in arrivals(program(name, ranks, 16)).values()), name
@@ -161,14 +161,17 @@ def test_the_issue_order_finishes_even_if_every_send_waits_for_its_receiver(list
         assert sum(map(len, orders)) < before, "deadlock"
 
 
-def test_messages_in_numbers() -> None:
+def test_message_counts_and_backlogs() -> None:
     assert arrivals(program("gpipe", 2, 8)) == {(0, 1): (8, 0, 8), (1, 0): (8, 0, 8)}
     assert arrivals(program("1f1b", 2, 8)) == {(0, 1): (8, 0, 2), (1, 0): (8, 0, 2)}
     assert arrivals(program("zbv", 1, 8)) == {}, "a V turns on the last rank, and one rank sends nothing"
 
 
 def runs(lists: Program, rnd: random.Random, last: int = -1) -> tuple[bool, Counter[tuple[int, int]]]:
-    """In an order that chance decides, rank ``last`` only when no other can: does it end, and what did channels hold at most."""
+    """Execute the actions in a random order, running rank ``last`` only when no other rank can run.
+
+    Return whether the program finishes, and the peak backlog of each channel.
+    """
     at = [0] * lists.ranks
     there: set[object] = set()
     held: Counter[tuple[int, int]] = Counter()

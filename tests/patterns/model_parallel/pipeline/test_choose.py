@@ -1,4 +1,4 @@
-"""Which schedule, and the sentence that says why."""
+"""The choice of a pipeline schedule, and its explanation."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def names(ranked: list[RankedSchedule]) -> set[str]:
     return {one.words for one in ranked}
 
 
-def test_all_that_are_possible_are_there_sorted() -> None:
+def test_all_feasible_schedules_are_ranked_by_step_time() -> None:
     ranked = rank_schedules(BLOCKS, 4, 16)
     assert len(ranked) == 2 + 3 + 3 + 4 + 2 == len(names(ranked))
     assert {one.schedule for one in ranked} == set(SCHEDULES)
@@ -47,7 +47,7 @@ def test_all_that_are_possible_are_there_sorted() -> None:
 
 
 @pytest.mark.full
-def test_free_links_take_away_the_bubble_and_slow_ones_the_messages() -> None:
+def test_fast_links_favor_zero_bubble_and_slow_links_favor_gpipe() -> None:
     quick, slow = best(rank_schedules(BLOCKS, 4, 12)), best(rank_schedules(BLOCKS, 4, 16, SLOW))
     assert quick.schedule.splits_backward
     assert quick.predicted.bubble < 0.05
@@ -55,7 +55,7 @@ def test_free_links_take_away_the_bubble_and_slow_ones_the_messages() -> None:
     assert slow.predicted.messages == 2 * 3 * 16
 
 
-def test_what_does_not_fit_comes_last_and_is_not_taken() -> None:
+def test_schedules_over_the_memory_limit_rank_last_and_are_not_chosen() -> None:
     ranked = rank_schedules(BLOCKS, 4, 16, SLOW, memory_bytes=1.2e9)
     fits = [one.fits for one in ranked]
     assert fits == sorted(fits, reverse=True)
@@ -71,7 +71,7 @@ def test_what_does_not_fit_comes_last_and_is_not_taken() -> None:
         best(rank_schedules(BLOCKS, 4, 16, memory_bytes=7e8, schedules=["1f1b", "gpipe"]))
 
 
-def test_memory_may_ask_for_another_cut() -> None:
+def test_a_memory_limit_can_change_the_partition() -> None:
     """1f1b holds 4 microbatches on rank 0 and one on rank 3, which can take blocks from it."""
     free = rank_schedules(BLOCKS, 4, 16, schedules=["1f1b"])[0]
     tight = rank_schedules(BLOCKS, 4, 16, schedules=["1f1b"], memory_bytes=1e9)[0]
@@ -82,7 +82,7 @@ def test_memory_may_ask_for_another_cut() -> None:
 
 
 @pytest.mark.full
-def test_of_equals_the_simpler_is_taken() -> None:
+def test_ties_go_to_the_simpler_schedule() -> None:
     """On one rank all schedules take the same time."""
     ranked = rank_schedules(BLOCKS, 1, 16)
     assert len({round(one.step_s, 9) for one in ranked}) == 1
@@ -95,7 +95,7 @@ def test_of_equals_the_simpler_is_taken() -> None:
     assert "is less than 5 % faster and more complex" in why(ranked)
 
 
-def test_the_sentence() -> None:
+def test_explanation_text() -> None:
     assert why(rank_schedules(BLOCKS, 4, 16, schedules=["1f1b"])) == "1f1b: step 3.42 s, bubble 16 %"
     assert (
         why(rank_schedules(BLOCKS, 4, 16, schedules=["1f1b", "looped-bfs", "zbv"], stages_per_rank=[1, 2]))
@@ -106,21 +106,21 @@ def test_the_sentence() -> None:
 
 
 @pytest.mark.full
-def test_few_cores_even_out_what_schedules_gain() -> None:
-    """Four ranks on one core: nobody waits for long, whatever the order."""
+def test_all_schedules_tie_on_one_core() -> None:
+    """Four ranks share one core, which stays busy under any schedule."""
     ranked = rank_schedules(BLOCKS, 4, 16, FREE, cores=1)
     assert {round(one.step_s, 6) for one in ranked} == {round(24 * 16 * 0.03, 6)}
     assert best(ranked).words == "1f1b"
 
 
 @pytest.mark.full
-def test_starting_an_action_costs_those_most_that_cut_most() -> None:
+def test_per_action_overhead_favors_one_stage_per_rank() -> None:
     taken = best(rank_schedules(BLOCKS, 4, 16, action_s=0.02))
     assert taken.stages_per_rank == 1
 
 
-def test_the_first_stage_waits_for_no_gradient_of_its_input() -> None:
-    """Its backward is computed whole, and where the schedule has that of the weights."""
+def test_the_first_stage_computes_no_input_gradient() -> None:
+    """Its backward pass is not split, and runs in the slot of the weight gradient."""
     block = Cost(forward_s=1.0, input_gradient_s=1.0, weight_gradient_s=1.0, split_s=0.5)
     (zb,) = rank_schedules([block] * 4, 2, 8, schedules=["interleaved-zb"], stages_per_rank=[1])
     assert zb.predicted.busy_s == (8 * 2 * 3.0, 8 * 2 * 3.5)
@@ -129,7 +129,7 @@ def test_the_first_stage_waits_for_no_gradient_of_its_input() -> None:
     assert all(span.end_s == span.start_s for span in spans)
 
 
-def test_refusals() -> None:
+def test_impossible_requests_are_rejected() -> None:
     with pytest.raises(ConfigError, match="3 parts .* cannot fill 4 stages. Use at most 3 ranks"):
         rank_schedules(BLOCKS[:3], 4, 16)
     with pytest.raises(

@@ -231,7 +231,7 @@ def few_passes(monkeypatch):
     torch.manual_seed(0)
 
 
-def run_apart(task, model, facts, stages, batch):
+def run_stages_separately(task, model, facts, stages, batch):
     """Run each stage on a model of its own, as workers do. Return the loss and the summed gradients."""
     passes = []
     received = None
@@ -271,7 +271,7 @@ def test_every_valid_split_equals_plain_pytorch(middle):
     expected = (loss, {name: p.grad for name, p in plain.named_parameters() if p.grad is not None})
     end = len(facts.items)
     for stages in [[range(k, k + 1) for k in range(end)], *([range(k), range(k, end)] for k in range(1, end))]:
-        torch.testing.assert_close(run_apart(task, model, facts, stages, data[20:27]), expected)
+        torch.testing.assert_close(run_stages_separately(task, model, facts, stages, data[20:27]), expected)
 
 
 @pytest.mark.ci
@@ -289,7 +289,7 @@ def test_the_facts_of_an_abridged_model_hold_for_the_full_model():
     abridged = copy.deepcopy(model)
     Abridgement(abridged, {"blocks.2": "blocks.1", "blocks.3": "blocks.1"}).apply()
     facts = learn(task, abridged, batch, batch)
-    loss, _ = run_apart(task, model, facts, [range(k, k + 1) for k in range(6)], batch)
+    loss, _ = run_stages_separately(task, model, facts, [range(k, k + 1) for k in range(6)], batch)
     torch.testing.assert_close(loss, task.loss(model, batch))
 
 
@@ -324,7 +324,7 @@ def test_a_write_to_a_parameter_reaches_all_stages_or_is_rejected(clamp):
     facts = learn(task, task.model(), batch, batch)
     model = task.model()
     model.end.bias.data.fill_(20)
-    loss, _ = run_apart(task, model, facts, [range(2), range(2, 4)], batch)
+    loss, _ = run_stages_separately(task, model, facts, [range(2), range(2, 4)], batch)
     torch.testing.assert_close(loss, task.loss(model, batch))
     with pytest.raises(TaskError, match=r"writes to parameter 'first\.bias'"):
         learn(Wired(late), Net(late), batch, batch)
@@ -342,7 +342,7 @@ def test_a_path_that_the_trace_missed_is_an_error():
     data = task.data()[0]
     facts = learn(task, task.model(), data[:5], data[:2])
     with pytest.raises(TaskError, match="add needs a tensor that this stage does not have"):
-        run_apart(task, task.model(), facts, [range(2), range(2, 4)], data[:7])
+        run_stages_separately(task, task.model(), facts, [range(2), range(2, 4)], data[:7])
 
 
 @pytest.mark.multiprocess

@@ -1,4 +1,4 @@
-"""Cuts, against all cuts there are."""
+"""Partitions of blocks into stages, compared with brute force."""
 
 from __future__ import annotations
 
@@ -68,9 +68,7 @@ def partitioned(blocks: Sequence[Cost], ranks: Sequence[int], **options: Any) ->
 
 @few_examples
 @given(st.lists(blocks_of, min_size=1, max_size=9), st.data())
-def test_one_stage_on_a_rank_is_as_quick_as_any_cut_then_sends_least_then_holds_least(
-    blocks: list[Cost], data: st.DataObject
-) -> None:
+def test_one_stage_per_rank_minimizes_time_then_bytes_then_memory(blocks: list[Cost], data: st.DataObject) -> None:
     stages = data.draw(st.integers(1, len(blocks)))
     held = data.draw(st.lists(st.integers(1, 4), min_size=stages, max_size=stages))
     found = partitioned(blocks, range(stages), in_flight=held)
@@ -81,7 +79,7 @@ def test_one_stage_on_a_rank_is_as_quick_as_any_cut_then_sends_least_then_holds_
 
 @few_examples
 @given(st.lists(blocks_of, min_size=2, max_size=8), st.data(), st.floats(5, 60))
-def test_one_stage_on_a_rank_within_memory_is_as_quick_as_any_that_fits(
+def test_one_stage_per_rank_is_fastest_within_the_memory_limit(
     blocks: list[Cost], data: st.DataObject, allowed: float
 ) -> None:
     stages = data.draw(st.integers(1, len(blocks)))
@@ -103,7 +101,7 @@ def test_one_stage_on_a_rank_within_memory_is_as_quick_as_any_that_fits(
     st.lists(blocks_of, min_size=6, max_size=10),
     st.sampled_from([("looped", 2, 2), ("looped", 3, 2), ("looped", 2, 3), ("v", 2, 2), ("v", 3, 2), ("v", 1, 2)]),
 )
-def test_several_stages_on_a_rank_have_the_quickest_pace_if_microbatches_are_many(
+def test_several_stages_per_rank_are_optimal_for_many_microbatches(
     blocks: list[Cost], shape: tuple[Any, int, int]
 ) -> None:
     ranks = place(*shape)
@@ -124,7 +122,7 @@ def test_several_stages_on_a_rank_have_the_quickest_pace_if_microbatches_are_man
 def test_several_stages_on_a_rank_within_memory(
     blocks: list[Cost], shape: tuple[Any, int, int], allowed: float
 ) -> None:
-    """Moving cuts does not always find the quickest; what it finds fits."""
+    """Moving stage boundaries does not always find the fastest partition, but its result fits in memory."""
     ranks = place(*shape)
     fit = [w for cut in all_cuts(blocks, 4) if max((w := measured(blocks, cut, ranks))["memory"]) <= allowed]
     if not fit:
@@ -142,7 +140,7 @@ def test_several_stages_on_a_rank_within_memory(
         assert found == partitioned(blocks, ranks)
 
 
-def test_a_head_that_costs_as_three_blocks() -> None:
+def test_partition_balances_a_head_that_costs_three_blocks() -> None:
     head = Cost(forward_s=3, input_gradient_s=3, weight_gradient_s=3)
     embedding = Cost(forward_s=0.1, input_gradient_s=0, weight_gradient_s=0.1)
     found = partitioned([embedding, *even(12), head], range(4))
@@ -159,14 +157,14 @@ def test_a_v_sends_nothing_where_it_turns() -> None:
     assert partitioned(even(8, output_bytes=5), place("looped", 2, 2))["bytes"] == 3 * 2 * 5
 
 
-def test_narrow_places_are_cut_first() -> None:
+def test_boundaries_prefer_small_activations() -> None:
     wide, narrow = even(1, output_bytes=9)[0], even(1, output_bytes=1)[0]
     found = partitioned([wide, narrow, wide, wide, wide], range(2))
     assert [len(stage) for stage in found["stages"]] == [2, 3]
     assert found["bytes"] == 2
 
 
-def test_refusals() -> None:
+def test_invalid_partition_requests_are_rejected() -> None:
     with pytest.raises(
         ConfigError,
         match=r"3 parts .* cannot fill 4 stages. Use at most 3 ranks, or more and smaller blocks",
@@ -187,8 +185,8 @@ def test_refusals() -> None:
         partitioned(even(8), range(2), in_flight=[3])
 
 
-def test_memory_goes_before_bytes() -> None:
-    """The block in the middle takes no time: it may lie on either side, but for its memory."""
+def test_memory_limit_takes_priority_over_communication() -> None:
+    """The middle block takes no time, so only its memory restricts which stage can hold it."""
     one, light = {"input_gradient_s": 0, "weight_gradient_s": 0}, {"forward_s": 0, "input_gradient_s": 0}
     blocks = [
         Cost(forward_s=1, state_bytes=5, output_bytes=9, **one),
@@ -200,8 +198,8 @@ def test_memory_goes_before_bytes() -> None:
 
 
 @pytest.mark.parametrize("shape", [("looped", 2, 2), ("v", 2, 2)])
-def test_cuts_are_moved_until_memory_suffices(shape: tuple[Any, int, int]) -> None:
-    """The embedding's state makes rank 0 the fuller one; it gives a block away, and no more than that."""
+def test_boundaries_move_until_the_stages_fit_in_memory(shape: tuple[Any, int, int]) -> None:
+    """The embedding's state makes rank 0 use more memory, so it gives up exactly one block."""
     blocks = [*even(1, state_bytes=4), *even(7, state_bytes=1)]
     ranks = place(*shape)
     assert max(partitioned(blocks, ranks)["memory"]) == 7

@@ -1,4 +1,4 @@
-"""Which pipeline a run takes: by its link, within its memory, settled once. Pure: links and seconds are told."""
+"""A run chooses its pipeline schedule once, from link speed and memory. Speeds and timings are given, not measured."""
 
 from __future__ import annotations
 
@@ -35,14 +35,14 @@ SCHEDULES = {QUICK: "interleaved-1f1b", SLOW: "1f1b"}  # of two workers, by the 
 
 
 class Hosts:
-    """Of a session, all that is asked of it here."""
+    """A stub session that provides only ``hosts``."""
 
     def __init__(self, *hosts: tuple[int, ...]) -> None:
         self.hosts = hosts
 
 
 class Measuring:
-    """Stands for temporary workers; ``speeds``: of each pair, else ``speed``."""
+    """A stub for the temporary workers that measure links. ``speeds`` overrides ``speed`` for single pairs."""
 
     def __init__(self, speed: LinkSpeed, speeds: dict[tuple[int, int], LinkSpeed] | None = None) -> None:
         self.speed, self.speeds, self.orders = speed, speeds or {}, list[MeasureRequest]()
@@ -57,7 +57,7 @@ class Measuring:
 
 
 def config_of(workers: int, pattern: str = "pipeline", **options: Any) -> Config:
-    slow = [throttle(rank, 400_000).to_dict() for rank in range(workers)]  # a link that may be anything
+    slow = [throttle(rank, 400_000).to_dict() for rank in range(workers)]  # a link of unknown speed
     return Config(
         task=TaskRef("none"), pattern=pattern, pattern_options=options, workers=workers, batch=24, faults=slow
     )
@@ -73,7 +73,7 @@ def resolved(
 
 
 def taken(found: Resolved) -> tuple[str, tuple[range, ...]]:
-    """By what driver and workers ask."""
+    """Return the schedule and the stages, as the driver and the workers look them up."""
     assert isinstance(found.pattern, Pipeline | Mesh)
     chosen = found.pattern.chosen(found.facts, found.config.workers)
     assert chosen is not None
@@ -84,7 +84,7 @@ def taken(found: Resolved) -> tuple[str, tuple[range, ...]]:
 
 
 @pytest.mark.full
-def test_it_is_measured_only_where_the_choice_depends_on_it() -> None:
+def test_links_are_measured_only_if_the_choice_depends_on_them() -> None:
     facts = facts_of(microbatches=8)
     near, far = msgspec.structs.replace(config_of(2), faults=[]), config_of(2)
     assert Pipeline().placement.links_to_measure(facts, near) == {}
@@ -118,8 +118,8 @@ def test_the_schedule_is_the_best_for_the_link_that_was_measured(
     assert "measured" in found.pattern.resolver.choices(found.facts, found.config, "tcp")["schedule"]
 
 
-def test_the_slowest_of_the_links_between_two_places_counts(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Copies of a pipeline go step by step together."""
+def test_the_slowest_link_between_two_stages_decides(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The replicas of a pipeline run in lockstep."""
     config = config_of(4, "mesh", data=2, pipeline=2)
     disjoint = Hosts((0,), (1,), (2,), (3,))
     measuring = Measuring(QUICK, {(2, 3): SLOW})
@@ -130,7 +130,7 @@ def test_the_slowest_of_the_links_between_two_places_counts(monkeypatch: pytest.
     assert taken(found)[0] == SCHEDULES[SLOW]
 
 
-def test_of_pairs_on_the_same_hosts_one_is_measured() -> None:
+def test_one_pair_is_measured_per_pair_of_hosts() -> None:
     neighbours = {"0-1": [(0, 2), (1, 3)], "1-2": [(2, 4), (3, 5)]}
     assert representative_pairs(neighbours, [(0, 1), (2, 3, 4, 5)]) == {
         (0, 2): (0, 2),
@@ -141,7 +141,7 @@ def test_of_pairs_on_the_same_hosts_one_is_measured() -> None:
     assert set(representative_pairs(neighbours, []).values()) == {(0, 2)}
 
 
-def test_what_is_not_measured_is_settled_too(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_choice_for_an_unmeasured_link_is_also_recorded(monkeypatch: pytest.MonkeyPatch) -> None:
     config, measuring = msgspec.structs.replace(config_of(2), faults=[]), Measuring(SLOW)
     found = resolved(monkeypatch, config, facts_of(microbatches=8), measuring, transport="shm")
     assert not measuring.orders
@@ -152,10 +152,10 @@ def test_what_is_not_measured_is_settled_too(monkeypatch: pytest.MonkeyPatch) ->
     assert "assumed" in found.config.measured.pipeline.why
 
 
-# -- once
+# -- resume
 
 
-def test_a_resume_keeps_the_pipeline_whatever_the_link_and_the_blocks_take_now(
+def test_resume_keeps_the_pipeline_despite_new_link_and_block_timings(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     before = resolved(monkeypatch, config_of(2), facts_of(microbatches=8), Measuring(SLOW))
@@ -183,7 +183,7 @@ def test_a_resume_keeps_the_pipeline_whatever_the_link_and_the_blocks_take_now(
         ]
     ),
 )
-def test_another_layout_of_as_many_workers_is_measured_and_chosen_anew(
+def test_another_layout_of_the_same_world_size_is_measured_again(
     monkeypatch: pytest.MonkeyPatch, before: dict[str, int], after: dict[str, int]
 ) -> None:
     facts = facts_of(microbatches=8, share_s=8.0)  # long enough for more stages to pay on a fast link
@@ -205,14 +205,14 @@ def test_microbatches_grow_with_the_size_up_to_four_per_worker() -> None:
         assert worthwhile_microbatches(facts, config, Pipeline().layout(2), chunks) == expected
 
 
-def test_over_another_transport_it_is_chosen_anew(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_another_transport_triggers_a_new_choice(monkeypatch: pytest.MonkeyPatch) -> None:
     facts = facts_of(microbatches=8)
     was = resolved(monkeypatch, config_of(2), facts, Measuring(QUICK))
     now = resolved(monkeypatch, was.config, facts, Measuring(SLOW), transport="gloo")
     assert (taken(was)[0], taken(now)[0]) == (SCHEDULES[QUICK], SCHEDULES[SLOW])
 
 
-def test_but_what_a_codec_holds_back_is_of_these_cuts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compression_keeps_the_stages_on_another_transport(monkeypatch: pytest.MonkeyPatch) -> None:
     facts, options = facts_of(microbatches=8), {"data": 2, "pipeline": 2, "compress": "int8"}
     was = resolved(monkeypatch, config_of(4, "mesh", **options), facts, Measuring(QUICK))
     measuring = Measuring(SLOW)
@@ -223,7 +223,7 @@ def test_but_what_a_codec_holds_back_is_of_these_cuts(monkeypatch: pytest.Monkey
     assert taken(again) == taken(was)
 
 
-def test_where_nothing_has_to_be_measured_another_layout_forgets_the_old(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_new_layout_discards_old_link_measurements(monkeypatch: pytest.MonkeyPatch) -> None:
     facts = facts_of(microbatches=8)
     was = resolved(monkeypatch, config_of(4, "mesh", pipeline=4), facts, Measuring(QUICK))
     after = {"pipeline": 4, "schedule": "gpipe"}
@@ -244,7 +244,7 @@ def test_the_config_of_an_older_run_still_resumes(
     assert taken(found)[0] == SCHEDULES[SLOW]
 
 
-def test_what_is_no_pipeline_settles_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_pattern_without_a_pipeline_records_no_choice(monkeypatch: pytest.MonkeyPatch) -> None:
     measuring = Measuring(QUICK)
     found = resolved(monkeypatch, config_of(2, "sharded"), facts_of(), measuring)
     assert (found.config.measured, found.new_measurements, measuring.orders) == (None, None, [])
@@ -254,7 +254,7 @@ def test_what_is_no_pipeline_settles_nothing(monkeypatch: pytest.MonkeyPatch) ->
 
 
 def taken_bytes(facts: Facts, workers: int) -> float:
-    """Of the fullest worker: parameters, gradients and AdamW's two moments of its blocks, and its activations at the peak."""
+    """Return the largest memory use of any worker: parameters, gradients, AdamW's two moments and peak activations."""
     chosen = choose(facts, PipelineOptions(), workers)
     state = [0.0] * workers
     for stage, items in enumerate(chosen.stages):
@@ -263,7 +263,7 @@ def taken_bytes(facts: Facts, workers: int) -> float:
 
 
 @pytest.mark.parametrize("per_host", [2, 4])
-def test_it_is_the_quickest_within_the_memory_of_a_host(per_host: int) -> None:
+def test_the_choice_respects_the_memory_of_a_host(per_host: int) -> None:
     slow = {"between_hosts": True, "output_bytes": 8 * MB}  # where it is better to send less, and hold more
     free = facts_of(microbatches=8, per_host=per_host, activation_bytes=1600 * MB, **slow)
     most = taken_bytes(free, 2)
@@ -284,7 +284,7 @@ def test_workers_that_share_a_core_have_no_bubbles_to_fill() -> None:
     assert choose(facts_of(microbatches=8), PipelineOptions(), 2).program.schedule == "interleaved-1f1b"
 
 
-def test_where_nothing_fits_it_is_what_comes_nearest_and_says_so() -> None:
+def test_if_nothing_fits_the_closest_schedule_is_chosen_and_reported() -> None:
     chosen = choose(facts_of(microbatches=8, memory_left=MB), PipelineOptions(), 2)
     assert "closest to the limit of 262 kB per worker" in chosen.why
     known = ScheduleInputs(facts_of(microbatches=8), PipelineOptions())
@@ -298,8 +298,8 @@ def test_between_hosts_a_slower_link_is_assumed() -> None:
     assert ScheduleInputs(msgspec.structs.replace(facts, between_hosts=True), PipelineOptions()).speed == GIGABIT
 
 
-def test_a_choice_is_of_frozen_facts() -> None:
-    """The same for the driver and each worker: of equal facts, however they came."""
+def test_the_choice_survives_serialization_of_the_facts() -> None:
+    """The driver and every worker make the same choice from equal facts, however they received them."""
     facts = facts_of(microbatches=8)
     sent = msgspec.convert(msgspec.to_builtins(facts), Facts, strict=False)
     settled = Pipeline().placement.choose(facts, 2, None)
@@ -308,7 +308,7 @@ def test_a_choice_is_of_frozen_facts() -> None:
     assert choose(back, PipelineOptions(), 2) == choose(settled, PipelineOptions(), 2)
 
 
-def test_a_stage_held_by_two_workers_takes_and_holds_less_on_each() -> None:
+def test_tensor_parallelism_reduces_the_time_and_memory_of_a_stage() -> None:
     facts = facts_of(microbatches=8, tensor=2, activation_bytes=1600 * MB)
     assert facts.tensor is not None
     whole, halved = ScheduleInputs(facts, PipelineOptions()), ScheduleInputs(facts, PipelineOptions(tensor=2))
@@ -319,7 +319,7 @@ def test_a_stage_held_by_two_workers_takes_and_holds_less_on_each() -> None:
     for one, other, state in zip(whole.costs, halved.costs, whole.state, strict=True):
         assert other.seconds == pytest.approx(computed * one.seconds)
         assert other.activation_bytes == pytest.approx(kept * one.activation_bytes)
-        assert other.output_bytes == one.output_bytes  # what passes from stage to stage is whole
+        assert other.output_bytes == one.output_bytes  # stage outputs are not sharded
         assert other.state_bytes < state
     held = [choose(facts, PipelineOptions("1f1b", tensor=degree), 2).activation_bytes for degree in (1, 2)]
     assert held[1] == pytest.approx([kept * nbytes for nbytes in held[0]])

@@ -1,4 +1,4 @@
-"""Programs: they run, each action is there once, and they hold and bubble as their papers say."""
+"""Schedule programs are valid, contain each action once, and match the memory use and bubbles of their papers."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def test_the_backward_is_split_only_where_the_table_says_so(lists: Program) -> N
 
 @pytest.mark.parametrize(("ranks", "rounds"), [(1, 2), (2, 5), (3, 3), (8, 2)])
 def test_bubbles_are_those_of_the_papers(ranks: int, rounds: int) -> None:
-    """In seconds that a step takes beyond computing; a rank's F, I and W take 1 each."""
+    """The bubble is the step time minus the compute time, in seconds. A rank's F, I and W take 1 s each."""
     expected = {
         "gpipe": lambda v: 3 * (ranks - 1),
         "1f1b": lambda v: 3 * (ranks - 1),
@@ -61,7 +61,7 @@ def test_bubbles_are_those_of_the_papers(ranks: int, rounds: int) -> None:
 
 @few_examples
 @given(st.integers(1, 8), st.integers(1, 30))
-def test_what_stages_hold(ranks: int, microbatches: int) -> None:
+def test_in_flight_microbatches_per_stage(ranks: int, microbatches: int) -> None:
     assert in_flight(program("gpipe", ranks, microbatches)) == (microbatches,) * ranks
     assert in_flight(program("1f1b", ranks, microbatches)) == tuple(
         min(ranks - rank, microbatches) for rank in range(ranks)
@@ -94,7 +94,7 @@ def test_names_are_ours_or_those_of_torch() -> None:
         find("zvb")
 
 
-def test_from_how_many_microbatches_on_it_is_full() -> None:
+def test_minimum_microbatches_that_fill_each_schedule() -> None:
     assert {s.name: max(4, s.whole(4, 1)) for s in SCHEDULES} == {
         "1f1b": 4,
         "gpipe": 4,
@@ -106,7 +106,7 @@ def test_from_how_many_microbatches_on_it_is_full() -> None:
     }
 
 
-def test_refusals() -> None:
+def test_invalid_stage_and_microbatch_counts_are_rejected() -> None:
     with pytest.raises(
         ConfigError,
         match="zbv needs 2 stages per rank, not 3. Change the number of stages, or choose interl.* or interleaved-zb",

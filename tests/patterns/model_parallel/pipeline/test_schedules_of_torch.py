@@ -1,7 +1,8 @@
-"""Our lists against those of torch.distributed.pipelining, action for action.
+"""Weft's schedules compared with those of torch.distributed.pipelining, action by action.
 
-torch's objects are built as its users build them, with stages that compute nothing. GPipe and 1F1B are read from what they run: the
-list that torch's 1F1B tells (`_get_pipeline_order`) counts the last rank's microbatches from one, what it runs does not.
+The torch schedules are built as users build them, with stages that compute nothing. GPipe and 1F1B are recorded while
+they run, because the order that torch's 1F1B reports (`_get_pipeline_order`) numbers the last rank's microbatches from
+one, unlike the order that it executes.
 """
 
 from __future__ import annotations
@@ -80,7 +81,7 @@ def listed_by_torch(schedule: Schedule, ranks: int, microbatches: int, per_rank:
 
 
 def plain(actions: Iterable[Any]) -> Iterable[Action]:
-    """Without bubbles; pairs of a forward and a backward one after the other."""
+    """Yield the actions without bubbles, flattening each overlapped forward/backward pair."""
     for action in actions:
         if action is not None and action.sub_actions:
             yield from plain(action.sub_actions)
@@ -90,7 +91,7 @@ def plain(actions: Iterable[Any]) -> Iterable[Action]:
 
 @pytest.mark.full
 @pytest.mark.parametrize("schedule", SINGLE, ids=lambda s: s.name)
-def test_one_stage_on_a_rank(schedule: Schedule, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_single_stage_schedules_match_torch(schedule: Schedule, monkeypatch: pytest.MonkeyPatch) -> None:
     for ranks in RANKS:
         for microbatches in MICROBATCHES:
             if schedule.name == "1f1b" and microbatches < ranks:
@@ -102,7 +103,7 @@ def test_one_stage_on_a_rank(schedule: Schedule, monkeypatch: pytest.MonkeyPatch
 
 @pytest.mark.full
 @pytest.mark.parametrize("schedule", MULTI, ids=lambda s: s.name)
-def test_several_stages_on_a_rank(schedule: Schedule) -> None:
+def test_multi_stage_schedules_match_torch(schedule: Schedule) -> None:
     compared, refused = 0, set()
     for ranks in RANKS:
         for microbatches in MICROBATCHES:
@@ -116,7 +117,8 @@ def test_several_stages_on_a_rank(schedule: Schedule) -> None:
                 compared += 1
                 assert [list(row) for row in ours.actions] == expected, (ranks, microbatches, per_rank)
     assert compared > 50
-    # Where torch refuses, ours is its list for a number of microbatches that torch takes, without those that are too many.
+    # If torch rejects a microbatch count, Weft takes the schedule for a larger count and drops the extra
+    # microbatches.
     assert all(schedule.whole(ranks, m) > m for ranks, m in refused), refused
 
 

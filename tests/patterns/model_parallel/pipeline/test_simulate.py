@@ -1,4 +1,4 @@
-"""The clock: closed forms, lower bounds, work that is neither lost nor done twice, and a slower clock that comes to the same."""
+"""The pipeline simulator compared with closed forms, lower bounds, conservation of work and a naive simulator."""
 
 from __future__ import annotations
 
@@ -64,8 +64,11 @@ def test_gpipe_and_1f1b_bubble_as_in_closed_form(ranks: int, microbatches: int, 
         assert found.step_s == pytest.approx((microbatches + ranks - 1) * (f + i + w))
 
 
-def test_bubbles_of_earlier_trials() -> None:
-    """4 ranks, 16 microbatches, F = I = W: free links, and hops of 0.3 of a rank's forward. In percent."""
+def test_bubbles_match_recorded_values() -> None:
+    """Bubbles in percent for 4 ranks, 16 microbatches and F = I = W.
+
+    Links are free, or a hop takes 0.3 of a rank's forward pass.
+    """
     free = {"gpipe": 15.8, "1f1b": 15.8, "looped-bfs": 8.6, "interleaved-1f1b": 8.6}
     free |= {"interleaved-zb": 3.0, "zbv": 3.0, "dualpipe-v": 3.0}
     hops = {"gpipe": 18.4, "1f1b": 26.6, "looped-bfs": 11.6, "interleaved-1f1b": 15.3}
@@ -81,7 +84,7 @@ def test_bubbles_of_earlier_trials() -> None:
 
 @pytest.mark.full
 @given(programs(), randoms, links)
-def test_a_step_takes_no_less_than_it_must_and_no_more_than_one_after_the_other(
+def test_step_time_is_between_the_critical_path_and_serial_execution(
     lists: Program, rnd: random.Random, link: LinkSpeed
 ) -> None:
     costs = any_costs(lists, rnd)
@@ -110,7 +113,7 @@ def sent_bytes(lists: Program, costs: list[Cost]) -> list[float]:
 
 @pytest.mark.full
 @given(programs(), randoms, links, st.sampled_from([1.0, 1.5, 2.0, math.inf]))
-def test_ranks_compute_their_lists_in_order_and_after_their_inputs(
+def test_ranks_run_their_actions_in_order_and_after_their_inputs(
     lists: Program, rnd: random.Random, link: LinkSpeed, cores: float
 ) -> None:
     costs = any_costs(lists, rnd)
@@ -129,8 +132,8 @@ def test_ranks_compute_their_lists_in_order_and_after_their_inputs(
 
 @few_examples
 @given(programs(), randoms, links)
-def test_a_plain_clock_tells_the_same(lists: Program, rnd: random.Random, link: LinkSpeed) -> None:
-    """Each end is that of what it waits for: repeated until nothing changes."""
+def test_matches_a_naive_simulator(lists: Program, rnd: random.Random, link: LinkSpeed) -> None:
+    """The reference recomputes each action's end time from its dependencies until nothing changes."""
     costs = any_costs(lists, rnd)
     ends: dict[Action, float] = {}
     arrived: dict[Any, float] = {}
@@ -165,7 +168,7 @@ def test_a_plain_clock_tells_the_same(lists: Program, rnd: random.Random, link: 
 
 @pytest.mark.full
 @given(programs(), randoms, links)
-def test_slower_is_never_quicker(lists: Program, rnd: random.Random, link: LinkSpeed) -> None:
+def test_slower_resources_never_shorten_a_step(lists: Program, rnd: random.Random, link: LinkSpeed) -> None:
     costs = any_costs(lists, rnd)
     step_s = simulate(lists, [costs], link).step_s
     worse = [
@@ -182,9 +185,7 @@ def test_slower_is_never_quicker(lists: Program, rnd: random.Random, link: LinkS
 @pytest.mark.full
 @few_examples
 @given(programs(), randoms, st.sampled_from([1.0, 1.5, 2.0, 3.0]))
-def test_shared_cores_do_all_the_work_and_never_idle_while_there_is_some(
-    lists: Program, rnd: random.Random, cores: float
-) -> None:
+def test_shared_cores_conserve_work_and_never_all_idle(lists: Program, rnd: random.Random, cores: float) -> None:
     """With free links some rank can always compute: one core is busy from beginning to end."""
     costs = any_costs(lists, rnd)
     work = sum(seconds_of(a, costs) for row in lists.actions for a in row)
@@ -224,7 +225,7 @@ def test_memory_and_messages_are_counted(lists: Program, rnd: random.Random) -> 
         assert max(each) <= peak_activations(lists, [costs])[rank] <= sum(each)
 
 
-def test_refusals() -> None:
+def test_invalid_simulation_inputs_are_rejected() -> None:
     lists, costs = program("gpipe", 2, 2), [even_costs(1)] * 2
     with pytest.raises(ConfigError, match=r"one cost per stage \(2\), but got 1"):
         simulate(lists, [costs[:1]])

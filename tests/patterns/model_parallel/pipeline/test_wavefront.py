@@ -1,4 +1,4 @@
-"""Programs of time chunks: they run, each stage goes through time and back, and take as long as the closed form and the bound say."""
+"""Schedules over time chunks are valid, visit the chunks forward and then backward, and meet their time bounds."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ ONE = Cost(forward_s=1.0, input_gradient_s=1.0, weight_gradient_s=1.0, output_by
 
 @few_examples
 @given(st.sampled_from(WHOLE), st.integers(1, 5), st.integers(1, 6), st.integers(1, 5), st.integers(1, 3))
-def test_all_run_and_go_through_time_and_back(schedule, ranks: int, microbatches: int, chunks: int, v: int) -> None:
+def test_chunks_run_forward_then_in_reverse(schedule, ranks: int, microbatches: int, chunks: int, v: int) -> None:
     if not schedule.takes(v):
         v = schedule.least_stages
     lists = program(schedule, ranks, microbatches, v, chunks)
@@ -45,7 +45,7 @@ def test_all_run_and_go_through_time_and_back(schedule, ranks: int, microbatches
     )
 
 
-def test_a_chunk_before_its_state_is_no_program() -> None:
+def test_a_chunk_scheduled_before_its_state_is_rejected() -> None:
     lists = program("1f1b", 2, 1, chunks=2)
     row = lists.actions[0]
     for at, says in (
@@ -61,8 +61,8 @@ def test_a_chunk_before_its_state_is_no_program() -> None:
 @pytest.mark.full
 @few_examples
 @given(st.integers(1, 6), st.integers(1, 6), st.integers(1, 6))
-def test_steps_as_in_closed_form(ranks: int, microbatches: int, chunks: int) -> None:
-    """As with so many more microbatches: ranks - 1 pieces are waited for at each end."""
+def test_step_time_matches_the_closed_form(ranks: int, microbatches: int, chunks: int) -> None:
+    """Chunks act like extra microbatches: the bubble at each end is ranks - 1 chunks long."""
     for name in ("gpipe", "1f1b"):
         found = simulate(program(name, ranks, microbatches, chunks=chunks), in_equal_chunks([ONE] * ranks, chunks))
         pieces = microbatches * chunks
@@ -74,7 +74,7 @@ def test_steps_as_in_closed_form(ranks: int, microbatches: int, chunks: int) -> 
 
 @few_examples
 @given(st.integers(1, 6), st.integers(1, 6), st.integers(1, 4))
-def test_the_bound_of_alike_chunks_and_blocks(blocks: int, chunks: int, microbatches: int) -> None:
+def test_lower_bound_for_equal_chunks_and_blocks(blocks: int, chunks: int, microbatches: int) -> None:
     costs = by_chunk([ONE] * blocks, [[1 / chunks] * chunks] * blocks)
     assert sequential_s(costs, microbatches) == pytest.approx(3 * (microbatches * chunks + blocks - 1) / chunks)
 
@@ -98,8 +98,11 @@ def test_no_program_is_quicker_than_the_bound(times, microbatches: int, chunks: 
         assert found.step_s >= sequential_s(costs, microbatches) - 1e-9
 
 
-def test_the_choice_knows_of_chunks() -> None:
-    """One micro-batch of four layers: only chunks let them work at once; none that splits the backward is among the schedules."""
+def test_schedule_ranking_accounts_for_chunks() -> None:
+    """With one micro-batch, four layers can overlap only through chunks.
+
+    Schedules that split the backward pass are excluded.
+    """
     whole = rank_schedules([ONE] * 4, 2, 1, schedules=["1f1b"])
     found = rank_schedules([ONE] * 4, 2, 1, shares=[[0.25] * 4] * 4)
     assert found[0].step_s < 0.7 * whole[0].step_s

@@ -1,7 +1,8 @@
-"""What torch computes of a tensor in parts is what it computes of the whole, or it says that it cannot: numbers, and gradients.
+"""An operation on a sharded DTensor gives the same values and gradients as on the full tensor, or raises.
 
-Two workers with a half each, over a dim that the operation goes along and over one that it does not. torch 2.13 by itself is wrong without a word for
-some of these; ``dtensor_patches`` corrects them. An operation that a user's code may well call between two layers, or in a loss, belongs here.
+Two workers hold half each, sharded along the operation's dim and along another dim. Unpatched torch 2.13 is silently
+wrong for some of these operations, and ``dtensor_patches`` corrects them. Add any operation that user code is likely to
+call between two layers or in a loss.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ pytestmark = [pytest.mark.multiprocess, pytest.mark.skipif(supported() is not No
 SHAPE = (2, 4, 4)
 Op = Callable[[Tensor], Tensor]
 
-#: Along a dim, given by its number from the front and from the end.
+#: Operations along a dim, which is given as a positive and as a negative index.
 ALONG: dict[str, Callable[[Tensor, int], Any]] = {
     name: lambda x, d, name=name: getattr(x, name)(dim=d)
     for name in (
@@ -85,7 +86,7 @@ OPS: dict[str, Op] = {
     "write to the last dim": lambda x: written(x, ..., 0),
     "write to a piece": lambda x: written(x, slice(None), slice(1, 3)),
     "std of all": lambda x: x.std(),
-    # sums that are still to be made, and then
+    # operations on partial sums that are not yet reduced
     "a sum, plus one": lambda x: x.sum(-1) + 1,
     "one minus a sum": lambda x: 1 - x.sum(-1),
     "a sum, plus numbers": lambda x: x.sum(-1) + ones(2, 4),
@@ -117,7 +118,7 @@ OPS: dict[str, Op] = {
 }
 OPS |= {f"{name} along {d}": lambda x, op=op, d=d: op(x, d) for name, op in ALONG.items() for d in (1, 2, -1, -2)}
 
-#: What torch computes rightly, or we make it: these may not say that they cannot.
+#: Operations that must not raise, because torch or the patches compute them correctly.
 COMPUTED = [
     *(f"{name} along {d}" for name in ("cumsum", "softmax", "sum", "any", "index_select", "cat", "cat to nothing") for d in (1, 2, -1, -2)),
     *("conv1d", "conv1d over the middle", "mse_loss", "huber_loss", "binary_cross_entropy", "cosine_embedding_loss"),
@@ -131,7 +132,7 @@ def one_tensor(made: Any) -> Tensor:
 
 
 def computed(op: Op, x: Tensor) -> tuple[Tensor, Tensor | None]:
-    """What it makes, and the gradient of a weighted sum of that."""
+    """Return the output, and the gradient of a weighted sum of it."""
     made = op(x)
     made = made if isinstance(made, Tensor) else made[0]
     if not made.requires_grad:
@@ -142,7 +143,7 @@ def computed(op: Op, x: Tensor) -> tuple[Tensor, Tensor | None]:
 
 
 def wrong_ones(link: Link) -> dict[str, str]:
-    """By operation and dim in parts: "wrong", or what torch says."""
+    """Return the failures by operation and sharded dim: "wrong", or the error that torch raised."""
     mesh = init_device_mesh("cpu", (link.world,))
     x = torch.randn(SHAPE, dtype=torch.float64, generator=torch.Generator().manual_seed(3))
     found = {}
@@ -165,7 +166,7 @@ def wrong_ones(link: Link) -> dict[str, str]:
     return found
 
 
-def test_what_is_computed_of_parts_is_right_or_refused() -> None:
+def test_sharded_ops_match_the_full_tensor_or_raise() -> None:
     for outcome in ranks(2, wrong_ones, deadline_s=120.0):
         found = outcome.get()
         assert [name for name, how in found.items() if how == "wrong"] == []

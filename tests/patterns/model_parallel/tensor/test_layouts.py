@@ -220,7 +220,7 @@ def test_a_weight_that_evaluation_needs_in_full_stays_replicated():
 
 @pytest.mark.parametrize(("pattern", "share"), [(weft.Tensor(), "96%"), (weft.Sharded(), "50%")])
 @pytest.mark.usefixtures("small_heap")
-def test_the_plan_states_the_share_and_warns_if_it_is_high(pattern, share):
+def test_the_plan_states_the_parameter_fraction_and_warns_if_it_is_high(pattern, share):
     task = Tokens("convolution")  # 40,110 parameters, and 3,737 in the vocabulary
     config = make_config(task, pattern, "local", {}, {}, 4, 2, partition="shuffle")
     facts = preflight(task, pattern, config)

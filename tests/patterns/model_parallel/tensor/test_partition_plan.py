@@ -1,4 +1,7 @@
-"""What is cut and what it then exchanges, and the pieces of torch that cutting stands on: of two workers the first, whose fellow is thought."""
+"""Tensor-parallel plans, their communication, and the torch operations that they rely on.
+
+The tests run as rank 0 of two workers. The other rank is simulated.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +49,7 @@ MASKS = {
 
 
 @pytest.mark.parametrize(("mask", "dim"), [*((mask, 1) for mask in MASKS), ("by example", 0), ("by head", 0)])
-def test_attention_goes_by_examples_and_heads(mesh: DeviceMesh, mask: str, dim: int) -> None:
+def test_attention_shards_by_batch_and_by_head(mesh: DeviceMesh, mask: str, dim: int) -> None:
     torch.manual_seed(0)
     whole = [torch.randn(2, 4, 5, 3, dtype=torch.float64) for _ in range(3)]
     shape = MASKS[mask]
@@ -61,7 +64,7 @@ def test_attention_goes_by_examples_and_heads(mesh: DeviceMesh, mask: str, dim: 
 
 
 @pytest.mark.parametrize("mask", ["none", "of positions", "by both"])
-def test_and_so_does_its_gradient(mesh: DeviceMesh, mask: str) -> None:
+def test_attention_gradients_shard_by_head(mesh: DeviceMesh, mask: str) -> None:
     torch.manual_seed(1)
     whole = [torch.randn(2, 4, 5, 3, dtype=torch.float64, requires_grad=True) for _ in range(3)]
     local = [t.detach().chunk(DEGREE, 1)[0].clone().requires_grad_() for t in whole]
@@ -77,7 +80,7 @@ def test_and_so_does_its_gradient(mesh: DeviceMesh, mask: str) -> None:
         torch.testing.assert_close(mine.grad, all_of_it.grad.chunk(DEGREE, 1)[0], rtol=1e-12, atol=1e-12)
 
 
-def test_random_numbers_are_a_part_of_what_one_process_draws(mesh: DeviceMesh) -> None:
+def test_sharded_dropout_matches_one_process(mesh: DeviceMesh) -> None:
     whole = torch.ones(3, 8)
     torch.manual_seed(5)
     truth, after = F.dropout(whole, 0.5), torch.rand(1)
@@ -106,7 +109,7 @@ DRAWN = {
 
 
 @pytest.mark.parametrize("kind", DRAWN)
-def test_so_are_those_that_are_drawn_by_shape(mesh: DeviceMesh, kind: str) -> None:
+def test_sharded_random_ops_match_one_process(mesh: DeviceMesh, kind: str) -> None:
     torch.manual_seed(5)
     truth, after = DRAWN[kind](torch.ones(3, 9)), torch.rand(1)
     torch.manual_seed(5)
@@ -115,12 +118,12 @@ def test_so_are_those_that_are_drawn_by_shape(mesh: DeviceMesh, kind: str) -> No
     assert torch.equal(torch.rand(1), after)
 
 
-def test_what_torch_draws_by_the_part_is_refused(mesh: DeviceMesh) -> None:
+def test_an_op_that_samples_per_shard_is_rejected(mesh: DeviceMesh) -> None:
     with pytest.raises(RuntimeError, match="samples random numbers"):
         F.rrelu(part(torch.ones(3, 8), mesh, 1), training=True)
 
 
-# -- what is found
+# -- automatic plans
 
 
 def learned(task: weft.Task, examples: int = 4, by_sequence: bool = False) -> TensorFacts:
@@ -132,7 +135,7 @@ def learned(task: weft.Task, examples: int = 4, by_sequence: bool = False) -> Te
 
 
 @pytest.mark.full
-def test_of_a_transformer_attention_and_mlp_are_cut() -> None:
+def test_transformer_attention_and_mlp_are_sharded() -> None:
     facts = learned(CodeLM(size="small", layers=2, seq_len=16, test_windows=8))
     cut = {name: style for name, style in facts.styles.items() if name.startswith("blocks")}
     kinds = {"qkv": "column", "out": "row", "up": "column", "down": "row"}
@@ -141,7 +144,7 @@ def test_of_a_transformer_attention_and_mlp_are_cut() -> None:
 
 
 @pytest.mark.full
-def test_by_the_sequence_hardly_more_travels_and_less_is_kept() -> None:
+def test_sequence_parallelism_saves_memory_for_little_extra_traffic() -> None:
     task = CodeLM(size="small", layers=2, seq_len=32, test_windows=8)
     whole, parts = learned(task), learned(task, by_sequence=True)
     assert parts.styles == whole.styles
@@ -149,16 +152,17 @@ def test_by_the_sequence_hardly_more_travels_and_less_is_kept() -> None:
     assert parts.joined == ["blocks.1"]
     norms = {f"blocks.{k}.norm{j}.{name}" for k in range(2) for j in (1, 2) for name in ("weight", "bias")}
     assert norms <= set(parts.within)
-    once = 4 * 32 * 256 * 4  # bytes of: examples, bytes of text, numbers each, in float32
-    # an all-reduce of n bytes is a reduce-scatter of n and a gather of two halves; where parts begin, gradients are made whole
+    once = 4 * 32 * 256 * 4  # batch x sequence length x width x bytes per float32
+    # An all-reduce of n bytes is a reduce-scatter of n plus an all-gather of two halves. Gradients are also gathered
+    # where sharding begins.
     travels = parts.exchanged + parts.scattered / 2 + parts.gathered
     assert travels == pytest.approx(whole.exchanged + once, rel=0.02)
-    # of what four norms are given, all but the first's
+    # The inputs of the four norms are sharded, except that of the first.
     assert whole.activation_bytes - parts.activation_bytes == pytest.approx(1.5 * once, rel=0.02)
 
 
 class Masked(CodeLM):
-    """Attention as most models write it: a projection each, and a mask that is made by hand."""
+    """Attention as most models write it: separate q, k and v projections, and an explicit mask."""
 
     def model(self) -> nn.Module:
         return MaskedNet()
@@ -179,7 +183,7 @@ class MaskedNet(nn.Module):
         return self.head(self.o(y.transpose(1, 2).reshape(b, t, 32)))
 
 
-def test_attention_with_a_mask_is_cut() -> None:
+def test_attention_with_a_mask_is_sharded() -> None:
     facts = learned(Masked(size="small", seq_len=16, test_windows=8))
     assert {n: s for n, s in facts.styles.items() if n in "qkvo"} == {
         "q": "column",
@@ -190,7 +194,7 @@ def test_attention_with_a_mask_is_cut() -> None:
 
 
 class NormedHeads(Masked):
-    """A norm of each head's queries and keys, whose weights all workers have whole (Dehghani et al. 2023)."""
+    """Normalizes each head's queries and keys, with weights replicated on all workers (Dehghani et al. 2023)."""
 
     def model(self) -> nn.Module:
         return NormedHeadsNet()
@@ -210,7 +214,7 @@ class NormedHeadsNet(MaskedNet):
 
 
 @pytest.mark.full
-def test_a_sum_that_is_made_once_a_step_keeps_no_pair_whole() -> None:
+def test_a_replicated_qk_norm_does_not_prevent_sharding() -> None:
     facts = learned(NormedHeads(size="small", seq_len=16, test_windows=8))
     assert facts.styles["q"] == "column"
     assert facts.within == ["norm.weight", "norm.bias"]
