@@ -104,7 +104,8 @@ def test_every_documented_command_parses() -> None:
                 parse_assignments(params.get("t") or (), "task")
                 options = parse_assignments(params.get("o") or (), "pattern")
                 if command.name in ("run", "explain"):
-                    known = {option.name for option in describe(registry.PATTERNS[params["pattern"]])}
+                    pattern = registry.class_of(params["pattern"].replace("examples/", f"{ROOT}/examples/"))
+                    known = {option.name for option in describe(pattern)}
                     assert options.keys() <= known
             except Exception as error:
                 error.add_note(f"{page.name}: {shlex.join(words)}")

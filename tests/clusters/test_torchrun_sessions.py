@@ -128,10 +128,10 @@ def test_a_lost_follower_is_reported_and_can_be_replaced_by_one_with_the_same_se
 
 def test_a_follower_uses_its_own_task_and_fails_when_the_leader_is_lost(workers, connect) -> None:
     with RemoteAgent(workers, connect(socket.socket.close), "here", "", task={"name": "own"}) as agent:
-        payload = {"config": {"task": {"target": "of/rank_0.py:Task"}, "seed": 5}}
+        payload = {"config": {"task": {"target": "of/rank_0.py:Task"}, "pattern": "ps"}}
         agent.execute({"do": "start", "members": [{"payload": payload}]})
         assert workers.send.call_args.args[0]["members"][0]["payload"] == {
-            "config": {"task": {"name": "own"}, "seed": 5}
+            "config": {"task": {"name": "own"}, "pattern": "ps"}
         }
         with pytest.raises(MemberFailed, match="the first host, which coordinates the run, is lost"):
             agent.serve(lambda: False)

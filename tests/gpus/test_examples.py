@@ -52,6 +52,7 @@ RUNS = {
 }
 #: The examples that are not tasks. Each group has a test below.
 PROGRAMS = {
+    "elastic_averaging.py",  # in tests/patterns/custom/
     "hospitals.py",
     "flower/digits_app.py",
     *(f"scripts/{name}_{when}.py" for name in SHORT for when in ("before", "after")),

@@ -438,7 +438,7 @@ def run(
             points = getattr(importlib.import_module(module), name)(ctx)
             named = (dataclasses.replace(p, meta=lambda meta=p.meta: {**meta(), "member": rank}) for p in points)
             job = Job(saving=Saving(save_every), config=config, facts=facts, run_dir="nowhere")
-            safe_points.drive(named, Saver(job, reporter, rank), SoloLink(), Scoreboard())
+            safe_points.drive(named, Saver(job, pattern, reporter, rank), SoloLink(), Scoreboard())
 
         return live
 

@@ -46,7 +46,7 @@ def test_all_expands_to_every_pattern_and_mesh_needs_four_workers() -> None:
         ("allreduce,alreduce", "Did you mean 'allreduce'"),
         ("allreduce,ps,allreduce", "'allreduce' twice"),
         ("localsgd:every=10,localsgd:every=10", "twice"),
-        ("all,ps", "cannot combine 'all' with other names"),
+        ("all,ps", "cannot combine 'all' with other built-in patterns"),
         ("allreduce,", "an empty name"),
         ("localsgd:10", "is not an option. Write localsgd:KEY=VALUE"),
         ("localsgd:evry=10", "Did you mean 'every'"),
