@@ -165,7 +165,7 @@ def test_reading_commands_do_not_import_the_pattern(run_of_own_pattern: weft.Run
     run_of_own_pattern.history()
     run_of_own_pattern.report()
     assert not import_mark.exists()
-    run_of_own_pattern.model()
+    weft.resume(run_of_own_pattern.run_dir, steps=3)
     assert import_mark.exists()
 
 

@@ -117,8 +117,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
     @property
     def pattern_name(self) -> str:
-        """The pattern's name for display. For a reference, it is the name of the class."""
-        return self.pattern.rpartition(":")[2]
+        return short_name(self.pattern)
 
     @property
     def copy_folder(self) -> str:
@@ -192,9 +191,9 @@ def is_reference(pattern: str) -> bool:
     return ":" in pattern or pattern.endswith(".py")
 
 
-def same_class(first: str, second: str) -> bool:
-    """Return True for two references to a class of the same name, such as a file and its copy on another host."""
-    return is_reference(first) and is_reference(second) and first.rpartition(":")[2] == second.rpartition(":")[2]
+def short_name(pattern: str) -> str:
+    """Return a pattern's name for display. For a reference, it is the name of the class."""
+    return pattern.rpartition(":")[2]
 
 
 def part_of(rank: int) -> str:

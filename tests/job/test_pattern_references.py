@@ -95,11 +95,14 @@ def test_all_can_be_combined_with_a_file(scaled):
         (SCALED, ":Scaled", "has no file or module"),
         ("class Plain: pass", "mine.py:Plain", "Derive it from weft.CustomPattern"),
         ("class Plain: pass", "mine.py", "defines 0 patterns"),
+        (SCALED, "mine.py:Scaled:k=2", "as in -o k=2"),
+        ("import weft\nclass A(weft.CustomPattern): k: int = 3", "mine.py", "class is not a dataclass"),
+        ("import weft\nclass A(weft.CustomPattern): after_step = print", "mine.py", "after_step is not a hook"),
         ("1 / 0", "mine.py:Scaled", "raised ZeroDivisionError on import"),
         ("import weft\nweft.run('digits')", "mine.py:Scaled", "starts a run when it is imported"),
         ("import weft\nclass A(weft.LocalSGD): every = 3", "mine.py", "A.every would have no effect"),
     ],
-    ids=range(9),
+    ids=range(12),
 )
 def test_a_bad_reference_is_explained(scaled, monkeypatch, source, reference, message):
     monkeypatch.chdir(scaled.parent)
@@ -158,7 +161,7 @@ def test_a_class_in_the_main_script_needs_a_guard(tmp_path, guard):
     config = json.loads((tmp_path / "run" / "config.json").read_text())
     is_guarded = "__main__" in guard
     assert config["pattern"] == (f"{script}:Clipped" if is_guarded else "allreduce")
-    assert config["pattern_options"]["clip_norm"] == 0.5
+    assert config["pattern_options"].get("clip_norm") == (None if is_guarded else 0.5)
     assert ("AllReduce runs instead" in done.stderr) != is_guarded
 
 
@@ -180,6 +183,35 @@ def test_an_edit_affects_a_resume_but_not_a_restart(tmp_path, scaled):
     scaled.write_text(SCALED.replace("SCALE * 1.0", "1 / 0"))
     with pytest.raises(weft.WeftError, match="division by zero"):
         weft.resume(tmp_path / "run", task=Slow(), steps=70)
+
+
+COMPRESSED = """
+from dataclasses import dataclass
+import weft
+
+@dataclass(frozen=True)
+class Mine(weft.AllReduce):
+    compress: str = "topk:0.1"
+    label: int = 0
+"""
+IN_THREADS = {"cluster": "inprocess", "workers": 2, "steps": 4}
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("pattern", ["moved.py:Mine", "allreduce"])
+def test_a_resume_needs_neither_the_old_file_nor_its_defaults(tmp_path, monkeypatch, pattern):
+    """The codec holds the momentum, which must return to the optimizer once the default has no codec."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    weft.run("digits-mlp", weft.AllReduce(compress="topk:0.1"), run_dir="expected", **IN_THREADS)
+    weft.resume("expected", steps=8, pattern_options={"compress": "none"})
+
+    (tmp_path / "mine.py").write_text(COMPRESSED)
+    weft.run("digits-mlp", "mine.py", pattern_options={"label": 1}, run_dir="run", **IN_THREADS)
+    (tmp_path / "mine.py").unlink()
+    (tmp_path / "moved.py").write_text(COMPRESSED.replace("topk:0.1", "none").replace("label", "renamed"))
+    weft.resume("run", steps=8, pattern=pattern)
+    assert distance(final_parameters("run"), final_parameters("expected")) == 0
 
 
 @dataclass(frozen=True)

@@ -8,7 +8,11 @@ from types import CodeType
 
 _HERE = os.path.dirname(os.path.abspath(__file__)) + os.sep
 _PACKAGES = os.path.dirname(os.path.dirname(os.path.dirname(_HERE))) + os.sep  # the directory that contains weft
-_SKIPPED = (_HERE, os.path.dirname(os.__file__) + os.sep + "contextlib.py")
+_SKIPPED = (
+    _HERE,
+    os.path.dirname(os.__file__) + os.sep + "contextlib.py",
+    os.path.join(_PACKAGES, "weft", "patterns", "custom", "worker.py"),  # it only forwards the user's collectives
+)
 
 _is_ours: dict[CodeType, bool] = {}
 _sites: dict[tuple[CodeType, int], str] = {}

@@ -23,6 +23,7 @@ from weft.driver.resume_request import cluster_to_resume_on, resumed_config, res
 from weft.driver.unknown_arguments import explains_unknown_arguments
 from weft.engine.pattern import Pattern
 from weft.errors import RunFolderError
+from weft.job.pattern_references import earlier_pattern
 from weft.job.references import make_task_ref
 from weft.job.result import RunResult
 from weft.patterns.user_patterns import forget_edited_files
@@ -278,7 +279,8 @@ def resume(
 
     # Apply the changed settings to the saved ones, and train.
     settings |= resumed_layout(saved, place, settings)
-    config, notes = resumed_config(saved, place.name, task, pattern, pattern_options or {}, settings)
+    earlier = earlier_pattern(folder)
+    config, notes = resumed_config(saved, place.name, task, pattern, pattern_options or {}, settings, earlier)
     config = with_task_options(config, task_options or {})
     with ApiObserver(observer, quiet) as audience, open_cluster(config) as session:
         result = resume_with(

@@ -8,7 +8,7 @@ from typing import Any
 
 from weft.config import Config
 from weft.errors import RunFolderError
-from weft.patterns import registry
+from weft.job.pattern_references import earlier_pattern
 from weft.storage.run_folder import RESULT, RunFolder
 
 
@@ -17,7 +17,7 @@ def check_extension(folder: RunFolder, settings: Mapping[str, Any], has_pattern_
     config = folder.config()
     result = folder.result()
     has_length = "steps" in settings or "epochs" in settings
-    if registry.build(config.pattern, config.pattern_options).workload.has_private_data and (result or has_length):
+    if earlier_pattern(folder).workload.has_private_data and (result or has_length):
         state = "has finished, and " if result else ""
         raise RunFolderError(
             f"The run in {str(folder.location)!r} {state}cannot be extended, because its differential privacy budget "

@@ -39,6 +39,7 @@ from weft.driver.supervision.supervisor import supervise
 from weft.errors import to_wire
 from weft.events import Event
 from weft.job import validation
+from weft.job.pattern_references import earlier_pattern
 from weft.job.result import RunResult
 from weft.job.task_digest import version_of
 from weft.patterns import registry
@@ -276,13 +277,19 @@ def train(
                 prepared, equal=equivalence_check.check(prepared, folder, session, observers)
             )
         previous = folder.config() if resumes else prepared.config
-        saved = registry.build(previous.pattern, previous.pattern_options) if resumes else None
+        saved = earlier_pattern(folder) if resumes else None
         prepared.pattern.recovery.prepare_folder(folder.path, prepared.facts, prepared.config, saved)
 
         # Store the settings. Until here, an error leaves a resumed run as it was.
         reopen(folder, config)
         samples = [] if prepared.pattern.workload.has_private_data else origin.samples or prepared.facts.samples
-        folder.write(ORIGIN, msgspec.structs.replace(origin, samples=samples, id=origin.id or secrets.token_hex(8)))
+        origin = msgspec.structs.replace(
+            origin,
+            samples=samples,
+            id=origin.id or secrets.token_hex(8),
+            stand_in=registry.stand_in_for(registry.build(config.pattern, prepared.config.pattern_options)),
+        )
+        folder.write(ORIGIN, origin)
         folder.write_config(prepared.config)
         folder.write(PLAN, prepared.plan)
         if prepared.facts.indexes and not prepared.pattern.workload.has_private_data:

@@ -10,7 +10,7 @@ import msgspec
 
 from weft.clusters.base import Session
 from weft.clusters.temporary_workers import call
-from weft.config import Config
+from weft.config import Config, short_name
 from weft.engine.pattern import Pattern, dropped_state
 from weft.errors import CheckpointError, Incompatible
 from weft.events import Event
@@ -38,6 +38,10 @@ class NewestCheckpoint(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
     lr: float | None = None  # of the first parameter group
     trained_tensors: int = 0  # in all parameter groups
     revision: int = 0  # the number of ``Origin.revisions`` that it includes
+    stand_in: dict[str, Any] = {}  # see ``Origin.stand_in``
+
+    def saving_pattern(self) -> Pattern:
+        return registry.build_earlier(self.pattern, self.pattern_options, self.stand_in)
 
 
 def summary_of(path: str, step: int, world: int, meta: Mapping[str, Any]) -> NewestCheckpoint:
@@ -57,7 +61,7 @@ def skipped_warning(reason: str) -> str:
 def find_checkpoint(session: Session, folder: RunFolder, config: Config, observer: Observer) -> NewestCheckpoint | None:
     """Return the latest intact checkpoint in the run or its copy, or None. Damaged ones are skipped with a warning."""
     skipped = [why for claim in folder.claims for why in download_checkpoints(claim, folder.checkpoints)]
-    payload = {"roots": [str(root) for root in checkpoint_roots(folder, config)], "pattern": config.pattern}
+    payload = {"roots": [str(root) for root in checkpoint_roots(folder, config)]}
     reply = call(session, observer, "weft.runtime.main:find_checkpoint", payload, "while reading its checkpoints")
     skipped = list(dict.fromkeys(skipped + reply.pop("skipped")))
     for reason in skipped:
@@ -70,12 +74,12 @@ def find_checkpoint(session: Session, folder: RunFolder, config: Config, observe
 
 
 def check_pattern_switch(found: NewestCheckpoint, now: Pattern) -> None:
-    saved = registry.build(found.pattern, found.pattern_options)
+    saved = found.saving_pattern()
     if (saved.workload.num_clients is None) != (now.workload.num_clients is None):
         saved_unit, new_unit = ("steps", "rounds") if saved.workload.num_clients is None else ("rounds", "steps")
         raise Incompatible(
             f"The run cannot be resumed with {now.name!r}, which counts progress in {new_unit}, because its checkpoint "
-            f"counts {saved_unit}. Resume it with {saved.name!r}, or start a new run from it with --init-from."
+            f"counts {saved_unit}. Resume it with {found.pattern!r}, or start a new run from it with --init-from."
         )
 
 
@@ -85,12 +89,12 @@ def resume_notes(found: NewestCheckpoint, config: Config) -> list[str]:
     The note also describes any checkpoint state that has to be dropped. The list is empty if there is nothing to
     report.
     """
-    saved = registry.build(found.pattern, found.pattern_options)
+    saved = found.saving_pattern()
     now = registry.build(config.pattern, config.pattern_options)
     lost = [kept.otherwise for kept in dropped_state(saved, found.world, now, config.workers) if kept.otherwise]
     if not lost and (found.pattern, found.world) == (config.pattern, config.workers):
         return []
-    of = f"step {found.step} of {saved.name} with {found.world} worker{'s' * (found.world != 1)}"
+    of = f"step {found.step} of {short_name(found.pattern)} with {found.world} worker{'s' * (found.world != 1)}"
     return ["; ".join([f"Resuming from {of}", *lost]) + "."]
 
 

@@ -12,7 +12,7 @@ from weft.clusters import HOSTS, PRELOAD, WITH_AGENTS, pick_cluster
 from weft.clusters.base import Cluster, Session
 from weft.clusters.host_list import format_hosts, parse_env, parse_hosts
 from weft.codecs.spec import AUTO
-from weft.config import Config, TaskRef
+from weft.config import Config, TaskRef, is_reference
 from weft.data.partition import parse as parse_partitioner
 from weft.engine.pattern import Pattern
 from weft.errors import ConfigError
@@ -123,7 +123,8 @@ def with_elastic_defaults(config: Config) -> Config:
     """
     if not config.max_workers:
         return config
-    pattern = registry.build(config.pattern, {})
+    required = config.pattern_options if is_reference(config.pattern) else {}  # a built-in one has defaults for all
+    pattern = registry.build(config.pattern, required)
     defaults = pattern.recovery.elastic_options(max(config.workers, config.max_workers))
     chosen = {name: value for name, value in config.pattern_options.items() if value}
     return msgspec.structs.replace(config, pattern_options={**config.pattern_options, **defaults, **chosen})

@@ -10,7 +10,7 @@ import msgspec
 from weft import cost
 from weft.clusters import HOSTS, WITH_AGENTS, pick_cluster, under_torchrun
 from weft.clusters.base import Cluster
-from weft.config import Config, is_reference
+from weft.config import Config, is_reference, short_name
 from weft.driver.request import layout, stored_settings, with_elastic_defaults
 from weft.engine.pattern import Pattern
 from weft.errors import ConfigError, Incompatible
@@ -20,7 +20,7 @@ from weft.job.references import make_task_ref
 from weft.patterns import registry
 from weft.patterns.user_patterns import full_reference
 from weft.report.trackers import check_trackers, parse_trackers
-from weft.settings.options import CommandLineOptions
+from weft.settings.options import CommandLineOptions, defaults_of
 
 if TYPE_CHECKING:
     from weft.task import Task
@@ -53,14 +53,15 @@ def resumed_config(
     pattern: Pattern | str | None,
     pattern_options: Mapping[str, Any],
     settings: Mapping[str, Any],
+    earlier: Pattern | None = None,
 ) -> tuple[Config, list[str]]:
     """Return the config for resuming on ``cluster``, and notes for the plan.
 
-    ``settings`` holds the config fields that the user has changed.
+    ``settings`` holds the config fields that the user has changed. ``earlier`` stands in for the saved pattern.
     """
     if pattern is None and not pattern_options and settings.get("workers", config.workers) != config.workers:
         pattern_options = registry.build(config.pattern, config.pattern_options).options_for(settings["workers"])
-    config, notes = with_pattern(config, pattern, pattern_options)
+    config, notes = with_pattern(config, pattern, pattern_options, earlier)
     changed: dict[str, Any] = {**settings, **tracking(config, settings), **stored_settings(settings)}
     has_rounds = registry.build(config.pattern, config.pattern_options).workload.fixed_updates is not None
     if has_rounds or "steps" in changed or "epochs" in changed:  # a new length replaces the saved one, in any unit
@@ -126,7 +127,9 @@ def tracking(config: Config, settings: Mapping[str, Any]) -> dict[str, Any]:
 CARRIED_OPTIONS = {"clip_norm": None, "autocast": "none"}
 
 
-def with_pattern(config: Config, pattern: Pattern | str | None, options: Mapping[str, Any]) -> tuple[Config, list[str]]:
+def with_pattern(
+    config: Config, pattern: Pattern | str | None, options: Mapping[str, Any], earlier: Pattern | None = None
+) -> tuple[Config, list[str]]:
     """Apply a new pattern or new pattern ``options`` to ``config``. Also return notes on options that are dropped.
 
     If the pattern stays the same, options that are not given keep their values.
@@ -136,10 +139,14 @@ def with_pattern(config: Config, pattern: Pattern | str | None, options: Mapping
     notes: list[str] = []
     if isinstance(pattern, str) and is_reference(pattern):
         pattern = full_reference(pattern)
+        if short_name(pattern) == config.pattern_name:
+            config, notes = with_edited_class(config, pattern)
     if pattern in (None, config.pattern):
         pattern, options = config.pattern, changed(config.pattern_options, options)
     elif isinstance(pattern, str):
-        options, notes = with_carried_options(config, pattern, options)
+        options, notes = with_carried_options(
+            earlier or registry.build(config.pattern, config.pattern_options), pattern, options
+        )
     assert pattern is not None
     name, options = name_pattern(pattern, options)
     same_codec = name == config.pattern and options.get("compress") == config.pattern_options.get("compress")
@@ -147,12 +154,24 @@ def with_pattern(config: Config, pattern: Pattern | str | None, options: Mapping
     return msgspec.structs.replace(config, pattern=name, pattern_options=options, measured=measured), notes
 
 
-def with_carried_options(config: Config, name: str, options: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
+def with_edited_class(config: Config, reference: str) -> tuple[Config, list[str]]:
+    """Follow the run's pattern to ``reference``, which may be in a new file and may have lost options."""
+    known = defaults_of(registry.class_of(reference))
+    kept = {name: value for name, value in config.pattern_options.items() if name in known}
+    notes = [
+        f"{name}={value} no longer applies, because {config.pattern_name} has no such option."
+        for name, value in config.pattern_options.items()
+        if name not in known
+    ]
+    return msgspec.structs.replace(config, pattern=reference, pattern_options=kept), notes
+
+
+def with_carried_options(old: Pattern, name: str, options: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
     """Carry options such as ``clip_norm`` over from the run's old pattern to the new pattern ``name``.
 
     Returns ``options`` with the carried options added, and a note for each one that the new pattern does not support.
     """
-    old, new = registry.build(config.pattern, config.pattern_options), registry.class_of(name)
+    new = registry.class_of(name)
     result, notes = dict(options), []
     for option, unset in CARRIED_OPTIONS.items():
         value = next((getattr(p, option) for p in (old, *nested(old)) if hasattr(p, option)), unset)
@@ -164,7 +183,7 @@ def with_carried_options(config: Config, name: str, options: Mapping[str, Any]) 
         elif inner:
             result = changed({inner[0]: {option: value}}, result)
         else:
-            notes.append(f"{option}={value} no longer applies, because {name} has no such option.")
+            notes.append(f"{option}={value} no longer applies, because {short_name(name)} has no such option.")
     return result, notes
 
 

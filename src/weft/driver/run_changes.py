@@ -14,7 +14,7 @@ from weft.driver.finished_runs import check_longer
 from weft.driver.newest_checkpoint import NewestCheckpoint
 from weft.engine.facts import Facts
 from weft.errors import Incompatible
-from weft.patterns import registry
+from weft.job.pattern_references import earlier_pattern
 from weft.storage.run_folder import RunFolder
 from weft.tasks.identity import equivalent_digests
 from weft.utils.run_origin import Origin, changed_since
@@ -82,7 +82,7 @@ def review_changes(
     old = origin.record
     previous = folder.config()
     if not old.steps:
-        steps = registry.build(previous.pattern, previous.pattern_options).workload.total_updates(facts, previous)
+        steps = earlier_pattern(folder).workload.total_updates(facts, previous)
         old = RunRecord(steps=steps)
 
     if is_restart:

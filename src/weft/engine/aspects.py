@@ -64,7 +64,6 @@ UNSENT = "unsent"
 PAST = "past"
 
 OUTER_MOMENTUM = "outer momentum"  # the checkpoint key of the OUTER state
-INCOMPLETE = "incomplete"  # the manifest's key for ``Recovery.why_model_incomplete``
 
 
 @dataclass(frozen=True)

@@ -17,14 +17,18 @@ from weft.engine.pattern import Pattern
 from weft.errors import ConfigError, WeftError
 from weft.patterns import registry
 from weft.patterns.user_patterns import full_reference
+from weft.settings.options import defaults_of
+from weft.storage.run_folder import RunFolder
 from weft.user_code.pinned_sources import INSTALLED
 from weft.utils.ast_parsing import thread_safe_parsing
 
 MAIN_GUARDS = ("__name__ == '__main__'", "'__main__' == __name__")
 
 
-def name_pattern(pattern: Pattern | type | str, options: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
+def name_pattern(pattern: Pattern | type | str | Path, options: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
     """Validate a pattern, given by name, by reference or as an instance, and return its name and options."""
+    if isinstance(pattern, Path):
+        pattern = str(pattern)
     if isinstance(pattern, str):
         name = full_reference(pattern) if is_reference(pattern) else pattern
         registry.build(name, options)
@@ -44,7 +48,7 @@ def name_pattern(pattern: Pattern | type | str, options: Mapping[str, Any]) -> t
     pattern = _with_built_in_options(pattern)
     if not registry.is_built_in(type(pattern)):
         try:
-            return _reference_to(pattern), registry.options_of(pattern)
+            return _reference_to(pattern), changed_options(pattern)
         except WeftError as error:
             pattern = as_built_in(pattern, f"The workers cannot rebuild {type(pattern).__name__}. {error.message}")
     return pattern.name, registry.options_of(pattern)
@@ -60,15 +64,26 @@ def as_built_in(pattern: Pattern, why: str) -> Pattern:
         ConfigError: If the pattern derives from no built-in one.
     """
     pattern = _with_built_in_options(pattern)
-    parent = next((base for base in type(pattern).__mro__ if registry.is_built_in(base)), None)
-    if parent is type(pattern):
-        return pattern
+    parent = registry.built_in_parent(pattern)
     if parent is None:
         raise ConfigError(why)
-    warnings.warn(f"{why} Its parent {parent.__name__} runs instead, without the subclass's code.", stacklevel=2)
-    options = {field.name: getattr(pattern, field.name) for field in dataclasses.fields(parent)}
-    built_in: Pattern = parent(**options)
-    return built_in
+    if parent is not pattern:
+        message = f"{why} Its parent {type(parent).__name__} runs instead, without the subclass's code."
+        warnings.warn(message, stacklevel=2)
+    return parent
+
+
+def earlier_pattern(folder: RunFolder) -> Pattern:
+    """Return the pattern that a run had at its latest start, or its stand-in."""
+    config = folder.config()
+    return registry.build_earlier(config.pattern, config.pattern_options, folder.origin().stand_in)
+
+
+def changed_options(pattern: Pattern) -> dict[str, Any]:
+    """Return the options that differ from their defaults, as plain data."""
+    defaults = defaults_of(type(pattern))
+    options = registry.options_of(pattern)
+    return {name: value for name, value in options.items() if repr(getattr(pattern, name)) != repr(defaults.get(name))}
 
 
 def _with_built_in_options(pattern: Pattern) -> Pattern:
@@ -97,7 +112,7 @@ def _reference_to(pattern: Pattern) -> str:
 
     # Rebuild it from its options, as a worker will.
     try:
-        options = msgspec.json.decode(msgspec.json.encode(registry.options_of(pattern)))
+        options = msgspec.json.decode(msgspec.json.encode(changed_options(pattern)))
     except TypeError as error:
         raise ConfigError(f"Its options cannot be stored ({error}). Use numbers, strings and lists.") from error
     given = vars(pattern)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Mapping
 from typing import Any
 
 import torch
@@ -13,11 +12,11 @@ from torch import Tensor, nn
 from weft.clusters import SCRIPT
 from weft.config import COMMON_PART, TaskRef
 from weft.data.seeding import key_int
-from weft.engine.aspects import INCOMPLETE
 from weft.engine.facts import Casting
 from weft.engine.training.batch_placement import enter_training, place_model
 from weft.engine.training.rng_state import preserve_host_rng, seed_everything
 from weft.errors import CheckpointError, Incompatible, RunFolderError
+from weft.job.pattern_references import earlier_pattern
 from weft.job.task_loading import load_task, mark_private
 from weft.patterns import registry
 from weft.resilience import checkpoint
@@ -64,21 +63,12 @@ def new_model(folder: RunFolder, task: Task | TaskRef, seed: int) -> nn.Module:
             if not task.pickled and os.path.isdir(begun_in := folder.origin().surroundings.folder):
                 at_end.enter_context(contextlib.chdir(begun_in))  # the task's paths are relative to that folder
             task = load_task(task)
-        config = folder.config()
-        if registry.build(config.pattern, config.pattern_options).workload.has_private_data:
+        if earlier_pattern(folder).workload.has_private_data:
             mark_private(task)
         seed_everything(key_int(seed, "data"))
         task.data()
         seed_everything(key_int(seed, "init"))
         return task.model()
-
-
-def latest_meta(folder: RunFolder) -> Mapping[str, Any]:
-    """Return the metadata of the latest checkpoint whose manifest is intact, or an empty dict."""
-    for path in reversed(checkpoint.list_checkpoints(folder.stored_checkpoints)):
-        with contextlib.suppress(CheckpointError):
-            return dict(checkpoint.read_manifest(path).meta)
-    return {}
 
 
 def best_of(folder: RunFolder) -> Best | None:
@@ -104,8 +94,8 @@ def best_step(folder: RunFolder) -> int:
 def check_model_complete(folder: RunFolder) -> None:
     """Raise Incompatible if the run's pattern does not produce a standalone model."""
     config = folder.config()
-    pattern = registry.build_without_import(config.pattern, config.pattern_options)
-    why = latest_meta(folder).get(INCOMPLETE) if pattern is None else pattern.recovery.why_model_incomplete
+    pattern = registry.build_without_import(config.pattern, config.pattern_options, folder.origin().stand_in)
+    why = "" if pattern is None else pattern.recovery.why_model_incomplete
     if why:
         raise Incompatible(f"The run {str(folder.location)!r} does not produce a complete model: {why}.")
 

@@ -10,6 +10,7 @@ from weft.config import is_reference
 from weft.engine.pattern import Pattern
 from weft.errors import UnknownName
 from weft.patterns.allreduce.pattern import AllReduce
+from weft.patterns.custom.pattern import CustomPattern, EarlierCustomPattern
 from weft.patterns.federated.deployed import DeployedFederated
 from weft.patterns.federated.pattern import Federated
 from weft.patterns.gossip.pattern import Gossip
@@ -50,9 +51,48 @@ def build(name: str, options: Mapping[str, Any]) -> Pattern:
     return _construct(class_of(name), options)
 
 
-def build_without_import(name: str, options: Mapping[str, Any]) -> Pattern | None:
-    """Create a built-in pattern, and return None for any other. Commands that only read a run must use this."""
-    return _construct(PATTERNS[name], options) if name in PATTERNS else None
+def stand_in_for(pattern: Pattern) -> dict[str, Any]:
+    """Describe a user's pattern by Weft's own classes, for readers of its run. Return {} for a built-in one."""
+    if isinstance(pattern, CustomPattern):
+        return {"identity": pattern.identity}
+    parent = built_in_parent(pattern)
+    if parent is None or parent is pattern:
+        return {}
+    return {
+        "parent": parent.name,
+        "options": options_of(parent),
+        "has_own_recovery": type(pattern.recovery) is not type(parent.recovery),
+    }
+
+
+def built_in_parent(pattern: Pattern) -> Pattern | None:
+    """Return ``pattern`` as an instance of the nearest built-in class, or None if it derives from none."""
+    parent = next((base for base in type(pattern).__mro__ if is_built_in(base)), None)
+    if parent is None:
+        return None
+    if parent is type(pattern):
+        return pattern
+    options = {field.name: getattr(pattern, field.name) for field in dataclasses.fields(parent)}
+    built_in: Pattern = parent(**options)
+    return built_in
+
+
+def build_without_import(name: str, options: Mapping[str, Any], stand_in: Mapping[str, Any]) -> Pattern | None:
+    """Create a stored pattern or its stand-in, or else return None. Commands that only read a run must use this."""
+    if name in PATTERNS:
+        return _construct(PATTERNS[name], options)
+    if "identity" in stand_in:
+        return EarlierCustomPattern(stand_in["identity"])
+    if "parent" in stand_in:
+        return _construct(_built_in_class(stand_in["parent"]), stand_in["options"])
+    return None
+
+
+def build_earlier(name: str, options: Mapping[str, Any], stand_in: Mapping[str, Any]) -> Pattern:
+    """Create the pattern that a run or a checkpoint had. The user's code may have changed, so a stand-in is better."""
+    if stand_in.get("has_own_recovery"):
+        return build(name, options)
+    return build_without_import(name, options, stand_in) or build(name, options)
 
 
 def _construct(cls: type[Pattern], options: Mapping[str, Any]) -> Pattern:

@@ -25,6 +25,8 @@ def full_reference(text: str) -> str:
     if text.endswith(".py"):
         place = text
         name = ""
+    if "=" in name and not text.endswith(".py"):
+        raise ConfigError(f"Pattern {text!r} ends with an option. Pass the option separately, as in -o {name}.")
     if not place:
         raise ConfigError(f"Pattern {text!r} has no file or module. Write path/to/file.py:{name}.")
     if place.endswith(".py"):
@@ -83,7 +85,14 @@ def _patterns_in(module: ModuleType) -> list[str]:
 
 
 def _check_options(cls: type[Pattern]) -> None:
-    """Reject a class attribute that looks like a new default for an option, but that the constructor would ignore."""
+    """Reject a class attribute that looks like an option or a new default, but that the constructor would ignore."""
+    if "__dataclass_fields__" not in vars(cls):
+        for name, annotation in inspect.get_annotations(cls).items():
+            if "ClassVar" not in str(annotation):
+                raise ConfigError(
+                    f"{cls.__name__}.{name} would have no effect as an option, because the class is not a dataclass. "
+                    "Decorate it with @dataclass(frozen=True)."
+                )
     for field in dataclasses.fields(cls):
         owner = next((base for base in cls.__mro__ if field.name in vars(base)), None)
         if owner is None:

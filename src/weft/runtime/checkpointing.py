@@ -14,11 +14,11 @@ import msgspec
 from weft import events
 from weft.clusters.gateway import Call, shared_client
 from weft.comm.link import Link, SoloLink
-from weft.engine.aspects import INCOMPLETE
 from weft.engine.context import SafePoint
 from weft.engine.pattern import Pattern
 from weft.errors import CheckpointError
 from weft.job.spec import Job
+from weft.patterns import registry
 from weft.resilience import checkpoint
 from weft.resilience.checkpoint.joint_save import together, write_and_commit
 from weft.resilience.checkpoint.state import encode_meta
@@ -44,7 +44,7 @@ class Saver:
     def __init__(self, job: Job, pattern: Pattern, reporter: Reporter, member: int) -> None:
         assert job.facts is not None
         self.job = job
-        self.why_incomplete = pattern.recovery.why_model_incomplete
+        self.stand_in = registry.stand_in_for(pattern)
         self.reporter = reporter
         self.member = member
         self.writer = PartWriter(frozen=[p.name for p in job.facts.params if not p.trainable])
@@ -97,8 +97,8 @@ class Saver:
             "seed": config.seed,
             "events": events.VERSION,
         }
-        if self.why_incomplete:  # for commands that must not import the pattern
-            meta[INCOMPLETE] = self.why_incomplete
+        if self.stand_in:
+            meta["stand_in"] = self.stand_in
         if self.job.revisions:
             meta["revision"] = len(self.job.revisions)
         if scores.step:

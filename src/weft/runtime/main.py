@@ -37,7 +37,7 @@ from weft.runtime.checkpointing import Saver
 from weft.runtime.connections import Connections
 from weft.runtime.heartbeat import Heartbeat
 from weft.runtime.reporter import Reporter
-from weft.runtime.resuming import initial_weights, joiner_resume, load_checkpoint, saved_pattern_of
+from weft.runtime.resuming import check_records_pattern, initial_weights, joiner_resume, load_checkpoint
 from weft.runtime.safe_points import drive
 from weft.storage.bounded_json import decode_json
 from weft.storage.run_folder import CHECKPOINTS, DATA, RunFolder
@@ -139,8 +139,12 @@ def find_checkpoint(handle: ProcessHandle) -> None:
             found = other
     handle.send({"skipped": skipped})
     if found is not None:
-        name, options = saved_pattern_of(found.path, found.meta, handle.spec.payload["pattern"])
-        report: dict[str, Any] = {"pattern": name, "pattern_options": options}
+        check_records_pattern(found.path, found.meta)
+        report: dict[str, Any] = {
+            "pattern": found.meta["pattern"],
+            "pattern_options": found.meta["pattern_options"],
+            "stand_in": found.meta.get("stand_in", {}),
+        }
         report["model"] = shapes_of(found)
         groups = found.parts[COMMON_PART].get("optimizer", {}).get("param_groups")
         if groups:

@@ -12,7 +12,7 @@ import msgspec
 
 from weft.clusters.agents.routes import Route, RoutedStore
 from weft.clusters.gateway import shared_client
-from weft.config import COMMON_PART, part_of, same_class
+from weft.config import COMMON_PART, part_of
 from weft.engine.aspects import HELD_BACK, INNER
 from weft.engine.checkpoint_conversion import drop_extra_state
 from weft.engine.context import Resume
@@ -30,25 +30,18 @@ from weft.utils.run_origin import changed_since
 from weft.utils.urls import is_url
 
 
-def saving_pattern(path: Location, meta: Mapping[str, Any], current: str = "") -> Pattern:
-    return registry.build(*saved_pattern_of(path, meta, current))
+def saving_pattern(path: Location, meta: Mapping[str, Any]) -> Pattern:
+    """Return the pattern that saved a checkpoint. Raise CheckpointError if the checkpoint lacks its options."""
+    check_records_pattern(path, meta)
+    return registry.build_earlier(meta["pattern"], meta["pattern_options"], meta.get("stand_in", {}))
 
 
-def saved_pattern_of(path: Location, meta: Mapping[str, Any], current: str) -> tuple[str, dict[str, Any]]:
-    """Return the name and the options of the pattern that saved a checkpoint.
-
-    ``current`` is the pattern of the resumed run, whose file may be a copy of the saved one.
-
-    Raises:
-        CheckpointError: If the checkpoint lacks the options.
-    """
+def check_records_pattern(path: Location, meta: Mapping[str, Any]) -> None:
     if "pattern_options" not in meta:
         raise CheckpointError(
             f"Checkpoint {path} is from an older version of Weft and does not record its pattern's options. Resume "
             "with the version of Weft that saved it."
         )
-    name = current if same_class(meta["pattern"], current) else meta["pattern"]
-    return name, meta["pattern_options"]
 
 
 @contextlib.contextmanager
@@ -78,7 +71,7 @@ def load_checkpoint(job: Job, pattern: Pattern, rank: int) -> Resume:
     workers = job.config.workers
     with open_saved_state(job, rank) as load:
         manifest = load(only=())
-        saved = saving_pattern(manifest.path, manifest.meta, job.config.pattern)
+        saved = saving_pattern(manifest.path, manifest.meta)
         lost = [kept.kind for kept in dropped_state(saved, manifest.world, pattern, workers)]
         changed = changed_since(job.revisions, manifest.meta.get("revision", 0))
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Mapping, Sequence
+from typing import Any
 
 import msgspec
 
@@ -103,10 +104,11 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True):
         surroundings: The working directory and hash seed of the run's processes.
         samples: Fingerprints of some training examples, for detecting changed data.
         id: A random identifier, which a copy of the run shares.
-        sources: The digests of the task's source files at the latest start or resume, by path.
+        sources: The digests of the user's source files at the latest start or resume, by path.
         record: What the run trains. It is empty for a run of an earlier version.
         revisions: For each resume that changed hyperparameters, their names. A checkpoint stores how many revisions it
             includes, so the later ones apply whenever it is loaded.
+        stand_in: Describes a user's pattern, so that readers need not import it. It is empty for a built-in one.
     """
 
     begun_by: Launch | None = None
@@ -118,6 +120,7 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True):
     sources: dict[str, str] = {}
     record: RunRecord = RunRecord()
     revisions: list[list[str]] = []
+    stand_in: dict[str, Any] = {}
 
 
 def changed_since(revisions: list[list[str]], revision: int) -> frozenset[str]:

@@ -1,6 +1,8 @@
 """Patterns that derive from ``CustomPattern`` train as a plain loop does, and recover exactly."""
 
 import copy
+import math
+import random
 import runpy
 import signal
 from dataclasses import dataclass
@@ -115,6 +117,48 @@ def test_buffers_and_a_checkpoint_between_exchanges_are_restored(tmp_path):
     assert_same(final_parameters(tmp_path / "killed"), final_parameters(tmp_path / "undisturbed"))
 
 
+@dataclass(frozen=True)
+class SharesMemory(weft.CustomPattern):
+    """Keeps the parameters, views of a buffer that it creates late, a deleted entry and random numbers."""
+
+    limit: float = math.inf
+
+    def setup(self, worker):
+        worker.state = {"params": list(worker.params.values()), "first": random.random()}
+
+    def before_optimizer_step(self, worker):
+        state = worker.state
+        if "first" in state:
+            del state["first"]
+            sizes = [p.numel() for p in state["params"]]
+            state["flat"] = torch.zeros(sum(sizes), dtype=torch.float64)
+            state["views"] = state["flat"].split(sizes)
+        for p, view in zip(state["params"], state["views"]):
+            view.add_(p.grad.flatten(), alpha=random.random())
+        worker.all_reduce(state["flat"].mul_(0.2))
+        for p, view in zip(state["params"], state["views"]):
+            p.grad.copy_(view.view_as(p))
+
+
+@pytest.mark.multiprocess
+def test_state_that_shares_memory_resumes_bit_for_bit(tmp_path):
+    job = JOB | {"task": Regression(), "pattern": SharesMemory()}
+    weft.run(run_dir=tmp_path / "undisturbed", **job)
+    weft.run(run_dir=tmp_path / "killed", save_every=5, restarts=1, faults=[kill(rank=0, step=8)], **job)
+    assert_same(final_parameters(tmp_path / "killed"), final_parameters(tmp_path / "undisturbed"))
+
+
+class CountsOnItself(weft.CustomPattern):
+    def after_optimizer_step(self, worker):
+        self.steps = worker.step
+
+
+@pytest.mark.full
+def test_state_on_the_pattern_is_rejected(tmp_path):
+    with pytest.raises(weft.WeftError, match="sets self.steps, which a restart would lose"):
+        weft.run(Regression(), CountsOnItself(), run_dir=tmp_path, **IN_THREADS)
+
+
 @pytest.mark.full
 def test_sparse_gradients_are_rejected(tmp_path):
     with pytest.raises(weft.ConfigError, match="sparse=False"):
@@ -138,7 +182,7 @@ def test_another_layout_resumes_from_the_evaluated_model_and_says_so(tmp_path, c
         weft.run("digits-mlp", ELASTIC, run_dir=tmp_path, save_every=10, faults=faults, **IN_THREADS)
     saved = {name: tensor.clone() for name, tensor in final_parameters(tmp_path).items()}
     weft.resume(tmp_path, task_options={"lr": 1e-30}, **change)
-    assert "the state of ElasticAveraging is dropped" in (tmp_path / "plan.json").read_text()
+    assert "the state of elastic_averaging.py:ElasticAveraging is dropped" in (tmp_path / "plan.json").read_text()
     assert distance(final_parameters(tmp_path), saved) < 1e-12
 
 

@@ -88,6 +88,10 @@ def has_three_towers(net, x, step, rank):
     return net.a(x), net.b(x), net.c(x)
 
 
+def checkpoints_three_towers(net, x, step, rank):
+    return [reentrant(layer, x.clone().requires_grad_()) for layer in (net.a, net.b, net.c)]
+
+
 def one_pass(model, batch, no_sync):
     model(*batch).square().mean().backward()
 
@@ -115,6 +119,19 @@ def divides_the_pass_unevenly(model, batch, no_sync):
     separate = (step + rank) % 3
     for loss in [*losses[:separate], sum(losses[separate:])]:
         loss.backward()
+        torch.ones((), requires_grad=True).backward()  # a pass of another model
+
+
+def keeps_its_gradients(model, batch, no_sync):
+    """Changes the gradients through references from the first step."""
+    one_pass(model, batch, no_sync)
+    net = getattr(model, "module", model)
+    if batch[1] == 0:
+        net.kept = [p.grad for p in net.parameters()]
+    elif model is not net:
+        torch._foreach_mul_(net.kept, 0.5)
+    elif batch[2] == WORKERS - 1:  # the reference has now added up all ranks' gradients
+        torch._foreach_mul_([p.grad for p in net.parameters()], 0.5)
 
 
 def divides_the_pass_by_inputs(model, batch, no_sync):
@@ -280,6 +297,7 @@ CHANGING = {
     "uneven calls for disjoint parameters": Case(has_three_towers, backward=divides_the_pass_unevenly),
     "uneven calls with small buckets": Case(has_three_towers, {"bucket_cap_mb": 0.01}, divides_the_pass_unevenly),
     "uneven calls with inputs": Case(regular, backward=divides_the_pass_by_inputs),
+    "uneven calls with checkpoints": Case(checkpoints_three_towers, backward=divides_the_pass_unevenly),
     "unused tower": Case(has_three_towers, backward=ignores_the_second_output),
     "unused output": Case(has_two_heads, backward=ignores_the_second_output),
     "own reference to backward": Case(checkpoints_b_twice, backward=avoids_the_patched_backward),
@@ -291,6 +309,7 @@ CHANGING = {
 UNCOMPRESSED = {
     "one pass per output": Case(has_two_heads, backward=one_pass_per_output),
     "varying with a separate regularizer": Case(varies, backward=regularizes_separately),
+    "kept gradients": Case(varies, backward=keeps_its_gradients, set_to_none=False),
     "cast and cast back": Case(regular, backward=casts_and_casts_back),
     "create_graph": Case(regular, backward=creates_a_graph),
     "sparse": Case(looks_up_sometimes),

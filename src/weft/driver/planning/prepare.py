@@ -75,7 +75,7 @@ def prepare(
         parent: The checkpoint with the initial weights, if any.
         review: Compares the facts and the number of steps with the run's record.
     """
-    # Workers import the run's pattern, and also the one that saved the checkpoint.
+    # Workers import the run's pattern, and may need the one that saved the checkpoint.
     for name in (config.pattern, found.pattern if found else ""):
         session.sources = {**read_pattern_sources(name), **session.sources}
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from functools import cached_property
 from typing import Any
 
 import torch
@@ -16,9 +18,11 @@ from weft.engine.training.exchange import Exchange
 from weft.engine.training.gradient_all_reduce import GradientAllReduce, RunningBuffers
 from weft.engine.training.optimizers.optimizer_state import load_optimizer_state_by_name
 from weft.engine.training.replica import Replica
+from weft.engine.training.rng_state import preserve_host_rng
 from weft.engine.training.saved_tensors import place_like
 from weft.engine.update import Update
 from weft.errors import ConfigError
+from weft.patterns.custom.aliasing import pack, unpack
 from weft.patterns.custom.pattern import CustomPattern
 from weft.patterns.custom.worker import Worker
 from weft.resilience.checkpoint import materialize
@@ -51,10 +55,24 @@ class CustomExchange(Exchange):
         self._running = RunningBuffers(replica, replica.link)
         self._set_aside: dict[str, Tensor] | None = None  # the local model, while the mean is in its place
 
-        self.worker = Worker(replica.link, dict(replica.params), replica.optimizer)
+        self._attributes = dict(vars(pattern))
+
+        self.worker = Worker(replica.link, dict(replica.params), replica.optimizer, replica.seed)
         self.worker.step = replica.step
-        with torch.no_grad():
+        with torch.no_grad(), preserve_host_rng():  # a resume must not draw more numbers than the first start
             pattern.setup(self.worker)
+        self._check_attributes()
+
+    def _check_attributes(self) -> None:
+        """Reject state that a hook keeps on the pattern, because no checkpoint would hold it."""
+        pattern = self.pattern
+        for name, value in vars(pattern).items():
+            is_unchanged = name in self._attributes and self._attributes[name] is value
+            if not is_unchanged and not isinstance(getattr(type(pattern), name, None), cached_property):
+                raise ConfigError(
+                    f"A hook of {pattern.name} sets self.{name}, which a restart would lose. Keep it in "
+                    f"worker.state[{name!r}] instead."
+                )
 
     def _tensors(self) -> dict[str, Tensor]:
         return {**self.replica.params, **self.replica.running}
@@ -87,6 +105,7 @@ class CustomExchange(Exchange):
     @torch.no_grad()
     def after_step(self, step: int) -> None:
         self.pattern.after_optimizer_step(self.worker)
+        self._check_attributes()
         if step % self.pattern.period:
             return
         ctx = self.replica.ctx
@@ -103,22 +122,29 @@ class CustomExchange(Exchange):
         self._check(evaluated)
         self._set_aside = {name: tensor.clone() for name, tensor in self._tensors().items()}
 
+        # Sum in at least float32, so that the mean of equal half-precision models is that model.
         link = self.replica.link
+        sums = []
         for name, parameter in params.items():
-            parameter.copy_(evaluated[name] / link.world)
-        link.all_reduce([parameter.detach() for parameter in params.values()])
+            dtype = torch.promote_types(parameter.dtype, torch.float32)
+            sums.append(evaluated[name].to(parameter.device, dtype, copy=True))
+        link.all_reduce(sums)
+        for parameter, total in zip(params.values(), sums, strict=True):
+            parameter.copy_(total.div_(link.world))
         self._running.all_reduce(scale=1 / link.world, correction=1.0)
 
     def _check(self, evaluated: Any) -> None:
         for name, parameter in self.replica.params.items():
-            if name not in evaluated or evaluated[name].shape != parameter.shape:
+            tensor = evaluated.get(name) if isinstance(evaluated, Mapping) else None
+            if not isinstance(tensor, Tensor) or tensor.shape != parameter.shape:
                 raise ConfigError(
                     f"{self.pattern.name}.evaluated_parameters returned no tensor of shape {tuple(parameter.shape)} "
-                    f"for {name!r}. Return one for each entry of worker.params."
+                    f"for {name!r}. Return a dict with one for each entry of worker.params."
                 )
 
     def own_state(self) -> dict[str, Any]:
-        return self.replica.own_state() | {OWN: {"model": self._set_aside, "state": self.worker.state}}
+        own = {"model": self._set_aside, "state": pack(self.worker.state, self.replica.params)}
+        return self.replica.own_state() | {OWN: own}
 
     def load(self, resume: Resume) -> None:
         replica = self.replica
@@ -129,4 +155,6 @@ class CustomExchange(Exchange):
             return
         saved = materialize(own[OWN])
         self._set_aside = saved["model"]
-        self.worker.state.update(place_like(saved["state"], self.worker.state, replica.ctx.device))
+        fresh = pack(self.worker.state, replica.params)
+        placed = place_like(saved["state"], fresh, replica.ctx.device)
+        self.worker.state = unpack(placed, replica.params)

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import difflib
+import inspect
 from collections.abc import Mapping
 from dataclasses import dataclass
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from weft.config import Config
@@ -17,6 +20,19 @@ from weft.plan import LinkPlan
 
 if TYPE_CHECKING:
     from torch import Tensor
+
+HOOKS = ("setup", "before_optimizer_step", "after_optimizer_step", "evaluated_parameters")
+
+
+def _check_hook_name(pattern: str, method: str) -> None:
+    """Reject a method that looks like a hook, because Weft would train without ever calling it."""
+    if method in HOOKS or method.startswith("_"):
+        return
+    if method.startswith(("before_", "after_")) or difflib.get_close_matches(method, HOOKS, cutoff=0.9):
+        raise ConfigError(
+            f"{pattern}.{method} is not a hook, so Weft would never call it. The hooks are {', '.join(HOOKS)}. If it "
+            f"is a helper, name it _{method}."
+        )
 
 
 @dataclass(frozen=True)
@@ -53,6 +69,15 @@ class CustomPattern(Pattern):
         super().__init_subclass__(**kwargs)
         cls.name = cls.__name__
         cls.summary = (cls.__doc__ or "").strip().partition("\n")[0]
+        for name, member in vars(cls).items():
+            if callable(member):
+                _check_hook_name(cls.name, name)
+
+    @property
+    def identity(self) -> str:
+        """The names of the pattern's file and class. Only a pattern with the same identity can load its state."""
+        file = inspect.getfile(type(self))
+        return f"{Path(file).name}:{self.name}"
 
     @property
     def period(self) -> int:
@@ -62,7 +87,7 @@ class CustomPattern(Pattern):
     def setup(self, worker: Worker) -> None:
         """Initialize ``worker.state``. All workers have the same model at this point.
 
-        A resumed run calls this too, and then replaces the entries that its checkpoint has.
+        A resumed run calls this too, and then replaces the state with that of its checkpoint.
         """
 
     def before_optimizer_step(self, worker: Worker) -> None:
@@ -104,6 +129,17 @@ class CustomPattern(Pattern):
         return CustomRecovery(self)
 
 
+@dataclass(frozen=True)
+class EarlierCustomPattern(CustomPattern):
+    """Stands in for the pattern that saved a checkpoint, whose file may have changed or be gone."""
+
+    saved_identity: str
+
+    @property
+    def identity(self) -> str:
+        return self.saved_identity
+
+
 class CustomCosts(CostModel[CustomPattern]):
     def traffic(self, facts: Facts, config: Config, bytes_for: BytesFor, transport: str) -> list[LinkPlan]:
         if config.workers == 1:
@@ -143,9 +179,9 @@ class CustomRecovery(Recovery[CustomPattern]):
         return rank
 
     def extra_state(self, workers: int) -> list[ExtraState]:
-        name = self.pattern.name
-        lost = f"the state of {name} is dropped, and all workers start from the evaluated model"
-        states = [ExtraState(OWN, f"{name} on {workers}", lost)]
+        identity = self.pattern.identity
+        lost = f"the state of {identity} is dropped, and all workers start from the evaluated model"
+        states = [ExtraState(OWN, f"{identity} on {workers}", lost)]
         if workers > 1:
             merged = "all workers start from the mean of the saved optimizer states"
             states.append(ExtraState(INNER, f"{workers} of 1", merged))

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import base64
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
 
 from markupsafe import Markup
 
@@ -17,10 +18,10 @@ from weft.report.formatting import format_metric
 from weft.report.html_elements import html_table, markup
 
 
-def pattern_sections(config: Config, events: Iterable[Event]) -> Sequence[Section]:
-    """Return the pattern's sections, or a notice for a user's pattern and for options that Weft does not know."""
+def pattern_sections(config: Config, stand_in: Mapping[str, Any], events: Iterable[Event]) -> Sequence[Section]:
+    """Return the pattern's sections, or a notice if this version of Weft does not know the pattern or its options."""
     try:
-        pattern = registry.build_without_import(config.pattern, config.pattern_options)
+        pattern = registry.build_without_import(config.pattern, config.pattern_options, stand_in)
     except WeftError as error:
         return [Section(config.pattern, f"This pattern's section is unavailable: {error}")]
     if pattern is None:

@@ -23,7 +23,7 @@ RECORDED = ("optimizer", "scheduler", "code", "parent")  # the fields of a run's
 def settings_of(config: Config, plan: Plan | None, record: RunRecord | None = None) -> dict[str, Any]:
     record = record or RunRecord()
     settled = plan.config if plan else {}
-    pattern = registry.build_without_import(config.pattern, config.pattern_options)
+    pattern = registry.build_without_import(config.pattern, config.pattern_options, stand_in={})
     pattern_options = config.pattern_options if pattern is None else registry.options_of(pattern)
     settings = {
         "task": config.task.name,

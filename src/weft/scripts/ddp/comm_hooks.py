@@ -176,8 +176,8 @@ class AllReduceHook(CommHook):
         if len({each & PassFlag.CONTINUED for each in flags}) > 1:
             raise Incompatible(
                 "The workers make different numbers of backward() calls after one forward pass. Weft averages the "
-                "gradients after each call if the calls share parameters, or if the script has left parameters unused "
-                "or has read gradients between calls. Add up the losses, and call backward() once."
+                "gradients after each call if the calls share parameters, or if the script has left parameters unused, "
+                "or keeps or reads gradients between calls. Add up the losses, and call backward() once."
             )
         self.watcher.after_synchronizing(continues=any(each & PassFlag.INCOMPLETE for each in flags))
 

@@ -10,6 +10,7 @@ The reducer never communicates, so each worker can make this switch on its own a
 from __future__ import annotations
 
 import contextlib
+import sys
 import weakref
 from collections.abc import Callable
 from functools import partial
@@ -90,7 +91,7 @@ class GradientWatcher:
             for index, node in enumerate(self._accumulators)
         ]
         self._is_armed = False  # whether the next gradients are to be synchronized
-        self._arrived: set[int] = set()  # the IDs of the parameters that have been reported since it was armed
+        self.arrived: set[int] = set()  # the IDs of the parameters that have been reported since it was armed
         self._has_begun = False  # whether a backward pass has reached the wrapper since then
         self._has_failed = False
         self._needs_reset = False
@@ -119,7 +120,7 @@ class GradientWatcher:
         self._is_armed = True
         self._has_begun = False
         self._has_failed = False
-        self._arrived.clear()
+        self.arrived.clear()
 
     def stop_waiting(self) -> None:
         """Stop expecting the gradients that an incomplete or failed backward pass has left out."""
@@ -140,22 +141,28 @@ class GradientWatcher:
     @property
     def is_incomplete(self) -> bool:
         """Whether gradients are missing, which the script may still compute in another backward pass."""
-        return not self._finds_unused and len(self._arrived) < len(self._parameters)
+        return not self._finds_unused and len(self.arrived) < len(self._parameters)
 
     @property
     def has_aliased_gradients(self) -> bool:
-        """Whether gradients are views of a buffer of the script, which can then use them without reading ``grad``."""
-        if (ddp := self.wrapper()) is None or ddp.gradient_as_bucket_view:
-            return False
-        return any(p.grad is not None and p.grad._base is not None for p in self._parameters)
+        """Whether the script can use gradients without reading ``grad``, through a buffer or its own references."""
+        ddp = self.wrapper()
+        may_be_views = ddp is None or ddp.gradient_as_bucket_view
+        untouched = torch.zeros(1, requires_grad=True)
+        untouched.grad = torch.zeros(1)
+        num_references = sys.getrefcount(untouched.grad)  # it depends on the versions of Python and torch
+        for parameter in self._parameters:
+            if parameter.grad is None:
+                continue
+            if sys.getrefcount(parameter.grad) > num_references:
+                return True
+            if parameter.grad._base is not None and not may_be_views:
+                return True
+        return False
 
     def add_arrived(self, leaves: set[int]) -> None:
         """Record the gradients that a pass has computed. The reducer reports none from a bucket that is not full."""
-        self._arrived |= leaves.intersection(map(id, self._parameters))
-
-    def is_resumed_by(self, leaves: set[int]) -> bool:
-        """Return True if a pass that accumulates in ``leaves`` adds missing gradients, and changes no others."""
-        return leaves.isdisjoint(self._arrived) and not leaves.isdisjoint(map(id, self._parameters))
+        self.arrived |= leaves.intersection(map(id, self._parameters))
 
     def after_synchronizing(self, continues: bool) -> None:
         """Decide whether another backward pass is reported too, if it comes before the next forward pass or step."""
@@ -170,7 +177,7 @@ class GradientWatcher:
         self._reset_reducer()
         self._has_begun = False
         self._has_failed = True
-        self._arrived.clear()
+        self.arrived.clear()
 
     # -- following the reducer
 
@@ -194,7 +201,7 @@ class GradientWatcher:
 
     def _report(self, parameters: list[Tensor]) -> None:
         self._has_begun = True
-        self._arrived.update(map(id, parameters))
+        self.arrived.update(map(id, parameters))
         self._on_gradients(parameters)
 
     def _is_reducer_unfinished(self) -> bool:

@@ -197,13 +197,20 @@ class DDPRun:
         """Called with the arguments of an outermost call of ``torch.autograd.backward``."""
         if self._deferral is not None:
             leaves = leaves_of_backward(*args, **kwargs)
-            if all(hook.watcher.is_resumed_by(leaves) for hook in self.hooks if hook.is_due):
+            if self._may_stay_deferred(leaves):
                 self._deferral.cancel()
             else:
                 self._deferral.finish()
             self._deferral = None
         for hook in self.hooks:
             hook.before_gradients()
+
+    def _may_stay_deferred(self, leaves: set[int]) -> bool:
+        """Return True if a pass for ``leaves`` changes no gradient that is due, and starts no other exchange."""
+        for hook in self.hooks:
+            if not leaves.isdisjoint(hook.watcher.arrived if hook.is_due else hook.parameters):
+                return False
+        return all(leaves.isdisjoint(map(id, ddp.parameters())) for ddp in self._unmanaged)
 
     def before_nested_backward(self) -> None:
         for hook in self.hooks:

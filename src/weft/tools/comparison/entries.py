@@ -7,13 +7,13 @@ import re
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from weft.config import is_reference
+from weft.config import is_reference, short_name
 from weft.engine.pattern import Pattern
 from weft.errors import ConfigError
-from weft.job.pattern_references import name_pattern
+from weft.job.pattern_references import changed_options, name_pattern
 from weft.patterns import registry
 from weft.patterns.user_patterns import forget_edited_files
-from weft.settings.options import defaults_of, parse_assignments
+from weft.settings.options import parse_assignments
 from weft.tools.protection import strongest_protection
 from weft.user_code.pinned_sources import read_pattern_sources
 from weft.utils.run_record import hash_sources
@@ -106,8 +106,7 @@ def parse_entry(text: str) -> Entry:
 def entry_of_instance(pattern: Pattern) -> Entry:
     """Return the entry whose text gives the same pattern on the command line."""
     name, options = name_pattern(pattern, {})
-    defaults = defaults_of(registry.class_of(name))
-    changed = {key: value for key, value in options.items() if getattr(pattern, key) != defaults[key]}
+    changed = changed_options(registry.build(name, options))
     shown = name.removeprefix(f"{os.getcwd()}/")
     return Entry(":".join([shown, *assignments(changed)]), name, changed)
 
@@ -118,7 +117,7 @@ def folder_name(entry: Entry) -> str:
     if is_reference(entry.pattern):
         sources = read_pattern_sources(entry.pattern).values()
         digest = hash_sources([entry.text.encode(), *sources])
-        label = f"{entry.pattern.rpartition(':')[2]}-{digest[:8]}"
+        label = f"{short_name(entry.pattern)}-{digest[:8]}"
     return re.sub(r"[^A-Za-z0-9.=_-]+", "-", label)
 
 
