@@ -47,6 +47,7 @@ class NewestCheckpoint(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
 def summary_of(path: str, step: int, world: int, meta: Mapping[str, Any]) -> NewestCheckpoint:
     """Summarize a checkpoint or snapshot of the current run, whose model needs no check."""
     saved = {key: meta.get(key) for key in ("pattern", "pattern_options", "sampler")}
+    saved["stand_in"] = meta.get("stand_in", {})
     return msgspec.convert({"path": path, "step": step, "world": world, "model": {}, **saved}, NewestCheckpoint)
 
 

@@ -144,9 +144,8 @@ def with_pattern(
     if pattern in (None, config.pattern):
         pattern, options = config.pattern, changed(config.pattern_options, options)
     elif isinstance(pattern, str):
-        options, notes = with_carried_options(
-            earlier or registry.build(config.pattern, config.pattern_options), pattern, options
-        )
+        earlier = earlier or registry.build(config.pattern, config.pattern_options)
+        options, notes = with_carried_options(earlier, pattern, options)
     assert pattern is not None
     name, options = name_pattern(pattern, options)
     same_codec = name == config.pattern and options.get("compress") == config.pattern_options.get("compress")

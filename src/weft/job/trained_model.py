@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from weft.clusters import SCRIPT
-from weft.config import COMMON_PART, TaskRef
+from weft.config import COMMON_PART, TaskRef, is_reference
 from weft.data.seeding import key_int
 from weft.engine.facts import Casting
 from weft.engine.training.batch_placement import enter_training, place_model
@@ -94,7 +94,8 @@ def best_step(folder: RunFolder) -> int:
 def check_model_complete(folder: RunFolder) -> None:
     """Raise Incompatible if the run's pattern does not produce a standalone model."""
     config = folder.config()
-    pattern = registry.build_without_import(config.pattern, config.pattern_options, folder.origin().stand_in)
+    stand_in = folder.origin().stand_in if is_reference(config.pattern) else {}
+    pattern = registry.build_without_import(config.pattern, config.pattern_options, stand_in)
     why = "" if pattern is None else pattern.recovery.why_model_incomplete
     if why:
         raise Incompatible(f"The run {str(folder.location)!r} does not produce a complete model: {why}.")

@@ -225,9 +225,8 @@ class RunPage:
         ]
         if any(mark.kind == "fault" for mark in h.marks):
             found.insert(0, PageSection("faults", "Faults", fault_timeline(self.members, timeline)))
-        for number, section in enumerate(
-            pattern_sections(self.config, self.folder.origin().stand_in, events_of(self.folder))
-        ):
+        stand_in = self.folder.origin().stand_in
+        for number, section in enumerate(pattern_sections(self.config, stand_in, events_of(self.folder))):
             found.append(PageSection(f"own{number}", section.title, render_section(section, f"own{number}")))
         settings = record_table(self.folder) + format_settings(self.config)
         return [*found, PageSection("config", "Configuration", settings)]
