@@ -214,13 +214,14 @@ class Replica(WorkerModel):
 
     def apply(self, update: Update) -> None:
         """Apply the transforms, such as clipping, and then step the optimizer and the scheduler."""
-        with self.timer.optimizer_step(self.report):
+        with self.timer.phase("optimizer"):
             if self.chain:
                 update = apply_all(self.chain, update)
             if update is not self._local_update or self.sparse:
                 assign_gradients(update, self._stepped)
             self.step_optimizer()
             self.advance()
+        self.report.compute_s += self.timer.optimizer_s
 
     def step_optimizer(self) -> None:
         if self.ctx.facts.optimizer.is_random:

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from itertools import pairwise
 
 import torch
@@ -14,6 +13,25 @@ from torch import Tensor
 from weft.comm.link import Link
 from weft.comm.trace_spans import Spans
 from weft.engine.context import StepReport
+
+PHASES = ("data", "forward", "backward", "pipeline", "optimizer")
+
+
+class Phase:
+    """A reusable context that times one phase of a step. A generator would cost a small model several percent."""
+
+    __slots__ = ("_began_s", "_name", "_on_end")
+
+    def __init__(self, name: str, on_end: Callable[[str, float], None]) -> None:
+        self._name = name
+        self._on_end = on_end
+
+    def __enter__(self) -> None:
+        self._began_s = time.perf_counter()
+
+    def __exit__(self, error_type: object, error: object, traceback: object) -> None:
+        if error_type is None:
+            self._on_end(self._name, self._began_s)
 
 
 class StepTimer:
@@ -29,27 +47,27 @@ class StepTimer:
         self.optimizer_s = 0.0
         self.exchange_s: float | None = None
         self._began_s = 0.0
-        self._seconds = defaultdict[str, float](float)
+        self._data_s = 0.0
+        self._phases = {name: Phase(name, self._end_phase) for name in PHASES}
 
     def begin(self, step: int) -> None:
         """Start step number ``step``, counting from 1."""
         if self.spans is not None:
             self.spans.step = step
-        self._seconds.clear()
+        self._data_s = 0.0
         self._began_s = time.perf_counter()
 
-    @contextmanager
-    def phase(self, name: str) -> Iterator[None]:
-        began_s = time.perf_counter()
-        yield
-        self._end_phase(name)
+    def phase(self, name: str) -> Phase:
+        return self._phases[name]
+
+    def _end_phase(self, name: str, began_s: float) -> None:
         ended_s = time.perf_counter()
-        self._seconds[name] += ended_s - began_s
+        if name == "data":
+            self._data_s += ended_s - began_s
+        elif name == "optimizer":
+            self.optimizer_s = ended_s - began_s
         if self.spans is not None:
             self.spans.add(name, began_s, ended_s)
-
-    def _end_phase(self, name: str) -> None:
-        pass
 
     def fetch(self, loss: Tensor) -> Tensor:
         """End a forward pass. Return a host tensor that holds ``loss`` after the next ``wait``."""
@@ -60,16 +78,8 @@ class StepTimer:
 
     def end_gradients(self, report: StepReport) -> None:
         """Record the time since ``begin`` in ``report``."""
-        report.data_s = self._seconds["data"]
+        report.data_s = self._data_s
         report.compute_s = time.perf_counter() - self._began_s - report.data_s
-
-    @contextmanager
-    def optimizer_step(self, report: StepReport) -> Iterator[None]:
-        self._seconds["optimizer"] = 0.0
-        with self.phase("optimizer"):
-            yield
-        self.optimizer_s = self._seconds["optimizer"]
-        report.compute_s += self.optimizer_s
 
 
 class GpuStepTimer(StepTimer):
@@ -102,9 +112,16 @@ class GpuStepTimer(StepTimer):
         super().begin(step)
         self._lap("between steps")
 
-    def _end_phase(self, name: str) -> None:
+    def phase(self, name: str) -> Phase:
+        if name == "optimizer":
+            self._lap("exchange")
+        return super().phase(name)
+
+    def _end_phase(self, name: str, began_s: float) -> None:
         if name in self.LAPS:
             self._lap(self.LAPS[name])
+        if self.spans is not None:
+            self.spans.add(name, began_s, time.perf_counter())
 
     def fetch(self, loss: Tensor) -> Tensor:
         fetched = loss.detach().to("cpu", non_blocking=True)
@@ -133,13 +150,6 @@ class GpuStepTimer(StepTimer):
         report.compute_s = seconds["compute"]
         self.optimizer_s = seconds["optimizer"]
         self.exchange_s = seconds["exchange"]
-
-    @contextmanager
-    def optimizer_step(self, report: StepReport) -> Iterator[None]:
-        self._lap("exchange")
-        with self.phase("optimizer"):
-            yield
-        report.compute_s += self.optimizer_s
 
 
 def synchronized_time() -> float:
