@@ -119,7 +119,7 @@ def _reference_to(pattern: Pattern) -> str:
     rebuilt = vars(registry.build(reference, options))
     for name in given | rebuilt:
         is_equal = given.get(name) == rebuilt.get(name)
-        if is_equal is not True:  # a tensor's comparison is no bool
+        if is_equal is not True:  # comparing tensors returns a tensor
             raise ConfigError(f"Its attribute {name!r} does not follow from its options. Make it a dataclass field.")
     return reference
 

@@ -89,7 +89,7 @@ def build_without_import(name: str, options: Mapping[str, Any], stand_in: Mappin
 
 
 def build_earlier(name: str, options: Mapping[str, Any], stand_in: Mapping[str, Any]) -> Pattern:
-    """Create the pattern that a run or a checkpoint had. The user's code may have changed, so a stand-in is better."""
+    """Create the pattern that a run or a checkpoint had. Prefer its stand-in, because the code may have changed."""
     if stand_in.get("has_own_recovery"):
         return build(name, options)
     return build_without_import(name, options, stand_in) or build(name, options)

@@ -45,7 +45,7 @@ def make_exchange(replica: Replica, pattern: CustomPattern) -> Exchange:
 
 
 class CustomExchange(Exchange):
-    """For an evaluation or a save, the mean of all workers' models temporarily takes the place of the local one."""
+    """An exchange that calls a pattern's hooks, and swaps in the workers' mean model for an evaluation or a save."""
 
     def __init__(self, replica: Replica, pattern: CustomPattern) -> None:
         self.replica = replica
@@ -54,7 +54,6 @@ class CustomExchange(Exchange):
         self._local_mean = GradientAllReduce(replica, SoloLink(), [replica.ctx.rank])  # also validates the loss
         self._running = RunningBuffers(replica, replica.link)
         self._set_aside: dict[str, Tensor] | None = None  # the local model, while the mean is in its place
-
         self._attributes = dict(vars(pattern))
 
         self.worker = Worker(replica.link, dict(replica.params), replica.optimizer, replica.seed)

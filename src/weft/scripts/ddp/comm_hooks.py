@@ -175,9 +175,9 @@ class AllReduceHook(CommHook):
         """Synchronize a further backward pass on all workers if any of them lacks gradients, and otherwise on none."""
         if len({each & PassFlag.CONTINUED for each in flags}) > 1:
             raise Incompatible(
-                "The workers make different numbers of backward() calls after one forward pass. Weft averages the "
-                "gradients after each call if the calls share parameters, or if the script has left parameters unused, "
-                "or keeps or reads gradients between calls. Add up the losses, and call backward() once."
+                "The workers make different numbers of backward() calls after one forward pass. Weft can combine "
+                "such calls only if they cover disjoint parameters, no parameter is ever unused, and the script does "
+                "not keep or read gradients between them. Add up the losses, and call backward() once."
             )
         self.watcher.after_synchronizing(continues=any(each & PassFlag.INCOMPLETE for each in flags))
 
