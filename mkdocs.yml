@@ -104,6 +104,7 @@ nav:
       - Privacy: privacy.md
       - Flower: flower.md
   - Reliability:
+      - What a run verifies: verification.md
       - Fault handling: faults.md
       - Bad steps: bad_steps.md
       - Chaos testing: chaos.md

@@ -152,6 +152,7 @@ class TotalsPayload(TypedDict):
 
     seconds: float  # the active time of all launches
     losses: list[Any]  # the latest (step, loss) pairs
+    findings: NotRequired[list[Any]]  # (check, outcome, step, text) for each "verified" event that still counts
 
 
 class LoadersPayload(TypedDict):
@@ -217,6 +218,14 @@ class WarningPayload(TypedDict):
 
     text: str
     once: NotRequired[bool]  # the launcher drops the event if it has already logged the same text
+
+
+class VerifiedPayload(TypedDict):
+    """The outcome of one of the checks in ``weft.verification``. The launcher logs each outcome of a check once."""
+
+    check: str
+    outcome: str  # "checked", "repaired", "differed" or "not_checked"
+    text: str
 
 
 class BadStepPayload(TypedDict):

@@ -7,11 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from weft.engine.facts import Facts
 from weft.engine.pattern import Pattern
 from weft.resilience.scoreboard import Scoreboard, Scores
+from weft.verification import Verifier
 
 if TYPE_CHECKING:
     import torch
@@ -73,6 +75,10 @@ class Context:
     spans: Spans | None = None  # set if the run is traced
     # Called as watch(replica, exchange, update) with each step's reduced gradients, before they are applied.
     watch: Callable[[Any, Any, Update], None] | None = None
+
+    @cached_property
+    def verifier(self) -> Verifier:
+        return Verifier(self.emit)
 
     def report_quorum(self, present: int) -> None:
         """Report the number of workers in an elastic run, and warn if training has to wait for more."""

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from weft.config import TaskRef
 from weft.events import read_events
-from weft.report.summary import RESULT_KEYS
+from weft.report.summary import RESULT_KEYS, VERIFIED_KEYS, verified_key
 from weft.resilience.scoreboard import none_to_nan
 from weft.storage.bucket import absolute
 from weft.storage.run_folder import EVENTS, RunFolder
@@ -48,6 +48,9 @@ class RunResult:
         epsilon: The differential privacy spent by the whole run, or None if it is not private.
         privacy: What ``epsilon`` guarantees and what it does not cover, or "".
         participation: For a run between real sites, the number of rounds that used each site's update.
+        verified: The outcomes of the run's checks of itself, over all of its launches. ``"checked"`` lists the checks
+            that ran. ``"differed"``, ``"repaired"`` and ``"not_checked"`` map the names of checks to explanations.
+            It is empty for scripts and for runs that an earlier version finished.
 
     Example:
         result = weft.run("digits", workers=2)
@@ -74,6 +77,7 @@ class RunResult:
     epsilon: float | None = None
     privacy: str = ""
     participation: dict[str, int] = field(default_factory=dict)
+    verified: dict[str, Any] = field(default_factory=dict)
 
     def model(self, best: bool = False, *, task: Task | None = None) -> torch.nn.Module:
         """Load the trained model into this process.
@@ -137,7 +141,10 @@ class RunResult:
         own = {"loss": self.loss, "train_loss": self.train_loss}
         private = {"epsilon": self.epsilon, "privacy": self.privacy} if self.privacy else {}
         sites = {"participation": self.participation} if self.participation else {}
-        return own | self.metrics | {k: getattr(self, k) for k in RESULT_KEYS if k not in own} | private | sites
+        result = own | self.metrics | {k: getattr(self, k) for k in RESULT_KEYS if k not in own} | private | sites
+        if self.verified:
+            result[next(key for key in VERIFIED_KEYS if key not in result)] = self.verified
+        return result
 
     @classmethod
     def from_json(cls, saved: Mapping[str, Any]) -> RunResult:
@@ -150,6 +157,8 @@ class RunResult:
         own = {name: values.pop(name) for name in (*RESULT_KEYS, *private) if name in values}
         if isinstance(values.get("participation"), dict):
             own["participation"] = values.pop("participation")
+        if key := verified_key(values):
+            own["verified"] = values.pop(key)
         own["best_metrics"] = none_to_nan(own.get("best_metrics", {}))
         return cls(metrics=values, **own)
 

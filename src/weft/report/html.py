@@ -34,6 +34,7 @@ from weft.report.page.time_shares import time_shares
 from weft.report.page.timeline import Timeline
 from weft.report.page.traffic import traffic
 from weft.report.redaction import Redaction
+from weft.report.summary import verified_key
 from weft.report.templating import now, render_template
 from weft.report.totals import TRAIN_LOSS_STEPS
 from weft.storage.atomic import write_atomically
@@ -41,6 +42,7 @@ from weft.storage.bounded_json import decode_json
 from weft.storage.run_folder import EVENTS, PLAN, REPORT, RunFolder
 from weft.utils.safe_text import HIDDEN
 from weft.utils.shell_commands import weft_command
+from weft.verification import describe_verified
 
 MAX_LOGGED_FACTS = 6
 #: Group 2 is text for the reader. Markup must not be redacted, because `-t text_key=summary` counts as a secret.
@@ -207,6 +209,8 @@ class RunPage:
             rows.append(("epsilon spent", f"{self.result['epsilon']:.3f}"))
         if equivalence := self.result.get("equivalence"):
             rows.append(("equivalence check", equivalence))
+        if verified := self.result.get(verified_key(self.result)):
+            rows.append(("verified", describe_verified(verified)))
         if h.launches > 1:
             rows.append(("launches", str(h.launches)))
         return rows

@@ -72,16 +72,24 @@ class RunLog:
             if event.values.get("once") and event.values["text"] in self._warnings:
                 return
             self._warnings.add(event.values["text"])
+        if event.kind == "verified" and self.totals.findings.has(event.values["check"], event.values["outcome"]):
+            return
         self._record(event)
         self.totals.add(event)
         if event.kind == "ticks" and self._events.nbytes > self._totals_offset + TOTALS_BYTES:
             self._totals_offset = self._events.nbytes
             totals = self.totals
-            values = {"seconds": totals.event_s, "losses": list(totals.losses)[-TOTALS_LOSSES:]}
+            values = {
+                "seconds": totals.event_s,
+                "losses": list(totals.losses)[-TOTALS_LOSSES:],
+                "findings": totals.findings.rows(),
+            }
             self._record(Event(kind="totals", time=event.time, role="driver", step=totals.step, values=values))
         self.observer.on_event(event)
         for listener in self.listeners:
             listener(event)
+        if event.kind == "verified" and event.values["outcome"] in ("repaired", "differed"):
+            self.emit("warning", text=event.values["text"])
         if event.kind == "view" and "members" in event.values:
             self._losses = LossAggregator(len(event.values["members"]))
         if "own_loss" in event.values and (global_loss := self._losses.add(event)):

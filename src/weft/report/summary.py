@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict, deque
+from collections.abc import Mapping
+from typing import Any
 
 from weft.events import Event
 from weft.report.run_state import MemberKey, MemberTotals, RunState, discard_after
@@ -32,8 +34,16 @@ RESULT_KEYS = (
     "ended_early",
 )
 
+#: The key of a result's findings. The second one is used if the task has a metric of the first name.
+VERIFIED_KEYS = ("verified", "weft/verified")
+
 #: Decay per step of the smoothed loss, which averages over about 50 steps.
 SMOOTHING = 0.98
+
+
+def verified_key(result: Mapping[str, Any]) -> str:
+    """Return the key that holds the findings in a stored result, or "" if it has none."""
+    return next((key for key in VERIFIED_KEYS if isinstance(result.get(key), dict)), "")
 
 
 class Curve:

@@ -42,13 +42,14 @@ from weft.report.formatting import (
 )
 from weft.report.lines import LineBuffer
 from weft.report.run_state import SHARES
-from weft.report.summary import RESULT_KEYS, Summary
+from weft.report.summary import RESULT_KEYS, Summary, verified_key
 from weft.report.totals import TRAIN_LOSS_STEPS
 from weft.report.widgets import SHARE_STYLES, CurvePlot, LabeledRows, ProgressBar, share_bar
 from weft.utils.safe_text import sanitize
 from weft.utils.shell_commands import join_command, weft_command
 from weft.utils.tracebacks import is_library
 from weft.utils.urls import is_url
+from weft.verification import describe_verified
 
 T = TypeVar("T")
 K = TypeVar("K")
@@ -463,6 +464,8 @@ def closing_summary(result: Mapping[str, Any], summary: Summary, plan: Plan) -> 
         rows.append(("local batch", _shares_of_batch(summary)))
     if result.get("equivalence"):
         rows.append(("equivalence", result["equivalence"]))
+    if verified := result.get(verified_key(result)):
+        rows.append(("verified", Text(describe_verified(verified), "bold yellow" if verified["differed"] else "")))
     if result.get("bottleneck"):
         rows.append(("bottleneck", Text(result["bottleneck"], "bold")))
     rows += [

@@ -8,6 +8,7 @@ from collections.abc import Iterable
 
 from weft.events import EndedEarlyPayload, Event, losses_of, number
 from weft.report.run_state import MemberTotals, RunState, discard_after
+from weft.verification import Findings
 
 TRAIN_LOSS_STEPS = 50
 
@@ -23,18 +24,22 @@ class RunTotals(RunState):
         self.logged: dict[int, float] = {}  # losses by step, which survive a rewind for comparison with their repeats
         self.spent = defaultdict[int, MemberTotals](MemberTotals)  # by worker, excluding the warmup step 1
         self.saving_s = 0.0
+        self.findings = Findings()
 
     def add(self, event: Event) -> None:
         values = event.values
         if event.kind == "totals":  # it replaces the earlier events, which a resume does not read
             self.seconds = values["seconds"]
             self.losses += ((step, number(loss)) for step, loss in values["losses"])
+            self.findings.extend(values.get("findings", ()))
         super().add(event)
         if event.kind == "loss" or event.member == self.lead:
             self.losses += losses_of(event)
         match event.kind:
             case "view":
                 self.lead = values["lead"]
+            case "verified":
+                self.findings.add(values["check"], values["outcome"], event.step, values["text"])
             case "ended_early":
                 self.step = event.step
             case "ticks" if event.role == "worker" and values["last"] != 1:
@@ -53,9 +58,10 @@ class RunTotals(RunState):
     def rewind(self, step: int) -> None:
         super().rewind(step)
         discard_after(self.losses, step)
+        self.findings.rewind(step)
 
     def restore_history(self, events: Iterable[Event], step: int) -> None:
-        """Restore the training losses and the elapsed time from the logged ``events`` when a run resumes at ``step``.
+        """Restore the losses, findings and elapsed time from the logged ``events`` when a run resumes at ``step``.
 
         The byte counts and per-worker timings are not restored.
         """
@@ -65,6 +71,8 @@ class RunTotals(RunState):
                 earlier.add(event)
         self.earlier_s = earlier.earlier_s
         self.losses = earlier.losses
+        earlier.findings.extend(self.findings.rows())
+        self.findings = earlier.findings
         self.logged.update(self.losses)
         self.rewind(step)
 

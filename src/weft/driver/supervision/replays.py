@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from operator import attrgetter
+from typing import Any
 
 from weft.clusters.base import Session
 from weft.config import Config
@@ -11,6 +12,7 @@ from weft.driver.planning.prepare import Prepared
 from weft.driver.restart_limit import RestartLimit
 from weft.events import Event, losses_of
 from weft.report.run_log import RunLog
+from weft.verification import Check, Verifier
 
 KEPT_LOSSES = 100_000
 MAX_REPLAYS = 5  # from one snapshot, in case every replay fails at another step
@@ -53,6 +55,8 @@ class Replays:
         ):
             self.expected.clear()
         totals.logged.clear()
+        self.first_step = totals.step
+        self.verifier = Verifier(self._emit_finding)
         self.config = config
         self.can_skip = prepared.pattern.recovery.skips_bad_steps
         self.bad_step = 0  # the non-finite step that ends this attempt
@@ -65,18 +69,27 @@ class Replays:
         for step, loss in losses_of(event):
             logged[step] = loss
             logged.pop(step - KEPT_LOSSES, None)
-            before = self.expected.pop(step, loss)
-            if abs(loss - before) > self.tolerance * max(1, abs(before)):
-                self.expected.clear()
-                self.log.emit(
-                    "warning",
-                    text=f"Step {step} was repeated with a loss of {loss:.10g} instead of {before:.10g}, so the result "
-                    "may differ from an undisturbed run. Likely causes are state that no checkpoint holds (in a "
-                    "Dataset, an iterator or a global variable), changed code or data, or faulty hardware.",
-                )
+            if step in self.expected:
+                self._compare(step, loss, self.expected.pop(step))
             self._confirm(step - 1)  # a bad step may be noticed only in the next one
         if event.kind == "saved":
             self._confirm(event.step)
+
+    def _compare(self, step: int, loss: float, before: float) -> None:
+        if abs(loss - before) > self.tolerance * max(1, abs(before)):
+            self.expected.clear()
+            self.verifier.mismatch(
+                Check.REPEATED_LOSSES,
+                f"Step {step} was repeated with a loss of {loss:.10g} instead of {before:.10g}, so the result may "
+                "differ from an undisturbed run. Likely causes are state that no checkpoint holds (in a Dataset, an "
+                "iterator or a global variable), changed code or data, or faulty hardware.",
+            )
+        else:
+            self.verifier.passed(Check.REPEATED_LOSSES)
+
+    def _emit_finding(self, kind: str, **values: Any) -> None:
+        """Log a finding at the step that the attempt began with, so that it counts for every later checkpoint."""
+        self.log.on_event(Event(kind=kind, role="driver", step=self.first_step, values=values))
 
     def reason_to_restart(self, limit: RestartLimit, saved_step: int) -> str:
         """Return why the run restarts from ``saved_step`` after a bad step, or "" to leave it to the failure policy."""

@@ -40,6 +40,7 @@ def result_of(prepared: Prepared, totals: RunTotals, folder: RunFolder, seconds:
         epsilon=privacy.get("epsilon"),
         privacy=privacy.get("text", ""),
         participation=totals.latest_values.get("participation", {}).get("updates", {}),
+        verified=totals.findings.as_json(),
     )
 
 

@@ -1,0 +1,142 @@
+"""The checks with which a run verifies itself, and what a mismatch in each of them means.
+
+The code next to each mechanism makes the comparison, and reports its outcome to a ``Verifier``. The launcher collects
+the outcomes of all processes in ``Findings``.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, Literal
+
+from weft.errors import CheckpointError, DataError, Incompatible, WeftError
+
+Outcome = Literal["checked", "repaired", "differed", "not_checked"]
+EARLY_STEPS = 256  # until this step, the distance between two comparisons doubles
+
+
+class Check(enum.StrEnum):
+    """A comparison. The values are stored in events and results, so they must not change."""
+
+    # A restore gives back what was saved.
+    RESTORED_STATE = enum.auto()
+    NEXT_EXAMPLES = enum.auto()
+    WITNESS_LOSS = enum.auto()
+    REPEATED_LOSSES = enum.auto()
+    # Ranks read the right examples.
+    SHARED_BATCHES = enum.auto()
+    DISTINCT_BATCHES = enum.auto()
+    # A loader is only a cache.
+    LOADER_BATCHES = enum.auto()
+    # Splitting does not change the function.
+    SPLIT_LOSS = enum.auto()
+    SPLIT_BACKWARD = enum.auto()
+    # The only copy of a result is never deleted.
+    DELETIONS = enum.auto()
+
+
+#: The checks whose mismatch makes training meaningless, with the error that stops the run. Any other mismatch gives a
+#: warning, because a task may be random by design or read a live source.
+FATAL: Mapping[Check, type[WeftError]] = {
+    Check.RESTORED_STATE: CheckpointError,
+    Check.SHARED_BATCHES: DataError,
+    Check.SPLIT_LOSS: Incompatible,
+    Check.SPLIT_BACKWARD: Incompatible,
+}
+
+
+class Verifier:
+    """Acts on the outcomes of one process's checks.
+
+    Args:
+        emit: Emits an event, like ``Context.emit``.
+    """
+
+    def __init__(self, emit: Callable[..., None]) -> None:
+        self._emit = emit
+        self._reported: set[tuple[Check, Outcome]] = set()
+
+    def passed(self, check: Check) -> None:
+        self._report(check, "checked", "")
+
+    def skipped(self, check: Check, why: str) -> None:
+        """Record that ``check`` applies to the run, but that no fair comparison exists."""
+        self._report(check, "not_checked", why)
+
+    def repaired(self, check: Check, text: str) -> None:
+        """Record a mismatch that the caller has repaired. ``text`` says what differed and what was done."""
+        self._report(check, "repaired", text)
+
+    def mismatch(self, check: Check, text: str) -> None:
+        """Stop the run if training would be meaningless, and warn otherwise. ``text`` ends with a remedy."""
+        if check in FATAL:
+            raise FATAL[check](text)
+        self._report(check, "differed", text)
+
+    def _report(self, check: Check, outcome: Outcome, text: str) -> None:
+        if (check, outcome) not in self._reported:
+            self._reported.add((check, outcome))
+            self._emit("verified", check=check.value, outcome=outcome, text=text)
+
+
+def is_due(count: int) -> bool:
+    """Return True if a recurring comparison is due for the ``count``-th step or batch: 1, 2, 4, ..., 256, 512, 768."""
+    if count >= EARLY_STEPS:
+        return count % EARLY_STEPS == 0
+    return count > 0 and count & (count - 1) == 0
+
+
+class Findings:
+    """The outcomes of all checks in a run's history. It keeps the first text for each check and outcome."""
+
+    def __init__(self) -> None:
+        self._found: dict[tuple[str, str], tuple[int, str]] = {}
+
+    def add(self, check: str, outcome: str, step: int, text: str) -> None:
+        """Record an outcome that was found after ``step`` updates."""
+        self._found.setdefault((check, outcome), (step, text))
+
+    def has(self, check: str, outcome: str) -> bool:
+        return (check, outcome) in self._found
+
+    def rewind(self, step: int) -> None:
+        """Forget the differences that cannot have affected the first ``step`` updates."""
+        for (check, outcome), (found_at, _) in list(self._found.items()):
+            if outcome == "differed" and found_at >= step:
+                del self._found[check, outcome]
+
+    def rows(self) -> list[tuple[str, str, int, str]]:
+        """Return the arguments of ``add`` that restore these findings."""
+        return [(*key, *found) for key, found in self._found.items()]
+
+    def extend(self, rows: Iterable[Any]) -> None:
+        for row in rows:
+            self.add(*row)
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the ``verified`` entry of a result."""
+        checked = set()
+        texts: dict[str, dict[str, str]] = {"repaired": {}, "differed": {}, "not_checked": {}}
+        for check, outcome, _, text in sorted(self.rows()):
+            if outcome != "not_checked":
+                checked.add(check)
+            if outcome in texts:
+                texts[outcome][check] = text
+        return {"checked": sorted(checked), **texts}
+
+
+def describe_verified(verified: Mapping[str, Any]) -> str:
+    """Return a result's ``verified`` entry as one line, without the reasons."""
+    qualified = {*verified["differed"], *verified["repaired"], *verified["not_checked"]}
+    groups = {
+        "differed: ": verified["differed"],
+        "passed: ": [check for check in verified["checked"] if check not in qualified],
+        "repaired: ": verified["repaired"],
+        "not checked: ": verified["not_checked"],
+    }
+    parts = []
+    for label, checks in groups.items():
+        if checks:
+            parts.append(label + ", ".join(checks).replace("_", " "))
+    return " · ".join(parts) or "no check applies"
