@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import math
+import sys
 from collections.abc import Callable
-from contextlib import AbstractContextManager
-from typing import Any, NamedTuple
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any, NamedTuple, cast
 
 import torch
 from torch import Tensor
@@ -13,7 +14,9 @@ from torch import Tensor
 from weft.data.partition import Indices
 from weft.engine.training.batches import check_loss
 from weft.engine.training.exchange import WorkerModel
+from weft.engine.training.rng_state import seed_everything
 from weft.engine.training.running_buffers import discard_writes
+from weft.engine.training.side_effects import undoing_side_effects
 from weft.engine.training.training_data import TrainingData
 from weft.errors import DataError
 
@@ -79,6 +82,26 @@ class ForwardBackward:
                 self.check_inputs(value, reloaded)
         return LocalLoss(total, total_weight)
 
+    def trial_loss(self, batch: Any, seed: int) -> float | None:
+        """Run the forward pass of a training step for a check, and undo its side effects.
+
+        The workers of a split model call this together. It returns None on those that do not report their loss.
+        """
+        worker = self.worker
+        has_written_parameters = bool(worker.ctx.facts.side_effects.writes_parameter)
+        with (
+            undoing_side_effects(self.task, worker.model, has_written_parameters=has_written_parameters),
+            discard_writes(worker.buffers.running_places),
+            without_compiling(),
+            self.precision(),
+        ):
+            seed_everything(seed)
+            loss = self._trial_forward(batch, seed)
+        return None if loss is None else float(loss.detach())
+
+    def _trial_forward(self, batch: Any, seed: int) -> Tensor | None:
+        return self.loss(batch)
+
     def _forward(self, batch: Any, weight: float) -> Tensor:
         with self.precision():
             loss = self.loss(batch) if weight else self.filler_loss(batch)
@@ -105,6 +128,13 @@ class ForwardBackward:
         if ctx.pattern.recovery.skips_bad_steps:
             problem += f"\nRank {ctx.rank} had the training examples {self.data.indices.tolist()}."
         raise DataError(f"The loss is {loss} at step {step}: {problem}").at_bad_step(step, ctx.rank)
+
+
+def without_compiling() -> AbstractContextManager[Any]:
+    """Return a context in which compiled code runs eagerly, because another batch size would compile it again."""
+    if "torch._dynamo" not in sys.modules:
+        return nullcontext()
+    return cast(AbstractContextManager[Any], torch.compiler.set_stance("force_eager"))
 
 
 def backward_scaled(loss: Tensor, scale: float) -> None:

@@ -19,6 +19,7 @@ from weft.patterns.model_parallel.device_mesh import PIPELINE
 from weft.patterns.model_parallel.dtensors import full_tensor, local, placed_like
 from weft.patterns.model_parallel.pipeline.executor import PipelineExecutor
 from weft.patterns.model_parallel.replica.fsdp_hooks import GatherLog
+from weft.patterns.model_parallel.replica.fsdp_layout import fsdp_groups
 from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
 from weft.patterns.model_parallel.tensor.parallelize import tensor_parallel_context
 
@@ -58,6 +59,13 @@ class SplitPasses(ForwardBackward):
             loss.register_hook(lambda grad: root._register_root_post_backward_final_callback())
         self.gather_log.counting = True
         return loss
+
+    def _trial_forward(self, batch: Any, seed: int) -> Tensor | None:
+        with tensor_parallel(self.position, self.worker.ctx):
+            loss = self.loss(batch)
+        for group in fsdp_groups(self.worker.model):  # only a backward pass would free the root's parameters
+            group.reshard()
+        return loss if self.position.reports else None
 
     def filler_loss(self, batch: Any) -> Tensor:
         loss = super().filler_loss(batch)
@@ -104,6 +112,16 @@ class PipelinePasses(SplitPasses):
         self._sum_shared_gradients()
         total = sum(loss * weight for loss, weight in zip(losses, weights, strict=True))
         return LocalLoss(total, sum(weights))
+
+    def _trial_forward(self, batch: Any, seed: int) -> Tensor | None:
+        @torch.enable_grad()
+        def loss() -> Tensor:
+            return self.task.loss(self.worker.model, batch)
+
+        with tensor_parallel(self.position, self.worker.ctx):
+            result = self.pipeline.evaluate(loss, seed)
+            result = None if result is None else full_tensor(result)
+        return result if self.position.reports else None
 
     def _check_frozen(self) -> None:
         """Raise TaskError if the task froze a parameter during training.
