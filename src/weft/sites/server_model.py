@@ -14,11 +14,10 @@ from weft.config import Config
 from weft.data.seeding import key_int
 from weft.engine.facts import BufferFact, Casting, Facts, FederatedFacts, NoisePlan, ParamFact
 from weft.engine.metric_goals import KNOWN_GOALS, goals_of
-from weft.engine.preflight.data_samples import GOLDEN
 from weft.engine.preflight.model import check_complex, check_lazy, trainable
 from weft.engine.preflight.optimizer import check_optimizer, check_schedule, monitored_metric
 from weft.engine.training.batch_placement import enter_training, place_model
-from weft.engine.training.fingerprints import sampled
+from weft.engine.training.fingerprints import GOLDEN, sampled
 from weft.engine.training.optimizers.combined_optimizer import build_optimizer
 from weft.engine.training.optimizers.hyperparameters import record_hyperparameters
 from weft.engine.training.optimizers.optimizer_state import dtype_name

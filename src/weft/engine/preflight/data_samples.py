@@ -7,21 +7,18 @@ this check, the workers would silently train on inconsistent inputs.
 from __future__ import annotations
 
 import contextlib
-import hashlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any
 
-import numpy as np
 import torch
 
+from weft.engine.training.fingerprints import GOLDEN, sample_of
 from weft.engine.training.rng_state import preserve_host_rng
 from weft.errors import DataError
 from weft.task import Task
 from weft.utils.run_origin import DEFAULT_HASH_SEED, HASH_SEED, Sample, differing
 
 NUM = 16
-GOLDEN = 0.6180339887498949
-DEPTH = 6  # the nesting limit for containers
 
 
 def samples_of(dataset: Any, first: Sequence[Any] | None = None) -> list[Sample]:
@@ -69,72 +66,3 @@ def _spread_samples(dataset: Any) -> list[Sample]:
         sample, again = sample_of(dataset[place]), sample_of(dataset[place])
         found.append(sample if sample.equals(again) else Sample())  # a random example cannot be compared
     return found
-
-
-def sample_of(example: Any) -> Sample:
-    gathered = _Fingerprint()
-    gathered.add(example, 0)
-    return Sample(gathered.exact.hexdigest(), gathered.total, gathered.size)
-
-
-class _Fingerprint:
-    def __init__(self) -> None:
-        self.exact = hashlib.blake2b(digest_size=8)
-        self.total = self.size = 0.0
-
-    def add(self, value: Any, depth: int) -> None:
-        """Add ``value`` to the fingerprint, descending into containers and objects up to ``DEPTH`` levels."""
-        self.exact.update(type(value).__name__.encode() + b"\0")
-        if isinstance(value, torch.Tensor):
-            self._add_tensor(value.detach())
-        elif isinstance(value, np.ndarray | np.generic):
-            self._add_array(np.asarray(value), depth)
-        elif isinstance(value, float):
-            self._add_floats(np.array([value]))
-        elif isinstance(value, str | bytes | int | complex | None):
-            self.exact.update(repr(value).encode(errors="surrogatepass") + b"\0")
-        elif depth == DEPTH:
-            return
-        elif isinstance(value, Mapping):
-            for key in sorted(value, key=repr):
-                self.add(key, depth + 1)
-                self.add(value[key], depth + 1)
-        elif isinstance(value, set | frozenset):
-            self.exact.update(repr(sorted(map(repr, value))).encode())
-        elif isinstance(value, Sequence):
-            for item in value:
-                self.add(item, depth + 1)
-        elif hasattr(value, "__array__"):  # an image
-            self._add_array(np.asarray(value), depth)
-        elif hasattr(value, "__dict__"):
-            self.add(vars(value), depth + 1)
-
-    def _add_tensor(self, value: torch.Tensor) -> None:
-        if value.layout != torch.strided:
-            value = value.to_dense()
-        value = value.cpu()
-        if value.is_floating_point():
-            self._add_floats(value.double().numpy())
-        elif value.is_complex():
-            self._add_floats(torch.view_as_real(value.resolve_conj()).double().numpy())
-        else:
-            self._add_array(value.numpy(), 0)
-
-    def _add_array(self, value: np.ndarray[Any, Any], depth: int) -> None:
-        if value.dtype == object:
-            self.add(value.tolist(), depth + 1)
-        elif value.dtype.kind in "fc":
-            self._add_floats(value.view(value.real.dtype) if value.dtype.kind == "c" else value)
-        else:
-            self.exact.update(repr(value.shape).encode() + value.tobytes())
-
-    def _add_floats(self, value: np.ndarray[Any, Any]) -> None:
-        """Add a float array to the fingerprint as a weighted sum, which can be compared with a tolerance.
-
-        Each position has a different weight, so that reordered elements are detected.
-        """
-        self.exact.update(repr(value.shape).encode())
-        flat = np.nan_to_num(np.ravel(value).astype(np.float64), posinf=1e9, neginf=-1e9)
-        weights = 1 + np.arange(1, len(flat) + 1) * GOLDEN % 1
-        self.total += float(flat @ weights)
-        self.size += float(np.abs(flat) @ weights)

@@ -16,9 +16,9 @@ from weft.data.seeding import key_int
 from weft.engine.facts import LoadingFacts, Seeding
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.data import Data
-from weft.engine.preflight.data_samples import sample_of
 from weft.engine.training.attributes.state_warnings import abbreviate_names
 from weft.engine.training.batches import BatchCollator
+from weft.engine.training.fingerprints import sample_of
 from weft.engine.training.loading.dataset_state import DatasetState
 from weft.engine.training.loading.streams import Cursor, StreamReader, name_of
 from weft.engine.training.object_parts import has_state_dict

@@ -13,11 +13,11 @@ from torch.utils._pytree import tree_map
 from torch.utils.data import Subset
 
 from weft.data.partition import Indices
-from weft.engine.preflight.data_samples import sample_of
 from weft.engine.preflight.loss import ROUNDING_EPS, LoadBatch, preserve_model_state, spread_indices
 from weft.engine.training.attributes.attribute_state import AttributeState
 from weft.engine.training.batch_placement import tensors_in
 from weft.engine.training.batches import BatchLoader, count_examples
+from weft.engine.training.fingerprints import sample_of
 from weft.engine.training.loading.keyed_batches import PrivateBatchLoader
 from weft.engine.training.precision import full_precision
 from weft.engine.training.rng_state import cpu_rng_state, generator_state, preserve_host_rng, seed_everything

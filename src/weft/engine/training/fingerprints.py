@@ -4,19 +4,23 @@ from __future__ import annotations
 
 import hashlib
 import zlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from multiprocessing.sharedctypes import Synchronized
 from types import MethodType
 from typing import Any
 
 import numpy as np
+import torch
 from torch import Tensor
 
 from weft.comm.collectives import as_bytes
 from weft.engine.training.object_parts import COLLECTIONS, PLAIN
+from weft.utils.run_origin import Sample
 
 LARGE = 1 << 24  # bytes; larger tensors and arrays may fill the memory or be memory-mapped
 SAMPLES = 4096  # elements
+GOLDEN = 0.6180339887498949
+DEPTH = 6  # the nesting limit for the containers of an example
 
 
 def fingerprint(value: Any, *, quick: bool = False, default: Callable[[Any], Any] | None = None) -> str:
@@ -98,3 +102,73 @@ def shallow_fingerprint(value: Any) -> Any:
     elif isinstance(value, COLLECTIONS):
         detail = len(value)
     return id(value), detail
+
+
+def sample_of(example: Any) -> Sample:
+    """Return a fingerprint of an example or a batch that tolerates the rounding of another processor."""
+    gathered = _SampleBuilder()
+    gathered.add(example, 0)
+    return Sample(gathered.exact.hexdigest(), gathered.total, gathered.size)
+
+
+class _SampleBuilder:
+    def __init__(self) -> None:
+        self.exact = hashlib.blake2b(digest_size=8)
+        self.total = self.size = 0.0
+
+    def add(self, value: Any, depth: int) -> None:
+        """Add ``value`` to the fingerprint, descending into containers and objects up to ``DEPTH`` levels."""
+        self.exact.update(type(value).__name__.encode() + b"\0")
+        if isinstance(value, torch.Tensor):
+            self._add_tensor(value.detach())
+        elif isinstance(value, np.ndarray | np.generic):
+            self._add_array(np.asarray(value), depth)
+        elif isinstance(value, float):
+            self._add_floats(np.array([value]))
+        elif isinstance(value, str | bytes | int | complex | None):
+            self.exact.update(repr(value).encode(errors="surrogatepass") + b"\0")
+        elif depth == DEPTH:
+            return
+        elif isinstance(value, Mapping):
+            for key in sorted(value, key=repr):
+                self.add(key, depth + 1)
+                self.add(value[key], depth + 1)
+        elif isinstance(value, set | frozenset):
+            self.exact.update(repr(sorted(map(repr, value))).encode())
+        elif isinstance(value, Sequence):
+            for item in value:
+                self.add(item, depth + 1)
+        elif hasattr(value, "__array__"):  # an image
+            self._add_array(np.asarray(value), depth)
+        elif hasattr(value, "__dict__"):
+            self.add(vars(value), depth + 1)
+
+    def _add_tensor(self, value: torch.Tensor) -> None:
+        if value.layout != torch.strided:
+            value = value.to_dense()
+        value = value.cpu()
+        if value.is_floating_point():
+            self._add_floats(value.double().numpy())
+        elif value.is_complex():
+            self._add_floats(torch.view_as_real(value.resolve_conj()).double().numpy())
+        else:
+            self._add_array(value.numpy(), 0)
+
+    def _add_array(self, value: np.ndarray[Any, Any], depth: int) -> None:
+        if value.dtype == object:
+            self.add(value.tolist(), depth + 1)
+        elif value.dtype.kind in "fc":
+            self._add_floats(value.view(value.real.dtype) if value.dtype.kind == "c" else value)
+        else:
+            self.exact.update(repr(value.shape).encode() + value.tobytes())
+
+    def _add_floats(self, value: np.ndarray[Any, Any]) -> None:
+        """Add a float array to the fingerprint as a weighted sum, which can be compared with a tolerance.
+
+        Each position has a different weight, so that reordered elements are detected.
+        """
+        self.exact.update(repr(value.shape).encode())
+        flat = np.nan_to_num(np.ravel(value).astype(np.float64), posinf=1e9, neginf=-1e9)
+        weights = 1 + np.arange(1, len(flat) + 1) * GOLDEN % 1
+        self.total += float(flat @ weights)
+        self.size += float(np.abs(flat) @ weights)
