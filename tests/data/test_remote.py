@@ -68,6 +68,57 @@ def test_globs_and_rejections(s3, tmp_path):
             check_file(task, {option: f"{s3.url}/a.x"})
 
 
+@pytest.mark.full
+def test_special_characters_in_patterns_and_keys(s3, tmp_path):
+    days = ["day=1/hour=1/a.x", "day=2/hour=1/a.x", "day=10/hour=1/a.x"]
+    for name in (*days, "a[1].x", "a1.x", "b#1 +%20.x", "page?id=3.x", "c?d=1/e.x"):
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(name)
+    upload(s3, tmp_path)
+    for pattern in ("day=?/hour=1/*", "d?y=1/*/?.x", "a[1].x", "a[0-9].x", "b#1 +%20.x", "page?id=3.x", "**"):
+        expected = [os.path.relpath(path, tmp_path) for path in Shards(f"{tmp_path}/{pattern}").files()]
+        contents = []
+        for url in Shards(f"{s3.url}/{pattern}").files():
+            with remote.open_binary(url) as file:
+                contents.append(file.read().decode())
+        assert contents == expected
+
+
+@pytest.mark.full
+@pytest.mark.multiprocess
+def test_a_forked_reader_uses_a_renewed_key(s3, renew_key, tmp_path):
+    local = mirrored(tmp_path, sizes=[9])
+    upload(s3, tmp_path)
+    shards = Shards(f"{s3.url}/a/*")
+    index = shards.scan()
+    shutil.rmtree(s3.cache / "weft")
+
+    def check():
+        assert read_all(Reader(shards, index)) == read_all(Reader(local, local.scan()))
+
+    s3.requests.clear()
+    s3.fault = lambda _: renew_key() if len(s3.requests) == 1 else None
+    child = multiprocessing.get_context("fork").Process(target=check, daemon=True)
+    child.start()
+    child.join(60)
+    assert child.exitcode == 0
+    assert [each.method for each in s3.requests[:3]] == ["HEAD", "GET", "GET"]
+
+
+@pytest.mark.full
+def test_a_reader_reports_a_key_that_stays_expired(s3, renew_key, tmp_path, monkeypatch):
+    monkeypatch.setattr(bucket, "RETRY_S", -1)
+    local = mirrored(tmp_path, "parquet", sizes=[9])
+    upload(s3, tmp_path)
+    shards = Shards(f"{s3.url}/a/*")
+    reader = Reader(shards, shards.scan(), lambda text: None)
+    s3.valid_key = "none"
+    with pytest.raises(BucketError, match="Renew them"):
+        reader[0]
+    renew_key()
+    assert read_all(reader) == read_all(Reader(local, local.scan()))
+
+
 @pytest.mark.ci
 def test_startup_reads_little_and_the_cache_is_bounded(s3, tmp_path, monkeypatch):
     values = np.random.default_rng(0).random(MB)

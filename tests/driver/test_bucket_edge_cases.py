@@ -52,7 +52,7 @@ def test_a_signal_stops_a_download(s3):
 def test_a_slow_upload_after_a_failure_has_no_time_limit(s3, monkeypatch):
     monkeypatch.setattr("weft.driver.supervision.background_saver.DISK_WAITS", 0.1)
     monkeypatch.setattr("weft.driver.supervision.copier.RETRY_S", 0)
-    on_requests(s3, "PUT", "manifest.json", lambda: 403, lambda: time.sleep(1))
+    on_requests(s3, "PUT", "manifest.json", lambda: 403, lambda: 403, lambda: time.sleep(1))
     train(s3.url, save_every=0)
     assert_trained(s3.url)
 
@@ -63,6 +63,26 @@ def test_a_failed_last_upload_names_the_folder_with_the_checkpoint(s3, tmp_path,
     s3.fault = lambda request: 403 if ".safetensors" in request.path else None
     with pytest.raises(BucketError, match=r"weft resume .*runs/"):
         train(None, checkpoint_copy=s3.url)
+
+
+def test_a_key_that_stays_expired_is_named_and_loses_nothing(s3, renew_key, monkeypatch):
+    monkeypatch.setattr("weft.driver.supervision.background_saver.DISK_WAITS", 0)
+    monkeypatch.setattr("weft.storage.bucket.RETRY_S", -1)
+    on_requests(s3, "PUT", ".safetensors", lambda: setattr(s3, "valid_key", "none"))
+    with pytest.raises(BucketError, match=r"credentials have probably expired.* has not reached"):
+        train(s3.url, save_every=0)
+    renew_key()
+    on_requests(s3, "PUT", ".safetensors", renew_key)
+    assert train(s3.url, save_every=0).resumed_at == 12
+    assert_trained(s3.url)
+
+
+def test_a_url_may_have_the_characters_of_globs(s3):
+    url = f"{s3.url}/run[1] #2?"
+    fail(url)
+    lose_disk(s3)
+    assert train(url).resumed_at == 8
+    assert_trained(url)
 
 
 def test_objects_that_are_lost_during_the_run_are_uploaded_again(s3):

@@ -84,7 +84,8 @@ class Locations:
 
 def _matches(root: str, pattern: str) -> Iterable[str]:
     if is_url(root):
-        return matching_objects(BucketPath.parse(root), pattern)
+        found = list(matching_objects(BucketPath.parse(root, is_pattern=True), pattern))
+        return [pattern] if pattern in found else found  # as on a disk, an existing name is not a glob
     names = glob.glob(pattern, root_dir=root, recursive=True)
     return [name for name in names if os.path.isfile(os.path.join(root, name))]
 

@@ -80,7 +80,7 @@ class RemoteFile(BlockFile):
     version: str
 
     def __init__(self, url: str, retry: bool) -> None:
-        self.path = BucketPath.parse(url)
+        self.path = BucketPath.parse(url, is_pattern=True)
         self._call: Any = self.path.retry if retry else lambda work: work()
         self._pending: dict[int, Future[bytes]] = {}
         size, self.version = self._call(self._stat)
@@ -101,7 +101,7 @@ class RemoteFile(BlockFile):
         return copy
 
     def _stat(self) -> tuple[int, str]:
-        info = self.path.request(self.path.fs.info, self.path.url)
+        info = self.path.request("info", self.path.url)
         if info["type"] != "file":
             raise BucketError(f"{self.path} is a folder. Use a glob to select its files.")
         tag = info.get("ETag") or info.get("etag") or info.get("mtime") or info
@@ -130,7 +130,7 @@ class RemoteFile(BlockFile):
 
         start = number * BLOCK
         end = min(start + BLOCK, self.size)
-        data: bytes = self.path.request(self.path.fs.cat_file, self.path.url, start=start, end=end)
+        data: bytes = self.path.request("cat_file", self.path.url, start=start, end=end)
         if len(data) != end - start or self._stat()[1] != self.version:
             raise BucketError(f"{self.path} changed while it was read. Restore it, or start a new run.")
         with suppress(OSError):  # a full or read-only disk only costs time
@@ -157,7 +157,7 @@ def file_size(file: BinaryIO) -> int:
 
 def absolute(path: str) -> str:
     """Return the path as indexes store it. Unlike ``bucket.absolute``, this collapses ".."."""
-    return BucketPath.parse(path).url if is_url(path) else os.path.abspath(path)
+    return BucketPath.parse(path, is_pattern=True).url if is_url(path) else os.path.abspath(path)
 
 
 def matching_objects(folder: BucketPath, pattern: str) -> Iterator[str]:

@@ -21,7 +21,8 @@ from weft.resilience.checkpoint_folder import (
 )
 from weft.resilience.disk import writing
 from weft.storage.bounded_json import decode_json
-from weft.storage.bucket import PART_BYTES, BucketPath, Location
+from weft.storage.bucket import BucketPath, Location
+from weft.storage.multipart import PART_BYTES
 from weft.storage.stores import Buffer, FileStore, RemoteStore, Store
 from weft.utils.background import in_parallel
 

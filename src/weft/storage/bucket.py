@@ -1,4 +1,4 @@
-"""Objects in S3 and other stores of fsspec, with retries and timeouts."""
+"""Objects in S3 and other stores of fsspec, with retries, timeouts and renewed credentials."""
 
 from __future__ import annotations
 
@@ -11,11 +11,12 @@ import threading
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Literal, TypeVar
 
 from weft.errors import BucketError, BucketUnavailable, ConfigError, Interrupted
+from weft.storage.multipart import PART_TAGS, equal_parts, part_size, unfinished_uploads
 from weft.storage.stores import Buffer
 from weft.utils.background import in_background
 from weft.utils.urls import is_url
@@ -24,25 +25,21 @@ logger = logging.getLogger(__name__)
 
 RETRY_S = 60.0  # how long a failing request is repeated
 REQUEST_S = 600.0  # the clients' own timeouts do not cover a server that stops reading
-PART_BYTES = 16 << 20
 UPLOADS = 8  # files at a time, per host
-MAX_PARTS = 9_000  # S3 allows 10,000 per object
+QUERY = r"\?[\w.-]+="
+SECRET_QUERY = r"(?i:\?(.*&)?[\w.-]*(key|secret|token|sig|password|credential|versionId)[\w.-]*=)"
 T = TypeVar("T")
+
+_clients: dict[tuple[str, int], Any] = {}  # by store and process, because a client cannot be used after a fork
+_expiries: dict[str, str] = {}  # for each store that has accepted a request: the error if the key has since expired
+
+
+class _Expired(BucketUnavailable):
+    """Raised when credentials that have worked are no longer valid. They may be renewed in a moment."""
 
 
 def cache_folder() -> Path:
     return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "weft").absolute()
-
-
-@cache
-def file_system(root: str, pid: int) -> Any:
-    """Return this process's client for the URL ``root``. A client cannot be used after a fork."""
-    import fsspec
-
-    try:
-        return fsspec.url_to_fs(root, use_listings_cache=False, skip_instance_cache=True)[0]
-    except (ImportError, ValueError) as error:  # fsspec's message names the missing package
-        raise ConfigError(f"Cannot open {root}: {error}.") from None
 
 
 @dataclass(frozen=True, order=True)
@@ -56,9 +53,11 @@ class BucketPath:
     url: str
 
     @classmethod
-    def parse(cls, location: object) -> BucketPath:
+    def parse(cls, location: object, is_pattern: bool = False) -> BucketPath:
+        """Validate a URL. With ``is_pattern``, "?" is a wildcard or part of a key, unless it introduces a secret."""
         url = str(location).rstrip("/")
-        if not re.match(r"[\w+-]+://(?![^/]*:[^/]*@)(?!.*\?.*=)", url):
+        query = SECRET_QUERY if is_pattern else f"{QUERY}|{SECRET_QUERY}"
+        if not re.match(r"[\w+-]+://(?![^/]*:[^/]*@)", url) or re.search(rf"^https?://.*\?|{query}", url):
             raise ConfigError(
                 "A URL must be a string such as 's3://bucket/prefix', without a password or a query, because Weft "
                 "stores it. Pass credentials as the store's library expects, for example in AWS_ACCESS_KEY_ID."
@@ -85,10 +84,25 @@ class BucketPath:
 
     @property
     def fs(self) -> Any:
-        return file_system(self.root.url, os.getpid())
+        """This process's client for the store."""
+        import fsspec
+
+        root = self.root.url
+        client = _clients.get((root, os.getpid()))
+        if client is None:
+            try:
+                client = fsspec.url_to_fs(root, use_listings_cache=False, skip_instance_cache=True)[0]
+            except (ImportError, ValueError) as error:  # fsspec's message names the missing package
+                raise ConfigError(f"Cannot open {root}: {error}.") from None
+        return _clients.setdefault((root, os.getpid()), client)
+
+    @property
+    def expiry(self) -> str:
+        """The error message while the credentials for the store are expired, or ""."""
+        return _expiries.get(self.root.url, "")
 
     def retry(self, work: Callable[[], T]) -> T:
-        """Return the result of ``work``, and repeat it after throttling, server errors and timeouts."""
+        """Return the result of ``work``, and repeat it after throttling, server errors, timeouts and expired keys."""
         failed_at = 0.0
         while True:
             try:
@@ -98,28 +112,53 @@ class BucketPath:
                     logger.warning("%s Trying again for %g s.", error, RETRY_S)
                 failed_at = failed_at or time.monotonic()
                 if time.monotonic() - failed_at > RETRY_S:
+                    if isinstance(error, _Expired):  # unlike an outage, this does not end by itself
+                        raise BucketError(str(error)) from None
                     raise
                 time.sleep(1)
 
-    def request(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        """Call a method of the client once, and classify its error."""
+    def request(self, method: str, *args: Any, **kwargs: Any) -> Any:
+        """Call a method of the client. If the store refuses, call it once more with the current credentials."""
+        client = self.fs
         try:
-            return in_background(partial(method, *args, **kwargs)).result(REQUEST_S)
+            return self._attempt(client, getattr(client, method), *args, **kwargs)
+        except BucketError:
+            if self.fs is client:
+                raise
+        client = self.fs
+        return self._attempt(client, getattr(client, method), *args, **kwargs)
+
+    def _attempt(self, client: Any, function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Call a function of ``client`` or of one of its files, and classify its error."""
+        root = self.root.url
+        try:
+            result = in_background(partial(function, *args, **kwargs)).result(REQUEST_S)
         except FileNotFoundError:
             raise FileNotFoundError(errno.ENOENT, "it does not exist", self.url) from None
         except Interrupted:  # from the signal handler
             raise
         except Exception as error:  # each client library has its own exceptions
             text = f"Cannot access {self}: {str(error).rstrip('.') or type(error).__name__}."
-            is_refused = isinstance(error, PermissionError | FileExistsError | ValueError | NotImplementedError)
-            is_unconfigured = re.search("Credentials|Profile|Validation", type(error).__name__)
-            if is_refused or is_unconfigured or getattr(error, "errno", 0) == errno.EINVAL:
-                raise BucketError(f"{text} Check the URL, the credentials and their permissions.") from None
-            raise BucketUnavailable(f"{text} Check the endpoint and the network.") from None
+            kind = classify(error)
+            if kind == "outage":
+                raise BucketUnavailable(f"{text} Check the endpoint and the network.") from None
+
+            # A client reads its credentials only once, so the next request gets a new one.
+            if kind != "exists" and _clients.get((root, os.getpid())) is client:
+                _clients.pop((root, os.getpid()), None)
+            if kind == "credentials" and root in _expiries:
+                _expiries[root] = text = (
+                    f"{text} The credentials have probably expired. Renew them on every host. "
+                    "If they are in environment variables, restart the command with the new ones."
+                )
+                raise _Expired(text) from None
+            raise BucketError(f"{text} Check the URL, the credentials and their permissions.") from None
+        _expiries[root] = ""
+        return result
 
     def call(self, method: str, *args: Any, **kwargs: Any) -> Any:
         """Call a method of the file system on this URL, with retries."""
-        return self.retry(partial(self.request, getattr(self.fs, method), self.url, *args, **kwargs))
+        return self.retry(partial(self.request, method, self.url, *args, **kwargs))
 
     def entries(self) -> dict[str, int | None]:
         """Return the size of each object directly under this prefix, and None for each prefix."""
@@ -140,16 +179,45 @@ class BucketPath:
 
     def write_chunks(self, chunks: Iterable[Buffer], size: int) -> None:
         """Upload an object in bounded memory. The caller retries, because ``chunks`` can be read only once."""
+        part_bytes = part_size(size)
+        if "s3" in self.fs.protocol:
+            self._write_parts(chunks, part_bytes)
+            return
         self._make_parent()
-        file = self.request(self.fs.open, self.url, "wb", block_size=max(PART_BYTES, size // MAX_PARTS))
+        file = self.request("open", self.url, "wb", block_size=part_bytes)
+        attempt = partial(self._attempt, self.fs)
         try:
             for chunk in chunks:
-                self.request(file.write, chunk)
-            self.request(file.close)
+                attempt(file.write, chunk)
+            attempt(file.close)
         except BaseException:
             with contextlib.suppress(Exception):
                 file.closed = True  # otherwise, garbage collection would commit a truncated object
-                self.request(file.discard)
+                attempt(file.discard)
+            raise
+
+    def _write_parts(self, chunks: Iterable[Buffer], part_bytes: int) -> None:
+        """Upload to S3. Unlike a file of s3fs, this sends equal parts, and can continue with a new client."""
+        parts = equal_parts(chunks, part_bytes)
+        body = next(parts, b"")
+        key = self.fs.split_path(self.url)[1]
+        if len(body) < part_bytes:
+            self._call_s3("put_object", Key=key, Body=body)
+            return
+        upload_id = self._call_s3("create_multipart_upload", Key=key)["UploadId"]
+        call = partial(self._call_s3, Key=key, UploadId=upload_id)
+        sent: list[dict[str, Any]] = []
+        try:
+            while body:
+                number = len(sent) + 1
+                reply = self.retry(partial(call, "upload_part", PartNumber=number, Body=body))
+                sent.append({"PartNumber": number} | {name: reply[name] for name in PART_TAGS if name in reply})
+                body = next(parts, b"")
+            # The commit is not retried here, because the caller may first have to check its claim again.
+            call("complete_multipart_upload", MultipartUpload={"Parts": sent})
+        except BaseException:
+            with contextlib.suppress(BucketError, OSError):
+                call("abort_multipart_upload")
             raise
 
     def unlink(self) -> None:
@@ -159,16 +227,42 @@ class BucketPath:
     def abort_uploads(self, names: str) -> None:
         """Abort the unfinished S3 uploads under this prefix whose names match the regular expression ``names``."""
         if "s3" in self.fs.protocol:
-            bucket, prefix, _ = self.fs.split_path(f"{self}/")
+            prefix = self.fs.split_path(f"{self}/")[1]
             with contextlib.suppress(BucketError, OSError):  # this needs permissions that a user may lack
-                found = self.request(self.fs.call_s3, "list_multipart_uploads", Bucket=bucket, Prefix=prefix)
-                for upload in found.get("Uploads", []):
+                for upload in list(unfinished_uploads(self._call_s3, prefix)):
                     if re.fullmatch(names, upload["Key"].removeprefix(prefix)):
-                        self.request(self.fs.abort_mpu, bucket, upload["Key"], upload["UploadId"])
+                        with contextlib.suppress(FileNotFoundError):  # it has ended in the meantime
+                            self._call_s3("abort_multipart_upload", **upload)
+
+    def _call_s3(self, operation: str, **arguments: Any) -> Any:
+        return self.request("call_s3", operation, Bucket=self.fs.split_path(self.url)[0], **arguments)
 
     def _make_parent(self) -> None:
         if not self.fs.async_impl:  # a store with real folders; s3fs would create a missing bucket instead
             self.parent.call("makedirs", exist_ok=True)
+
+
+def classify(error: Exception) -> Literal["outage", "exists", "credentials", "refused"]:
+    """Return the cause of a client's error. "exists" is a conditional write that found an object."""
+    response = getattr(error.__cause__, "response", None)  # s3fs keeps botocore's error as the cause
+    status = 0
+    code = type(error).__name__
+    if isinstance(response, dict):
+        status = response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0)
+        code = str(response.get("Error", {}).get("Code"))
+    if isinstance(error, FileExistsError) or status == 412:
+        return "exists"
+    if isinstance(error, TimeoutError) or status in (408, 429, 500, 502, 503, 504):
+        return "outage"
+
+    # The answer to HEAD has no body, so its code is only the status. A file that is being renewed may be incomplete.
+    is_expired = re.search("(has|have|is|are|still) expired", str(error))
+    if is_expired or status == 401 or re.search("^400$|Expired|Token|Credential|Profile|ConfigParse", code):
+        return "credentials"
+    is_refused = isinstance(error, PermissionError | ValueError | NotImplementedError) or "Validation" in code
+    if is_refused or status in (400, 403, 501) or getattr(error, "errno", 0) == errno.EINVAL:
+        return "refused"
+    return "outage"
 
 
 Location = Path | BucketPath

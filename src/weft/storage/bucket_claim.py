@@ -9,12 +9,13 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
+import secrets
 import threading
 import time
 
 import msgspec
 
-from weft.errors import BucketError, RunFolderError
+from weft.errors import BucketError, BucketUnavailable, RunFolderError
 from weft.storage.bounded_json import decode_json
 from weft.storage.bucket import BucketPath
 from weft.utils.background import in_background
@@ -22,6 +23,7 @@ from weft.utils.background import in_background
 logger = logging.getLogger(__name__)
 
 CLAIMS = ".claims"
+SINGLE_LAUNCHER = "WEFT_SINGLE_LAUNCHER"
 MIN_LEASE_S = 5.0
 MAX_LEASE_S = 60.0
 RENEWALS = 5  # per lease
@@ -44,6 +46,30 @@ def newest_claim(url: BucketPath) -> tuple[int, Holder]:
         return number, decode_json((url / CLAIMS / str(number)).read_bytes(), Holder)
     except (FileNotFoundError, msgspec.MsgspecError):  # a claim that is being rewritten may be unreadable
         return number, Holder(renewed_at=time.time(), lease_s=MAX_LEASE_S if number else 0)
+
+
+def check_conditional_writes(url: BucketPath) -> None:
+    """Raise BucketError if the store rejects or ignores the condition that an object does not exist yet."""
+    probe = url / CLAIMS / f"probe-{secrets.token_hex(8)}"
+    for content in (b"first", b"second"):
+        try:
+            probe.write_bytes(content, "create")
+        except BucketUnavailable:
+            raise
+        except BucketError:
+            pass  # only the outcome counts, because stores differ in their errors
+    try:
+        problem = "" if probe.read_bytes() == b"first" else "ignores"
+    except FileNotFoundError:
+        probe.write_bytes(b"")  # raises if the store rejects every write
+        problem = "rejects"
+    with contextlib.suppress(BucketError):
+        probe.unlink()
+    if problem:
+        raise BucketError(
+            f"The store of {url} {problem} conditional writes (If-None-Match). Weft needs them to keep two launchers "
+            f"from writing the same run. Use another store, or set {SINGLE_LAUNCHER}=1 if you never start two at once."
+        )
 
 
 class Claim:
@@ -80,8 +106,12 @@ class Claim:
                     raise self._taken(current)
 
     def __enter__(self) -> Claim:
+        mode = "overwrite"
+        if os.environ.get(SINGLE_LAUNCHER) != "1":
+            check_conditional_writes(self.url)
+            mode = "create"
         try:
-            self._write("create")
+            self._write(mode)
         except BucketError:
             if newest_claim(self.url)[0] < self.number:  # otherwise, another launcher or a retry has created it
                 raise

@@ -13,9 +13,10 @@ from typing import BinaryIO
 
 from weft.config import Config
 from weft.errors import RunFolderError, WeftError
-from weft.storage.bucket import PART_BYTES, UPLOADS, BucketPath, cache_folder
+from weft.storage.bucket import UPLOADS, BucketPath, cache_folder
 from weft.storage.bucket_claim import MIN_LEASE_S, Claim
 from weft.storage.deletion import delete_checkpoint
+from weft.storage.multipart import PART_BYTES
 from weft.storage.run_files import FileDestination, list_files
 from weft.storage.run_folder import (
     CHECKPOINTS,

@@ -48,7 +48,9 @@ class BucketCopy(BucketFiles, Destination):
         """Also raise RunFolderError if another launcher has taken over the run."""
         if self.claim.renewing.done():
             self.claim.renewing.result()
-        return f"{self.claim.url} does not respond." if self.claim.is_overdue else ""
+        if self.claim.is_overdue:
+            return self.claim.url.expiry or f"{self.claim.url} does not respond."
+        return ""
 
     def plan(self, stack: contextlib.ExitStack, is_retry: bool) -> list[Transfer]:
         stored = [*map(step_of, list_checkpoints(self.claim.url / CHECKPOINTS))]
@@ -101,7 +103,8 @@ class BucketCopy(BucketFiles, Destination):
                 folder = self.folder
                 remedy = "repeat the command" if folder.url else f"run `{weft_command('resume', folder.path)}`"
                 error = Interrupted if should_give_up() else BucketError
-                raise error(f"The last checkpoint has not reached {url}. To upload it, {remedy} on this machine.")
+                text = f"The last checkpoint has not reached {url}. To upload it, {remedy} on this machine."
+                raise error(f"{url.expiry or copier.error} {text}".lstrip())
             time.sleep(0.05)
             copier.log.on_idle()
             copier.poll()
