@@ -3,6 +3,7 @@
 import glob
 import multiprocessing
 import os
+import re
 import shutil
 import threading
 
@@ -247,3 +248,26 @@ def test_data_option_survives_an_outage_longer_than_the_timeout(s3, tmp_path):
     assert outage.finished.is_set()
     assert events_of(tmp_path / "remote", "warning")
     assert_same_parameters(tmp_path / "local", tmp_path / "remote")
+
+
+@pytest.mark.full
+@pytest.mark.multiprocess
+def test_a_run_outlives_several_keys(s3, renew_key, tmp_path):
+    mirrored(tmp_path, "parquet", "", [60, 60])
+    upload(s3, tmp_path)
+    renewed_at = set()
+
+    def renew(request):
+        """Expire the key at the first read of each data file during training, and at the first checkpoint file."""
+        is_training = any(log.stat().st_size for log in tmp_path.glob("*.jsonl"))
+        moment = re.search(r"s00\d|safetensors", request.path)
+        if is_training and moment and moment[0] not in renewed_at:
+            renewed_at.add(moment[0])
+            renew_key()
+
+    s3.fault = renew
+    command = f"run tests.support.streaming_task:Watched -t notebook={tmp_path} --workers 2 --steps 12 --restarts 0"
+    weft_command(*f"{command} --data {s3.url}/a/s00?.* --run-dir {s3.url}/run".split(), check=True)
+    assert renewed_at == {"s000", "s001", "safetensors"}
+    weft_command(*f"{command} --data {tmp_path}/a/* --run-dir {tmp_path}/local".split(), check=True)
+    assert_same_parameters(tmp_path / "local", f"{s3.url}/run")
