@@ -69,12 +69,35 @@ def test_scan_locates_violations(tmp_path, suffix, where):
         Shards(path, schema=Schema({"sex": str})).scan()
 
 
+@pytest.mark.parametrize("suffix", ["csv", "parquet", "jsonl"])
+def test_names_match_in_another_letter_case_unless_that_is_ambiguous(tmp_path, suffix):
+    def read_record(record, *names):
+        path = tmp_path / f"{'-'.join(record)}.{suffix}"
+        write(path, [record])
+        columns = Shards(path, schema=Schema(dict.fromkeys(names, int))).read()
+        return {name: values.item() for name, values in columns.items()}
+
+    assert read_record({"ID": 1, "ÂGE": 2, "bmi": 3}, "âge", "BMI") == {"âge": 2, "BMI": 3}
+    assert read_record({"AGE": 1, "age": 2, "Age": 3}, "age") == {"age": 2}
+    assert read_record({"PH": 1, "pH": 2}, "pH", "ph") == {"pH": 2, "ph": 1}
+    for record, names, message in [
+        ({"AGE": 1, "Age": 2}, ["age"], r"\['AGE', 'Age'\].*ambiguous"),
+        ({"PH": 1}, ["pH", "ph"], r"\['pH', 'ph'\].*ambiguous"),
+        ({"pH": 1}, ["pH", "ph"], "no column.* 'ph'"),
+        ({"first_visit": 1}, ["First Visit"], "no column.* 'First Visit'"),
+    ]:
+        with pytest.raises(DataError, match=message):
+            read_record(record, *names)
+
+
 def test_layout_comes_from_the_header_and_options(path):
     for text, options in [
         ("Export, 2024\n\n" + TEXT + ",,,\n", {}),
         (TEXT.replace("\n", "\r").encode("utf-16"), {}),
         (TEXT.replace(",", ";").replace(".", ","), {"decimal": ","}),
         (TEXT + "Total,,3,\n", {"footer": 1}),
+        ("Age\n" + TEXT.replace("age,icd9", "Age,ICD9"), {}),
+        ("Age,ICD9,Visits,Ward\n" + TEXT, {}),
         (TEXT.partition("\n")[2], {"header": "no"}),
     ]:
         assert read(path, text, **options) == EXPECTED

@@ -18,7 +18,7 @@ from weft.data.schema import DTYPES, Schema
 from weft.data.tables.column_types import check_stray_quotes
 from weft.data.tables.encodings import decoded
 from weft.data.tables.files import identify, plain, shortened
-from weft.data.tables.layout import allow_long_cells, declared_format, lines_before
+from weft.data.tables.layout import allow_long_cells, as_declared, declared_format, lines_before
 from weft.data.tables.records import pieces, record_ends
 from weft.errors import ConfigError, DataError
 
@@ -70,18 +70,23 @@ class Declared(Format):
 class DeclaredParquet(Declared):
     def records(self, file: BinaryIO, entry: FileIndex, part: int) -> Records:
         rows = self.base.read(file, entry, part, {})
-        names = [name for name in rows.table.column_names if name in self.schema.columns]
-        return enumerate(rows.table.select(names).to_pylist(), rows.first + 1)
+        table = rows.table.rename_columns(as_declared(rows.table.column_names, self.schema.columns, entry.path))
+        names = [name for name in table.column_names if name in self.schema.columns]
+        return enumerate(table.select(names).to_pylist(), rows.first + 1)
 
 
 class DeclaredJsonLines(Declared):
     def records(self, file: BinaryIO, entry: FileIndex, part: int) -> Records:
         lines = self.base.read(file, entry, part, {})
         for number, line in enumerate(lines.take(np.arange(len(lines.bounds))), lines.first + 1):
+            where = f"{entry.path}, record {number}"
             try:
-                yield number, json.loads(line)
+                record = json.loads(line)
             except ValueError:
-                raise DataError(f"{entry.path}, record {number} is not one JSON object. Write one per line.") from None
+                raise DataError(f"{where} is not one JSON object. Write one per line.") from None
+            if isinstance(record, dict) and not self.schema.columns.keys() <= record.keys():
+                record = dict(zip(as_declared(record, self.schema.columns, where), record.values(), strict=True))
+            yield number, record
 
 
 class DeclaredCsv(Declared):

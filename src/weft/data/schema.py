@@ -97,7 +97,8 @@ class Schema:
     """The declared columns of a table, which ``Shards`` checks and reads without inferring anything from the records.
 
     Args:
-        columns: A ``Column`` or a type for each name. Records have these columns in this order, and no others.
+        columns: A ``Column`` or a type for each name. Records have these columns in this order, and no others. A
+            file may spell a name in another letter case, unless that is ambiguous.
         missing: The cell texts that mean missing. A null or NaN in Parquet or JSON is always missing.
 
     Raises:

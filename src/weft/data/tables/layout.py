@@ -11,7 +11,7 @@ import io
 import os
 import re
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from typing import Any, BinaryIO, NamedTuple
@@ -192,8 +192,8 @@ def detect_format(
 def declared_format(file: BinaryIO, path: str, options: TableOptions, names: list[str], most: int) -> TableFormat:
     """Return the layout of a table that has the columns ``names``, from its header and ``options`` alone.
 
-    The header is the first row that has all the names. The decimal mark stays ``AUTO`` if it could be a comma.
-    ``most`` is the size limit of a record, in bytes.
+    The header is the first row that has all the names, or else the first that has them in another letter case. The
+    decimal mark stays ``AUTO`` if it could be a comma. ``most`` is the size limit of a record, in bytes.
     """
     separators = [options.separator]
     if options.separator == AUTO:
@@ -209,7 +209,8 @@ def declared_format(file: BinaryIO, path: str, options: TableOptions, names: lis
             if options.header in (AUTO, str(row.line))
             for separator in separators
         )
-        columns, separator, begin = max(candidates, key=lambda one: len({*one[0]} & {*names}), default=([], "", 0))
+        columns, separator, begin = max(candidates, key=lambda one: _header_fit(one[0], names), default=([], "", 0))
+        columns = as_declared(columns, names, path)
     for name in names:
         if columns.count(name) != 1:
             raise DataError(
@@ -219,6 +220,31 @@ def declared_format(file: BinaryIO, path: str, options: TableOptions, names: lis
     decimal = "." if options.decimal == AUTO and separator == "," else options.decimal
     end = _end(file, path, begin, separator, [], options.footer)
     return TableFormat(path, columns, separator, decimal, begin, end)
+
+
+def _header_fit(cells: list[str], names: list[str]) -> tuple[bool, int]:
+    lowered = {cell.lower() for cell in cells}
+    return {*names} <= {*cells}, sum(name.lower() in lowered for name in names)
+
+
+def as_declared(columns: Collection[str], names: Collection[str], where: str) -> list[str]:
+    """Return ``columns`` in the letter case of the declared ``names``. An exact match takes precedence.
+
+    Raises:
+        DataError: If several columns fit one name, or one column fits several names.
+    """
+    absent = [name for name in names if name not in columns]
+    renamed = {}
+    for name in absent:
+        fitting = [column for column in columns if column.lower() == name.lower() and column not in names]
+        rivals = [other for other in absent if other.lower() == name.lower()]
+        if fitting and max(len(fitting), len(rivals)) > 1:
+            raise DataError(
+                f"{where} has the columns {fitting}, and the schema declares {rivals}. They differ only in letter "
+                "case, so the match is ambiguous. Spell the names in the file as the schema does."
+            )
+        renamed |= dict.fromkeys(fitting, name)
+    return [renamed.get(column, column) for column in columns]
 
 
 def _kinds(rows: list[list[str]], width: int) -> list[str]:
