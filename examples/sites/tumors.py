@@ -33,6 +33,7 @@ class Tumors(weft.Task):
     defaults = weft.Defaults(batch=16)
     # Every site's file must have these columns, in any order. A category is read as its index, so malignant is 1.
     schema = Schema({**dict.fromkeys(SCALES, float), "diagnosis": Column(categories=["benign", "malignant"])})
+    shared_attributes = weft.Shared("SCALES")  # a site with other values cannot take part
 
     csv: str = "*.csv"  # a site names its own file; a simulation reads all of them, in the order of their names
 

@@ -47,6 +47,7 @@ if TYPE_CHECKING:
     from weft.scripts.api import attach as attach
     from weft.scripts.api import patch_ddp as patch_ddp
     from weft.task import Defaults as Defaults
+    from weft.task import Shared as Shared
     from weft.task import Task as Task
     from weft.tools.chaos.api import chaos as chaos
     from weft.tools.comparison.api import compare as compare
@@ -79,6 +80,7 @@ _HOMES = {
     "Secure": "weft.patterns.federated.privacy_options",
     "Server": "weft.patterns.federated.options",
     "Sharded": "weft.patterns.model_parallel.sharded",
+    "Shared": "weft.task",
     "Task": "weft.task",
     "TaskError": "weft.errors",
     "Tensor": "weft.patterns.model_parallel.tensor_pattern",

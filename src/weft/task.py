@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 from weft.batch_size import first_length, recorded_examples
+from weft.errors import TaskError
 
 if TYPE_CHECKING:
     import torch
@@ -34,6 +35,37 @@ class Defaults:
     batch: int = 64
     epochs: float | None = 1
     steps: int | None = None
+
+
+@dataclass(frozen=True, init=False)
+class Shared:
+    """The attributes that must be equal at all real sites, in addition to those that Weft finds itself.
+
+    Assign it to an attribute of the task. A site cannot take part if a declared value differs, is missing after
+    ``data`` and ``model``, or cannot be compared. Sites print the names, and never the values.
+
+    Args:
+        *names: Attributes of the task or global variables of its file. A dotted name continues with attributes, keys or
+            indices, and may start with ``model``, ``train_set`` or ``validation_set``.
+
+    Raises:
+        TaskError: If a name is not a string of this form.
+
+    Example:
+        class Mine(weft.Task):
+            shared_attributes = weft.Shared("labels", "scaler.mean_", "train_set.class_ids")
+    """
+
+    names: tuple[str, ...]
+
+    def __init__(self, *names: str) -> None:
+        for name in names:
+            if not isinstance(name, str) or not all(name.split(".")):
+                raise TaskError(
+                    f"weft.Shared got {name!r}, which is not the name of an attribute. Pass each name as a string, as "
+                    "in weft.Shared('labels', 'train_set.class_ids')."
+                )
+        object.__setattr__(self, "names", names)
 
 
 class Parameters(list["torch.nn.Parameter"]):
@@ -73,6 +105,9 @@ class Task(ABC):
 
     Weft moves the model, the batches and any modules that the task keeps as attributes, such as a weighted loss, to
     ``self.device``. It does not move plain tensors.
+
+    To make real sites compare label maps or other values, declare them with ``Shared``, as in
+    ``shared_attributes = weft.Shared("labels")``.
 
     Example:
         class Regression(weft.Task):

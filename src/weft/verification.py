@@ -34,6 +34,9 @@ class Check(enum.StrEnum):
     SPLIT_BACKWARD = enum.auto()
     # The only copy of a result is never deleted.
     DELETIONS = enum.auto()
+    # Real sites give their data the same meaning. A site that differs is not admitted.
+    SHARED_ATTRIBUTES = enum.auto()
+    SITE_ENCODINGS = enum.auto()
 
 
 #: The checks whose mismatch makes training meaningless, with the error that stops the run. Any other mismatch gives a

@@ -149,7 +149,7 @@ def test_a_site_with_other_categories_or_columns_is_refused(tmp_path, consortium
     answer = consortium.ask({"north": server.offer})["north"]
     assert "differs from site east in self.numeric, self.wards." in server.admit("north", answer)
 
-    guessable = consortium.sites["north"].trainer.private_encodings["self.wards"]
+    guessable = consortium.sites["north"].trainer.agreement.private["self.wards"]
     assert not any(guessable in data or b"icu" in data for _, data in consortium.sent)
     assert consortium.notices == [encodings.UNVERIFIED]
     assert sum(encodings.UNVERIFIED in line for line in consortium.logs["north"]) == 1
@@ -168,7 +168,7 @@ def tokenizer(words):
 
 
 def difference(tasks, models):
-    digests = [encodings.digest_encodings(task, model, (range(3), range(1))) for task, model in zip(tasks, models)]
+    digests = [encodings.Search(task, model, (range(3), range(1))).digests for task, model in zip(tasks, models)]
     return encodings.differing(*digests)
 
 

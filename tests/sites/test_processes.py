@@ -182,6 +182,10 @@ def test_isolated_sites_match_the_simulation(parties, secure):
     assert len(served_rates) == ROUNDS
     assert served_rates == simulated_rates
     assert "cannot verify" not in parties.log("server")
+    assert {"shared_attributes", "site_encodings"} <= {*result["verified"]["checked"]}
+    assert not result["verified"]["not_checked"]
+    assert "compared with the server: SCALES, self.schema" in parties.log("north")
+    assert "not compared" not in parties.log("north")
     (saved,) = (parties.root / "west" / "models").iterdir()
     assert distance(safetensors.torch.load_file(saved), found) == 0
 
@@ -251,6 +255,9 @@ def test_the_run_survives_a_killed_site_and_a_killed_server(parties):
     assert "round 5: sending the stored update again" in parties.log("west")
     assert [parties.log(name).count("trained for") for name in SITES] == [ROUNDS] * 3
     assert len(tunnels) >= 2  # to each of the two servers
+    verified = json.loads((parties.run / "result.json").read_text())["verified"]
+    assert {"restored_state", "shared_attributes", "site_encodings"} <= {*verified["checked"]}
+    assert {"witness_loss", "next_examples"} <= {*verified["not_checked"]}
 
 
 def test_bad_input_is_explained_and_the_other_sites_continue(parties):

@@ -56,9 +56,6 @@ class Clinic(weft.Task):
         return torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, total_steps)
 
 
-TASK = f"{__name__}:Clinic"
-
-
 class Consortium(contextlib.ExitStack):
     """Keys, sites and a server. ``sent`` has every message that left a site, and ``change`` may alter an answer."""
 
@@ -72,8 +69,8 @@ class Consortium(contextlib.ExitStack):
             make_key(folder / f"{name}.key", name)
         self.roster = read_roster(folder, Party.read(folder / "server.key"))
 
-    def start_site(self, name, task_options=(), **rules):
-        self._start(name, TASK, {"site": NAMES.index(name)} | dict(task_options), rules)
+    def start_site(self, name, task_options=(), task=Clinic, **rules):
+        self._start(name, f"{task.__module__}:{task.__name__}", {"site": NAMES.index(name)} | dict(task_options), rules)
 
     def start_hospital(self, name, task, **rules):
         self._start(name, f"{task.__module__}:{task.__name__}", {"files": str(self.folder / name)}, rules)

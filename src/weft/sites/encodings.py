@@ -12,9 +12,10 @@ import hmac
 import os
 import re
 import sys
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from argparse import Namespace
+from collections.abc import Collection, Iterable, Mapping, Set
 from numbers import Integral
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 from typing import Any
 
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -23,12 +24,17 @@ from torch import nn
 from weft.batch_size import is_tensor
 from weft.comm.identity import Identity, Party
 from weft.data.schema import Schema
-from weft.engine.training.traversal import ENCODING_LIMITS, Traversal, children
-from weft.task import Task
+from weft.engine.training.traversal import ENCODING_LIMITS, Node, Traversal, children
+from weft.task import Shared, Task
 
 Digests = dict[str, bytes]  # by attribute path
 
 DIGEST_BYTES = 16
+MAX_LISTED = 20  # names in one message
+DATASETS = ("train_set", "validation_set")
+#: The maps and lists that Weft itself asks for, and those that torch's datasets consist of.
+SETTINGS = (*DATASETS, "self.metric_goals", "self.local_attributes")
+TORCH_PARTS = ("tensors", "indices", "dataset", "datasets", "cumulative_sizes")
 #: The names of attributes that describe a machine, and of lists that identify records.
 MACHINE_NAME = re.compile(r"(\b|_)(path|file|dir|folder|root|device|version|training)s?$", re.IGNORECASE)
 RECORDS_NAME = re.compile(r"(\b|_)(ids|texts)$")
@@ -45,31 +51,83 @@ UNVERIFIED = (
 )
 
 
-def digest_encodings(task: Task, model: nn.Module, datasets: Collection[Any] = ()) -> Digests:
-    """Return a digest of each encoding in the task, its module and its ``datasets``, and of each model setting."""
-    sizes = [len(dataset) for dataset in datasets]
-    roots = {f"self.{name}": value for name, value in attributes_of(task).items()}
-    roots |= getattr(sys.modules.get(type(task).__module__), "__dict__", {})
-    roots |= zip(("train_set", "validation_set"), datasets)
-    found = dict(_search(roots, [*sizes, sum(sizes)], is_model=False))
-    for path, module in model.named_modules(prefix="model"):
-        settings = {
-            f"{path}.{name}": value
-            for name, value in vars(module).items()
-            if module is model or value is not getattr(model, "config", None)  # all layers share it
-        }
-        found.update(_search(settings, (), is_model=True))
+class Search:
+    """A search for encodings in the task, its module and its ``datasets``, and for the model's settings.
 
-    # What client_of reads says who owns the records, so it always differs.
-    local = [task.local_attributes] if isinstance(task.local_attributes, str) else [*task.local_attributes]
-    if hasattr(getattr(task, "client_of", None), "__code__"):
-        local += task.client_of.__code__.co_names  # type: ignore[attr-defined]
-    skipped = tuple(f"{prefix}{name}." for name in local for prefix in ("", "self."))
-    return {
-        path: hashlib.sha256(repr(value).encode()).digest()[:DIGEST_BYTES]
-        for path, value in found.items()
-        if not f"{path}.".startswith(skipped)
-    }
+    It leaves out what the task declares as local or shared.
+
+    Attributes:
+        digests: A digest of each value that was found.
+        passed_over: The maps and lists that were not recognized as encodings, by path.
+    """
+
+    def __init__(self, task: Task, model: nn.Module, datasets: Collection[Any] = ()) -> None:
+        self.digests: Digests = {}
+        self.passed_over: dict[str, Any] = {}
+        self._module = type(task).__module__
+        self._left_out: set[int] = set()  # the IDs of values that another path may reach too
+
+        # What client_of reads says who owns the records, so it always differs.
+        names = [*local_names(task), *declared_names(task)]
+        if hasattr(getattr(task, "client_of", None), "__code__"):
+            names += task.client_of.__code__.co_names  # type: ignore[attr-defined]
+        self._prefixes = tuple(f"{prefix}{name}." for name in names for prefix in ("", "self."))
+
+        sizes = [len(dataset) for dataset in datasets]
+        roots = {f"self.{name}": value for name, value in attributes_of(task).items()}
+        roots |= globals_of(task)
+        roots |= zip(DATASETS, datasets)
+        self._search(roots, [*sizes, sum(sizes)], is_model=False)
+        for path, module in model.named_modules(prefix="model"):
+            settings = {
+                f"{path}.{name}": value
+                for name, value in vars(module).items()
+                if module is model or value is not getattr(model, "config", None)  # all layers share it
+            }
+            self._search(settings, (), is_model=True)
+            for name in getattr(module, "__constants__", ()):  # such as kernel_size, which describe_layers covers
+                self.passed_over.pop(f"{path}.{name}", None)
+
+    def not_compared(self, shared: Iterable[Any]) -> list[str]:
+        """Return one path for each map or list that was passed over, unless it is among the ``shared`` values."""
+        known = self._left_out | set(map(id, shared))
+        paths: dict[int, str] = {}
+        for path, value in self.passed_over.items():
+            if id(value) not in known:
+                paths.setdefault(id(value), path)
+        return list(paths.values())
+
+    def _search(self, roots: Mapping[str, Any], sizes: Collection[int], is_model: bool) -> None:
+        """Search ``roots`` and their attributes. Paths never contain dict keys, which could be data."""
+        # An object is reported under each of its paths, because another site may not share it between them.
+        traversal = Traversal(roots, ENCODING_LIMITS, depth_first=True, identity=lambda node: node.keys)
+        for node in traversal:
+            path = node.path
+            value = node.value
+            if f"{path}.".startswith(self._prefixes):
+                self._left_out.add(id(value))
+                continue
+            if MACHINE_NAME.search(path) or isinstance(value, type | ModuleType | nn.Module | Shared):
+                continue
+            if path.rpartition(".")[2].startswith("_" if node.depth or is_model else "__"):
+                if type(node.holder).__module__ == self._module and _is_worth_naming(node, sizes):
+                    self.passed_over[path] = value
+                continue
+            if is_model and isinstance(value, int | float | str):
+                self.digests[path] = digest_of(value if isinstance(value, str) else float(value))
+                continue
+            encoding = _as_encoding(path, value, sizes)
+            if encoding:
+                self.digests[path] = digest_of(encoding)
+                continue
+            if _is_worth_naming(node, sizes):
+                self.passed_over[path] = value
+            if hasattr(value, "__dict__"):
+                traversal.enter(node, children(value, vars))
+
+
+def digest_of(canonical: object) -> bytes:
+    return hashlib.sha256(repr(canonical).encode()).digest()[:DIGEST_BYTES]
 
 
 def attributes_of(task: Task) -> dict[str, Any]:
@@ -77,28 +135,42 @@ def attributes_of(task: Task) -> dict[str, Any]:
     return {name: value for owner in (*reversed(type(task).__mro__), task) for name, value in vars(owner).items()}
 
 
+def globals_of(task: Task) -> dict[str, Any]:
+    return getattr(sys.modules.get(type(task).__module__), "__dict__", {})
+
+
+def local_names(task: Task) -> list[str]:
+    return [task.local_attributes] if isinstance(task.local_attributes, str) else [*task.local_attributes]
+
+
+def declared_names(task: Task) -> list[str]:
+    """Return the names that the task declares as shared. Only the type marks a declaration, so no name is reserved."""
+    declarations = [value for value in attributes_of(task).values() if isinstance(value, Shared)]
+    return sorted({name for declaration in declarations for name in declaration.names})
+
+
 def is_tokenizer(value: object) -> bool:
     return hasattr(type(value), "get_vocab")
 
 
-def _search(roots: Mapping[str, Any], sizes: Collection[int], is_model: bool) -> Iterator[tuple[str, object]]:
-    """Yield the encodings in ``roots`` and their attributes. Paths never contain dict keys, which could be data."""
-    # An object is reported under each of its paths, because another site may not share it between them.
-    traversal = Traversal(roots, ENCODING_LIMITS, depth_first=True, identity=lambda node: node.keys)
-    for node in traversal:
-        path = node.path
-        value = node.value
-        is_internal = path.rpartition(".")[2].startswith("_" if node.depth or is_model else "__")
-        if is_internal or MACHINE_NAME.search(path) or isinstance(value, type | ModuleType | nn.Module):
-            continue
-        if is_model and isinstance(value, int | float | str):
-            yield path, value if isinstance(value, str) else float(value)
-            continue
-        encoding = _as_encoding(path, value, sizes)
-        if encoding:
-            yield path, encoding
-        elif hasattr(value, "__dict__"):
-            traversal.enter(node, children(value, vars))
+def _is_worth_naming(node: Node, sizes: Collection[int]) -> bool:
+    """Return True for a map, list or vector of the user's that might be an encoding."""
+    value = node.value
+    if node.path in SETTINGS or (node.depth and _is_library_part(node)):
+        return False
+    if hasattr(type(value), "tolist"):
+        return getattr(value, "ndim", 0) == 1 and len(value) not in (0, *sizes)
+    if not isinstance(value, list | tuple | Set | Mapping) or not value:
+        return False
+    first = next(iter(value.values() if isinstance(value, Mapping) else value))
+    return not callable(first)  # such as a list of transforms
+
+
+def _is_library_part(node: Node) -> bool:
+    package = type(node.holder).__module__.partition(".")[0]
+    if package == "torch":
+        return node.keys[-1] in TORCH_PARTS
+    return package in ("weft", *sys.stdlib_module_names) and not isinstance(node.holder, SimpleNamespace | Namespace)
 
 
 def _as_encoding(path: str, value: Any, sizes: Collection[int], depth: int = 0) -> object:
@@ -167,3 +239,11 @@ def differing(own: Digests, other: Digests) -> str:
     """Name the first few attributes that both sides have, and whose values differ."""
     paths = [path[:100] for path, digest in own.items() if other.get(path, digest) != digest]
     return ", ".join(paths[:5])
+
+
+def listed(names: Collection[str]) -> str:
+    """Join the first few names, and count the others."""
+    text = ", ".join(name[:100] for name in sorted(names)[:MAX_LISTED])
+    if len(names) > MAX_LISTED:
+        text += f" and {len(names) - MAX_LISTED:,} more"
+    return text

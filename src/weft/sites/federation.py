@@ -34,7 +34,7 @@ from weft.privacy.secure_sum.messages import Advertise, SecureRequest
 from weft.privacy.secure_sum.primitives import RingVector, Terms
 from weft.privacy.secure_sum.server import RoundAbandoned, secure_sum
 from weft.report.summary import RESULT_KEYS
-from weft.sites import encodings, messages
+from weft.sites import encodings, messages, shared_attributes
 from weft.sites.messages import (
     Answer,
     Cohort,
@@ -118,7 +118,7 @@ class Federation:
             dtype,
             len(names),
             describe_layers(self.model, self.optimizer),
-            encodings.digest_encodings(task, self.model),
+            encodings.Search(task, self.model).digests | shared_attributes.server_digests(task, self.model),
         )
         self.sites: dict[str, Ready] = {}  # those that have ever been admitted
         self.server = self._make_server([])
@@ -148,9 +148,14 @@ class Federation:
             and sum(map(math.prod, ready.sums.values())) <= MAX_SUM_VALUES
         ):
             return "Its description of itself is invalid."
+        if why := shared_attributes.why_unconfirmed(self.offer.encodings, ready):
+            return why
         for other, theirs in self.sites.items():
             if other != name and (other in others or self.receipts[other].last_used >= 0):
-                if different := encodings.differing(ready.encodings.get(other, {}), theirs.encodings.get(name, {})):
+                keyed = (ready.encodings.get(other, {}), theirs.encodings.get(name, {}))
+                if why := shared_attributes.why_unlike_site(self.offer.encodings, *keyed, other):
+                    return why
+                if different := encodings.differing(*keyed):
                     return f"It differs from site {other} in {different}. {encodings.REMEDY}"
                 for metric in ready.metrics.keys() & theirs.metrics.keys():
                     if _layout(ready, metric) != _layout(theirs, metric):

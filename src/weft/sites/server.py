@@ -25,8 +25,10 @@ from weft.privacy.accounting import Mechanism
 from weft.privacy.secure_sum.server import RoundAbandoned
 from weft.resilience.checkpoint import check_same_model
 from weft.resilience.scoreboard import Scores
+from weft.sites import encodings, shared_attributes
 from weft.sites.federation import Federation
 from weft.sites.messages import Receipt
+from weft.verification import Check
 
 if TYPE_CHECKING:
     from weft.sites.hub import Hub
@@ -184,6 +186,7 @@ class ServedRun:
 
     def safe_point(self, report: StepReport) -> SafePoint:
         federation = self.federation
+        self._report_agreement()
 
         def scored(scores: Scores) -> None:
             if not self.ctx.scoreboard.is_partial:
@@ -192,6 +195,17 @@ class ServedRun:
         at_safe_point = (self._parts, False, lambda: huggingface_meta(federation.model), self._evaluate, scored)
         stop = self.ctx.stop_requested()
         return SafePoint(federation.round, stop, self.has_ended, report, *at_safe_point, why_ended=self.why_ended)
+
+    def _report_agreement(self) -> None:
+        """Record what the admitted sites were compared in."""
+        verifier = self.ctx.verifier
+        for site in self.federation.sites.values():
+            if shared_attributes.names_in(self.federation.offer.encodings):
+                verifier.passed(Check.SHARED_ATTRIBUTES)
+            if site.is_verified:
+                verifier.passed(Check.SITE_ENCODINGS)
+            else:
+                verifier.skipped(Check.SITE_ENCODINGS, encodings.UNVERIFIED)
 
     def _evaluate(self) -> dict[str, float]:
         self.hub.drop_revoked()
@@ -257,3 +271,5 @@ class ServedRun:
         federation.receipts |= msgspec.convert(saved.get("receipts", {}), dict[str, Receipt])
         self.scored_sites = {*saved.get("scored_sites", ())}
         federation.round, federation.epsilon = resume.step, saved.get("epsilon", 0.0)
+        for check in (Check.WITNESS_LOSS, Check.NEXT_EXAMPLES):
+            self.ctx.verifier.skipped(check, "Sites send no witness and no fingerprint of their data.")

@@ -84,7 +84,7 @@ class Site:
         self._run = ""
         self._round: int | None = None  # counted from 1
         self._masking = SiteMasking(file, self.state, log)
-        self._warnings: list[str] = []  # about the accepted offer
+        self._notes: list[str] = []  # about the accepted offer
         self._receipt_of = b""  # the request whose receipt was logged last
 
     def close(self) -> None:
@@ -109,7 +109,7 @@ class Site:
     def _handle(self, request: Request) -> Any:
         if isinstance(request, Offer):
             ready = self.accept(request)
-            self.show_warnings()
+            self.show_notes()
             return ready
         if (trainer := self.trainer) is None:
             raise Refused("The server sent a request before its offer.")
@@ -129,9 +129,9 @@ class Site:
             return self._masking.start_evaluation(trainer, request)
         return trainer.evaluate()
 
-    def show_warnings(self) -> None:
-        while self._warnings:
-            self.log(f"warning: {self._warnings.pop(0)}")
+    def show_notes(self) -> None:
+        while self._notes:
+            self.log(self._notes.pop(0))
 
     @torch.enable_grad()
     def accept(self, offer: Offer) -> Ready:
@@ -142,8 +142,8 @@ class Site:
             self.trainer = None
             self.trainer = self._make_trainer(offer)
         keyed = {}
-        if self.trainer.private_encodings and self.file.roster and self.file.key and self.file.server_key:
-            keyed = encodings.key_digests(self.trainer.private_encodings, *read_parties(self.file), offer.run)
+        if self.trainer.agreement.private and self.file.knows_other_sites:
+            keyed = encodings.key_digests(self.trainer.agreement.private, *read_parties(self.file), offer.run)
         return self.trainer.ready(keyed)
 
     def _make_trainer(self, offer: Offer) -> SiteTrainer:
@@ -177,12 +177,13 @@ class Site:
                     f"which exceeds the site's budget of {budget.epsilon:g} at delta {budget.delta:g}. Earlier runs "
                     f"have spent {budget.spent(earlier):.3g} of it. Start the server with a smaller privacy.epsilon."
                 )
-        self._warnings = list(trainer.warnings())
+        warnings = list(trainer.warnings())
         if split and split.record(split_path, trainer.examples, trainer.samples, self.state.ledger):
-            self._warnings.append(
+            warnings.append(
                 "Earlier runs may have split the data differently, so records that they trained on may now be in the "
                 "exact validation metrics. Split by a stable property of each record, or share no metrics."
             )
+        self._notes = [*trainer.agreement.describe(), *(f"warning: {text}" for text in warnings)]
         return trainer
 
     def _last_reply(self) -> StoredReply | None:

@@ -107,6 +107,10 @@ class SiteFile:
             return None
         return Budget(self.privacy_epsilon, DEFAULT_DELTA if self.privacy_delta is None else self.privacy_delta)
 
+    @property
+    def knows_other_sites(self) -> bool:
+        return bool(self.roster and self.key and self.server_key)
+
     def withheld(self, aliases: dict[str, Collection[str]]) -> list[str]:
         """Return the tensors that must not leave the site, given all names of each. Tied tensors have several."""
         names = [name for own in aliases.values() for name in own]

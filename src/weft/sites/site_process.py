@@ -171,7 +171,7 @@ def check_site(path: Path, log: Say) -> None:
         )
         ready, trainer = site.accept(offer), site.trainer
         assert trainer is not None
-        site.show_warnings()
+        site.show_notes()
         if not problem:
             log(f"rules       ok: {trainer.pattern.rounds} rounds of {trainer.pattern.algorithm}")
         begun, model = time.monotonic(), trainer.global_model

@@ -12,7 +12,6 @@ import torch
 
 from weft.config import Config, TaskRef
 from weft.data.partition import Indices
-from weft.data.schema import Schema
 from weft.data.seeding import key_int
 from weft.engine.facts import Facts
 from weft.engine.preflight.data import INFERRED_TYPES
@@ -45,6 +44,8 @@ from weft.patterns.federated.privacy_plan import example_rate
 from weft.patterns.federated.rounds import RoundRequest
 from weft.privacy.accounting import Mechanism
 from weft.sites import encodings
+from weft.sites.agreement import Agreement
+from weft.sites.shared_attributes import NotComparable
 from weft.sites.messages import TRAIN_LOSS, Metrics, Offer, Ready, TensorInfo, Train, Update
 from weft.sites.metrics import SharedMetrics
 from weft.sites.server_model import describe_layers, describe_model
@@ -68,14 +69,15 @@ class SiteTrainer:
     def __init__(self, file: SiteFile, ref: TaskRef, pattern: Federated, offer: Offer, data_seed: int) -> None:
         self.file, self.pattern, self.offer = file, pattern, offer
         self.facts = facts = self._preflight(ref, load_site_data(ref, data_seed, file))
-        task, train, test, self.schemas = load_site_data(ref, data_seed, file)
+        data = load_site_data(ref, data_seed, file)
+        task, train, test, self.schemas = data
         self.task = task
         seed_everything(key_int(offer.seed, "init"))
         device, name = torch.device(facts.device), type(task).__name__
         self.model = build_model(task, device, facts.casting)
         self.params, running = trainable(self.model), [buffer.name for buffer in facts.running]
         self._check_model(running)
-        self._check_encodings((train, test))
+        self.agreement = self._compare_encodings(data)
         self.withheld = self._withheld_tensors(running)
         self.batches = (PrivateBatchLoader if pattern.privacy else BatchLoader)(train, task, device, facts.casting)
         self.test_batches = BatchLoader(test, task, device, facts.casting)
@@ -157,18 +159,14 @@ class SiteTrainer:
                     "values at the site. Use the same pretrained weights and constants."
                 )
 
-    def _check_encodings(self, datasets: tuple[Any, Any]) -> None:
-        public = self.offer.encodings
-        own = encodings.digest_encodings(self.task, self.model, datasets)
-        if different := encodings.differing(own, public):
-            raise Refused(f"The site differs from the server in {different}. {encodings.REMEDY}")
-        self.private_encodings = {path: digest for path, digest in own.items() if path not in public}
-        values = encodings.attributes_of(self.task).values()
-        is_fitted = any(hasattr(type(value), "fit") for value in values)  # such as a scaler
-        is_declared = any(value in self.schemas for value in values if isinstance(value, Schema))
-        is_declared |= any(map(encodings.is_tokenizer, values))
-        is_public = {*own.values()} <= {*public.values()}
-        self.is_verified = is_declared and is_public and not is_fitted and None not in self.schemas
+    def _compare_encodings(self, data: SiteData) -> Agreement:
+        try:
+            agreement = Agreement(data, self.model, self.offer, self.file.knows_other_sites)
+        except NotComparable as error:
+            raise Refused(error.message) from None
+        if agreement.refusal:
+            raise Refused(agreement.refusal)
+        return agreement
 
     def _withheld_tensors(self, running: Collection[str]) -> list[str]:
         aliases: dict[str, Any] = {}
@@ -190,16 +188,15 @@ class SiteTrainer:
             shares_loss=self.shares_loss,
             metrics=self.metrics.inputs,
             sums=dict(self.metrics.shapes) if any(self.metrics.inputs.values()) else {},
-            encodings=keyed_encodings,
-            is_verified=self.is_verified,
+            encodings=keyed_encodings | self.agreement.confirmation(),
+            is_verified=self.agreement.is_verified,
             saves_model=bool(self.file.model_dir),
         )
 
     def warnings(self) -> Iterator[str]:
         """Yield what the site's operator should know about this run."""
         yield from self.facts.warnings
-        if not self.is_verified:
-            yield encodings.UNVERIFIED
+        yield from self.agreement.warnings()
         if None in self.schemas and self.pattern.privacy:
             yield INFERRED_TYPES
         if self.file.budget is not None and self.metrics.inputs:
