@@ -20,6 +20,7 @@ from typing import Any
 
 from cryptography.hazmat.primitives.asymmetric import ec
 from torch import nn
+from torch.utils.data import ConcatDataset, Subset, TensorDataset
 
 from weft.batch_size import is_tensor
 from weft.comm.identity import Identity, Party
@@ -167,9 +168,9 @@ def _is_worth_naming(node: Node, sizes: Collection[int]) -> bool:
 
 
 def _is_library_part(node: Node) -> bool:
-    package = type(node.holder).__module__.partition(".")[0]
-    if package == "torch":
+    if isinstance(node.holder, TensorDataset | Subset | ConcatDataset):
         return node.keys[-1] in TORCH_PARTS
+    package = type(node.holder).__module__.partition(".")[0]
     return package in ("weft", *sys.stdlib_module_names) and not isinstance(node.holder, SimpleNamespace | Namespace)
 
 

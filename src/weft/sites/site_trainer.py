@@ -45,10 +45,10 @@ from weft.patterns.federated.rounds import RoundRequest
 from weft.privacy.accounting import Mechanism
 from weft.sites import encodings
 from weft.sites.agreement import Agreement
-from weft.sites.shared_attributes import NotComparable
 from weft.sites.messages import TRAIN_LOSS, Metrics, Offer, Ready, TensorInfo, Train, Update
 from weft.sites.metrics import SharedMetrics
 from weft.sites.server_model import describe_layers, describe_model
+from weft.sites.shared_attributes import NotComparable
 from weft.sites.site_data import SiteData, load_site_data
 from weft.sites.site_file import SiteFile
 from weft.sites.tensors import pack, unpack

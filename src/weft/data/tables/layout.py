@@ -234,7 +234,7 @@ def as_declared(columns: Collection[str], names: Collection[str], where: str) ->
         DataError: If several columns fit one name, or one column fits several names.
     """
     absent = [name for name in names if name not in columns]
-    renamed = {}
+    renamed: dict[str, str] = {}
     for name in absent:
         fitting = [column for column in columns if column.lower() == name.lower() and column not in names]
         rivals = [other for other in absent if other.lower() == name.lower()]
