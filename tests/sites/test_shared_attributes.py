@@ -16,7 +16,7 @@ from torch.utils.data import Subset, TensorDataset
 import weft
 from weft.sites import encodings, messages, shared_attributes
 from weft.sites.shared_attributes import NotComparable
-from weft.tasks.digits import DigitsMLP
+from weft.tasks.hospitals import Hospitals
 
 LOGGER = logging.getLogger(__name__)  # its maps and lists are not the user's
 PATTERN = weft.Federated(rounds=1)
@@ -123,8 +123,8 @@ def test_only_the_operator_learns_what_was_not_compared(consortium, task):
 
 @pytest.mark.full
 def test_a_built_in_task_gets_no_advice_to_declare(consortium):
-    server = consortium.make_server(PATTERN, DigitsMLP(hidden=4))
-    consortium._start("east", "weft.tasks.digits:DigitsMLP", {"hidden": 4}, {})
+    server = consortium.make_server(PATTERN, Hospitals())
+    consortium._start("east", "hospitals", {}, {})
     consortium.sites["east"].accept(server.offer)
     assert list(consortium.sites["east"].trainer.agreement.warnings()) == [encodings.UNVERIFIED]
 
