@@ -126,6 +126,7 @@ class PipelineFacts(msgspec.Struct, frozen=True, kw_only=True):
     microbatches: int = 0  # per local batch
     is_by_size: bool = False  # that number was derived from the size of the parameters and activations
     unsplit: str = ""  # why backward cannot be split into two passes; empty if it can
+    is_split_wrong: bool = False  # the reason is that the two passes give other gradients
     recurrent: list[int] = []  # blocks that carry state through time
     chunks: list[int] = []  # the time steps in each chunk; empty if sequences are not chunked
     speeds: dict[str, LinkSpeed] = {}  # measured link speeds, by channel name

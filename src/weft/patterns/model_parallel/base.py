@@ -295,10 +295,11 @@ class SplitPlacement(Placement[SplitPattern]):
         if facts.pipeline is None:
             return ""
         asked, pipeline = self.pattern.pipelined, facts.pipeline
+        is_whole = self.pattern.workload.block_options or pipeline.is_split_wrong
         return (
             f"{self.pattern.layout(workers)}, {len(pipeline.items)} parts, "
             f"{pipeline.microbatches} micro-batches{' by size' if pipeline.is_by_size else ''}, "
-            f"{'whole backward passes, ' if self.pattern.workload.block_options else ''}"
+            f"{'whole backward passes, ' if is_whole else ''}"
             f"schedule={asked.schedule}, stages_per_worker={asked.per_worker}, chunks={asked.chunks}"
         )
 

@@ -37,7 +37,7 @@ def learn(
     Args:
         held_out: A validation batch.
         written: The names of the buffers that a training step writes to.
-        split: Whether to also time the input and weight gradients separately.
+        split: Whether to also time and check a backward pass that computes input and weight gradients separately.
         beside: The number of other workers that compute on this host at the same time.
     """
     training = TaskCall(task.loss, batch, is_training=True)
@@ -67,7 +67,9 @@ def learn(
                 for buffer in written
                 for name in names[uses[buffer][0] : uses[buffer][-1]]
             }
-            found = found or DryRun(staged, uses, training).invalid_boundaries()
+            if not found:
+                dry_run = DryRun(staged, uses, training)
+                found = dry_run.invalid_boundaries()
             if found:
                 source = Abridgement.of(model).source
                 invalid |= {name: found[source(name)] for name in names if source(name) in found} | found
@@ -77,6 +79,9 @@ def learn(
             if tensor is not None:
                 check_tensor_parallel_modules(staged, tensor)
             items, unsplit = profile(staged, batch, uses, split, beside)
+            split_error = ""
+            if split and not (unsplit or flow.has_side_gradients):
+                split_error = dry_run.split_backward_error()
             extend_to_skipped_blocks(staged, uses)
         return PipelineFacts(
             items=items,
@@ -85,7 +90,8 @@ def learn(
             invalid=invalid,
             why_not_staged=why_not_staged,
             loss_aside=loss_aside,
-            unsplit=unsplit,
+            unsplit=unsplit or split_error,
+            is_split_wrong=bool(split_error),
         )
 
 

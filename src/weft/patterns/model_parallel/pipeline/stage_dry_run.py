@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Collection, Mapping, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from functools import partial
 
 import torch
 from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
 
+from weft.engine.tolerances import base_tolerance
 from weft.engine.training.parameter_replacement import replaced_parameters
+from weft.engine.training.precision import full_precision
 from weft.engine.training.rng_state import preserve_host_rng, seed_everything
-from weft.patterns.model_parallel.pipeline.backward import full_backward, needing_gradients
+from weft.engine.training.rounding import NOISE_FACTOR, rounding_tolerance
+from weft.patterns.model_parallel.pipeline.backward import full_backward, input_gradient, needing_gradients
 from weft.patterns.model_parallel.pipeline.data_flow import TaskCall
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel
 from weft.patterns.model_parallel.pipeline.tape import Boundary
@@ -21,6 +25,8 @@ from weft.utils.tracebacks import one_line
 TOLERANCE = 1e-3  # exceeds float32 rounding from a different summation order
 GRADIENT_TOLERANCE = 0.05  # the same for bfloat16
 SAMPLE_SIZE = 1009  # the elements of each gradient that are compared
+LOSS_GRADIENT = 0.5  # a gradient of 1 would hide a kernel that rescales its saved tensors on each call
+MAX_SHIFT = 0.25  # of the gains and biases
 
 
 def meta_parameters(model: nn.Module, names: Collection[str]) -> dict[int, nn.Parameter]:
@@ -28,6 +34,34 @@ def meta_parameters(model: nn.Module, names: Collection[str]) -> dict[int, nn.Pa
     return {
         id(p): nn.Parameter(p.detach().to("meta"), p.requires_grad) for n, p in model.named_parameters() if n in names
     }
+
+
+def largest_difference(expected: Mapping[str, Tensor], found: Mapping[str, Tensor]) -> tuple[float, str]:
+    """Return the largest relative difference between two sets of gradients, and the name of its parameter."""
+    # A gradient that is small compared with the others may consist of rounding errors.
+    floor = TOLERANCE / GRADIENT_TOLERANCE * max((float(each.norm()) for each in expected.values()), default=0)
+    differences = [(0.0, "")]
+    for name, gradient in expected.items():
+        if name not in found:
+            return 1.0, name
+        error = gradient - found[name].nan_to_num()
+        differences.append((float(error.norm() / (gradient.norm() + floor)), name))
+    return max(differences)
+
+
+@contextmanager
+def shifted_vectors(model: nn.Module) -> Iterator[None]:
+    """Move gains and biases away from their initial ones and zeros, with which a repeated operation has no effect."""
+    generator = torch.Generator().manual_seed(0)
+    vectors = [p for p in model.parameters() if p.requires_grad and p.numel() == max(p.shape, default=1)]
+    originals = {p: p.detach().clone() for p in vectors}
+    try:
+        for p in vectors:
+            p.data.add_(torch.rand(p.shape, generator=generator, device="cpu").to(p), alpha=MAX_SHIFT)
+        yield
+    finally:
+        for p, values in originals.items():
+            p.data.copy_(values)
 
 
 class DryRun:
@@ -60,18 +94,36 @@ class DryRun:
             return f"the task fails in stages ({type(error).__name__}: {one_line(error).partition('. ')[0]})"
         if not torch.allclose(values, self.values, rtol=TOLERANCE, atol=TOLERANCE, equal_nan=True):
             return "the result differs in stages, as it does if the task keeps state between calls"
-        floor = TOLERANCE * max((float(each.norm()) for each in self.gradients.values()), default=0)
-        for name, expected in self.gradients.items():
-            allowed = GRADIENT_TOLERANCE * expected.norm() + floor
-            if name not in gradients or (expected - gradients[name]).norm() > allowed:
-                return (
-                    f"the gradient of {name} differs in stages, as it does if a checkpoint or a custom autograd "
-                    "function spans the boundary"
-                )
+        difference, name = largest_difference(self.gradients, gradients)
+        if difference > GRADIENT_TOLERANCE:
+            return (
+                f"the gradient of {name} differs in stages, as it does if a checkpoint or a custom autograd "
+                "function spans the boundary"
+            )
         return ""
 
+    @full_precision()
+    def split_backward_error(self) -> str:
+        """Return how the gradients change if each stage computes those of its inputs first, or an empty string."""
+        cuts = range(1, self.staged.num_items)
+
+        def difference_of_rerun() -> float:
+            return largest_difference(expected, self._run(cuts)[1])[0]
+
+        with shifted_vectors(self.staged.model):
+            _, expected = self._run(cuts)
+            difference, name = largest_difference(expected, self._run(cuts, splits_backward=True)[1])
+            if difference <= TOLERANCE or difference <= NOISE_FACTOR * difference_of_rerun():
+                return ""
+            if difference <= rounding_tolerance(difference_of_rerun, partial(base_tolerance, "preflight")):
+                return ""
+        return (
+            f"the gradient of {name} would be off by {difference:.1%}, as it is if a custom backward function "
+            "overwrites its incoming gradient or its saved tensors"
+        )
+
     @preserve_host_rng()
-    def _run(self, cuts: Sequence[int]) -> tuple[Tensor, dict[str, Tensor]]:
+    def _run(self, cuts: Sequence[int], splits_backward: bool = False) -> tuple[Tensor, dict[str, Tensor]]:
         """Return the loss or the metrics, and a sample of each gradient."""
         staged = self.staged
         staged.on_item = seed_everything  # as in training, random numbers must not depend on stage boundaries
@@ -88,10 +140,16 @@ class DryRun:
                     sent = [t.clone(memory_format=torch.contiguous_format) for t in result.to_message()]
                     received = Boundary.from_message(sent, staged.device)
             self._is_in_backward = self.call.is_training
-            grads = [torch.ones_like(loss) for loss in needing_gradients(result)]
+            grads = [torch.full_like(loss, LOSS_GRADIENT) for loss in needing_gradients(result)]
             for items, inputs, outputs in reversed(passes) if self.call.is_training else ():
                 with self._holding(items):
-                    grads = full_backward(outputs, grads, inputs)
+                    if splits_backward:
+                        weights = [p for p in staged.model.parameters() if p.requires_grad and not p.is_meta]
+                        grads, weight_gradients = input_gradient(outputs, grads, inputs, weights)
+                        grads = [grad.clone() for grad in grads]  # they are sent before the second part runs
+                        weight_gradients()
+                    else:
+                        grads = full_backward(outputs, grads, inputs)
 
         values = [torch.as_tensor(each).detach().cpu().double().flatten() for each in tree_leaves(result)]
         samples = {

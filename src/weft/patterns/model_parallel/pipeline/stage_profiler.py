@@ -182,6 +182,6 @@ class TimedPass:
     def _try(self, k: int, half: Callable[[], T]) -> T:
         try:
             return half()
-        except RuntimeError as error:
+        except Exception as error:  # a custom backward function can raise anything on its second call
             name = self.staged.names[k] if k < len(self.staged.names) else REST
             raise CannotSplitBackward(f"in {name}: {''.join(str(error).strip().splitlines()[:1])}") from error

@@ -22,7 +22,8 @@ from weft.machine.resource_usage import release_large_blocks, retain_freed_memor
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.device_mesh import PIPELINE, TENSOR
 from weft.patterns.model_parallel.pipeline.executor import PipelineExecutor
-from weft.patterns.model_parallel.pipeline.schedule_choice import CHANNEL, ChosenPipeline
+from weft.patterns.model_parallel.pipeline.schedule.schedules import find
+from weft.patterns.model_parallel.pipeline.schedule_choice import AUTO, CHANNEL, ChosenPipeline
 from weft.patterns.model_parallel.replica.deferred_init import DeferredInit
 from weft.patterns.model_parallel.replica.fsdp_hooks import GatherLog, explain_mismatch
 from weft.patterns.model_parallel.replica.fsdp_layout import gather_in_bf16
@@ -34,6 +35,7 @@ from weft.patterns.model_parallel.replica.replaced_modules import forbid_replace
 from weft.patterns.model_parallel.replica.sliced_state import SlicedState, SplitModelState
 from weft.patterns.model_parallel.replica.validation import SplitValidation
 from weft.patterns.model_parallel.tensor.compiled_blocks import accepting_unused_outputs
+from weft.verification import Check
 
 if TYPE_CHECKING:
     from weft.engine.context import Context
@@ -156,6 +158,20 @@ class SplitReplica(Replica):
         )
         self.cleanup.callback(self.pipeline.close)
         self.background_groups = [name for name in ctx.groups if name.startswith(CHANNEL)]
+        self._report_split_backward(chosen)
+
+    def _report_split_backward(self, chosen: ChosenPipeline) -> None:
+        """Report the preflight's comparison of a split backward pass with an unsplit one, if it affects the run."""
+        facts = self.ctx.facts.pipeline
+        assert facts is not None
+        if facts.is_split_wrong and self.split.pipelined.schedule == AUTO:
+            self.ctx.verifier.repaired(
+                Check.SPLIT_BACKWARD,
+                f"Schedules that split the backward pass were excluded, because {facts.unsplit}. The result is not "
+                "affected.",
+            )
+        elif find(chosen.program.schedule).splits_backward and not facts.flow.has_side_gradients:
+            self.ctx.verifier.passed(Check.SPLIT_BACKWARD)
 
     def _make_optimizer(self) -> torch.optim.Optimizer:
         return make_optimizer(self.task, self.model, self.ctx.device)
