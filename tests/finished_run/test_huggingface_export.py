@@ -265,3 +265,57 @@ def test_all_formats_export_with_less_memory_than_the_model() -> None:
     subprocess.run([sys.executable, "-c", LIMITED], check=True)
     assert_loads_as("run/huggingface", large.eval())
     torch.testing.assert_close(torch.load("run/model.pt"), large.state_dict(), rtol=0, atol=0)
+
+
+class Tagger(Tune):
+    """Has several labels per text, from which transformers infers ``problem_type`` at the end of its forward pass."""
+
+    def __init__(self, counts: bool = False) -> None:
+        self.counts = counts
+
+    def model(self) -> nn.Module:
+        import transformers
+
+        config = transformers.AutoConfig.for_model("bert", **SIZES, num_attention_heads=2, num_labels=3)
+        return transformers.AutoModelForSequenceClassification.from_config(config).train()
+
+    def loss(self, model: nn.Module, batch: Tensor) -> Tensor:
+        loss = model(input_ids=batch, labels=(batch[:, :3] % 2).float()).loss
+        if self.counts and model.training:
+            model.config.examples_seen = getattr(model.config, "examples_seen", 0) + len(batch)
+        return loss
+
+
+def exported_config(run_dir: str) -> dict[str, Any]:
+    return json.loads((weft.export(run_dir, "huggingface").path / "config.json").read_text())
+
+
+@pytest.mark.multiprocess
+@pytest.mark.filterwarnings("error:.*on every call")
+@pytest.mark.parametrize(
+    "pattern",
+    [
+        pytest.param(weft.Pipeline(), marks=pytest.mark.ci),
+        weft.ParameterServer(),
+        weft.Federated(clients=2),
+        weft.Sharded(accumulate=2),
+    ],
+    ids=lambda pattern: pattern.name,
+)
+def test_the_config_has_what_the_forward_pass_sets(pattern: weft.Pattern) -> None:
+    task = Tagger()
+    model = task.model()
+    task.loss(model, TOKENS)
+    model.save_pretrained("expected")
+    weft.run(task, pattern, workers=2, steps=2, batch=4, run_dir="run")
+    assert exported_config("run") == json.loads(Path("expected/config.json").read_text())
+
+
+@pytest.mark.multiprocess
+@pytest.mark.filterwarnings("error:.*was reset")
+def test_the_config_follows_training_through_resumes_and_changes_of_pattern() -> None:
+    pipeline = weft.Pipeline(microbatches=1)
+    weft.run(Tagger(counts=True), pipeline, workers=2, steps=2, batch=4, save_every=1, run_dir="run")
+    weft.resume("run", task=Tagger(counts=True), steps=3)
+    weft.resume("run", task=Tagger(counts=True), steps=5, pattern="allreduce", workers=1, save_every=1)
+    assert exported_config("run")["examples_seen"] == 5 * 4

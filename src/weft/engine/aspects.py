@@ -240,6 +240,20 @@ class Workload(Aspect[P_co]):
         """Return True if the loss of a global batch is computed in parts, by several workers or in micro-batches."""
         return self.num_local_batches(workers) > 1 or self.accumulates
 
+    def chooses_microbatches(self, workers: int) -> bool:
+        """Return True if the pattern selects the number of micro-batches, because the user has not set it."""
+        return False
+
+    def whole_batch_flags(self, workers: int) -> list[str]:
+        """Return the command-line options that this run needs to compute the loss of a global batch in one call."""
+        flags = []
+        if self.num_local_batches(workers) > 1:
+            flags.append("--workers 1")
+        if self.accumulates:
+            nested = "within." if hasattr(self.pattern, "within") else ""
+            flags.append(f"-o {nested}accumulate=1")
+        return flags
+
     @property
     def num_clients(self) -> int | None:
         """The number of federated clients, or None if the pattern is not federated.

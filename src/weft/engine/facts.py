@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
-from typing import Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import msgspec
 
@@ -258,6 +258,8 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     about_data: list[str] = []  # notes about the datasets, for the plan
     warnings: list[str] = []  # likely mistakes in the task
     about_loss: str = ""  # the warning, if any, that a batch's loss is not the mean of its parts' losses
+    couples_examples: bool = False  # the reason is that an example's loss depends on the others in its batch
+    config_changes: dict[str, dict[str, Any]] = {}  # what the trial step set in Hugging Face configurations
     owned: list[int] = []  # training examples per worker, if shards make the counts unequal
     least_examples: int = 1  # the minimum training batch size; 2 if BatchNorm fails on a single example
     casting: Casting = Casting()

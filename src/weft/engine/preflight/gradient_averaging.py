@@ -21,6 +21,7 @@ from weft.data.partition import Indices
 from weft.engine.facts import summarize_names
 from weft.engine.preflight.batch_state import preserve_attributes
 from weft.engine.preflight.loss import (
+    COUPLED,
     MAX_PROBE,
     PARTS,
     LoadBatch,
@@ -90,18 +91,15 @@ def gradient_averaging_warning(
         return (
             f"The gradients of the router weights {summarize_names(found.routers)} depend on which examples are "
             f"together in a batch. This happens when {name}.loss includes the auxiliary load-balancing loss of a "
-            "mixture of experts. Each worker and micro-batch balances only its own tokens, so the result depends on "
-            "the number of workers and micro-batches. Larger micro-batches reduce the difference. To match a single "
-            f"process, turn off the auxiliary loss, or use --workers 1 without micro-batches. {about_loss}"
+            f"mixture of experts. {COUPLED} Larger micro-batches reduce the difference, and turning off the auxiliary "
+            f"loss removes it. {about_loss}"
         ).rstrip()
     if about_loss or not (found and found.overall):
         return about_loss
     return (
         f"The gradient of {name}.loss on a full batch is not the mean of its parts' gradients. This "
-        "happens when the batch changes the weights, class centers or a factor of the loss. Each worker and "
-        "micro-batch uses only its own part, so the result depends on their number. If the loss is a mean over tokens "
-        "or pixels, define num_examples(self, batch) to return their count. Otherwise, use --workers 1 without "
-        "micro-batches to match a single process."
+        f"happens when the batch changes the weights, class centers or a factor of the loss. {COUPLED} If the loss is "
+        "a mean over tokens or pixels, define num_examples(self, batch) to return their count."
     )
 
 

@@ -38,6 +38,8 @@ MAX_VALUES = 10_000_000  # the most values scanned to find rare examples
 #: Limits on the search for rare examples in a dataset without targets: batch size and total examples.
 SCAN_BATCH_SIZE, MAX_EXAMPLES = 32, 1024
 SINGLE_EXAMPLE_ERROR = "more than 1 value per channel"  # in the message of batch normalization
+#: Part of every warning about a loss that couples examples.
+COUPLED = "Each worker and micro-batch computes it on its own part of the batch, so the result depends on their number."
 SUM_OF_MEANS = (
     "If the loss adds several means, divide each by the number of examples (reduction='sum', then / len(targets))"
 )
@@ -277,10 +279,8 @@ class LossProbe:
         if not 0 < share < 1 or not self._is_weighted_mean(second, third, first, b, a, share):
             return (
                 f"{name}.loss depends on which examples are together in a batch, as contrastive losses and sums of "
-                "several means do. Each worker and micro-batch computes it on its own part of the global batch, so "
-                f"the result depends on their number. {SUM_OF_MEANS}. If it compares examples with each other, a "
-                "larger --batch gives each part more of them. Use --workers 1 without micro-batches to match a "
-                "single process."
+                f"several means do. {COUPLED} {SUM_OF_MEANS}. If it compares examples with each other, a larger "
+                "--batch gives each part more of them."
             )
         return (
             f"{name}.loss is a mean, but not over examples. A batch of {len(first)} counts {share / (1 - share):.3g} "

@@ -16,6 +16,7 @@ from weft.engine.preflight.loss import preserve_model_state
 from weft.engine.training.attributes.attribute_state import AttributeState
 from weft.engine.training.attributes.state_warnings import omitted_state_warning, unsavable_state_warning
 from weft.engine.training.compressed_buffers import momentum_of, set_momentum
+from weft.engine.training.config_changes import outside_configs
 from weft.engine.training.evaluation import has_modes
 from weft.engine.training.fingerprints import fingerprint
 from weft.engine.training.optimizers.combined_optimizer import CombinedOptimizer, build_optimizer
@@ -277,5 +278,5 @@ def unsaved_state_warning(attributes: AttributeState, pattern: Pattern) -> str:
     if pattern.capabilities.saves_attributes:
         lost = [*attributes.state()[1], *custom_entries(state)[1]]
         return unsavable_state_warning(lost) if lost else ""
-    left_out = dict.fromkeys([*attributes.changed(), *attributes.optimizer_tensors()])
+    left_out = dict.fromkeys([*outside_configs(attributes.places()), *attributes.optimizer_tensors()])
     return omitted_state_warning(list(left_out), pattern.name) if left_out else ""

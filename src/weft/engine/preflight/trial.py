@@ -25,11 +25,12 @@ from weft.engine.preflight.added_parameters import why_not as why_not_settled
 from weft.engine.preflight.batch_state import batch_state_warning
 from weft.engine.preflight.block_options import prepare_blocks, recomputed_bytes
 from weft.engine.preflight.buffer_averaging import buffer_averaging_warning, microbatch_buffer_warning
+from weft.engine.preflight.coupling import coupling_warning, single_example_warning
 from weft.engine.preflight.data import Data, describe_stream, drop_small_clients, load_data, probe_source
 from weft.engine.preflight.data_samples import samples_of
 from weft.engine.preflight.gradient_averaging import gradient_averaging_warning
 from weft.engine.preflight.loading import probe_loading
-from weft.engine.preflight.loss import MAX_PROBE, SINGLE_EXAMPLE_ERROR, loss_weighting_warning, min_batch_size
+from weft.engine.preflight.loss import COUPLED, MAX_PROBE, SINGLE_EXAMPLE_ERROR, loss_weighting_warning, min_batch_size
 from weft.engine.preflight.metrics import check_picture, metrics_warning, trial_evaluation
 from weft.engine.preflight.mixed_precision import autocasting
 from weft.engine.preflight.model import (
@@ -53,11 +54,12 @@ from weft.engine.preflight.optimizer import (
 from weft.engine.preflight.private_data import ProbeLoader, carried_data
 from weft.engine.preflight.step_cost import is_light, measure_step_cost
 from weft.engine.preflight.trial_optimizer import TrialOptimizer
-from weft.engine.preflight.trial_step import describe_moved_parameter, trial_step
+from weft.engine.preflight.trial_step import describe_moved_parameter, repeated_writes, trial_step
 from weft.engine.preflight.tried_task import TriedTask
 from weft.engine.preflight.written_parameters import parameter_write_warning
 from weft.engine.training.attributes.state_warnings import abbreviate_names, iterator_warning
 from weft.engine.training.batches import BatchLoader, count_examples
+from weft.engine.training.config_changes import ConfigChanges
 from weft.engine.training.devices import choose_device
 from weft.engine.training.optimizers.combined_optimizer import build_optimizer
 from weft.engine.training.optimizers.elementwise_optimizers import ELEMENTWISE
@@ -151,6 +153,7 @@ def collect_facts(
     seed_everything(key_int(config.seed, "init"))
     model, casting, precision_warning = make_model(builder, task, data, device, pattern, config, saved_model)
     abridgement = Abridgement.of(model)
+    configs = ConfigChanges(model)
     about_norm = sync_batch_norm_warning(model, name, config.workers, pattern.capabilities.splits_model)
     before_step: dict[str, Any] = {"sharding": builder.sharding_facts(task, model, casting)}
     learn_before_step = pattern_hook(pattern, "learn_before_step")
@@ -204,6 +207,7 @@ def collect_facts(
             if not (microbatch == 1 < local_batch and SINGLE_EXAMPLE_ERROR in str(error)):
                 raise
             microbatch = 2  # workers enlarge their micro-batches for BatchNorm too
+    config_changes = {} if pattern.workload.has_private_data else configs.changes()
     recomputed = recomputed_bytes(task, model, batch) if "recompute" in block_options else 0
     test_batches = BatchLoader(data.test, task, device, casting)
     validation_batch = test_batches(np.arange(min(data.num_test, 2)))
@@ -250,10 +254,20 @@ def collect_facts(
         torch.set_num_threads(threads * (1 + beside))
     # Clients are weighted by num_examples too.
     is_split = pattern.workload.splits_batches(config.workers) or pattern.workload.num_clients is not None
-    if checks and is_split and not is_random:
-        about_loss = loss_weighting_warning(task, model, *source, data.train, limit, autocast)
+    chooses_sizes = pattern.workload.chooses_microbatches(config.workers) or config.balance == "auto"
+    if (checks or chooses_sizes) and is_split and not is_random:
+        probed = source
+        if chooses_sizes:  # random augmentations would make the probes inconclusive
+            probed = probe_source(data, ProbeLoader(data.train, task, device, casting))
+        about_loss = loss_weighting_warning(task, model, *probed, data.train, limit, autocast)
         if not (step.side_effects.writes_parameter or hooked_parameter(model)):
-            about_loss = gradient_averaging_warning(task, model, *source, step.changed_attributes, limit, about_loss)
+            about_loss = gradient_averaging_warning(task, model, *probed, step.changed_attributes, limit, about_loss)
+        if chooses_sizes and COUPLED not in about_loss:
+            about_loss = single_example_warning(task, model, *probed) or about_loss
+    couples_examples = COUPLED in about_loss
+    if couples_examples:
+        about_loss = coupling_warning(about_loss, name, pattern.workload, config)
+    if checks:
         messages.append(about_loss)
     if checks and not is_single and data.num_test > 1:
         messages.append(metrics_warning(task, model, test_batches, data.num_test, evaluation, limit))
@@ -302,6 +316,8 @@ def collect_facts(
         notes=task.notes(),
         warnings=[text for text in messages if text],
         about_loss=about_loss,
+        couples_examples=couples_examples,
+        config_changes=config_changes,
         casting=casting,
         record=record,
         device=target.type,
@@ -356,9 +372,9 @@ def collect_facts(
     if pattern.workload.has_microbatches(facts):
         if text := microbatch_buffer_warning(task, model, *source, running, limit):
             facts.warnings.append(text)
-        if step.repeated_writes:
+        if repeated := repeated_writes(task, model, step.loss_writes, partial(batch_of, microbatch, from_end=True)):
             facts.warnings.append(
-                f"{name}.loss changes {abbreviate_names(step.repeated_writes)} on every call, which here means once "
+                f"{name}.loss changes {abbreviate_names(repeated)} on every call, which here means once "
                 "per micro-batch and several times per step."
             )
     pattern.check(facts, config)

@@ -14,6 +14,7 @@ from weft.engine.facts import SideEffects
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.backward import first_backward
+from weft.engine.preflight.loss import preserve_model_state
 from weft.engine.preflight.optimizer import (
     StepSideEffects,
     check_between_steps,
@@ -47,7 +48,7 @@ class StepFindings(NamedTuple):
     sparse: set[str]  # parameters with sparse gradients
     side_effects: SideEffects
     changed_attributes: list[Location]  # plain attributes of the task and the model that the step changed
-    repeated_writes: list[str]  # attributes that the loss changes, and would change again in each micro-batch
+    loss_writes: list[str]  # the attributes that the first call of the loss changed
     unsaved: str  # a warning if the step changes state that checkpoints omit
     is_random: bool  # the optimizer step samples random numbers
 
@@ -143,7 +144,7 @@ def trial_step(
     step_watcher = None
     if has_hooks(optimizer) or type(optimizer) not in ELEMENTWISE:
         step_watcher = StepSideEffects(task, model, optimizer, used)
-    repeated_writes = attributes.changed()
+    loss_writes = attributes.changed()
     pointers = {n: p.data_ptr() for n, p in used.items()}
     rng_before = random_state(used.values())
     try:
@@ -186,10 +187,20 @@ def trial_step(
             freezes_parameter=newly_frozen and f"{name}.loss freezes parameter {newly_frozen!r} in training",
         ),
         changed_attributes=changed_attributes,
-        repeated_writes=repeated_writes,
+        loss_writes=loss_writes,
         unsaved=unsaved,
         is_random=is_random,
     )
+
+
+def repeated_writes(task: Task, model: nn.Module, first_writes: list[str], batch: Callable[[], Any]) -> list[str]:
+    """Return the attributes that another call of the loss changes. Those that are set only once do not count."""
+    if not first_writes:
+        return []
+    attributes = AttributeState(task, model)
+    with preserve_model_state(model):
+        task.loss(model, batch())
+    return attributes.changed()
 
 
 def differing_options(before: list[dict[str, Any]], optimizer: torch.optim.Optimizer) -> Iterator[str]:

@@ -64,8 +64,10 @@ class TrainingData:
         if config.balance != "auto":
             return None
         min_size = 1
-        if self._worker.running:  # statistics such as BatchNorm's need enough examples
-            even_size = config.batch // self.num_local_batches
+        even_size = config.batch // self.num_local_batches
+        if self._ctx.facts.couples_examples:
+            min_size = even_size
+        elif self._worker.running:  # statistics such as BatchNorm's need enough examples
             min_size = max(MIN_BATCH_WITH_STATISTICS, even_size // 4)
         return Balancer(config.batch, self.num_local_batches, min_size)
 

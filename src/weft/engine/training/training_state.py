@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import cached_property
 from typing import Any
 
 from weft.config import COMMON_PART
 from weft.engine.context import Context, Resume
+from weft.engine.training.config_changes import ConfigChanges, saved_changes
 from weft.engine.training.exchange import WorkerModel
-from weft.engine.training.huggingface_meta import huggingface_meta
 from weft.engine.training.loading.dataset_state import DatasetState
 from weft.engine.training.model_state import ModelState
 from weft.engine.training.optimizers.hyperparameters import adopt_hyperparameters
@@ -34,6 +33,9 @@ class TrainingState:
     chain: Sequence[Transform]
     data: TrainingData
     datasets: DatasetState
+
+    def __post_init__(self) -> None:
+        self.configs = ConfigChanges(self.worker.model)
 
     def gather(self) -> dict[str, Any]:
         """Return the state that rank 0 saves for all workers. All ranks must call this together."""
@@ -63,11 +65,7 @@ class TrainingState:
 
     def meta(self) -> dict[str, Any]:
         """Return the JSON data for a checkpoint's manifest."""
-        return self.data.position() | self._model_meta
-
-    @cached_property
-    def _model_meta(self) -> dict[str, Any]:
-        return huggingface_meta(self.worker.model)
+        return self.data.position() | self.configs.meta()
 
     def restore(self, resume: Resume) -> None:
         """Load a checkpoint saved by any pattern. Raise CheckpointError if it is for a different model."""
@@ -89,6 +87,7 @@ class TrainingState:
             self.datasets.load_state_dict(saved[self.data.local_batch % len(saved)])
 
         self._load_attributes(resume)
+        self.configs = ConfigChanges(worker.model, saved_changes(resume.meta))
         restore_host_rng(state, worker.ctx)
 
     def _load_schedule(self, state: Any) -> None:

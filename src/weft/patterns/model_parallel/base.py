@@ -231,6 +231,15 @@ class SplitWorkload(Workload[SplitPattern]):
     def splits_batches(self, workers: int) -> bool:
         return super().splits_batches(workers) or self.pattern.layout(workers).pipeline > 1
 
+    def chooses_microbatches(self, workers: int) -> bool:
+        return self.pattern.layout(workers).pipeline > 1 and not self.pattern.pipelined.microbatches
+
+    def whole_batch_flags(self, workers: int) -> list[str]:
+        flags = super().whole_batch_flags(workers)
+        if self.pattern.layout(workers).pipeline > 1 and self.pattern.pipelined.microbatches > 1:
+            flags.append("-o microbatches=1")
+        return flags
+
     def planned_microbatches(self, param_bytes: int, config: Config) -> int:
         workers = self.pattern.layout(config.workers).pipeline
         if workers == 1:

@@ -129,6 +129,8 @@ def plan_pipeline(
             task.loss(model, tried.batch(share))
         sizes = replace(facts, activation_bytes=saved.total)
     wanted = worthwhile_microbatches(sizes, config, layout, pattern.pipelined.chunks)
+    if facts.couples_examples:
+        wanted = 1
     microbatches = num_microbatches(pattern.pipelined, wanted, share, min_microbatch_size(model))
     examples, chunks = -(-share // microbatches), pattern.pipelined.chunks
     # Schedules with time chunks never split the backward pass, and splitting is slow for recurrent blocks.

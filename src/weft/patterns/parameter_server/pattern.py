@@ -345,6 +345,12 @@ class ParameterServerWorkload(Workload[ParameterServer]):
     def num_local_batches(self, workers: int) -> int:
         return self.pattern.num_shares or workers
 
+    def whole_batch_flags(self, workers: int) -> list[str]:
+        flags = super().whole_batch_flags(workers)
+        if self.pattern.num_shares > 1:  # an elastic run sets it to max_workers
+            flags.append("-o num_shares=1")
+        return flags
+
 
 class ParameterServerRecovery(Recovery[ParameterServer]):
     absorbed_faults = ("hang",)

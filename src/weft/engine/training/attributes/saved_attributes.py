@@ -8,6 +8,7 @@ from weft.config import COMMON_PART, part_of
 from weft.engine.context import Context, Resume
 from weft.engine.training.attributes.attribute_state import AttributeState
 from weft.engine.training.attributes.state_warnings import reset_state_warning, unsavable_state_warning
+from weft.engine.training.config_changes import outside_configs
 from weft.utils.run_record import OPTION
 
 ATTRIBUTES = "attributes"  # the checkpoint key
@@ -35,7 +36,8 @@ class SavedAttributes:
     def state(self) -> dict[str, Any]:
         state, lost = self.attributes.state()
         if self.ctx.rank == 0 and self.was_reset and state:
-            self.ctx.emit("warning", text=reset_state_warning(self.attributes.changed()))
+            if reset := outside_configs(self.attributes.places()):
+                self.ctx.emit("warning", text=reset_state_warning(reset))
         self.was_reset = False
         new = sorted({*lost} - self.warned)
         if self.ctx.rank == 0 and new:

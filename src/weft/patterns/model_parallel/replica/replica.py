@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import nn
 
+from weft.comm.link import all_gather_object
 from weft.engine.training.batch_placement import place_model
 from weft.engine.training.blocks import find_blocks
 from weft.engine.training.forward_backward import ForwardBackward, Precision
@@ -201,6 +202,13 @@ class SplitReplica(Replica):
                 "supported when the model is split across workers. Create all groups up front, with lr=0 for those "
                 "that start later, or use --pattern allreduce."
             )
+
+    def state(self) -> dict[str, Any]:
+        configs = self.training_state.configs
+        if self.pipeline is not None and configs.configs:  # only the last stage runs the loss to its end
+            by_rank = all_gather_object(self.mesh_position.link_on(PIPELINE), configs.changes())
+            configs.elsewhere = [by_rank[rank] for rank in self.pipeline.program.placement]
+        return super().state()
 
     # Gradients
 

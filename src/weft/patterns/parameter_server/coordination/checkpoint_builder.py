@@ -11,8 +11,8 @@ import torch
 from weft.config import COMMON_PART
 from weft.data.seeding import key_int
 from weft.engine.context import Context
+from weft.engine.training.config_changes import ConfigChanges, merged, saved_changes
 from weft.engine.training.data_feed import make_feed
-from weft.engine.training.huggingface_meta import huggingface_meta
 from weft.engine.training.rng_state import host_rng_state, seed_everything
 from weft.patterns.parameter_server.shard import FullModel, merge_shard_states
 from weft.patterns.parameter_server.tensor_layout import ShardLayout
@@ -26,10 +26,12 @@ class CheckpointBuilder:
         self.workers, self.seed = ctx.world, ctx.config.seed
         self.feed = make_feed(full_model.train, dataclasses.replace(ctx, rank=0))
         self.position = full_model.version  # the index of the feed's next batch
-        self.model_meta = huggingface_meta(full_model.model)
+        changes = ctx.facts.config_changes  # a server never runs the loss
         if ctx.resume is not None:
+            changes = merged(changes, saved_changes(ctx.resume.meta))
             self.feed.load_state_dict(ctx.resume.meta["sampler"])
             self.feed.load_stream_state(ctx.resume.parts[COMMON_PART].get("stream"))
+        self.model_meta = ConfigChanges(full_model.model, changes).meta()
 
     def follow(self, version: int) -> None:
         """Advance the data feed to its position after ``version`` updates."""
