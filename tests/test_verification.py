@@ -29,17 +29,17 @@ def test_a_rollback_forgets_only_the_differences_that_it_undoes():
     findings.add("witness_loss", "differed", 10, "early")
     findings.add("next_examples", "differed", 20, "late")
     findings.add("loader_batches", "repaired", 30, "stopped")
-    findings.add("restored_state", "checked", 20, "")
+    findings.add("restored_weights", "checked", 20, "")
     findings.add("split_loss", "not_checked", 0, "too large")
     findings.rewind(20)
     assert findings.as_json() == {
-        "checked": ["loader_batches", "restored_state", "witness_loss"],
+        "checked": ["loader_batches", "restored_weights", "witness_loss"],
         "repaired": {"loader_batches": "stopped"},
         "differed": {"witness_loss": "early"},
         "not_checked": {"split_loss": "too large"},
     }
     assert describe_verified(findings.as_json()) == (
-        "differed: witness loss · passed: restored state · repaired: loader batches · not checked: split loss"
+        "differed: witness loss · passed: restored weights · repaired: loader batches · not checked: split loss"
     )
 
 

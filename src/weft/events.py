@@ -228,6 +228,20 @@ class VerifiedPayload(TypedDict):
     text: str
 
 
+class WitnessPayload(TypedDict):
+    """What a resume from the run's last checkpoint compares. ``weft.engine.training.witness`` explains the keys."""
+
+    step: int
+    sampling: str
+    numerics: str
+    dtype: str
+    examples: Any
+    batch: Any
+    loss: float | None
+    draws: str
+    why_no_loss: str
+
+
 class BadStepPayload(TypedDict):
     """The loss, a gradient or the update of a step was non-finite on these ranks."""
 

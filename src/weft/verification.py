@@ -20,7 +20,8 @@ class Check(enum.StrEnum):
     """A comparison. The values are stored in events and results, so they must not change."""
 
     # A restore gives back what was saved.
-    RESTORED_STATE = enum.auto()
+    RESTORED_WEIGHTS = enum.auto()
+    RESTORED_OPTIMIZER = enum.auto()
     NEXT_EXAMPLES = enum.auto()
     WITNESS_LOSS = enum.auto()
     REPEATED_LOSSES = enum.auto()
@@ -42,7 +43,7 @@ class Check(enum.StrEnum):
 #: The checks whose mismatch makes training meaningless, with the error that stops the run. Any other mismatch gives a
 #: warning, because a task may be random by design or read a live source.
 FATAL: Mapping[Check, type[WeftError]] = {
-    Check.RESTORED_STATE: CheckpointError,
+    Check.RESTORED_WEIGHTS: CheckpointError,
     Check.SHARED_BATCHES: DataError,
     Check.SPLIT_LOSS: Incompatible,
     Check.SPLIT_BACKWARD: Incompatible,

@@ -30,7 +30,7 @@ from weft.driver import equivalence_check
 from weft.driver.finished_runs import reopen
 from weft.driver.launch_consistency import fingerprint
 from weft.driver.newest_checkpoint import find_checkpoint
-from weft.driver.parent_run import find_parent, retained
+from weft.driver.parent_run import LOST_PARENT, find_parent, find_retained, retain
 from weft.driver.planning.prepare import prepare
 from weft.driver.restarted_jobs import MACHINES, check_same_command, command_of, find_bucket_run, find_run_folder
 from weft.driver.run_changes import review_changes
@@ -254,15 +254,20 @@ def train(
     with (
         contextlib.ExitStack() as after_trackers,
         exported(config, folder, observer) as observers,
-        contextlib.ExitStack() as stack,
     ):
         if config.copy_folder:
             check_copy(config, folder, resumes)
         found = find_checkpoint(session.local, folder, config, observers) if resumes else None
         parent = None
+        init_from = ""
         if config.init_from and not found:
             parent = find_parent(origin.record.parent or config.init_from, session, observers)
-        init_from = stack.enter_context(retained(parent, folder))
+        if parent is not None:
+            init_from = retain(parent, folder)
+        elif config.init_from:
+            init_from = find_retained(folder, origin.record.parent)
+            if not init_from:
+                notes = [*notes, LOST_PARENT]
 
         # Plan the run, and compare it with its record.
         known = RunRecord(
@@ -286,6 +291,7 @@ def train(
         origin = msgspec.structs.replace(
             origin,
             samples=samples,
+            initial_values=prepared.facts.initial_values,
             id=origin.id or secrets.token_hex(8),
             stand_in=registry.stand_in_for(registry.build(config.pattern, prepared.config.pattern_options)),
         )

@@ -5,20 +5,25 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
-from collections.abc import Iterator
 from pathlib import Path
 
 import msgspec
 
 from weft.clusters.base import Session
 from weft.clusters.temporary_workers import call
+from weft.errors import WeftError
 from weft.events import Event
 from weft.report.exporters import Observer
 from weft.resilience.checkpoint_folder import MANIFEST, checked_manifest, path_of
 from weft.resilience.disk import writing
+from weft.storage.bucket import BucketPath
 from weft.storage.deletion import delete_checkpoint
 from weft.storage.run_folder import INITIAL, RunFolder
 from weft.utils.urls import is_url
+
+LOST_PARENT = (
+    "The weights of --init-from are no longer available. If optimizer() copies the model, it gets those of model()."
+)
 
 
 class ParentCheckpoint(msgspec.Struct, frozen=True):
@@ -35,26 +40,34 @@ def find_parent(location: str, session: Session, observer: Observer) -> ParentCh
     return msgspec.convert(reply, ParentCheckpoint, strict=False)
 
 
-@contextlib.contextmanager
-def retained(parent: ParentCheckpoint | None, folder: RunFolder) -> Iterator[str]:
-    """Yield the path or URL from which workers read ``parent``, or "" without one.
+def retain(parent: ParentCheckpoint, folder: RunFolder) -> str:
+    """Return the path or URL from which workers read ``parent``.
 
-    A run that is still training deletes its old checkpoints, so local files are linked or copied into ``folder``.
+    Every resume needs it again, because the task may copy the initial weights. The other run may delete its
+    checkpoints, so local files are linked or copied into ``folder``.
     """
     target = folder.path.absolute() / INITIAL
-    delete_checkpoint(target, "duplicate")  # a killed launcher leaves it behind
-    if parent is None or is_url(parent.path):
-        yield parent.path if parent else ""
-        return
+    delete_checkpoint(target, "duplicate")
+    if is_url(parent.path):
+        return parent.path
     source = Path(parent.path)
-    try:
-        with writing(target):
-            target.mkdir()
-            for file in (MANIFEST, *(part.file for part in checked_manifest(source).parts)):
-                try:
-                    os.link(path_of(source, file), target / file)
-                except OSError:
-                    shutil.copyfile(path_of(source, file), target / file)
-        yield str(target)
-    finally:
-        delete_checkpoint(target, "duplicate")
+    with writing(target):
+        target.mkdir()
+        for file in (*(part.file for part in checked_manifest(source).parts), MANIFEST):
+            try:
+                os.link(path_of(source, file), target / file)
+            except OSError:
+                shutil.copyfile(path_of(source, file), target / file)
+    return str(target)
+
+
+def find_retained(folder: RunFolder, parent: str) -> str:
+    """Return the path or URL of a resumed run's initial weights, or "" if they are lost.
+
+    ``parent`` is their original location, which serves a copy of the run and a run of an earlier version.
+    """
+    for location in filter(None, [str(folder.path.absolute() / INITIAL), parent]):
+        with contextlib.suppress(WeftError):
+            checked_manifest(BucketPath.parse(location) if is_url(location) else Path(location))
+            return location
+    return ""

@@ -17,6 +17,7 @@ from weft.errors import Incompatible
 from weft.job.pattern_references import earlier_pattern
 from weft.storage.run_folder import RunFolder
 from weft.tasks.identity import equivalent_digests
+from weft.utils.name_lists import abbreviate_names
 from weft.utils.run_origin import Origin, changed_since
 from weft.utils.run_record import OPTION, SCHEDULER, RunRecord
 
@@ -47,11 +48,13 @@ class Changes:
         record: The updated record.
         hyperparameters: The names of the values that override the checkpoint's, including ``SCHEDULER``.
         notes: A description for the plan.
+        warnings: The changes that have no effect.
     """
 
     record: RunRecord
     hyperparameters: list[str] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
 
     def applied_to(self, origin: Origin) -> Origin:
         revisions = list(origin.revisions)
@@ -91,7 +94,23 @@ def review_changes(
         changes = find_changes(old, new, facts, has_options=config.task.options != previous.task.options)
     adopted = changed_since(changes.applied_to(origin).revisions, found.revision)
     changes.notes += schedule_notes(adopted, new, facts, found)
+    if origin.record.task_version != new.task_version:
+        add_overridden_values(changes, origin.initial_values, facts)
     return changes
+
+
+def add_overridden_values(changes: Changes, before: Mapping[str, str], facts: Facts) -> None:
+    """Report the parts of the model that the changed task builds with other values, which the checkpoint replaces."""
+    changed = [name for name, digest in facts.initial_values.items() if before.get(name, digest) != digest]
+    trained = {param.name for param in facts.params if param.trainable}
+    constants = [name for name in changed if name not in trained]
+    if constants:
+        changes.warnings.append(
+            f"The changed task gives {abbreviate_names(constants)} other values, but the checkpoint overrides them. "
+            "For a change to take effect, keep the value in a plain attribute or in a buffer with persistent=False."
+        )
+    elif changed:
+        changes.notes.append(f"The checkpoint overrides the new initial values of {abbreviate_names(changed)}.")
 
 
 def find_changes(old: RunRecord, new: RunRecord, facts: Facts, has_options: bool) -> Changes:

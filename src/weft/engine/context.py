@@ -101,6 +101,9 @@ class Resume:
     parts: Mapping[str, Mapping[str, Any]]  # by name; rank 0 writes the state common to all workers
     meta: Mapping[str, Any]
     changed: frozenset[str] = frozenset()  # the hyperparameters that the user has changed since this checkpoint
+    is_task_changed: bool = False  # the user has changed its code or options since this checkpoint
+    is_stored: bool = False  # it was read from a checkpoint or a snapshot, and not taken from a running peer
+    witness: Mapping[str, Any] | None = None  # the values of the "witness" event that followed its save
 
 
 @dataclass(slots=True)
@@ -157,6 +160,7 @@ class SafePoint:
         parts: Returns the checkpoint parts that this process writes, by name. The call may be a collective.
         joint: Whether ranks other than 0 also write parts.
         scored: Called with the scores of a monitored evaluation, before the checkpoint is saved.
+        witness: Records what a resume compares. It is called after the last save, and may be a collective.
         is_follower: Whether this process only reports its progress, and leaves evaluating, saving and stopping to the
             leader.
         leads: Whether this process is the leader, or None if the leader never changes.
@@ -178,3 +182,4 @@ class SafePoint:
     link: Link | None = None
     snapshot: bool = False  # all processes agreed to take an adaptive save
     why_ended: str = ""  # why the role ended before the last step, if it did
+    witness: Callable[[], None] = lambda: None

@@ -290,6 +290,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     tensor: TensorFacts | None = None  # set for tensor parallelism
     pipeline: PipelineFacts | None = None  # set for pipeline parallelism
     unsaved: str = ""  # a note on training state that this pattern's checkpoints omit
+    initial_values: dict[str, str] = {}  # a digest of each entry of the new model's state dict
 
     @property
     def running(self) -> list[BufferFact]:

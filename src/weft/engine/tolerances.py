@@ -1,6 +1,6 @@
-"""The rounding errors that Weft accepts when it compares two computations of one gradient.
+"""The rounding errors that Weft accepts when it compares two computations of one gradient or loss.
 
-All values are relative to the norm of the gradient. This module does not import torch.
+All values are relative to the norm of the gradient, or to the loss. This module does not import torch.
 """
 
 from __future__ import annotations
@@ -16,6 +16,9 @@ TOLERANCES = {
     "script": {"float64": 1e-9, "float32": 1e-4, "float16": 2**-7, "bfloat16": 2**-5},
     # The preflight's warning about gradients that depend on how a batch is split.
     "preflight": {"float64": 1e-5, "float32": 1e-5, "float16": 2e-2, "bfloat16": 2e-2},
+    # A witness's loss after a restore, if nothing has changed that affects rounding, and otherwise.
+    "same layout": {"float64": 1e-9, "float32": 1e-5, "float16": 2**-8, "bfloat16": 2**-6},
+    "other layout": {"float64": 1e-5, "float32": 2e-3, "float16": 2**-6, "bfloat16": 2**-4},
 }
 
 

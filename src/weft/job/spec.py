@@ -42,7 +42,9 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     pause_at: int = 0  # the step at which the run saves, evaluates and stops; 0 for none
     resume_from: str = ""
     resume_step: int = 0  # for the preflight
-    init_from: str = ""  # the checkpoint with the initial weights, unless the run resumes
+    init_from: str = ""  # the checkpoint with the initial weights
+    task_version: str = ""  # see RunRecord.task_version
+    witness: dict[str, Any] | None = None  # see Resume.witness
     revisions: list[list[str]] = []  # see Origin.revisions
     saved: dict[str, tuple[int, ...]] = {}  # tensor shapes in the checkpoint to resume from, by name
     joins: AttemptStart | None = None  # set for a worker that joins later

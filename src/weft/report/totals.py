@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict, deque
 from collections.abc import Iterable
+from typing import Any
 
 from weft.events import EndedEarlyPayload, Event, losses_of, number
 from weft.report.run_state import MemberTotals, RunState, discard_after
@@ -25,6 +26,7 @@ class RunTotals(RunState):
         self.spent = defaultdict[int, MemberTotals](MemberTotals)  # by worker, excluding the warmup step 1
         self.saving_s = 0.0
         self.findings = Findings()
+        self.witness: Event | None = None  # the latest one, unless training has rolled back beyond it
 
     def add(self, event: Event) -> None:
         values = event.values
@@ -40,6 +42,8 @@ class RunTotals(RunState):
                 self.lead = values["lead"]
             case "verified":
                 self.findings.add(values["check"], values["outcome"], event.step, values["text"])
+            case "witness":
+                self.witness = event
             case "ended_early":
                 self.step = event.step
             case "ticks" if event.role == "worker" and values["last"] != 1:
@@ -59,6 +63,13 @@ class RunTotals(RunState):
         super().rewind(step)
         discard_after(self.losses, step)
         self.findings.rewind(step)
+        if self.witness_at(step) is None:
+            self.witness = None
+
+    def witness_at(self, step: int) -> dict[str, Any] | None:
+        if self.witness is None or self.witness.values["step"] != step:
+            return None
+        return self.witness.values
 
     def restore_history(self, events: Iterable[Event], step: int) -> None:
         """Restore the losses, findings and elapsed time from the logged ``events`` when a run resumes at ``step``.
@@ -73,6 +84,7 @@ class RunTotals(RunState):
         self.losses = earlier.losses
         earlier.findings.extend(self.findings.rows())
         self.findings = earlier.findings
+        self.witness = earlier.witness
         self.logged.update(self.losses)
         self.rewind(step)
 

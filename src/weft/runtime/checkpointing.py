@@ -95,6 +95,7 @@ class Saver:
             "pattern": config.pattern,
             "pattern_options": config.pattern_options,
             "seed": config.seed,
+            "task_version": self.job.task_version,
             "events": events.VERSION,
         }
         if self.stand_in:

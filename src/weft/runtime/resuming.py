@@ -91,14 +91,27 @@ def load_checkpoint(job: Job, pattern: Pattern, rank: int) -> Resume:
         parts = drop_extra_state(found.parts, lost) if lost else found.parts
         if is_lazy and not pattern.capabilities.splits_model:
             parts = checkpoint.materialize(parts)
-    return Resume(found.step, found.world, parts, found.meta, changed)
+    return Resume(
+        found.step,
+        found.world,
+        parts,
+        found.meta,
+        changed,
+        is_task_changed=found.meta.get("task_version", job.task_version) != job.task_version,
+        is_stored=True,
+        witness=job.witness,
+    )
 
 
 def initial_weights(job: Job, rank: int) -> Mapping[str, Any] | None:
-    """Return the state dict of ``--init-from`` without reading its tensors, or None if the job does not need it."""
-    if not job.init_from or job.resume_from or job.joins:
+    """Return the state dict of ``--init-from`` without reading its tensors, or None if it is not available."""
+    if not job.init_from:
         return None
-    if is_url(job.init_from):
+    if job.joins:  # it runs on another host, or with other credentials
+        if is_url(job.init_from) or not Path(job.init_from).is_dir():
+            return None
+        found = checkpoint.load(Path(job.init_from), (COMMON_PART,), checkpoint.LARGE_STATE)
+    elif is_url(job.init_from):
         found = checkpoint.load(BucketPath.parse(job.init_from), (COMMON_PART,), checkpoint.LARGE_STATE)
     else:
         with open_saved_state(msgspec.structs.replace(job, resume_from=job.init_from), rank) as load:

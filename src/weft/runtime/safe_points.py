@@ -74,6 +74,8 @@ def save_and_evaluate(
         reporter.flush()
         with span("save"):
             saver.save(point, link, scores, is_last=point.ended or point.stop)
+        if point.ended or point.stop:
+            point.witness()
     if point.ended or job.pauses(point.version) or (eval_every and point.version % eval_every == 0):
         reporter.flush()
         with span("evaluate"):
@@ -117,6 +119,8 @@ def evaluate_and_score(
             is_last = point.ended or point.stop or bool(why_end)
             if not saver.save(point, link, scores, before.best if regroups else None, is_last) and is_best:
                 scores, is_best = msgspec.structs.replace(scores, best=before.best), False  # it has no checkpoint
+        if is_last:
+            point.witness()
     if regroups:  # peers adopt the new scores only after they are reported and saved
         link.barrier()
     board.scores = scores

@@ -14,9 +14,11 @@ from weft.comm.identity import Identity, read_roster
 from weft.config import COMMON_PART
 from weft.engine.context import Context, Resume, SafePoint, StepReport
 from weft.engine.training.huggingface_meta import huggingface_meta
+from weft.engine.training.model_state import first_names
 from weft.engine.training.optimizers.hyperparameters import adopt_hyperparameters
 from weft.engine.training.optimizers.metric_schedule import MetricSchedule, step_on_scores
 from weft.engine.training.optimizers.optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name
+from weft.engine.training.restored_state import verify_optimizer, verify_weights
 from weft.errors import ConfigError, WeftError
 from weft.job.validation import join_address
 from weft.patterns.federated.deployed import DeployedFederated
@@ -264,6 +266,9 @@ class ServedRun:
         federation.model.load_state_dict(state["model"])
         adopt_hyperparameters(resume, federation.optimizer, federation.schedule)
         load_optimizer_state_by_name(federation.optimizer, federation.params, state["optimizer"])
+        verifier = self.ctx.verifier
+        verify_weights(verifier, federation.model.state_dict(), state["model"], first_names(federation.model))
+        verify_optimizer(verifier, optimizer_state_by_name(federation.optimizer, federation.params), state["optimizer"])
         if federation.schedule is not None and state["schedule"] is not None:
             federation.schedule.load_state_dict(state["schedule"])
         federation.server.load(saved := state["exchange"])

@@ -106,6 +106,7 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True):
         id: A random identifier, which a copy of the run shares.
         sources: The digests of the user's source files at the latest start or resume, by path.
         record: What the run trains. It is empty for a run of an earlier version.
+        initial_values: Digests of the values with which that task builds its model, by name.
         revisions: For each resume that changed hyperparameters, their names. A checkpoint stores how many revisions it
             includes, so the later ones apply whenever it is loaded.
         stand_in: Describes a user's pattern, so that readers need not import it. It is empty for a built-in one.
@@ -119,6 +120,7 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True):
     id: str = ""
     sources: dict[str, str] = {}
     record: RunRecord = RunRecord()
+    initial_values: dict[str, str] = {}
     revisions: list[list[str]] = []
     stand_in: dict[str, Any] = {}
 

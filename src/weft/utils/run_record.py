@@ -53,6 +53,11 @@ class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
     code: CodeVersion = CodeVersion()
     parent: str = ""
 
+    @property
+    def task_version(self) -> str:
+        """A digest that changes when the user changes the task's code or options."""
+        return hash_sources([json.dumps([self.code.source_hash, self.task_options], sort_keys=True).encode()])
+
 
 def plain_value(value: Any, depth: int = 4) -> Any:
     """Return a form of a setting that survives JSON unchanged. Data and other objects become their type's name."""

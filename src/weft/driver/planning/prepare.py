@@ -113,6 +113,7 @@ def prepare(
     changes = review(facts, choices.total_steps) if review else None
     if changes:
         notes = [*notes, *changes.notes]
+        warnings += changes.warnings
     if parent:
         notes = [*notes, f"The model starts from the weights in {parent.path}, with a new optimizer and schedule."]
         if choices.resolved.pattern.workload.has_private_data:

@@ -105,6 +105,8 @@ class Attempt:
             resume_from=found.path if found else "",
             init_from=run.init_from,
             revisions=run.revisions,
+            task_version=prepared.changes.record.task_version if prepared.changes else "",
+            witness=run.log.totals.witness_at(found.step) if found else None,
         )
         payload = msgspec.to_builtins(self.job)
         self.members = [

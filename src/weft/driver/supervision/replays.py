@@ -47,16 +47,18 @@ class Replays:
         is_exact = is_restart and self.session.is_local and prepared.facts.device == "cpu" and config.threads == 1
         self.tolerance = 1e-9 if is_exact else 1e-3
         self.expected = {step: loss for step, loss in totals.logged.items() if is_exact or step <= totals.step + 2}
+        self.first_step = totals.step
+        self.verifier = Verifier(self._emit_finding)
         if (
             numeric_settings(config) != numeric_settings(self.config)
             or "auto" in (config.balance, self.config.balance)
             or not prepared.pattern.recovery.is_reproducible  # this includes differential privacy
             or prepared.pattern.workload.has_remote_data
         ):
+            if totals.step + 1 in self.expected:
+                self.verifier.skipped(Check.REPEATED_LOSSES, "The settings have changed, or are not reproducible.")
             self.expected.clear()
         totals.logged.clear()
-        self.first_step = totals.step
-        self.verifier = Verifier(self._emit_finding)
         self.config = config
         self.can_skip = prepared.pattern.recovery.skips_bad_steps
         self.bad_step = 0  # the non-finite step that ends this attempt

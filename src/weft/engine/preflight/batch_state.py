@@ -12,11 +12,11 @@ from torch import Tensor, nn
 
 from weft.engine.preflight.loss import LoadBatch, preserve_model_state, spread_indices
 from weft.engine.training.attributes.attribute_state import Location
-from weft.engine.training.attributes.state_warnings import abbreviate_names
 from weft.engine.training.object_parts import set_child
 from weft.engine.training.precision import full_precision
 from weft.engine.training.rng_state import seed_everything
 from weft.task import Task
+from weft.utils.name_lists import abbreviate_names
 
 PROBE_EXAMPLES = 8  # examples in each of two batches
 MAX_ATTRIBUTES = 20

@@ -16,7 +16,6 @@ from weft.data.seeding import key_int
 from weft.engine.facts import LoadingFacts, Seeding
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.data import Data
-from weft.engine.training.attributes.state_warnings import abbreviate_names
 from weft.engine.training.batches import BatchCollator
 from weft.engine.training.fingerprints import sample_of
 from weft.engine.training.loading.dataset_state import DatasetState
@@ -28,6 +27,7 @@ from weft.internals.training import LOADERS
 from weft.internals.versions import installed_version
 from weft.resilience.checkpoint.state import encode
 from weft.task import Task
+from weft.utils.name_lists import abbreviate_names
 from weft.utils.run_origin import Sample
 from weft.utils.tracebacks import one_line
 

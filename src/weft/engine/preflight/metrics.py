@@ -17,7 +17,6 @@ from weft.engine.pattern import Pattern
 from weft.engine.preflight.loss import MAX_PROBE, preserve_model_state
 from weft.engine.preflight.trial_step import snapshot, written
 from weft.engine.training.attributes.attribute_state import AttributeState
-from weft.engine.training.attributes.state_warnings import abbreviate_names
 from weft.engine.training.batches import BatchLoader
 from weft.engine.training.evaluation import MetricTotals, evaluate_batch, evaluating, first_evaluation
 from weft.engine.training.pictures import has_picture, picture_of
@@ -25,6 +24,7 @@ from weft.engine.training.precision import full_precision
 from weft.engine.training.validation import EVAL_BATCH_FACTOR
 from weft.errors import Incompatible
 from weft.task import Task
+from weft.utils.name_lists import abbreviate_names
 
 TOLERANCE = 0.001  # the relative tolerance of a metric
 

@@ -11,11 +11,11 @@ from torch import Tensor, nn
 
 from weft.engine.pattern import Pattern
 from weft.engine.training.attributes.attribute_state import AttributeState
-from weft.engine.training.attributes.state_warnings import abbreviate_names
 from weft.engine.training.fingerprints import checksum, sampled
 from weft.engine.training.rng_state import preserve_host_rng, seed_everything
 from weft.errors import Incompatible
 from weft.task import Task
+from weft.utils.name_lists import abbreviate_names
 
 CALLS, LOSS = "calls", "loss"  # the step depends on the number of loss calls, or on the batch
 

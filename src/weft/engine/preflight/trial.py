@@ -57,10 +57,11 @@ from weft.engine.preflight.trial_optimizer import TrialOptimizer
 from weft.engine.preflight.trial_step import describe_moved_parameter, repeated_writes, trial_step
 from weft.engine.preflight.tried_task import TriedTask
 from weft.engine.preflight.written_parameters import parameter_write_warning
-from weft.engine.training.attributes.state_warnings import abbreviate_names, iterator_warning
+from weft.engine.training.attributes.state_warnings import iterator_warning
 from weft.engine.training.batches import BatchLoader, count_examples
 from weft.engine.training.config_changes import ConfigChanges
 from weft.engine.training.devices import choose_device
+from weft.engine.training.fingerprints import initial_fingerprints
 from weft.engine.training.optimizers.combined_optimizer import build_optimizer
 from weft.engine.training.optimizers.elementwise_optimizers import ELEMENTWISE
 from weft.engine.training.optimizers.hyperparameters import record_hyperparameters
@@ -79,6 +80,7 @@ from weft.errors import Incompatible
 from weft.machine.linux import processor_name
 from weft.machine.resource_limits import memory_left, memory_limits, usable_cores
 from weft.task import Parameters, Task
+from weft.utils.name_lists import abbreviate_names
 from weft.utils.run_record import plain_value
 
 
@@ -154,6 +156,7 @@ def collect_facts(
     model, casting, precision_warning = make_model(builder, task, data, device, pattern, config, saved_model)
     abridgement = Abridgement.of(model)
     configs = ConfigChanges(model)
+    initial_values = {} if pattern.workload.has_private_data else initial_fingerprints(model)
     about_norm = sync_batch_norm_warning(model, name, config.workers, pattern.capabilities.splits_model)
     before_step: dict[str, Any] = {"sharding": builder.sharding_facts(task, model, casting)}
     learn_before_step = pattern_hook(pattern, "learn_before_step")
@@ -305,6 +308,7 @@ def collect_facts(
         owned=data.owned,
         least_examples=min_batch,
         samples=samples,
+        initial_values=initial_values,
         activation_bytes=step.activation_bytes * local_batch // microbatch,
         recomputed_bytes=recomputed * local_batch // microbatch,
         unsaved=" ".join(filter(None, [step.unsaved, loading.unsaved, iterator_warning(task)])),

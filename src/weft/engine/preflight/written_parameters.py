@@ -7,9 +7,9 @@ from typing import Any
 
 from torch import nn
 
-from weft.engine.training.attributes.state_warnings import abbreviate_names
 from weft.engine.training.rng_state import seed_everything
 from weft.task import Task
+from weft.utils.name_lists import abbreviate_names
 
 
 def parameter_write_warning(task: Task, new_model: Callable[[], nn.Module], one: Any, other: Any) -> str:

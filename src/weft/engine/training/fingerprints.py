@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from weft.comm.collectives import as_bytes
 from weft.engine.training.object_parts import COLLECTIONS, PLAIN
@@ -79,6 +79,24 @@ def sampled(array: Any) -> Any:
         slices.append(slice(None, None, step))
         remaining = max(1, remaining // -(-size // step))
     return array[tuple(slices)]
+
+
+def short_digest(value: Any) -> str:
+    """Return a fingerprint that is cheap to store. Of an unsupported object, it covers only the class."""
+    return fingerprint(value, default=lambda other: type(other).__name__)[:8]
+
+
+def initial_fingerprints(model: nn.Module) -> dict[str, str]:
+    """Return a short digest of a sample of each entry of a new model's state dict, to notice a change in its code."""
+    digests = {}
+    for name, value in model.state_dict().items():
+        if isinstance(value, Tensor):
+            if type(value) is not Tensor or value.is_meta or value.is_quantized or value.layout is not torch.strided:
+                continue
+            values = sampled(value).flatten()
+            value = values[:: 1 + len(values) // SAMPLES]
+        digests[name] = short_digest(value)
+    return digests
 
 
 def shallow_fingerprint(value: Any) -> Any:

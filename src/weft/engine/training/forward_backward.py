@@ -14,7 +14,7 @@ from torch import Tensor
 from weft.data.partition import Indices
 from weft.engine.training.batches import check_loss
 from weft.engine.training.exchange import WorkerModel
-from weft.engine.training.rng_state import seed_everything
+from weft.engine.training.rng_state import random_state, seed_everything
 from weft.engine.training.running_buffers import discard_writes
 from weft.engine.training.side_effects import undoing_side_effects
 from weft.engine.training.training_data import TrainingData
@@ -30,12 +30,22 @@ class LocalLoss(NamedTuple):
     weight: float
 
 
+class Trial(NamedTuple):
+    """The outcome of a forward pass for a check."""
+
+    loss: float
+    may_be_random: bool  # False if it has left the global generators untouched
+
+
 class ForwardBackward:
     """Accumulates the gradients of a local batch in ``grad``, one micro-batch at a time.
 
     Args:
         precision: Returns the context for a forward pass, such as autocast.
     """
+
+    #: Whether a pass restores the global generators after it has used them.
+    hides_draws = False
 
     def __init__(self, worker: WorkerModel, data: TrainingData, precision: Precision) -> None:
         self.worker = worker
@@ -82,7 +92,7 @@ class ForwardBackward:
                 self.check_inputs(value, reloaded)
         return LocalLoss(total, total_weight)
 
-    def trial_loss(self, batch: Any, seed: int) -> float | None:
+    def trial_loss(self, batch: Any, seed: int) -> Trial | None:
         """Run the forward pass of a training step for a check, and undo its side effects.
 
         The workers of a split model call this together. It returns None on those that do not report their loss.
@@ -96,8 +106,12 @@ class ForwardBackward:
             self.precision(),
         ):
             seed_everything(seed)
+            generators = random_state(worker.params.values())
             loss = self._trial_forward(batch, seed)
-        return None if loss is None else float(loss.detach())
+            has_drawn = generators != random_state(worker.params.values())
+        if loss is None:
+            return None
+        return Trial(float(loss.detach()), has_drawn or self.hides_draws)
 
     def _trial_forward(self, batch: Any, seed: int) -> Tensor | None:
         return self.loss(batch)

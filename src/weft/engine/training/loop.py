@@ -22,6 +22,7 @@ from weft.engine.training.finite_check import FiniteCheck
 from weft.engine.training.optimizers.metric_schedule import step_on_scores
 from weft.engine.training.replica import Replica
 from weft.engine.training.traffic_meter import Meter
+from weft.engine.training.witness import record_witness, verify_witness
 from weft.machine.allocator import reuse_memory_between_steps
 from weft.resilience.checkpoint.writer import SLICES, slices_in
 
@@ -32,11 +33,23 @@ def set_up(ctx: Context) -> tuple[Replica, Exchange]:
     """Create the replica and the exchange that the pattern specifies."""
     worker = importlib.import_module(ctx.pattern.worker)
     replica: Replica = worker.make_replica(ctx, ctx.pattern)
+    resume = ctx.resume
+    is_restored = resume is not None and resume.is_stored
+    if resume is not None and is_restored and computes_witness(replica):
+        if verify_witness(replica, replica.data.feed, resume):
+            replica.training_state.reload(resume)
+
     exchange: Exchange = worker.make_exchange(replica, ctx.pattern)
-    if ctx.resume is not None:
-        exchange.load(ctx.resume)
-        ctx.resume.parts = {}  # free the checkpoint
+    if resume is not None:
+        exchange.load(resume)
+        if is_restored:
+            replica.training_state.verify(resume)
+        resume.parts = {}  # free the checkpoint
     return replica, exchange
+
+
+def computes_witness(replica: Replica) -> bool:
+    return replica.computes_jointly or replica.ctx.rank == 0
 
 
 def train(ctx: Context) -> Iterator[SafePoint]:
@@ -65,6 +78,10 @@ def run(ctx: Context, replica: Replica, exchange: Exchange) -> Iterator[SafePoin
         exchange.check_task("evaluate")
         return metrics
 
+    def witness() -> None:
+        if computes_witness(replica):
+            record_witness(replica, replica.data.feed)
+
     def has_ended() -> bool:
         return replica.step == ctx.total_steps or bool(replica.why_ended)
 
@@ -81,6 +98,7 @@ def run(ctx: Context, replica: Replica, exchange: Exchange) -> Iterator[SafePoin
             meta=replica.meta,
             evaluate=evaluate,
             scored=step_schedule,
+            witness=witness,
         )
 
     if ctx.pattern.recovery.replays_bad_steps and ctx.watch is None:  # a watcher reports bad gradients itself

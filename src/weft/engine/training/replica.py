@@ -91,10 +91,10 @@ class Replica(WorkerModel):
         validation_set = read_validation_stream(validation_set, self.seed)
         self.memory = measure_memory(ctx)
 
-        # Build the model. Initial weights are loaded before the optimizer exists, because it may copy them.
+        # Build the model. The optimizer may copy the initial weights, so even a resume loads them first.
         seed_everything(key_int(self.seed, "init"))
         model_state = self._make_model()
-        if ctx.initial_weights is not None and ctx.resume is None:
+        if ctx.initial_weights is not None:
             model_state.load(ctx.initial_weights)
         wrap_blocks(task, self.model, ctx.pattern.workload.block_options)
         place_modules(task, self.model, ctx.device)

@@ -12,11 +12,11 @@ import torch
 from torch import Tensor, nn
 
 from weft.engine.facts import Casting
-from weft.engine.training.attributes.state_warnings import abbreviate_names
 from weft.engine.training.batch_placement import place_model, tensors_in
 from weft.engine.training.object_parts import children_of
 from weft.engine.training.traversal import MAX_ITEMS
 from weft.task import DEVICE_ATTR, Task
+from weft.utils.name_lists import abbreviate_names
 
 MAX_DEPTH = 3  # of nested lists, tuples and dicts in an attribute
 #: torch's messages for an operation that gets tensors or generators on the wrong device.

@@ -6,14 +6,17 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from weft.config import COMMON_PART
+from weft.config import COMMON_PART, part_of
 from weft.engine.context import Context, Resume
+from weft.engine.training.attributes.state_warnings import overridden_state_warning
 from weft.engine.training.config_changes import ConfigChanges, saved_changes
 from weft.engine.training.exchange import WorkerModel
+from weft.engine.training.fingerprints import short_digest
 from weft.engine.training.loading.dataset_state import DatasetState
 from weft.engine.training.model_state import ModelState
 from weft.engine.training.optimizers.hyperparameters import adopt_hyperparameters
 from weft.engine.training.optimizers.optimizer_state import options_of
+from weft.engine.training.restored_state import verify_optimizer, verify_weights
 from weft.engine.training.rng_state import host_rng_state, set_host_rng_state
 from weft.engine.training.saved_tensors import place_like
 from weft.engine.training.training_data import TrainingData
@@ -36,6 +39,9 @@ class TrainingState:
 
     def __post_init__(self) -> None:
         self.configs = ConfigChanges(self.worker.model)
+        loading = self.worker.ctx.facts.loading
+        initial = self.datasets.state_dict(loading.counters) if loading.saves_state else {}
+        self._initial_datasets = {path: short_digest(value) for path, value in initial.items()}
 
     def gather(self) -> dict[str, Any]:
         """Return the state that rank 0 saves for all workers. All ranks must call this together."""
@@ -51,6 +57,7 @@ class TrainingState:
             own = self.datasets.state_dict(ctx.facts.loading.counters)
             gathered = all_gather_state(link, own)
             state["datasets"] = dict(zip(streams, gathered, strict=True))  # by local batch
+            state["initial_datasets"] = self._initial_datasets
         return state | self.local()
 
     def local(self) -> dict[str, Any]:
@@ -84,11 +91,37 @@ class TrainingState:
         self.data.seek(resume.meta, state.get("stream"))
         if "datasets" in state:
             saved = state["datasets"]
-            self.datasets.load_state_dict(saved[self.data.local_batch % len(saved)])
+            own = saved[self.data.local_batch % len(saved)]
+            if resume.is_task_changed:
+                own = self._without_changed_settings(own, state.get("initial_datasets", {}))
+            self.datasets.load_state_dict(own)
 
         self._load_attributes(resume)
         self.configs = ConfigChanges(worker.model, saved_changes(resume.meta))
         restore_host_rng(state, worker.ctx)
+
+    def reload(self, resume: Resume) -> None:
+        """Load the model and the attributes again, after a check has run code that may have written large tensors."""
+        self.model.load(resume.parts[COMMON_PART]["model"])
+        self._load_attributes(resume)
+        self.worker.buffers.begin()
+
+    def verify(self, resume: Resume) -> None:
+        """Compare what a checkpoint would hold now with ``resume``. All ranks must call this together."""
+        ctx = self.worker.ctx
+        common = resume.parts[COMMON_PART]
+        own = resume.parts.get(part_of(ctx.pattern.recovery.writer_for(ctx.rank)), {})
+        optimizer = self.worker.optimizer_state()
+        verify_weights(ctx.verifier, self.model.state_dict(), common["model"], self.model.first_names)
+        verify_optimizer(ctx.verifier, optimizer, own.get("optimizer", common["optimizer"]))
+
+    def _without_changed_settings(self, saved: Mapping[str, Any], initial: Mapping[str, str]) -> dict[str, Any]:
+        """Drop the datasets' state that only the user has changed, and warn if training has changed it too."""
+        changed = [path for path, digest in initial.items() if self._initial_datasets.get(path, digest) != digest]
+        overridden = [path for path in changed if path in saved and short_digest(saved[path]) != initial[path]]
+        if overridden:
+            self.worker.ctx.emit("warning", text=overridden_state_warning(overridden), once=True)
+        return {path: value for path, value in saved.items() if path in overridden or path not in changed}
 
     def _load_schedule(self, state: Any) -> None:
         if self.schedule is None or state is None:

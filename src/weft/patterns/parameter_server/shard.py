@@ -29,6 +29,7 @@ from weft.engine.training.optimizers.hyperparameters import adopt_hyperparameter
 from weft.engine.training.optimizers.metric_schedule import make_schedule
 from weft.engine.training.optimizers.optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name
 from weft.engine.training.parameter_replacement import replaced_parameters
+from weft.engine.training.restored_state import verify_optimizer, verify_weights
 from weft.engine.training.rng_state import optimizer_step_rng, seed_everything
 from weft.errors import Incompatible, TaskError
 from weft.patterns.parameter_server.pattern import ParameterServer
@@ -91,12 +92,24 @@ class FullModel:
             p.data = p.data.contiguous()  # pieces are ranges of the flattened parameter
         self.version = ctx.resume.step if ctx.resume else 0
         self.resume = ctx.resume
-        if self.resume is not None:
-            saved = self.resume.parts[COMMON_PART]
-            check_same_model(saved["model"], self.model)
-            self.model.load_state_dict(saved["model"])
-        elif ctx.initial_weights is not None:
+        self.verifier = ctx.verifier
+        self._has_saved_weights = False
+        if ctx.initial_weights is not None:
             self.model.load_state_dict(materialize(ctx.initial_weights))
+
+    def _load_saved_weights(self) -> None:
+        if self.resume is None or self._has_saved_weights:
+            return
+        saved = self.resume.parts[COMMON_PART]["model"]
+        check_same_model(saved, self.model)
+        self.model.load_state_dict(saved)
+        verify_weights(self.verifier, self.model.state_dict(), saved, self.first_names)
+        self._has_saved_weights = True
+
+    def finish_restore(self) -> None:
+        """Free the checkpoint. Later shards get their state from other servers."""
+        self._load_saved_weights()
+        self.resume = None
 
     def optimizer(self, params: Mapping[str, nn.Parameter]) -> tuple[torch.optim.Optimizer, Any]:
         """Create the task's optimizer and scheduler for ``params``, and load their saved state when resuming."""
@@ -110,10 +123,12 @@ class FullModel:
                 "tensor. Take the parameter from `params` or from the model, or use servers=1."
             )
         self.groups = [[names[id(p)] for p in group["params"]] for group in optimizer.param_groups]
+        self._load_saved_weights()  # only now, because the optimizer may copy the initial weights
         if self.resume is not None:
             saved = self.resume.parts[COMMON_PART]
             adopt_hyperparameters(self.resume, optimizer, schedule)
             load_optimizer_state_by_name(optimizer, params, saved["optimizer"])
+            verify_optimizer(self.verifier, optimizer_state_by_name(optimizer, params), saved["optimizer"])
             if schedule is not None and saved["schedule"] is not None:
                 schedule.load_state_dict(saved["schedule"])
         return optimizer, schedule

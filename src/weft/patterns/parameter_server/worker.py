@@ -13,6 +13,7 @@ from typing import cast
 
 import torch
 
+from weft.codecs.spec import NONE
 from weft.engine.context import Context, SafePoint
 from weft.engine.training.flat_buffers import movable
 from weft.engine.training.loop import MEMORY_STEPS
@@ -155,6 +156,7 @@ def work(ctx: Context) -> Iterator[SafePoint]:
         changed = ChangedParameters(dense, type(replica.task).__name__)
         memory = replica.memory
         measured_steps = 0
+        has_exact_parameters = not (replica.sparse or pattern.predicts or pattern.compress_values != NONE)
         result: m.Done | EvaluationResult | None = None  # of the previous order
 
         while not connection.has_ended:
@@ -176,6 +178,8 @@ def work(ctx: Context) -> Iterator[SafePoint]:
                 transfer.load_parameters(shards)
                 if pattern.runs_ahead:  # release the read buffers before other workers' gradients are applied
                     connection.endpoint.poll((), "a check for messages")
+                if (order.share if isinstance(order, m.TrainOrder) else order.part) == 0:
+                    replica.on_parameters(min(connection.versions), has_exact_parameters)
                 pulled_at = time.perf_counter()
                 lookup.begin(order.version)
 

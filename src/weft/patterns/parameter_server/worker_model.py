@@ -18,6 +18,7 @@ from weft.engine.training.data_feed import Feed, Split, make_feed
 from weft.engine.training.forward_backward import ForwardBackward, Precision
 from weft.engine.training.replica import Replica
 from weft.engine.training.rng_state import seed_everything
+from weft.engine.training.witness import record_witness, verify_witness
 from weft.engine.update import Update
 from weft.errors import Incompatible, TaskError
 from weft.patterns.parameter_server.pattern import ParameterServer
@@ -104,6 +105,21 @@ class WorkerReplica(Replica):
             load_extra_state(self.model, place_extra_state(self.model, saved, ctx.device))
         self.feeds = LocalBatchFeeds(ctx, self.data.dataset, self.data.split)
         self.global_batch_size = 0
+        self._first_feed = self.data.feed  # it stays at its start
+        self._resume = ctx.resume
+
+    def on_parameters(self, version: int, is_exact: bool) -> None:
+        """Record the witness of the run's final parameters, or verify that of the restored ones.
+
+        ``is_exact`` is False if this worker holds only some of the servers' values, or approximations of them.
+        """
+        resume = self._resume
+        self._resume = None
+        self.step = version
+        if resume is not None and resume.is_stored and version == resume.step:
+            verify_witness(self, self._first_feed, resume if is_exact else dataclasses.replace(resume, witness=None))
+        elif version == self.ctx.total_steps and is_exact:
+            record_witness(self, self._first_feed)
 
     def _make_optimizer(self) -> torch.optim.Optimizer:
         # This optimizer never steps. The task's own could allocate state as large as an embedding table.

@@ -19,7 +19,6 @@ from weft.engine.checkpoint_conversion import drop_extra_state
 from weft.engine.context import Resume
 from weft.engine.pattern import dropped_state
 from weft.engine.training.attributes.extra_state import place_extra_state
-from weft.engine.training.attributes.state_warnings import abbreviate_names
 from weft.engine.training.huggingface_meta import huggingface_meta
 from weft.engine.training.optimizers.optimizer_state import (
     load_optimizer_state_by_name,
@@ -40,6 +39,7 @@ from weft.scripts.attached.random_numbers import get_state, gpu_generators, set_
 from weft.scripts.attached.script_state import is_generator, plain
 from weft.scripts.attached.training import Training
 from weft.scripts.spec import say
+from weft.utils.name_lists import abbreviate_names
 
 LOAD_LAST = "Call run.load() just before the loop, after everything is created and prepared."
 

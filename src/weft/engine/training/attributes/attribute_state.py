@@ -7,6 +7,7 @@ construction. A resumed run constructs the objects again and then applies the sa
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from functools import cached_property
 from typing import Any, NamedTuple
 
 import torch
@@ -16,7 +17,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from weft.engine.training.attributes.changes import ChangeCodec, NotSaved
 from weft.engine.training.attributes.snapshots import NO_STATE, STATE_DICT, Snapshot, take_snapshots
-from weft.engine.training.fingerprints import fingerprint
+from weft.engine.training.fingerprints import fingerprint, short_digest
 from weft.engine.training.object_parts import children_of, hooks_of
 from weft.engine.training.optimizers.optimizer_state import inner_optimizers
 from weft.engine.training.running_buffers import saved_buffers
@@ -26,6 +27,7 @@ from weft.resilience.checkpoint.state import encode
 from weft.task import Task
 
 FROZEN = "frozen parameters"
+INITIAL = "initial values"  # digests of what the changed attributes were after construction
 
 
 class Location(NamedTuple):
@@ -66,6 +68,24 @@ class AttributeState:
         frozen = [name for name, p in self.params.items() if not p.requires_grad]
         return snapshots | {FROZEN: Snapshot(list, frozen)}
 
+    @cached_property
+    def _initial_digests(self) -> dict[str, str]:
+        """A digest of each value after construction, by path. For a container, it covers only the type."""
+        digests = {}
+        pending = list(self.baseline.items())
+        while pending:
+            path, snapshot = pending.pop()
+            kind = getattr(snapshot.kind, "__name__", snapshot.kind)
+            digests[path] = short_digest([kind, snapshot.content])
+            pending += [(path_of((path, key)), part) for key, part in (snapshot.parts or {}).items()]
+        return digests
+
+    def overridden(self, saved: Mapping[str, Any]) -> list[str]:
+        """Return the paths of the values in ``saved`` that had another value after construction than they have now."""
+        return [
+            path for path, digest in saved.get(INITIAL, {}).items() if self._initial_digests.get(path, digest) != digest
+        ]
+
     def changed(self) -> list[str]:
         """Return the paths of the attributes that have changed."""
         return [each.path for each in self.places()]
@@ -95,6 +115,7 @@ class AttributeState:
     def state(self) -> tuple[dict[str, Any], list[str]]:
         """Return the changes to pass to ``load``, and a description of each changed value that cannot be saved."""
         state: dict[str, Any] = {}
+        initial: dict[str, str] = {}
         lost: list[str] = []
         for name, now in self._snapshots().items():
             was = self.baseline[name]
@@ -103,6 +124,9 @@ class AttributeState:
             if name == FROZEN:
                 state[name] = now.content
                 continue
+            for place in _changed_locations(was, now, Location(name, self.roots, name)):
+                if place.path in self._initial_digests:
+                    initial[place.path] = self._initial_digests[place.path]
             root = self.roots[name]
             parts = children_of(root)
             before = was.parts or {}
@@ -123,6 +147,8 @@ class AttributeState:
                 else:
                     if change is not None:
                         state.setdefault(name, []).append([key, change])
+        if state and initial:
+            state[INITIAL] = initial
         return state, lost
 
     @torch.no_grad()

@@ -7,7 +7,11 @@ from typing import Any
 from weft.config import COMMON_PART, part_of
 from weft.engine.context import Context, Resume
 from weft.engine.training.attributes.attribute_state import AttributeState
-from weft.engine.training.attributes.state_warnings import reset_state_warning, unsavable_state_warning
+from weft.engine.training.attributes.state_warnings import (
+    overridden_state_warning,
+    reset_state_warning,
+    unsavable_state_warning,
+)
 from weft.engine.training.config_changes import outside_configs
 from weft.utils.run_record import OPTION
 
@@ -31,6 +35,12 @@ class SavedAttributes:
             saved["self"] = [
                 (name, change) for name, change in saved["self"] if f"{OPTION}{name}" not in resume.changed
             ]
+        if resume.is_task_changed:
+            restarted = {f"self.{name.removeprefix(OPTION)}" for name in resume.changed if name.startswith(OPTION)}
+            paths = self.attributes.overridden(saved)
+            paths = [path for path in paths if ".".join(path.split(".")[:2]) not in restarted]
+            if paths:
+                self.ctx.emit("warning", text=overridden_state_warning(paths), once=True)
         self.attributes.load(saved)
 
     def state(self) -> dict[str, Any]:

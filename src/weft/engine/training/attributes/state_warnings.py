@@ -7,6 +7,7 @@ from io import IOBase
 
 from weft.engine.training.object_parts import has_state_dict
 from weft.task import Task
+from weft.utils.name_lists import abbreviate_names
 
 
 def unsavable_state_warning(names: Sequence[str]) -> str:
@@ -47,8 +48,9 @@ def reset_state_warning(names: Sequence[str]) -> str:
     )
 
 
-def abbreviate_names(names: Sequence[str]) -> str:
-    shown = ", ".join(names[:3])
-    if len(names) > 3:
-        return f"{shown} and {len(names) - 3} more"
-    return shown
+def overridden_state_warning(names: Sequence[str]) -> str:
+    """Return a warning that the checkpoint replaces values that a changed task has created."""
+    return (
+        f"The changed task starts with another {abbreviate_names(names)}, but the checkpoint overrides that, because "
+        "training has changed it. For an option to take effect, read it where it is used instead of at construction."
+    )

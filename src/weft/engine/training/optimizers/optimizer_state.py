@@ -128,10 +128,25 @@ def load_optimizer_state_by_name(
     optimizer.load_state_dict(  # custom entries that the checkpoint lacks keep their initial values
         current | rest | {"state": {position[n]: s for n, s in outer.items() if s or not state["state"][n]}}
     )
+    if not type(optimizer).__module__.startswith("torch."):
+        _restore_dtypes(optimizer, params, outer)
     for each, k, number in shared:
         each.param_groups[k] = optimizer.param_groups[number]
     for k, each in enumerate(inner):
         _load_inner(each, f"{INNER}{k}.", optimizer, names, states)
+
+
+def _restore_dtypes(
+    optimizer: torch.optim.Optimizer, params: Mapping[str, nn.Parameter], saved: Mapping[str, Mapping[str, Any]]
+) -> None:
+    """Undo torch's cast of all state to its parameter's dtype, which would round float32 copies of bfloat16 weights."""
+    for name, entries in saved.items():
+        state = optimizer.state.get(params[name], {})
+        for key, value in entries.items():
+            loaded = state.get(key)
+            if isinstance(value, torch.Tensor) and isinstance(loaded, torch.Tensor):
+                if loaded.dtype == params[name].dtype != value.dtype and key != "step":
+                    state[key] = value.to(loaded.device, copy=True)
 
 
 def _state_in_layout_of(state: Mapping[str, Any], param: nn.Parameter) -> dict[str, Any]:

@@ -76,6 +76,8 @@ class SplitPasses(ForwardBackward):
 class PipelinePasses(SplitPasses):
     """The passes of a model whose stages are on different workers."""
 
+    hides_draws = True
+
     def __init__(self, pipeline: PipelineExecutor, *args: Any) -> None:
         super().__init__(*args)
         self.pipeline = pipeline

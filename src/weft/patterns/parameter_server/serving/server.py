@@ -45,7 +45,7 @@ class ShardServer:
         self.full_model = FullModel(ctx)
         own = self.voter.view.held_by(self.rank) if ctx.elastic.remembered is None else []
         self.shards = {n: ServedShard(n, ShardStore(self.full_model, self.layouts[n], self.pattern)) for n in own}
-        self.full_model.resume = None
+        self.full_model.finish_restore()
         self.version = self.full_model.version
         self.open_from = self.version  # all earlier batches are closed
         self.closed: set[int] = set()  # later batches that are also closed

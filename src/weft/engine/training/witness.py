@@ -1,0 +1,236 @@
+"""The witness: the next examples, and the loss of the first of them with fixed random numbers.
+
+A run records it after its last checkpoint, and a resume computes it again. It depends on everything that the task's
+code reads, so it shows state that no checkpoint holds. One worker computes it, or all workers of a split model.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import math
+from collections.abc import Iterator
+from typing import Any
+
+import msgspec
+import numpy as np
+
+from weft.data.partition import Indices
+from weft.data.seeding import key_int
+from weft.engine.context import Resume
+from weft.engine.tolerances import base_tolerance
+from weft.engine.training.batches import SPARE_BATCH_SIZE, BatchLoader
+from weft.engine.training.data_feed import Feed, IndexedFeed
+from weft.engine.training.fingerprints import fingerprint, sample_of
+from weft.engine.training.forward_backward import Trial
+from weft.engine.training.replica import Replica
+from weft.engine.training.rng_state import preserve_cpu_rng, seed_cpu
+from weft.errors import CommError
+from weft.task import Task
+from weft.utils.run_origin import Sample
+from weft.utils.tracebacks import one_line
+from weft.verification import Check, Verifier
+
+NEXT_EXAMPLES = 16
+
+
+class Witness(msgspec.Struct, kw_only=True):
+    """The values of a "witness" event.
+
+    Attributes:
+        sampling: The settings that decide which examples come next on rank 0.
+        examples: A fingerprint of those examples, or None for a stream, whose feed checks its own position.
+        batch: A fingerprint of the batch whose loss is known.
+        numerics: The settings that decide how the loss is rounded.
+        draws: The settings that decide which random numbers the loss gets, or "" if it uses none.
+        dtype: The least precise dtype of the computation.
+        why_no_loss: Why ``loss`` is missing.
+    """
+
+    step: int
+    sampling: str
+    numerics: str
+    dtype: str
+    examples: Sample | None = None
+    batch: Sample = Sample()
+    loss: float | None = None
+    draws: str = ""
+    why_no_loss: str = ""
+
+
+def record_witness(replica: Replica, feed: Feed) -> None:
+    """Emit the witness of the state that was just saved."""
+    ctx = replica.ctx
+    if ctx.pattern.workload.has_private_data:
+        return
+    witness = take_witness(replica, feed)
+    if witness is not None:
+        ctx.emit("witness", **msgspec.to_builtins(witness))
+
+
+def verify_witness(replica: Replica, feed: Feed, resume: Resume) -> bool:
+    """Compare the restored state's witness with the recorded one. Return False if the loss was not run."""
+    ctx = replica.ctx
+    before = msgspec.convert(resume.witness, Witness | None)
+    if ctx.pattern.workload.has_private_data:
+        why = "Nothing about private data is stored."
+    elif before is None:
+        why = "No witness was recorded with this checkpoint."
+    elif resume.is_task_changed:
+        why = "The task's code or options have changed."
+    else:
+        now = take_witness(replica, feed)
+        if now is not None:
+            compare_examples(ctx.verifier, before, now)
+            compare_losses(ctx.verifier, before, now)
+        return True
+    ctx.verifier.skipped(Check.WITNESS_LOSS, why)
+    if isinstance(feed, IndexedFeed):
+        ctx.verifier.skipped(Check.NEXT_EXAMPLES, why)
+    return False
+
+
+def compare_losses(verifier: Verifier, before: Witness, now: Witness) -> None:
+    if before.loss is None or now.loss is None:
+        verifier.skipped(Check.WITNESS_LOSS, before.why_no_loss or now.why_no_loss)
+        return
+    if not before.batch.equals(now.batch):
+        verifier.skipped(Check.WITNESS_LOSS, "Its batch has other examples than when the checkpoint was saved.")
+        return
+    if before.draws and now.draws and before.draws != now.draws:
+        verifier.skipped(Check.WITNESS_LOSS, "The loss gets other random numbers under this layout.")
+        return
+
+    kind = "same layout" if before.numerics == now.numerics else "other layout"
+    tolerance = max(base_tolerance(kind, each.dtype) for each in (before, now))
+    if abs(now.loss - before.loss) <= tolerance * max(1.0, abs(before.loss)):
+        verifier.passed(Check.WITNESS_LOSS)
+        return
+    verifier.mismatch(
+        Check.WITNESS_LOSS,
+        f"The loss of a fixed batch was {before.loss:.8g} when step {now.step} was saved, but is "
+        f"{now.loss:.8g} after restoring it, so the result may differ from an undisturbed run. The loss depends on "
+        "something that the checkpoint does not hold, such as a global variable, a file, a non-persistent buffer or "
+        "the run's length. Keep what training changes in a buffer of the model.",
+    )
+
+
+def compare_examples(verifier: Verifier, before: Witness, now: Witness) -> None:
+    if before.examples is None or now.examples is None:
+        return
+    is_sampled_alike = before.sampling == now.sampling
+    if not before.examples.exact or not now.examples.exact:
+        verifier.skipped(Check.NEXT_EXAMPLES, "They cannot be loaded twice with the same result.")
+    elif before.examples.equals(now.examples) or (before.batch.equals(now.batch) and not is_sampled_alike):
+        verifier.passed(Check.NEXT_EXAMPLES)
+    elif not is_sampled_alike:
+        verifier.skipped(Check.NEXT_EXAMPLES, "The batches are divided in another way now.")
+    else:
+        verifier.mismatch(
+            Check.NEXT_EXAMPLES,
+            f"The examples that follow step {now.step} are not those that were next when it was saved, "
+            "so the result may differ from an undisturbed run. Either the data has changed, or training has changed "
+            "the dataset in a way that the checkpoint does not hold. Give the dataset state_dict() and "
+            "load_state_dict() methods to save that.",
+        )
+
+
+def take_witness(replica: Replica, feed: Feed) -> Witness | None:
+    """Compute the witness without a trace. Of the workers of a split model, only one returns it."""
+    ctx = replica.ctx
+    config = ctx.config
+    numerics = [config.pattern, config.pattern_options, config.workers, config.threads, ctx.facts.processor]
+    sampling = [ctx.pattern.capabilities.workers_run_optimizer, replica.data.num_local_batches, config.balance]
+    witness = Witness(
+        step=replica.step,
+        sampling=repr(sampling),
+        numerics=fingerprint(numerics, default=repr),
+        dtype=least_precise_dtype(replica),
+    )
+    try:
+        if isinstance(feed, IndexedFeed):
+            witness.examples, batch = peek(replica, feed)
+        elif len(replica.validation.dataset) and type(ctx.task).evaluate is Task.evaluate:  # so the loss accepts them
+            batch = load(
+                replica, replica.validation.batches, np.arange(batch_size(replica)) % len(replica.validation.dataset)
+            )
+        else:
+            witness.why_no_loss = "A check cannot take examples from a stream."
+            return None if replica.computes_jointly and ctx.rank else witness
+        witness.batch = sample_of(batch)
+        seed = key_int(config.seed, "witness") >> 1
+        trials = [replica.passes.trial_loss(copy.deepcopy(batch), seed) for _ in range(2)]
+    except Exception as error:
+        if replica.computes_jointly or isinstance(error, CommError):
+            raise
+        witness.why_no_loss = f"The task fails on its batch ({type(error).__name__}: {one_line(error)})."
+        return witness
+
+    if trials[0] is None or trials[1] is None or (replica.computes_jointly and replica.data.local_batch):
+        return None
+    add_loss(replica, witness, trials[0], trials[1])
+    return witness
+
+
+def peek(replica: Replica, feed: IndexedFeed) -> tuple[Sample, Any]:
+    """Return a fingerprint of this rank's next examples, which is empty if they are random, and a batch of them."""
+    draw = copy.deepcopy(feed.sampler).next()
+    indices = draw.indices[:NEXT_EXAMPLES]
+    if not len(indices):
+        indices = np.arange(1)
+    with in_epoch(feed.batches, draw.epoch):
+        first, second = (sample_of(load(replica, feed.batches, indices)) for _ in range(2))
+        batch = load(replica, feed.batches, np.resize(indices, batch_size(replica)))
+    return (first if first.equals(second) else Sample()), batch
+
+
+def batch_size(replica: Replica) -> int:
+    """Return a size that any model accepts, and that needs no more memory than training does."""
+    data = replica.data
+    microbatch = math.ceil(replica.ctx.config.batch / data.num_local_batches / data.num_microbatches)
+    return max(replica.ctx.facts.least_examples, min(SPARE_BATCH_SIZE, microbatch))
+
+
+@contextlib.contextmanager
+def in_epoch(batches: BatchLoader, epoch: int) -> Iterator[None]:
+    current = batches.epoch
+    batches.epoch = epoch
+    try:
+        yield
+    finally:
+        batches.epoch = current
+
+
+def load(replica: Replica, batches: BatchLoader, indices: Indices) -> Any:
+    """Load a batch, and restore the generators and counters of the datasets."""
+    loading = replica.ctx.facts.loading
+    datasets = replica.training_state.datasets
+    state = copy.deepcopy(datasets.state_dict(loading.counters)) if loading.saves_state else {}
+    try:
+        with preserve_cpu_rng():
+            seed_cpu(key_int(replica.seed, "witness"))
+            return batches(indices)
+    finally:
+        if state:
+            datasets.load_state_dict(state)
+
+
+def add_loss(replica: Replica, witness: Witness, first: Trial, second: Trial) -> None:
+    ctx = replica.ctx
+    tolerance = base_tolerance("same layout", witness.dtype) * max(1.0, abs(first.loss))
+    if not math.isfinite(first.loss):
+        witness.why_no_loss = "The loss of its batch is not finite."
+    elif not abs(first.loss - second.loss) <= tolerance / 10:
+        witness.why_no_loss = "The loss differs between two calls with the same random numbers."
+    else:
+        witness.loss = first.loss
+    if first.may_be_random:
+        witness.draws = witness.numerics if replica.computes_jointly else ctx.device.type
+
+
+def least_precise_dtype(replica: Replica) -> str:
+    ctx = replica.ctx
+    dtypes = {param.dtype for param in ctx.facts.params if "float" in param.dtype}
+    if ctx.pattern.workload.uses_autocast or ctx.facts.gathered_in_bf16:
+        dtypes.add("bfloat16")
+    return max(sorted(dtypes), key=lambda dtype: base_tolerance("same layout", dtype), default="float32")
