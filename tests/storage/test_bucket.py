@@ -118,18 +118,20 @@ def test_a_listing_ends_if_the_server_ignores_the_markers():
 
 
 @full
+def test_a_store_that_ignores_conditional_writes_gives_a_warning(s3, caplog):
+    s3.conditions = "ignored"
+    with Claim(BucketPath(s3.url), "token", 5):
+        assert "ignores conditional writes" in caplog.text
+
+
+@full
 @pytest.mark.parametrize(
-    ("conditions", "verb"),
-    [
-        pytest.param("ignored", "ignores", marks=pytest.mark.ci),
-        ((501, "NotImplemented"), "rejects"),
-        ((400, "UnsupportedHeader"), "rejects"),
-    ],
+    "conditions", [pytest.param((501, "NotImplemented"), marks=pytest.mark.ci), (400, "UnsupportedHeader")], ids=str
 )
-def test_a_store_without_conditional_writes_is_reported(s3, monkeypatch, conditions, verb):
+def test_a_store_that_rejects_conditional_writes_gives_an_error(s3, monkeypatch, conditions):
     s3.conditions = conditions
     url = BucketPath(s3.url)
-    with pytest.raises(BucketError, match=f"{verb} conditional writes"), Claim(url, "token", 5):
+    with pytest.raises(BucketError, match="rejects conditional writes"), Claim(url, "token", 5):
         pass
     assert not s3.objects()
     monkeypatch.setenv("WEFT_SINGLE_LAUNCHER", "1")

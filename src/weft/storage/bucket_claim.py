@@ -49,7 +49,7 @@ def newest_claim(url: BucketPath) -> tuple[int, Holder]:
 
 
 def check_conditional_writes(url: BucketPath) -> None:
-    """Raise BucketError if the store rejects or ignores the condition that an object does not exist yet."""
+    """Raise BucketError if the store rejects the condition that an object is new. Warn if it ignores it."""
     probe = url / CLAIMS / f"probe-{secrets.token_hex(8)}"
     for content in (b"first", b"second"):
         try:
@@ -65,11 +65,14 @@ def check_conditional_writes(url: BucketPath) -> None:
         problem = "rejects"
     with contextlib.suppress(BucketError):
         probe.unlink()
-    if problem:
-        raise BucketError(
-            f"The store of {url} {problem} conditional writes (If-None-Match). Weft needs them to keep two launchers "
-            f"from writing the same run. Use another store, or set {SINGLE_LAUNCHER}=1 if you never start two at once."
-        )
+    text = (
+        f"The store of {url} {problem} conditional writes (If-None-Match). Weft needs them to keep two launchers "
+        f"from writing the same run. Use another store, or set {SINGLE_LAUNCHER}=1 if you never start two at once."
+    )
+    if problem == "rejects":
+        raise BucketError(text)
+    if problem:  # a single launcher works there, and runs are stored there already
+        logger.warning(text)
 
 
 class Claim:
