@@ -122,10 +122,10 @@ def open_descriptors() -> dict[int, os.stat_result]:
     return {fd: status for fd, status in found.items() if fd > 2}
 
 
-def unshare_descriptors(inherited: dict[int, os.stat_result]) -> None:
+def unshare_descriptors(inherited: dict[int, os.stat_result], dead_end: int) -> None:
     """Keep a forked process from disturbing its parent through the descriptors that ``open_descriptors`` listed.
 
-    A readable file gets its own offset. A socket or a pipe is replaced with a folder, so that any use of it fails.
+    A readable file gets its own offset. A socket or a pipe is replaced with the descriptor ``dead_end``.
     """
     for fd, status in inherited.items():
         with contextlib.suppress(OSError):
@@ -133,7 +133,7 @@ def unshare_descriptors(inherited: dict[int, os.stat_result]) -> None:
                 continue
             access = fcntl.fcntl(fd, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_APPEND)
             if stat.S_ISSOCK(status.st_mode) or stat.S_ISFIFO(status.st_mode):
-                own = os.open("/", os.O_RDONLY)
+                own = os.dup(dead_end)
             elif stat.S_ISREG(status.st_mode) and access in (os.O_RDONLY, os.O_RDWR):
                 own = os.open(descriptor_path(fd), access)
                 os.lseek(own, os.lseek(fd, 0, os.SEEK_CUR), os.SEEK_SET)

@@ -79,7 +79,7 @@ def test_a_loader_reads_only_a_few_items_ahead_and_leaks_no_descriptors(tmp_path
 def test_a_loader_cannot_use_the_sockets_of_its_worker():
     ours, theirs = socket.socketpair()
     with ours, theirs, closing(LoaderProcess(lambda: iter([ours.send(b"x")]), timeout_s=60)) as loader:
-        with pytest.raises(LoaderFailed, match="non-socket"):
+        with pytest.raises(LoaderFailed, match="Broken pipe"):
             loader.take()
         assert ours.send(b"y") == 1
         assert theirs.recv(2) == b"y"

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import copyreg
 import hashlib
 import zlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from multiprocessing.sharedctypes import Synchronized
 from types import MethodType
 from typing import Any
@@ -60,6 +61,19 @@ def fingerprint(value: Any, *, quick: bool = False, default: Callable[[Any], Any
         return summarize(default(part))
 
     return hashlib.sha256(repr(summarize(value)).encode()).hexdigest()
+
+
+def pickled_parts(value: Any) -> Any:
+    """Return what pickle would keep of an object. As the ``default`` of ``fingerprint``, it accepts any batch."""
+    if isinstance(value, set | frozenset):
+        return sorted(fingerprint(item, default=pickled_parts) for item in value)
+    if hasattr(value, "__qualname__"):  # a class or function
+        return str(value.__qualname__)
+    if isinstance(value, bytearray):
+        return bytes(value)
+    reduce = copyreg.dispatch_table.get(type(value))
+    parts: Any = reduce(value) if reduce else value.__reduce_ex__(4)
+    return [list(part) if isinstance(part, Iterator) else part for part in parts]
 
 
 def checksum(tensor: Tensor) -> int:

@@ -11,6 +11,7 @@ import io
 import multiprocessing
 import os
 import pickle
+import signal
 import traceback
 from collections.abc import Callable, Iterator
 from typing import Any, cast
@@ -22,6 +23,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset, _utils
 
 from weft.comm.collectives import as_bytes
+from weft.comm.dead_end import open_dead_end
 from weft.engine.training.batch_placement import is_plain_host_tensor
 from weft.machine.child_processes import handle_stop_signals, kill_trees
 from weft.machine.linux import die_with_parent, memory_file, open_descriptors, thread_usage, unshare_descriptors
@@ -36,11 +38,17 @@ class LoaderFailed(Exception):
 
 
 class LoaderProcess(IterableDataset[int | str]):
-    """A forked process that runs ``produce()``. It counts as stuck after ``timeout_s`` without any activity."""
+    """A forked process that runs ``produce()``. It counts as stuck after ``timeout_s`` without any activity.
+
+    Attributes:
+        is_suspect: Whether the loader wrote to a broken connection, such as an inherited one, for the latest item.
+            A dataset may hide that error and return a substitute.
+    """
 
     def __init__(self, produce: Callable[[], Iterator[Any]], timeout_s: float) -> None:
         self.produce = produce
         self.timeout_s = timeout_s
+        self.is_suspect = False
         self.worker_pid = os.getpid()
         self.inherited = open_descriptors()
         self.slots = [memory_file("batch") for _ in range(AHEAD + 1)]  # one more, which the worker is reading
@@ -63,7 +71,8 @@ class LoaderProcess(IterableDataset[int | str]):
         """Yield the slot of each item, or the traceback of an error. This runs in the loader."""
         die_with_parent(self.worker_pid)
         handle_stop_signals(lambda *_: None)  # the worker may need more batches before it can save
-        unshare_descriptors(self.inherited)
+        unshare_descriptors(self.inherited, open_dead_end())
+        signal.signal(signal.SIGPIPE, lambda *_: setattr(self, "is_suspect", True))
         gc.freeze()
 
         # The dataset must behave as in the worker: it may start processes, and must not shard or seed itself by loader.
@@ -72,7 +81,8 @@ class LoaderProcess(IterableDataset[int | str]):
         try:
             for number, item in enumerate(self.produce()):
                 slot = self.slots[number % len(self.slots)]
-                write_item(slot, item)
+                write_item(slot, (item, self.is_suspect))
+                self.is_suspect = False
                 yield slot
         except Exception:
             yield traceback.format_exc()
@@ -84,6 +94,8 @@ class LoaderProcess(IterableDataset[int | str]):
         while idle_s < self.timeout_s:
             try:
                 slot = next(self.iterator)
+            except StopIteration:
+                raise LoaderFailed("it ran out of batches.") from None
             except RuntimeError:  # the poll has timed out, or the loader has died
                 if not self.process.is_alive():
                     raise LoaderFailed(f"it exited with status {self.process.exitcode}.") from None
@@ -94,7 +106,8 @@ class LoaderProcess(IterableDataset[int | str]):
                 continue
             if isinstance(slot, str):
                 raise LoaderFailed(f"it raised an error that the worker did not.\n{slot}")
-            return read_item(slot)
+            item, self.is_suspect = read_item(slot)
+            return item
         raise LoaderFailed(f"it was idle for {idle_s:.0f} s.")
 
     def close(self) -> None:

@@ -10,6 +10,7 @@ import math
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
+from itertools import chain
 from typing import Any
 
 import psutil
@@ -17,11 +18,13 @@ from torch.utils.data import IterableDataset
 
 from weft.engine.context import Context
 from weft.engine.pattern import why_no_loaders
+from weft.engine.training.loading.comparison import BatchComparison
 from weft.engine.training.loading.dataset_state import DatasetState
 from weft.engine.training.loading.loader_process import AHEAD, LoaderFailed, LoaderProcess
 from weft.machine.linux import uncontended_time
 from weft.machine.resource_limits import memory_left
 from weft.utils.tracebacks import for_user
+from weft.verification import is_due
 
 MAX_AUTO = 16
 MIN_ITEM_S = 0.002  # for a faster item, the transfer from a loader would use up much of the gain
@@ -33,8 +36,10 @@ AUTO_STEPS = (1, 3, 8, 16, 32, 64, 128, 256)
 MAX_SETBACKS = 3
 RECENT_ITEMS = 100
 
-#: A function that yields the upcoming (key, function that loads the item) pairs of the lanes that its argument accepts.
-Upcoming = Callable[[Callable[[int], bool]], Iterator[tuple[Any, Callable[[], Any]]]]
+#: The key of an item, and the function that loads it.
+Request = tuple[Any, Callable[[], Any]]
+#: A function that yields the upcoming requests of the lanes that its argument accepts.
+Upcoming = Callable[[Callable[[int], bool]], Iterator[Request]]
 
 
 def loaders_needed(load_s: float, load_cpu_s: float, other_s: float, cores: float) -> int:
@@ -70,6 +75,11 @@ class Loaders:
         self.is_auto = ctx is not None and ctx.config.loaders is None
         self.lanes = math.inf  # more loaders would have nothing to do
         self.processes: list[LoaderProcess] = []
+        self._comparison = None  # a stream cannot load the same item twice
+        if ctx is not None and not isinstance(sources.get("train"), IterableDataset):
+            self._comparison = BatchComparison(ctx.verifier, name, self.state)
+        self._starts = 0  # with the current count
+        self._is_new_step = False
         self._has_warned = False
         self._setbacks = 0
         self._since_setback = 0
@@ -85,17 +95,18 @@ class Loaders:
         if not self.is_possible:
             return load()
         begun = time.perf_counter()
-        failure = ""
+        failure = None
         try:
-            found = self._from_loader(lane, key, upcoming) if self.count else None
+            found = self._from_loader(lane, key, load, upcoming) if self.count else None
         except (LoaderFailed, OSError) as error:  # such as a full /dev/shm, where a DataLoader keeps its semaphores
             found = None
-            failure = for_user(str(error))
+            failure = error
         if found is None:
             self.close()
             found = timed(load)
-        if failure:
-            self._set_back(f"A {self.name} loader failed: {failure}", is_reported=True)
+        if failure is not None:
+            self._fail(failure)
+        self._is_new_step = False
 
         item, load_s, cpu_s = found
         self._items += 1
@@ -104,34 +115,100 @@ class Loaders:
         self._waited_s += time.perf_counter() - begun
         return item
 
-    def _from_loader(self, lane: int, key: Any, upcoming: Upcoming) -> Any:
-        assert self.ctx is not None
+    def _from_loader(self, lane: int, key: Any, load: Callable[[], Any], upcoming: Upcoming) -> Any:
+        """Return the result of ``timed(load)``, or None if the loaders are outdated."""
+        comparison = self._comparison
         if not self.processes:
-            self.state.remember()
-            count = int(min(self.count, self.lanes))
-            timeout_s = max(1.0, self.ctx.config.deadline_s / 3)  # before the launcher restarts the run
-            for number in range(count):
-                self.processes.append(LoaderProcess(partial(self._produce, upcoming, number, count), timeout_s))
+            processes = self._start(lane, key, load, upcoming)
+            is_compared = comparison is not None
         elif changed := self.state.changed():
-            if isinstance(self.state.sources.get("train"), IterableDataset):
+            if comparison is None:
                 self._warn_of_difference(f"training changed {changed[0]} after a loader had read the stream ahead")
             self._set_back(f"Training keeps changing {changed[0]}, so loaders cannot read ahead.")
             return None
+        else:
+            processes = [self.processes[lane % len(self.processes)]]
+            is_compared = comparison is not None and (comparison.is_due(len(self.processes)) or self._is_last_step)
 
-        # Drop the items of any steps that the worker has skipped.
+        # The worker loads its own batch first, because it may have to wait for the loaders anyway.
+        own = timed(load) if is_compared else None
+        try:
+            results = [self._receive(process, key) for process in processes]
+        except LoaderFailed as error:
+            if own is None:
+                raise
+            self._fail(error)
+            return own
+        if None in results:
+            self.close()
+            return own
+        self._since_setback += 1
+        if comparison is None:
+            return results[0]
+
+        is_suspect = any(process.is_suspect for process in processes)
+        if own is None and is_suspect and comparison.is_suspect_due():
+            own = timed(load)
+        if own is None:
+            return results[0]
+        if comparison.accepts([batch for batch, _, _ in results], own[0], load, is_suspect):
+            self.state.remember()  # the worker's load may have filled a cache
+        else:
+            self._give_up()  # new loaders would miss the next change too
+        return own
+
+    def _start(self, lane: int, key: Any, load: Callable[[], Any], upcoming: Upcoming) -> list[LoaderProcess]:
+        """Fork the loaders, and return those that begin with the item ``key``.
+
+        If all begin with the same batch, the worker can check them all with one load. That delays the following ones,
+        so it becomes rarer as the same loaders are started again, as for each evaluation.
+        """
+        assert self.ctx is not None
+        self.state.remember()
+        self._starts += 1
+        count = int(min(self.count, self.lanes))
+        timeout_s = max(1.0, self.ctx.config.deadline_s / 3)  # before the launcher restarts the run
+        first = []
+        if self._comparison is not None:
+            self._comparison.unchecked = 0
+            if is_due(self._starts):
+                first = [(key, load)]
+        for number in range(count):
+            extra = [] if number == lane % count else first
+            self.processes.append(LoaderProcess(partial(self._produce, extra, upcoming, number, count), timeout_s))
+        return list(self.processes) if first else [self.processes[lane % count]]
+
+    def _produce(self, extra: list[Request], upcoming: Upcoming, number: int, count: int) -> Iterator[Any]:
+        """Yield the ``extra`` items, and then those of loader ``number`` of ``count``."""
+        for key, load in chain(extra, upcoming(lambda lane: lane % count == number)):
+            yield key, timed(load), self.state.grown()
+
+    def _receive(self, process: LoaderProcess, key: Any) -> Any:
+        """Return the loader's result for ``key``, or None. Drop the items of any steps that the worker has skipped."""
         for _ in range(AHEAD + 1):
-            found_key, found, grown = self.processes[lane % len(self.processes)].take()
+            found_key, found, grown = process.take()
             if grown:
                 self._warn_of_difference(f"each loader fills its own {grown[0]}, which is safe only for a cache")
             if found_key == key:
-                self._since_setback += 1
                 return found
         return None
 
-    def _produce(self, upcoming: Upcoming, number: int, count: int) -> Iterator[Any]:
-        """Yield the items of loader ``number`` of ``count``."""
-        for key, load in upcoming(lambda lane: lane % count == number):
-            yield key, timed(load), self.state.grown()
+    @property
+    def _is_last_step(self) -> bool:
+        """Whether the run ends with this step. Comparing it finds any lasting difference, even in a short run."""
+        ctx = self.ctx
+        assert ctx is not None
+        first_step = 0 if ctx.resume is None else ctx.resume.step
+        return self.name == "training" and first_step + self._steps == ctx.total_steps and self._is_new_step
+
+    def _fail(self, error: Exception) -> None:
+        self.close()
+        self._set_back(f"A {self.name} loader failed: {for_user(str(error))}", is_reported=True)
+
+    def _give_up(self) -> None:
+        self.count = 0
+        self.is_auto = False
+        self.close()
 
     def _warn_of_difference(self, why: str) -> None:
         if self.ctx is not None and not self._has_warned:
@@ -143,8 +220,7 @@ class Loaders:
         self._setbacks = 1 if self._since_setback > RECENT_ITEMS else self._setbacks + 1
         self._since_setback = 0
         if self._setbacks == MAX_SETBACKS:
-            self.count = 0
-            self.is_auto = False
+            self._give_up()
             text = f"Worker {self.ctx.rank} continues without loaders. {why}"
             self.ctx.emit("warning", text=text)
         elif is_reported and self._setbacks == 1:
@@ -159,6 +235,7 @@ class Loaders:
                 self._adapt()
             self.begin_measurement()
         self._steps += 1
+        self._is_new_step = True
 
     def _adapt(self) -> None:
         ctx = self.ctx
@@ -181,6 +258,7 @@ class Loaders:
             ctx.emit("warning", text=text, once=True)
         else:
             self.count = needed
+            self._starts = 0
             self.close()
             ctx.emit("loaders", dataset=self.name, count=needed)
 
