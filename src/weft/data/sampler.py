@@ -16,7 +16,7 @@ import numpy.typing as npt
 
 from weft.data.partition import Indices, Partitioner, Shuffle, check_shards, position_in_group
 from weft.data.seeding import keyed
-from weft.errors import ConfigError
+from weft.errors import ConfigError, DataError
 
 
 class Draw(NamedTuple):
@@ -148,6 +148,16 @@ class Sampler(ResumableSampler):
         else:
             self._drawn += len(global_batch)
         return draw
+
+    def resize(self, num_examples: int) -> None:
+        """Change the number of examples before an epoch begins. Raise DataError if the ranks own fixed shards."""
+        if num_examples != self.num_examples and (self._owner is not None or not num_examples):
+            raise DataError(
+                f"set_epoch changed the length of the training set from {self.num_examples} to {num_examples}, but it "
+                "must not be empty, and a fixed partition or federated clients need the same examples in every epoch. "
+                "Keep the length constant."
+            )
+        self.num_examples = num_examples
 
     def companion(self, index: int) -> int:
         """Return the index of a second example, which is used to pad a batch that contains only example ``index``.

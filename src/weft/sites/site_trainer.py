@@ -19,6 +19,7 @@ from weft.engine.preflight.data_samples import samples_of
 from weft.engine.preflight.trial import preflight
 from weft.engine.training.batches import BatchLoader, count_examples
 from weft.engine.training.exchange import trainable
+from weft.engine.training.loading.epochs import Epochs
 from weft.engine.training.loading.keyed_batches import PrivateBatchLoader
 from weft.engine.training.model_state import first_names
 from weft.engine.training.optimizers.combined_optimizer import build_optimizer
@@ -80,6 +81,8 @@ class SiteTrainer:
         self.agreement = self._compare_encodings(data)
         self.withheld = self._withheld_tensors(running)
         self.batches = (PrivateBatchLoader if pattern.privacy else BatchLoader)(train, task, device, facts.casting)
+        self._epoch_warnings: list[str] = []
+        self.epochs = Epochs(train, task, offer.seed, self._epoch_warnings.append, bool(pattern.privacy))
         self.test_batches = BatchLoader(test, task, device, facts.casting)
         self.examples, self.first = len(train), 0
         self.steps = pattern.steps_of(self.examples, offer.batch)
@@ -197,6 +200,7 @@ class SiteTrainer:
         """Yield what the site's operator should know about this run."""
         yield from self.facts.warnings
         yield from self.agreement.warnings()
+        yield from self._epoch_warnings
         if None in self.schemas and self.pattern.privacy:
             yield INFERRED_TYPES
         if self.file.budget is not None and self.metrics.inputs:
@@ -229,6 +233,7 @@ class SiteTrainer:
         if unsent is not None and residuals:
             unsent.load([{str(number): safetensors.torch.load(residuals)}], [number])
         self.first = request.first_example
+        self.epochs.move_to(request.round)
         client = Client(number, self.first + np.arange(self.examples), self.training, self.upload)
         own = options_of(self.training.optimizer)
         options = [_merged(mine, theirs) for mine, theirs in zip(own, request.options, strict=True)]

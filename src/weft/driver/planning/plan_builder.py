@@ -94,7 +94,7 @@ def make_plan(
 def describe_loaders(config: Config, facts: Facts) -> str:
     loading = facts.loading
     if loading.why_in_worker:
-        return f"0 ({loading.why_in_worker}{', which is saved' if loading.saves_state else ''})"
+        return f"0 ({loading.why_in_worker}{', which is saved' if loading.saves_state and not loading.unsaved else ''})"
     return f"up to {config.loaders} per worker (as requested)"
 
 

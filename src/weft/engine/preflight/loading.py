@@ -32,17 +32,20 @@ from weft.utils.run_origin import Sample
 from weft.utils.tracebacks import one_line
 
 PROBE_EXAMPLES = 4
+MAX_REWRITTEN_BYTES = 1 << 27  # of all workers together, because each receives the others' for a checkpoint
 STREAM_CHUNKS = 4
 
 
 @preserve_cpu_rng()
 def probe_loading(task: Task, data: Data, pattern: Pattern, config: Config) -> LoadingFacts:
-    if pattern.workload.num_clients is not None:
+    if pattern.workload.has_private_data:
         return LoadingFacts()
     try:
         found = probe_batches(task, data, config, can_save=pattern.capabilities.workers_run_optimizer)
     except Exception as error:  # the task need not accept batches that the run never produces
         found = {"why_in_worker": f"a trial batch could not be compared: {one_line(error)}"}
+    if pattern.workload.num_clients is not None:  # clients have no loaders, and are seeded by round
+        return LoadingFacts(**{name: found[name] for name in found.keys() & {"saves_state", "counters", "unsaved"}})
     if data.first is not None:
         found |= probe_stream(task, name_of(data.train), config)
     if LOADERS.missing:
@@ -81,6 +84,8 @@ def probe_batches(task: Task, data: Data, config: Config, can_save: bool) -> dic
                 f"Checkpoints do not hold the state that loading keeps in {owner}, so a resumed run may see other "
                 "examples. Sample with the global generator of torch, NumPy or Python instead."
             )
+    if state.rewrites is not None and can_save and not saved:
+        found["saves_state"] = 0 < state.rewrites.max_bytes * config.workers <= MAX_REWRITTEN_BYTES
 
     # Find where the global generators are used.
     seedings = [seeding_of(collator, indices, has_state) for collator, indices in trials]

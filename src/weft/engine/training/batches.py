@@ -15,6 +15,7 @@ from weft.data.partition import Indices, Partitioner
 from weft.data.shards import Reader
 from weft.engine.facts import Casting
 from weft.engine.training.batch_placement import BatchPlacer, item_name, tensors_in
+from weft.engine.training.fingerprints import shallow_fingerprint
 from weft.errors import TaskError, WeftError
 from weft.task import Task
 
@@ -66,16 +67,21 @@ class BatchLoader(BatchCollator):
         super().__init__(dataset, task)
         self.place = BatchPlacer(device, casting)
         self.tensors: list[Tensor] | None = None
+        self._cast: list[tuple[Tensor, Any]] = []  # the originals of those that are copies, with their fingerprints
         if type(dataset) is TensorDataset and task.collate is None:
             # Plain indexing equals default_collate here and saves about 100 us. On a CPU, cast the data once up front.
             place = self.place.tensor if device.type == "cpu" else lambda t, name: t
             self.tensors = [place(t, item_name(k)) for k, t in enumerate(dataset.tensors)]
+            self._sources = dataset.tensors
+            self._cast = [(t, shallow_fingerprint(t)) for t, own in zip(dataset.tensors, self.tensors) if t is not own]
         self.newest: Indices | None = None  # the indices of the latest batch
         self.epoch = 0  # for subclasses that key the random numbers
 
     def __call__(self, indices: Indices, loaded: Any = None) -> Any:
         """Return the batch on the device. ``loaded`` is the result of ``load(indices)``, if it is known."""
         self.newest = indices
+        if self.tensors is not None and self._is_outdated():
+            self.tensors = None
         if self.tensors is None:
             return self.place(self.load(indices) if loaded is None else loaded, len(indices))
         index = torch.from_numpy(indices)
@@ -86,6 +92,11 @@ class BatchLoader(BatchCollator):
         for tensor in batch:
             setattr(tensor, EXAMPLE_COUNT_ATTR, tag)
         return batch
+
+    def _is_outdated(self) -> bool:
+        """Return True if training has replaced the dataset's tensors, or has written to one that was cast."""
+        is_replaced = self.dataset.tensors is not self._sources
+        return is_replaced or any(shallow_fingerprint(tensor) != known for tensor, known in self._cast)
 
     def of(self, examples: list[Any], indices: Indices | None = None) -> Any:
         """Return the batch of examples from a stream. ``indices`` are their positions in it."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, Protocol, cast
 
 import numpy as np
 import psutil
@@ -23,6 +23,7 @@ from weft.data.shard_sampler import ShardSampler
 from weft.data.shards import Index, Reader, Shards
 from weft.engine.context import Context
 from weft.engine.training.batches import SPARE_BATCH_SIZE, BatchLoader, count_examples, groups_of
+from weft.engine.training.loading.epochs import Epochs
 from weft.engine.training.loading.keyed_batches import make_batch_loader
 from weft.engine.training.loading.loaders import Loaders
 from weft.engine.training.loading.stream_feed import DividedStreamFeed, StreamFeed
@@ -90,20 +91,63 @@ class IndexedFeed:
     ``split`` divides a local batch into the micro-batches that the worker will ask for, which ``loaders`` prepare.
     """
 
-    def __init__(self, sampler: Sampler | ShardSampler, batches: BatchLoader, loaders: Loaders, split: Split) -> None:
+    def __init__(
+        self,
+        ctx: Context,
+        sampler: Sampler | ShardSampler,
+        batches: BatchLoader,
+        loaders: Loaders,
+        split: Split,
+        epochs: Epochs,
+    ) -> None:
+        self.ctx = ctx
+        self.epochs = epochs
         self.sampler = sampler
         self.batches = batches
         self.loaders = loaders
         self.split = split
         self.missing = batches.missing
         self.companion = sampler.companion
-        self.state_dict = sampler.state_dict
-        self.load_state_dict = sampler.load_state_dict
+        self._first_size = sampler.num_examples
+        self._epoch = -1  # of the latest call to ``begin_epoch``
         self._expected: list[Indices] = []  # the micro-batches of this step that are still to come
         self._number = 0  # of the first of them, counted over all steps
         self._has_loaders = loaders.is_possible and batches.tensors is None
 
+    def begin_epoch(self, epoch: int) -> None:
+        """Call the dataset's ``set_epoch``, if it has one and is in another epoch."""
+        if not self.epochs.targets:
+            return
+        self.epochs.move_to(epoch)
+        if epoch == self._epoch:
+            return
+        self._epoch = epoch
+        self.loaders.accept_changes()  # loaders never call set_epoch, which may write to shared memory or files
+        size = len(self.batches.dataset)
+        cast(Sampler, self.sampler).resize(size)
+        if size != self._first_size and self.ctx.config.steps is None:
+            report_once(
+                self.ctx,
+                f"set_epoch changes the length of the training set, but the run's {self.ctx.total_steps} steps were "
+                f"computed from its first length, {self._first_size}. Use --steps to choose their number.",
+            )
+
+    def state_dict(self) -> dict[str, Any]:
+        return self.sampler.state_dict() | {"num_examples": self._first_size}  # which identifies the data
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        if self.epochs.targets and state.get("num_examples") == self._first_size:
+            latest_epoch = state["epoch"] if state.get("segments") else state["epoch"] - 1
+            if latest_epoch >= 0:
+                self.begin_epoch(latest_epoch)
+            else:
+                self._epoch = -1
+                cast(Sampler, self.sampler).resize(self._first_size)
+            state = {**state, "num_examples": self.sampler.num_examples}
+        self.sampler.load_state_dict(state)
+
     def next(self) -> Draw:
+        self.begin_epoch(self.sampler.epoch)
         draw = self.sampler.next()
         self.batches.epoch = draw.epoch
         if self._has_loaders:
@@ -132,6 +176,8 @@ class IndexedFeed:
             for number, indices in enumerate(self._expected, self._number):
                 if is_own(number):
                     yield self._request(indices)
+            if self.epochs.targets and self.sampler.epoch != self._epoch:
+                return
             draw = self.sampler.next()
             self.batches.epoch = draw.epoch
             self._expect(draw)
@@ -198,12 +244,20 @@ def read_validation_stream(dataset: Any, seed: int) -> Any:
     return examples
 
 
-def make_feed(train: Any, ctx: Context, relabeled: Any = None, split: Split | None = None) -> Feed:
+def epochs_of(dataset: Any, ctx: Context) -> Epochs:
+    is_private = ctx.pattern.workload.has_private_data
+    return Epochs(dataset, ctx.task, ctx.config.seed, partial(report_once, ctx), is_private)
+
+
+def make_feed(
+    train: Any, ctx: Context, relabeled: Any = None, split: Split | None = None, epochs: Epochs | None = None
+) -> Feed:
     """Create this rank's training feed.
 
     Args:
         relabeled: The dataset to load the examples from instead of ``train``, for a label-flipping attacker.
         split: Divides a local batch into its micro-batches. Without it, the feed starts no loaders.
+        epochs: The ``Epochs`` of another feed that reads the same map-style dataset.
     """
     config = ctx.config
     index = ctx.facts.indexes.get("training")
@@ -227,4 +281,6 @@ def make_feed(train: Any, ctx: Context, relabeled: Any = None, split: Split | No
         partitioner = parse_partitioner(config.partition) if workload.num_clients is None else Random()
         sampler = Sampler(len(train), *where, config.seed, partitioner, *groups_of(train, ctx.task, partitioner))
     loaders = Loaders(ctx if split else None, train=dataset, collate=ctx.task.collate)
-    return IndexedFeed(sampler, batches, loaders, split or (lambda indices: [indices]))
+    return IndexedFeed(
+        ctx, sampler, batches, loaders, split or (lambda indices: [indices]), epochs or epochs_of(dataset, ctx)
+    )

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import copyreg
 import hashlib
+import io
+import pickle
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from multiprocessing.sharedctypes import Synchronized
-from types import MethodType
+from types import MethodType, ModuleType
 from typing import Any
 
 import numpy as np
@@ -15,7 +17,7 @@ import torch
 from torch import Tensor, nn
 
 from weft.comm.collectives import as_bytes
-from weft.engine.training.object_parts import COLLECTIONS, PLAIN
+from weft.engine.training.object_parts import COLLECTIONS, PLAIN, children_of
 from weft.utils.run_origin import Sample
 
 LARGE = 1 << 24  # bytes; larger tensors and arrays may fill the memory or be memory-mapped
@@ -134,6 +136,56 @@ def shallow_fingerprint(value: Any) -> Any:
     elif isinstance(value, COLLECTIONS):
         detail = len(value)
     return id(value), detail
+
+
+def is_flat(value: Any) -> bool:
+    """Return True for a dict, list or set of immutable scalars."""
+    if not isinstance(value, dict | list | set):
+        return False
+    kinds = set(map(type, value.values() if isinstance(value, dict) else value))
+    return all(issubclass(kind, (*PLAIN, np.generic)) for kind in kinds)
+
+
+class Contents:
+    """A record of all that ``value`` contains, which shows whether it is modified in place within this process."""
+
+    def __init__(self, value: Any) -> None:
+        self.value = value
+        self.is_copy = is_flat(value)  # comparing with a copy is ten times faster
+        self._record = value.copy() if self.is_copy else _ContentPickler.digest(value)
+
+    def has_changed(self) -> bool:
+        if not self.is_copy:
+            return bool(_ContentPickler.digest(self.value) != self._record)
+        try:
+            return bool(self.value != self._record)
+        except (ValueError, RuntimeError):  # an array or a tensor has replaced a scalar
+            return True
+
+
+class _ContentPickler(pickle.Pickler):
+    """Reads nested containers at the speed of C, and runs none of their items' code. Its output cannot be loaded."""
+
+    @classmethod
+    def digest(cls, value: Any) -> int | None:
+        file = io.BytesIO()
+        try:
+            cls(file, protocol=5).dump(value)
+        except (RuntimeError, TypeError, ValueError):  # it is nested too deeply, or holds an unusual tensor
+            return None
+        return zlib.crc32(file.getbuffer())
+
+    def reducer_override(self, value: Any) -> Any:
+        if value is list:
+            return NotImplemented
+        parts: Any = [id(value)]
+        if isinstance(value, Tensor | np.ndarray | np.generic):
+            parts = [fingerprint(value, quick=True, default=id)]
+        elif isinstance(value, COLLECTIONS):
+            parts = value.items() if isinstance(value, dict) else value
+        elif not (callable(value) or hasattr(type(value), "__len__") or isinstance(value, ModuleType)):
+            parts = children_of(value).items()  # a record, unlike a model or a dataset
+        return list, (), None, iter(parts)
 
 
 def sample_of(example: Any) -> Sample:

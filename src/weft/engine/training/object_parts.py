@@ -54,6 +54,23 @@ def set_child(holder: Any, key: Any, part: Any) -> None:
         object.__setattr__(holder, key, part)
 
 
+def assign(holder: Any, key: Any, part: Any) -> None:
+    """Replace a child of any holder, including a class. Do nothing if it is immutable or has no keys, like a set."""
+    if isinstance(holder, type):
+        setattr(holder, key, part)
+    elif isinstance(holder, list | deque):
+        holder[key] = part
+    elif isinstance(holder, partial):
+        if key in holder.keywords:
+            holder.keywords[key] = part
+    elif isinstance(holder, FunctionType) and key.startswith("argument "):
+        defaults = list(holder.__defaults__ or ())
+        defaults[int(key.split()[1])] = part
+        holder.__defaults__ = tuple(defaults)
+    elif holder is not None and not isinstance(holder, SEQUENCES):
+        set_child(holder, key, part)
+
+
 def remove_child(holder: Any, key: Any) -> None:
     own = holder if isinstance(holder, dict) else getattr(holder, "__dict__", {})
     own.pop(key, None)

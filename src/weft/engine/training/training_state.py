@@ -91,7 +91,7 @@ class TrainingState:
         self.data.seek(resume.meta, state.get("stream"))
         if "datasets" in state:
             saved = state["datasets"]
-            own = saved[self.data.local_batch % len(saved)]
+            own = saved[rng_streams(worker.ctx, worker.ctx.world)[worker.ctx.rank] % len(saved)]
             if resume.is_task_changed:
                 own = self._without_changed_settings(own, state.get("initial_datasets", {}))
             self.datasets.load_state_dict(own)

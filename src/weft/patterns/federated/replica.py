@@ -26,6 +26,7 @@ from weft.data.partition import Indices
 from weft.engine.context import Context
 from weft.engine.training.byzantine import LABEL_FLIP, ByzantineWorkers
 from weft.engine.training.client_data import clients_of, validation_indices
+from weft.engine.training.data_feed import IndexedFeed
 from weft.engine.training.forward_backward import Precision
 from weft.engine.training.optimizers.optimizer_state import options_of
 from weft.engine.training.replica import Replica
@@ -229,6 +230,8 @@ class FederatedReplica(Replica):
         started_at = time.perf_counter()
         selection = self.selection
         self.report.record_rates(self.training.optimizer)  # the clients' rate, which the task's scheduler controls
+
+        cast(IndexedFeed, self.data.feed).begin_epoch(self.step)  # clients have no common epoch, so the round serves
 
         # Sample the clients, and charge the privacy budget before they train.
         selected = selection.start_round(self.step, options_of(self.training.optimizer))

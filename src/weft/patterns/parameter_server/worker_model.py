@@ -16,6 +16,7 @@ from weft.engine.context import Context
 from weft.engine.training.attributes.extra_state import load_extra_state, place_extra_state
 from weft.engine.training.data_feed import Feed, Split, make_feed
 from weft.engine.training.forward_backward import ForwardBackward, Precision
+from weft.engine.training.loading.epochs import Epochs
 from weft.engine.training.replica import Replica
 from weft.engine.training.rng_state import seed_everything
 from weft.engine.training.witness import record_witness, verify_witness
@@ -36,6 +37,7 @@ class LocalBatchFeeds:
         self.begin = ctx.resume.step if ctx.resume else 0
         self._feeds: dict[int, Feed] = {}
         self._next: dict[int, int] = {}  # the next global batch of each feed
+        self._epochs: Epochs | None = None  # shared, because all feeds read the same map-style dataset
         self._first: dict[str, Any] = {}  # the initial state of all feeds
         if ctx.elastic.is_joiner and ctx.resume is not None and isinstance(train, IterableDataset):
             raise Incompatible(
@@ -64,7 +66,8 @@ class LocalBatchFeeds:
             seed_everything(key_int(self.ctx.config.seed, "data"))
             train, _ = self.ctx.task.data()
         split = self.split if share == self.ctx.rank else None
-        feed = make_feed(train, dataclasses.replace(self.ctx, rank=share), split=split)
+        feed = make_feed(train, dataclasses.replace(self.ctx, rank=share), split=split, epochs=self._epochs)
+        self._epochs = getattr(feed, "epochs", None)
         if self.ctx.resume is not None:
             feed.load_state_dict(self.ctx.resume.meta["sampler"])
             self._load_stream(feed)

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from weft.engine.training.attributes.snapshots import NO_STATE, SAVED, STATE_DICT, UNSEEN, Snapshot
+from weft.engine.training.fingerprints import fingerprint
 from weft.engine.training.object_parts import (
     CONTAINERS,
     PLAIN,
@@ -124,6 +125,8 @@ class ChangeCodec:
                 device = value.device
             return saved.to(device) if more[0] else saved
         if kind == "array":
+            if isinstance(value, np.ndarray) and fingerprint(value) == fingerprint(saved.numpy()):
+                return value  # a dataset shares it, and has restored it
             return saved.numpy()[()] if more[0] else saved.numpy()
         if kind == "parts":
             return self._apply_to_parts(value, saved, *more)

@@ -7,23 +7,33 @@ every step, because it only samples large containers.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Container, Hashable, Iterator, Mapping
+import random
+import threading
+from collections.abc import Container, Hashable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from functools import cache
-from types import CodeType, FunctionType, MethodType, NoneType
-from typing import Any
+from types import BuiltinMethodType, FunctionType, MethodType, NoneType
+from typing import Any, cast
 
+import numpy as np
 from torch import nn
 from torch.utils.data import Dataset, IterableDataset
 
 from weft.data.shards import Reader, Shards
+from weft.engine.training.batches import BatchCollator
 from weft.engine.training.fingerprints import shallow_fingerprint
-from weft.engine.training.object_parts import has_state_dict, set_child
-from weft.engine.training.rng_state import GENERATORS, generator_state, set_generator_state
+from weft.engine.training.loading.reach import named_globals, names_in
+from weft.engine.training.loading.rewrites import Rewrites
+from weft.engine.training.object_parts import assign, has_state_dict
+from weft.engine.training.rng_state import GENERATORS, generator_state, preserve_cpu_rng, set_generator_state
 from weft.engine.training.traversal import ATOMS, DATASET_LIMITS, Child, Node, Traversal, children, is_opaque
 from weft.task import Task
 from weft.utils.tracebacks import is_library
 
 MAX_VALUES = 1000  # the search stops after this many
+MAX_TRIAL_EXAMPLES = 16
+GLOBAL_GENERATOR = cast(Any, random.random).__self__  # which Weft seeds
+REWRITTEN = "rewritten"  # the key in a saved state for the values that training has changed
 
 
 class DatasetState:
@@ -31,6 +41,8 @@ class DatasetState:
 
     def __init__(self, **sources: Any) -> None:
         self.sources = sources
+        self.task: Task | None = None
+        self.rewrites: Rewrites | None = None
         self._baseline: dict[str, Any] = {}
 
     @classmethod
@@ -38,15 +50,22 @@ class DatasetState:
         """Track what a task's batches are built from, apart from a training stream, which its feed saves."""
         if isinstance(train, IterableDataset):
             train = None
-        return cls(train=train, validation=test, collate=task.collate)
+        state = cls(train=train, validation=test, collate=task.collate)
+        state.task = task
+        state.rewrites = Rewrites(task, state.sources, state.references())
+        return state
 
     def references(self) -> dict[str, Node]:
         """Search breadth first, so that the limit leaves out the internals of libraries."""
-        found = {}
+        found: dict[str, Node] = {}
         traversal = Traversal(self.sources, DATASET_LIMITS, identity=_identity)
         for node in traversal:
-            found[node.path] = node
-            if len(found) == MAX_VALUES:
+            # Several keys may give the same path. The last value keeps it, as in older checkpoints.
+            path = node.path
+            if path in found and (found[path].holder is not node.holder or found[path].keys != node.keys):
+                found[f"{path}#{sum(each.startswith(f'{path}#') for each in found)}"] = found[path]
+            found[path] = node
+            if len(found) >= MAX_VALUES:
                 break
             if not isinstance(node.value, (*ATOMS, *GENERATORS)):
                 traversal.enter(node, references_of(node.value))
@@ -64,8 +83,9 @@ class DatasetState:
         """Return the paths of the user's dicts and sets whose size has changed, such as a vocabulary or a cache."""
         paths = []
         for path, (holder, _, value) in self._kept.items():
-            if isinstance(value, dict | set) and self._has_changed(path, value):
-                if not is_library(getattr(inspect.getmodule(type(holder)), "__file__", "")):
+            if isinstance(value, dict | set) and self._has_changed(path, value) and not _is_from_library(holder):
+                items = value.values() if isinstance(value, dict) else value
+                if not all(hasattr(type(item), "close") for item in items):  # each loader should open its own handles
                     paths.append(path)
         return paths
 
@@ -78,27 +98,72 @@ class DatasetState:
         Another number may describe something that is not saved, such as which file is in memory.
         """
         state: dict[str, Any] = {}
-        for path, (_, _, value) in self.references().items():
+        nodes = self.references()
+        for path, (_, _, value) in nodes.items():
             if isinstance(value, GENERATORS):
-                state[path] = generator_state(value)
-            elif has_state_dict(value) and not isinstance(value, nn.Module | type):
-                state[path] = value.state_dict()
+                with suppress(NotImplementedError):  # the operating system's generator has no state
+                    state[path] = generator_state(value)
+            elif _is_stateful(value):
+                try:
+                    state[path] = value.state_dict()
+                except Exception:  # the parts of a Hugging Face stream have no state until it is read
+                    if not _is_from_library(value):
+                        raise
             elif isinstance(value, int | float) and path in counters:
                 state[path] = value
+        if self.rewrites is not None and (rewritten := self.rewrites.state_dict(nodes)):
+            state[REWRITTEN] = rewritten
         return state
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        for path, (holder, keys, value) in self.references().items():
+        """Restore the values that still exist, and are of the same kind as the saved ones."""
+        state = dict(state)
+        rewritten = state.pop(REWRITTEN, None)
+        if rewritten and self.rewrites is not None:
+            self.rewrites.load_state_dict(rewritten, self.references())
+        existing = self.references()
+        for path, (holder, keys, value) in self._create(state).items():
             if path not in state:
                 continue
+            saved = state[path]
             if isinstance(value, GENERATORS):
-                set_generator_state(value, state[path])
-            elif has_state_dict(value):
-                value.load_state_dict(state[path])
-            elif isinstance(holder, type):
-                setattr(holder, keys[-1], state[path])
-            elif not isinstance(holder, tuple):
-                set_child(holder, keys[-1], state[path])
+                if isinstance(saved, str):
+                    set_generator_state(value, saved)
+            elif _is_stateful(value):
+                try:
+                    value.load_state_dict(saved)
+                except Exception:
+                    if not (keys[1:] and _is_from_library(value) and _is_from_library(holder)):
+                        raise  # but a library's object restores its own parts
+            elif isinstance(saved, int | float) and isinstance(value, int | float | NoneType):
+                if path in existing or not _is_from_library(holder):  # a new connection keeps its own counters
+                    assign(holder, keys[-1], saved)
+
+    def _create(self, paths: Iterable[str]) -> dict[str, Node]:
+        """Load a few examples until ``paths`` exist, since a generator may be created on first use. Return all."""
+        nodes = self.references()
+        if self.task is None:
+            return nodes
+        for name, owners in (("train", ("train", "collate")), ("validation", ("validation", "collate"))):
+            dataset = self.sources[name]
+            if dataset is None:
+                continue
+            for index in np.linspace(0, len(dataset) - 1, MAX_TRIAL_EXAMPLES, dtype=np.int64):
+                missing = [path for path in paths if path not in nodes or nodes[path].value is None]
+                if not any(path.startswith(owners) for path in missing):
+                    break
+                with preserve_cpu_rng(), suppress(Exception):  # the task need not accept this batch
+                    BatchCollator(dataset, self.task).load(index[None])
+                nodes = self.references()
+        return nodes
+
+
+def _is_stateful(value: Any) -> bool:
+    return has_state_dict(value) and not isinstance(value, nn.Module | type)
+
+
+def _is_from_library(value: Any) -> bool:
+    return is_library(getattr(inspect.getmodule(type(value)), "__file__", None) or "")
 
 
 def _identity(node: Node) -> Hashable:
@@ -122,6 +187,11 @@ def references_of(thing: Any) -> Iterator[Child]:
             for name in members_of(thing):
                 yield thing, name, vars(thing).get(name)
             yield None, "base", thing.__base__
+    elif isinstance(thing, BuiltinMethodType):
+        if isinstance(thing.__self__, GENERATORS) and thing.__self__ is not GLOBAL_GENERATOR:
+            yield None, "self", thing.__self__
+    elif isinstance(thing, threading.local):
+        yield from children(thing)
     elif isinstance(thing, Reader):
         yield thing, "shards", thing.shards
         yield None, "class", type(thing)
@@ -141,11 +211,7 @@ def function_variables(function: FunctionType) -> Iterator[Child]:
             yield from task_attributes(value, function)
         else:
             yield holder, key, value
-    if not is_library(function.__code__.co_filename):
-        variables = function.__globals__
-        for name in names_in(function.__code__):
-            if name in variables:
-                yield variables, name, variables[name]
+    yield from named_globals(function)
 
 
 def task_attributes(task: Task, function: FunctionType) -> Iterator[Child]:
@@ -169,9 +235,3 @@ def members_of(kind: type) -> list[str]:
         if name != "__init__" and (is_users or isinstance(member, (*GENERATORS, int, float, NoneType))):
             names.append(name)
     return names
-
-
-@cache
-def names_in(code: CodeType) -> tuple[str, ...]:
-    nested = (name for each in code.co_consts if isinstance(each, CodeType) for name in names_in(each))
-    return (*code.co_names, *nested)

@@ -18,9 +18,12 @@ from torch.utils.data import IterableDataset
 
 from weft.engine.context import Context
 from weft.engine.pattern import why_no_loaders
+from weft.engine.training.fingerprints import Contents
 from weft.engine.training.loading.comparison import BatchComparison
 from weft.engine.training.loading.dataset_state import DatasetState
+from weft.engine.training.loading.lazy_handles import LazyHandles
 from weft.engine.training.loading.loader_process import AHEAD, LoaderFailed, LoaderProcess
+from weft.engine.training.loading.rewrites import watch
 from weft.machine.linux import uncontended_time
 from weft.machine.resource_limits import memory_left
 from weft.utils.tracebacks import for_user
@@ -76,8 +79,11 @@ class Loaders:
         self.lanes = math.inf  # more loaders would have nothing to do
         self.processes: list[LoaderProcess] = []
         self._comparison = None  # a stream cannot load the same item twice
-        if ctx is not None and not isinstance(sources.get("train"), IterableDataset):
+        self._handles = None
+        self._contents: dict[str, Contents] = {}
+        if ctx is not None and self.is_possible and not isinstance(sources.get("train"), IterableDataset):
             self._comparison = BatchComparison(ctx.verifier, name, self.state)
+            self._handles = LazyHandles(self.state)
         self._starts = 0  # with the current count
         self._is_new_step = False
         self._has_warned = False
@@ -121,7 +127,7 @@ class Loaders:
         if not self.processes:
             processes = self._start(lane, key, load, upcoming)
             is_compared = comparison is not None
-        elif changed := self.state.changed():
+        elif changed := self._changed():
             if comparison is None:
                 self._warn_of_difference(f"training changed {changed[0]} after a loader had read the stream ahead")
             self._set_back(f"Training keeps changing {changed[0]}, so loaders cannot read ahead.")
@@ -152,7 +158,7 @@ class Loaders:
         if own is None:
             return results[0]
         if comparison.accepts([batch for batch, _, _ in results], own[0], load, is_suspect):
-            self.state.remember()  # the worker's load may have filled a cache
+            self._remember()  # the worker's load may have filled a cache
         else:
             self._give_up()  # new loaders would miss the next change too
         return own
@@ -164,7 +170,7 @@ class Loaders:
         so it becomes rarer as the same loaders are started again, as for each evaluation.
         """
         assert self.ctx is not None
-        self.state.remember()
+        self._remember()
         self._starts += 1
         count = int(min(self.count, self.lanes))
         timeout_s = max(1.0, self.ctx.config.deadline_s / 3)  # before the launcher restarts the run
@@ -178,8 +184,20 @@ class Loaders:
             self.processes.append(LoaderProcess(partial(self._produce, extra, upcoming, number, count), timeout_s))
         return list(self.processes) if first else [self.processes[lane % count]]
 
+    def _remember(self) -> None:
+        assert self.ctx is not None
+        self.state.remember()
+        if self._comparison is not None and self.name == "training":  # validation loaders end with their evaluation
+            self._contents = watch(self.state.references(), self.ctx.task)
+
+    def _changed(self) -> list[str]:
+        return self.state.changed() or [path for path, each in self._contents.items() if each.has_changed()]
+
     def _produce(self, extra: list[Request], upcoming: Upcoming, number: int, count: int) -> Iterator[Any]:
         """Yield the ``extra`` items, and then those of loader ``number`` of ``count``."""
+        if self._handles is not None:
+            self._handles.reset()
+            self.state.remember()
         for key, load in chain(extra, upcoming(lambda lane: lane % count == number)):
             yield key, timed(load), self.state.grown()
 
@@ -266,6 +284,12 @@ class Loaders:
         self._measured_from = time.perf_counter()
         self._items = 0
         self._load_s = self._cpu_s = self._waited_s = 0.0
+
+    def accept_changes(self) -> None:
+        """Start again from the dataset's current state, after Weft itself has changed it."""
+        self.close()
+        if self.is_auto:
+            self.state.remember()
 
     def close(self) -> None:
         """End the loader processes. The next ``take`` starts new ones."""
