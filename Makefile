@@ -71,7 +71,9 @@ test-latest test-oldest: test-%:
 	.venv-$*/bin/python -I -m pip install -c .venv-$*/pins.txt "$$(echo .venv-$*/dist/weft-*.whl)[$(BOUNDED_EXTRAS)]"
 	env -u PYTHONPATH .venv-$*/bin/python -m tests.versions.check extras
 
+# Without TESTS, this first draws new cases of the generated test from a fresh seed.
 soak: install
+	$(if $(TESTS),,$(BIN)/python -m tests.generated --cases 100 --jobs 2)
 	$(PYTEST) --tier soak $(TESTS)
 
 # Record the durations of new cases, or of all cases in TESTS. pytest exits with 5 if there are none.

@@ -1,0 +1,119 @@
+"""The list of histories: what happens to a run between its first and its last step."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import Any
+
+from tests.generated.entries import Entry, Setting
+from tests.generated.layouts import PATTERNS
+from tests.generated.runs import Run, Setup
+
+from weft.finished_run.checkpoint_pruning import prune_run
+from weft.testing import kill
+
+
+def undisturbed(run: Run, step: int) -> None:
+    run.start()
+
+
+def killed(run: Run, step: int) -> None:
+    run.start(faults=[kill(rank=run.setup.workers - 1, step=step + 1)], restarts=1, save_every=step)
+    assert run.event_kinds & {"failed", "left"}, "No worker was killed."
+
+
+def stopped(run: Run, step: int) -> None:
+    run.start(stop_at=step)
+    run.resume()
+
+
+def extended(run: Run, step: int) -> None:
+    finished = run.start(steps=step, save_every=2, keep=1).model().state_dict()
+    run.resume()
+    run.assert_checkpoint(step, finished)
+
+
+def branched(run: Run, step: int) -> None:
+    run.start_from(run.sibling("parent").start(steps=2))
+    stopped(run, step)
+
+
+def pruned(run: Run, step: int) -> None:
+    run.start(stop_at=step, save_every=2)
+    notes = run.folder / "checkpoints" / "notes.txt"
+    notes.write_text("A user's own file.")
+    assert prune_run(str(run.folder), keep=1, dry_run=False, warn=run.warnings.append), "Nothing was pruned."
+    run.resume()
+    assert notes.exists(), "A user's own file was deleted."
+
+
+def copied(run: Run, step: int) -> None:
+    copy = run.folder.with_name("copy")
+    run.start(stop_at=step, checkpoint_copy=copy)
+    shutil.rmtree(run.folder)
+    run.folder = copy
+    run.resume()
+
+
+def exported(run: Run, step: int) -> None:
+    run.start()
+    run.reload()
+
+
+@dataclass(frozen=True, eq=False, repr=False)
+class History(Entry):
+    """A history.
+
+    Args:
+        play: Trains the run to its end. Its second argument is the step after which the event happens.
+        change: Returns the setup with which the run is resumed after that step.
+    """
+
+    play: Callable[[Run, int], None] = stopped
+    change: Callable[[Setup], Setup] = lambda setup: setup
+
+
+def resized(setup: Setup) -> Setup:
+    return replace(setup, workers=setup.pattern.resized(setup.workers))
+
+
+def with_other_options(setup: Setup) -> Setup:
+    return replace(setup, options={**setup.options, "lr": 0.02, "temperature": 2.0})
+
+
+def change_to(name: str, workers: int, **rules: Any) -> History:
+    """Return a change of pattern. It has the tags of the new pattern, so that the same limits apply."""
+    pattern = next(each for each in PATTERNS if each.name == name)
+    return History(
+        f"to_{name}",
+        change=lambda setup: replace(setup, pattern=pattern, workers=workers, microbatches=1),
+        tags=tuple(pattern.words),
+        never=(name, "federated"),  # a round of federated learning is no step of another pattern
+        **rules,
+    )
+
+
+HISTORIES = [
+    History("none", undisturbed),
+    History("kill", killed),
+    History("stop", stopped),
+    History("resize", change=resized),
+    change_to("allreduce", workers=2),
+    change_to("sharded", workers=2),
+    change_to("pipeline", workers=2),
+    History("change_options", change=with_other_options),
+    History("extend", extended),
+    History("branch", branched),
+    History("prune", pruned),
+    History("copy", copied),
+    History("export", exported),
+]
+
+#: When the event of a history happens. Without a chain, the first epoch ends with step 8.
+MOMENTS = [
+    Setting("step4", 4),
+    Setting("step8", 8),
+    Setting("step10", 10),
+]

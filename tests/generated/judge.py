@@ -1,0 +1,160 @@
+"""Plays a case, and judges it with every oracle that applies."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import tempfile
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+from unittest import mock
+
+from tests.generated import oracles
+from tests.generated.cases import BY_NAME, Case
+from tests.generated.data import write_files
+from tests.generated.models import STEPS
+from tests.generated.runs import Run, Setup, Weights
+
+import weft
+from weft.errors import DataError
+
+TALLY = BY_NAME["tally"]
+ALLREDUCE = BY_NAME["allreduce"]
+REJECTIONS = (weft.ConfigError, weft.TaskError, DataError)
+#: What every worker needs, besides the modules that entries name.
+IMPORTS = ("tests.generated.task", "tests.generated.layouts", "torch.distributed.fsdp", "torch.distributed.tensor")
+
+
+class Judge:
+    """Judges cases in ``folder``. It keeps the runs that several cases need."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.files = folder / "data"
+        self.files.mkdir()
+        write_files(self.files)
+        self._parents: dict[str, weft.RunResult] = {}
+        self._batches: dict[str, list[oracles.Batch]] = {}
+
+    def judge(self, case: Case, keep: bool = False) -> list[str]:
+        """Return the oracles that the case has passed, or ["rejected"]. Raise an exception if it fails."""
+        folder = Path(tempfile.mkdtemp(prefix="case-", dir=self.folder))
+        try:
+            return self._judge(case, folder)
+        except REJECTIONS as error:
+            if not any(re.search(text, error.message) for text in case.declared("rejected")):
+                raise
+            return ["rejected"]
+        finally:
+            if not keep:
+                shutil.rmtree(folder)
+
+    def _judge(self, case: Case, folder: Path) -> list[str]:
+        setup = self._setup(case)
+        later = case["history"].change(setup)
+        step = case["moment"].value
+        run = Run(folder / "run", setup, later, self._parent(setup))
+        case["history"].play(run, step)
+        weights = run.weights()
+
+        passed = []
+        is_exact = setup.pattern.is_exact and later.pattern.is_exact
+        if is_exact and setup.model is TALLY:
+            oracles.check_examples(oracles.read_tally(weights, run.first_weights()), setup)
+            passed.append("tally")
+        if is_exact and not setup.model.is_random:
+            batches = self._global_batches(setup, later, step, folder)
+            legs = [(setup.task(), batches[:step]), (later.task(), batches[step:])]
+            expected = oracles.train_plainly(legs, run.first_weights())
+            oracles.check_equal("a plain loop", weights, expected, oracles.EQUAL)
+            passed.append("plain loop")
+        is_disturbed = case["history"].name != "none" or setup.loaders != 0
+        if not passed or (is_disturbed and later == setup):
+            oracles.check_equal("the twin", weights, self._twin(run, step), tolerance=0.0)
+            passed.append("twin")
+
+        flagged = case.declared("flagged")
+        for warning in run.warnings:
+            assert any(re.search(text, warning) for text in flagged), f"Unexpected warning: {warning}"
+        return passed
+
+    def _setup(self, case: Case) -> Setup:
+        options = {"folder": str(self.files), "chain": " ".join(each.name for each in case.chain)}
+        if case["pattern"].needs_plain_sgd:
+            options["momentum"] = 0.0
+        return Setup(
+            model=case["model"],
+            source=case["source"],
+            options=options,
+            partition=case["partition"].value,
+            pattern=case["pattern"],
+            workers=case["workers"].value,
+            microbatches=case["accumulation"].value,
+            loaders=case["loaders"].value,
+        )
+
+    def _parent(self, setup: Setup) -> weft.RunResult | None:
+        model = setup.model
+        if model.has_parent and model.name not in self._parents:
+            plain = self._setup(Case.parse(f"{model.name},workers1"))
+            self._parents[model.name] = Run(self.folder / model.name, plain, plain).start()
+        return self._parents.get(model.name)
+
+    def _twin(self, run: Run, step: int) -> Weights:
+        """Train without loaders and disturbances. If the history changes the run, stop once more instead."""
+        twin = run.sibling("twin", loaders=0)
+        if run.later == run.setup:
+            twin.start()
+            return twin.weights()
+        twin.start(stop_at=step)
+        if step + 2 < STEPS:
+            twin.resume(stop_at=step + 2)
+        twin.resume()
+        return twin.weights()
+
+    def _global_batches(self, setup: Setup, later: Setup, step: int, folder: Path) -> list[oracles.Batch]:
+        """Return the batches for the plain loop.
+
+        Where Weft chooses the order of the examples, the tally model records it in the simplest run that must have the
+        same order. That record is first checked against a plain pass over the data.
+        """
+        if setup.source.is_repeatable and setup.partition != "shards":
+            return oracles.in_batches(oracles.read_plainly(setup, seed=0), setup.batch)
+
+        simple = replace(setup, model=TALLY, workers=1, microbatches=1, loaders=0)
+        if not setup.pattern.has_full_batches:
+            simple = replace(simple, pattern=ALLREDUCE)
+        simple_later = simple
+        if setup.source.depends_on_readers or setup.partition == "shards":
+            simple_later = replace(simple, workers=later.readers)
+            simple = replace(simple, workers=setup.readers)
+        if simple == simple_later:
+            step = 0
+
+        key = repr((simple, simple_later, step))
+        if key not in self._batches:
+            run = Run(folder / "order", simple, simple_later)
+            run.start(stop_at=step)
+            if step:
+                run.resume()
+            batches = oracles.read_tally(run.weights(), run.first_weights())
+            oracles.check_examples(batches, simple)
+            self._batches[key] = batches
+        return self._batches[key]
+
+
+@contextmanager
+def judging(folder: Path, cases: Iterable[Case]) -> Iterator[Judge]:
+    """Return a judge whose workers have imported what ``cases`` need, and split tiny models like large ones."""
+    with (
+        weft.warm(imports_of(cases)),
+        mock.patch("weft.driver.request.GRAIN_BYTES", 0),
+        mock.patch("weft.clusters.local.surroundings", dict),  # a library that sets a variable needs no new fork server
+    ):
+        yield Judge(folder)
+
+
+def imports_of(cases: Iterable[Case]) -> list[str]:
+    return sorted(set(IMPORTS).union(*(case.imports for case in cases)))

@@ -1,0 +1,123 @@
+"""The lists that make up a layout: pattern, workers, accumulation and loaders."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+from tests.generated.entries import Entry, Setting
+
+import weft
+
+
+@dataclass(frozen=True)
+class GradientMean(weft.CustomPattern):
+    """A user's version of data parallelism."""
+
+    def before_optimizer_step(self, worker: weft.Worker) -> None:
+        sums = {}
+        has_gradient = torch.zeros(len(worker.params), dtype=torch.float64)
+        for number, (name, parameter) in enumerate(worker.params.items()):
+            sums[name] = torch.zeros_like(parameter)
+            if parameter.grad is not None:
+                sums[name] += worker.num_examples * parameter.grad
+                has_gradient[number] = 1
+        total = torch.tensor(worker.num_examples, dtype=torch.float64)
+        worker.all_reduce([total, has_gradient, *sums.values()])
+        for number, (name, parameter) in enumerate(worker.params.items()):
+            parameter.grad = sums[name] / total if has_gradient[number] else None
+
+
+@dataclass(frozen=True, eq=False, repr=False)
+class Pattern(Entry):
+    """A pattern with its options.
+
+    Args:
+        accumulate: The option that sets the number of micro-batches.
+        readers: Maps the number of workers to the number of local batches.
+        resized: Maps the number of workers to the number after a resize.
+        is_exact: Whether it equals one process on the global batch.
+        needs_plain_sgd: Whether that holds only without momentum.
+        has_full_batches: Whether each step is an epoch.
+    """
+
+    pattern: str
+    options: Mapping[str, Any] = field(default_factory=dict)
+    accumulate: str = "accumulate"
+    readers: Callable[[int], int] = lambda workers: workers
+    resized: Callable[[int], int] = lambda workers: workers % 3 + 1
+    is_exact: bool = True
+    needs_plain_sgd: bool = False
+    has_full_batches: bool = False
+
+    def options_for(self, workers: int, microbatches: int) -> dict[str, Any]:
+        options = dict(self.options)
+        if self.pattern == "mesh":
+            options["data"] = self.readers(workers) // options.get("sharded", 1)
+        if microbatches > 1:
+            outer, _, inner = self.accumulate.partition(".")
+            options[outer] = {inner: microbatches} if inner else microbatches
+        return options
+
+    @property
+    def words(self) -> set[str]:
+        return super().words | {self.pattern}
+
+
+SEVERAL = {"only": {"workers": ("workers2", "workers3")}, "resized": lambda workers: 5 - workers}
+SPLIT = {**SEVERAL, "readers": lambda workers: 1}
+STAGES = {**SPLIT, "accumulate": "microbatches"}
+MESH = {"only": {"workers": ("workers2", "workers4")}, "resized": lambda workers: 6 - workers}
+HALVES = {**MESH, "readers": lambda workers: workers // 2}
+WITHIN = {"accumulate": "within.accumulate"}
+# Gossip continues without a killed peer, and promises only a similar accuracy (docs/faults.md).
+PEERS = {**SEVERAL, "never": ("kill",)}
+# docs/tensor.md: the plan states how much stays replicated, which is most of this tiny model.
+REPLICATED = {"adapter": "Splitting saves almost no memory"}
+ONE_PASS = {"never": ("accumulate3",)}  # they have no such option
+
+PATTERNS = [
+    Pattern("allreduce", "allreduce"),
+    Pattern("sharded", "sharded", **SEVERAL),
+    Pattern("tensor", "tensor", flagged=REPLICATED, **SPLIT),
+    Pattern("pipeline", "pipeline", **STAGES),
+    Pattern("zero_bubble", "pipeline", {"schedule": "interleaved-zb"}, **STAGES),
+    Pattern("mesh_tensor", "mesh", {"tensor": 2}, flagged=REPLICATED, **HALVES),
+    Pattern("mesh_pipeline", "mesh", {"pipeline": 2}, accumulate="microbatches", **HALVES),
+    Pattern("ps", "ps", flagged={"kill": r"Worker \d is gone"}),  # docs/parameter_server.md#failures
+    Pattern("localsgd_1", "localsgd", {"every": 1}, needs_plain_sgd=True, **WITHIN),
+    Pattern("diloco", "localsgd", {"every": 2, "outer": "diloco"}, is_exact=False, never=("tally",), **WITHIN),
+    Pattern("gossip_complete", "gossip", {"graph": "complete"}, needs_plain_sgd=True, **PEERS),
+    Pattern(
+        "federated",
+        "federated",
+        {"clients": 3, "local_steps": 1},
+        readers=lambda workers: 1,
+        needs_plain_sgd=True,
+        has_full_batches=True,
+        only=SEVERAL["only"],  # a single worker has no exchange at which it could be killed
+        rejected=dict.fromkeys(("stream", "shards"), "by index"),  # docs/federated.md#clients
+        **ONE_PASS,
+    ),
+    Pattern("custom", f"{__name__}:GradientMean", **ONE_PASS),
+]
+
+WORKERS = [
+    Setting("workers2", 2),
+    Setting("workers1", 1),
+    Setting("workers3", 3),
+    Setting("workers4", 4, only={"pattern": ("mesh",)}),
+]
+
+ACCUMULATION = [
+    Setting("accumulate1", 1),
+    Setting("accumulate3", 3),
+]
+
+LOADERS = [
+    Setting("loaders0", 0),
+    Setting("loaders2", 2),
+    Setting("loaders_auto", None),
+]

@@ -1,0 +1,378 @@
+"""The list of models. Each is a task without data, which computes its inputs and targets from the examples' IDs."""
+
+from __future__ import annotations
+
+import copy
+from dataclasses import dataclass
+from pathlib import Path
+
+import safetensors.torch
+import torch
+import torch.nn.functional as F
+from tests.generated.entries import Entry
+from torch import Tensor, nn
+
+import weft
+
+STEPS = 12  # the length of every run
+IDS = 3072  # all examples have smaller IDs
+WIDTH = 12  # two and three workers divide it
+DEPTH = 4
+VOCABULARY = 18
+LENGTH = 3
+
+
+def tokens_of(ids: Tensor) -> Tensor:
+    """Return the digits of each ID, so that no two examples have the same input."""
+    return torch.stack([ids // VOCABULARY**place % VOCABULARY for place in range(LENGTH)], dim=1)
+
+
+def initialized(model: nn.Module, seed: int = 0) -> nn.Module:
+    """Give ``model`` float64 weights that do not depend on how Weft seeds the global generators."""
+    generator = torch.Generator().manual_seed(seed)
+    model.double()
+    with torch.no_grad():
+        for parameter in model.parameters():
+            parameter.copy_(0.3 * torch.randn(parameter.shape, generator=generator, dtype=torch.float64))
+    return model.train()
+
+
+class Block(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.up = nn.Linear(WIDTH, 2 * WIDTH)
+        self.down = nn.Linear(2 * WIDTH, WIDTH)
+
+    def branch(self, x: Tensor) -> Tensor:
+        return self.down(self.up(x).tanh())
+
+    def forward(self, x: Tensor) -> Tensor:
+        return x + 0.5 * self.branch(x)
+
+
+class Net(nn.Module):
+    def __init__(self, block: type[Block] = Block) -> None:
+        super().__init__()
+        self.embedding = nn.Embedding(VOCABULARY, WIDTH)
+        self.layers = nn.ModuleList(block() for _ in range(DEPTH))
+        self.head = nn.Linear(WIDTH, VOCABULARY, bias=False)
+
+    def forward(self, tokens: Tensor) -> Tensor:
+        x = self.embedding(tokens)
+        for layer in self.layers:
+            x = layer(x)
+        return self.head(x)
+
+
+class Plain(weft.Task):
+    """The base of all models. A history may change ``lr`` and ``temperature`` when it resumes the run."""
+
+    def __init__(
+        self, folder: str, chain: str = "", momentum: float = 0.9, lr: float = 0.05, temperature: float = 1.0
+    ) -> None:
+        self.folder = folder
+        self.chain = chain
+        self.momentum = momentum
+        self.lr = lr
+        self.temperature = temperature
+
+    def build(self) -> nn.Module:
+        return Net()
+
+    def model(self) -> nn.Module:
+        return initialized(self.build())
+
+    def logits(self, model: nn.Module, tokens: Tensor) -> Tensor:
+        return model(tokens)
+
+    def loss(self, model, batch):
+        tokens = tokens_of(batch["id"])
+        return F.cross_entropy(self.logits(model, tokens).flatten(0, 1), tokens.roll(1, dims=1).flatten())
+
+    def optimizer(self, params):
+        return torch.optim.SGD(params, lr=self.lr, momentum=self.momentum)
+
+    def schedule(self, optimizer, total_steps):
+        # It does not depend on the length, so an extended run equals an undisturbed one.
+        return torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 0.9**step)
+
+    def reload(self, run_dir: Path) -> nn.Module:
+        """Export the run, and load the export as its user would."""
+        model = initialized(self.model(), seed=99)
+        safetensors.torch.load_model(model, weft.export(run_dir).path)
+        return model
+
+
+class Tied(Plain):
+    def build(self):
+        net = Net()
+        net.head.weight = net.embedding.weight
+        return net
+
+
+class Frozen(Plain):
+    def build(self):
+        net = Net()
+        net.embedding.requires_grad_(False)
+        net.layers[0].requires_grad_(False)
+        net.layers[2].up.requires_grad_(False)
+        return net
+
+
+class WithTeacher(Plain):
+    def model(self):
+        self.teacher = initialized(Net(), seed=1).requires_grad_(False).eval()
+        return super().model()
+
+    def loss(self, model, batch):
+        tokens = tokens_of(batch["id"])
+        return F.cross_entropy(model(tokens).flatten(0, 1), self.teacher(tokens).flatten(0, 1).softmax(1))
+
+
+class WithReference(Plain):
+    """Stays close to a copy of its first weights, as in DPO. docs/resume.md says where to make the copy."""
+
+    def model(self):
+        self.net = super().model()
+        return self.net
+
+    def optimizer(self, params):
+        self.reference = copy.deepcopy(self.net).requires_grad_(False)
+        return super().optimizer(params)
+
+    def loss(self, model, batch):
+        tokens = tokens_of(batch["id"])
+        logits = model(tokens)
+        fit = F.cross_entropy(logits.flatten(0, 1), tokens.roll(1, dims=1).flatten())
+        return fit + F.mse_loss(logits, self.reference(tokens))
+
+
+class Derived(Plain):
+    """Keeps values that it computes from an option: a number, a tensor and a buffer that is not persistent."""
+
+    def model(self):
+        net = super().model()
+        self.sharpness = 1 / self.temperature
+        self.prior = torch.linspace(0, self.temperature, VOCABULARY, dtype=torch.float64)
+        net.register_buffer("offset", self.prior.square(), persistent=False)
+        return net
+
+    def logits(self, model, tokens):
+        return self.sharpness * model(tokens) + self.prior + model.offset
+
+
+class DropPathBlock(Block):
+    def forward(self, x):
+        if not self.training:
+            return super().forward(x)
+        is_kept = torch.rand(len(x), 1, 1) < 0.5
+        return x + is_kept * self.branch(x)
+
+
+class StochasticDepth(Plain):
+    def build(self):
+        return Net(DropPathBlock)
+
+
+class LayerDropNet(Net):
+    """Skips whole layers in training, as transformers does. Rates of 0 and 1 make that comparable to a plain loop."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.layers.append(Block())
+
+    def forward(self, tokens):
+        x = self.embedding(tokens)
+        for layer, rate in zip(self.layers, (0.0, 0.0, 1.0, 0.0, 0.0), strict=True):
+            if not (self.training and torch.rand([]) < rate):
+                x = layer(x)
+        return self.head(x)
+
+
+class LayerDrop(Plain):
+    def build(self):
+        return LayerDropNet()
+
+
+class FusedScale(torch.autograd.Function):
+    """Stores its result over the incoming gradient, as fused kernels do."""
+
+    @staticmethod
+    def forward(ctx, x, gain):
+        ctx.save_for_backward(x, gain)
+        return x * gain
+
+    @staticmethod
+    def backward(ctx, grad):
+        x, gain = ctx.saved_tensors
+        of_gain = (grad * x).sum((0, 1))
+        grad.data.mul_(gain)
+        return grad, of_gain
+
+
+class FusedBlock(Block):
+    def __init__(self) -> None:
+        super().__init__()
+        self.gain = nn.Parameter(torch.ones(WIDTH))
+
+    def branch(self, x):
+        return super().branch(FusedScale.apply(x, self.gain))
+
+
+class CustomBackward(Plain):
+    def build(self):
+        return Net(FusedBlock)
+
+
+class Classifier(Plain):
+    """A BERT that learns from its first labels that it has several per example, and notes that in its config."""
+
+    def build(self):
+        import transformers
+
+        config = transformers.BertConfig(
+            vocab_size=VOCABULARY,
+            hidden_size=WIDTH,
+            num_hidden_layers=DEPTH,
+            num_attention_heads=6,
+            intermediate_size=WIDTH,
+            max_position_embeddings=LENGTH,
+            hidden_dropout_prob=0.0,
+            attention_probs_dropout_prob=0.0,
+            num_labels=LENGTH,
+        )
+        return transformers.BertForSequenceClassification(config)
+
+    def loss(self, model, batch):
+        tokens = tokens_of(batch["id"])
+        return model(input_ids=tokens, labels=(tokens % 2).double()).loss
+
+    def reload(self, run_dir):
+        import transformers
+
+        folder = weft.export(run_dir, "huggingface").path
+        model = transformers.AutoModelForSequenceClassification.from_pretrained(folder)
+        plain = self.model()
+        self.loss(plain, {"id": torch.arange(2)})
+        plain.save_pretrained(run_dir / "plain")
+        expected = transformers.AutoConfig.from_pretrained(run_dir / "plain").to_diff_dict()
+        actual = model.config.to_diff_dict()
+        differing = {key for key in expected | actual if expected.get(key) != actual.get(key)}
+        assert not differing, f"The exported config differs from that of a plain loop in {sorted(differing)}."
+        return model
+
+
+class WithAdapter(Plain):
+    def build(self):
+        import peft
+        import transformers
+
+        config = transformers.GPT2Config(
+            vocab_size=VOCABULARY,
+            n_embd=WIDTH,
+            n_layer=DEPTH,
+            n_head=6,
+            n_inner=WIDTH,
+            n_positions=LENGTH,
+            resid_pdrop=0.0,
+            embd_pdrop=0.0,
+            attn_pdrop=0.0,
+            bos_token_id=0,
+            eos_token_id=0,
+            use_cache=False,
+        )
+        adapter = peft.LoraConfig(r=2, target_modules=["c_attn", "c_fc"], fan_in_fan_out=True, task_type="CAUSAL_LM")
+        return peft.get_peft_model(transformers.GPT2LMHeadModel(config), adapter)
+
+    def logits(self, model, tokens):
+        return model(input_ids=tokens).logits
+
+    def reload(self, run_dir):
+        import peft
+        import transformers
+
+        folder = Path(weft.export(run_dir, "huggingface").path)
+        return peft.PeftModel.from_pretrained(
+            transformers.AutoModelForCausalLM.from_pretrained(folder / "base"), folder
+        )
+
+
+class TallyBlock(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.steps = nn.ModuleList(nn.Embedding(IDS, 1, dtype=torch.float64) for _ in range(STEPS // DEPTH))
+        for table in self.steps:
+            nn.init.zeros_(table.weight)
+
+    def forward(self, total: Tensor, ids: Tensor) -> Tensor:
+        for table in self.steps:
+            total = total + table(ids)
+        return total
+
+
+class TallyNet(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.layers = nn.ModuleList(TallyBlock() for _ in range(DEPTH))
+
+    def forward(self, ids: Tensor) -> Tensor:
+        total = torch.zeros(len(ids), 1, dtype=torch.float64)
+        for layer in self.layers:
+            total = layer(total, ids)
+        return total
+
+
+class Tally(Plain):
+    """Counts how often each example is trained on.
+
+    It has one table per step, whose learning rate is 1 in that step and 0 in the others. Weight i of table t therefore
+    ends as the number of times that example i was in the global batch of step t, divided by the size of that batch.
+    """
+
+    def model(self):
+        return TallyNet()
+
+    def loss(self, model, batch):
+        return -model(batch["id"]).mean()
+
+    def optimizer(self, params):
+        return torch.optim.SGD([{"params": [table]} for table in params], lr=1.0)
+
+    def schedule(self, optimizer, total_steps):
+        rates = [lambda step, own=own: float(step == own) for own in range(STEPS)]
+        return torch.optim.lr_scheduler.LambdaLR(optimizer, rates)
+
+
+@dataclass(frozen=True, eq=False, repr=False)
+class Model(Entry):
+    """A model.
+
+    Args:
+        is_random: Whether training draws random numbers, which a plain loop cannot reproduce.
+        has_parent: Whether its runs start from another run's weights, with ``init_from``.
+        imports: The slow modules that it needs.
+    """
+
+    task: type[Plain]
+    is_random: bool = False
+    has_parent: bool = False
+    imports: tuple[str, ...] = ()
+
+
+BERT = ("transformers.models.bert.modeling_bert",)
+PEFT = ("transformers.models.gpt2.modeling_gpt2", "peft")
+
+MODELS = [
+    Model("plain", Plain),
+    Model("tied", Tied),
+    Model("frozen", Frozen),
+    Model("adapter", WithAdapter, imports=PEFT),
+    Model("teacher", WithTeacher),
+    Model("stochastic_depth", StochasticDepth, is_random=True),
+    Model("layerdrop", LayerDrop),
+    Model("custom_backward", CustomBackward, rejected={"zero_bubble": "backward"}),  # docs/pipeline.md#schedules
+    Model("transformers", Classifier, imports=BERT),
+    Model("derived", Derived),
+    Model("reference", WithReference, has_parent=True),
+    Model("tally", Tally),
+]

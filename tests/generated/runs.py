@@ -1,0 +1,170 @@
+"""Starts and resumes the runs of a case, and collects what Weft reports about them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import torch
+from tests.generated.data import Source
+from tests.generated.layouts import Pattern
+from tests.generated.models import IDS, STEPS, Model, Plain
+from tests.generated.task import task_class
+from tests.support.reference import max_abs_difference
+from torch import Tensor
+
+import weft
+from weft.clusters.interrupts import Interrupts
+from weft.driver import launch
+from weft.errors import Paused
+
+Weights = dict[str, Tensor]
+
+
+@dataclass(frozen=True)
+class Setup:
+    """What a run trains, and how. ``options`` are those of the task."""
+
+    model: Model
+    source: Source
+    options: Mapping[str, Any]
+    partition: str
+    pattern: Pattern
+    workers: int
+    microbatches: int
+    loaders: int | None
+
+    @property
+    def batch(self) -> int:
+        """The size of a full global batch."""
+        return IDS if self.pattern.has_full_batches else self.source.batch
+
+    @property
+    def readers(self) -> int:
+        return self.pattern.readers(self.workers)
+
+    def task(self) -> Plain:
+        return task_class(self.model, self.source)(**self.options)
+
+    def layout(self) -> dict[str, Any]:
+        return {
+            "pattern": self.pattern.pattern,
+            "pattern_options": self.pattern.options_for(self.workers, self.microbatches),
+            "workers": self.workers,
+        }
+
+
+class Run(weft.Observer):
+    """A run that starts with ``setup``, and is resumed with ``later``."""
+
+    def __init__(self, folder: Path, setup: Setup, later: Setup, parent: weft.RunResult | None = None) -> None:
+        self.folder = folder
+        self.setup = setup
+        self.later = later
+        self.parent = parent
+        self.result: weft.RunResult | None = None
+        self.warnings: list[str] = []
+        self.event_kinds: set[str] = set()
+        self._reloaded: Weights | None = None
+
+    def on_event(self, event) -> None:
+        self.event_kinds.add(event.kind)
+        if event.kind == "warning":
+            self.warnings.append(event.values["text"])
+
+    def sibling(self, name: str, **changes: Any) -> Run:
+        """Return another run with the same parent, whose warnings count as this one's."""
+        run = Run(self.folder.with_name(name), replace(self.setup, **changes), replace(self.later, **changes))
+        run.parent = self.parent
+        run.warnings = self.warnings
+        return run
+
+    def start_from(self, parent: weft.RunResult) -> None:
+        self.parent = parent
+
+    def start(self, steps: int = STEPS, stop_at: int = 0, **settings: Any) -> weft.RunResult | None:
+        setup = self.setup
+        task = task_class(setup.model, setup.source)
+        settings |= setup.layout()
+        if self.parent:
+            settings["init_from"] = self.parent.run_dir
+        if stop_at:
+            settings.setdefault("save_every", stop_at)
+        with (
+            self._stopping(stop_at) as interrupts,
+            mock.patch("weft.driver.api.start", partial(launch.start, interrupts=interrupts)),
+        ):
+            self.result = weft.run(
+                f"{task.__module__}:{task.__name__}",
+                task_options=setup.options,
+                steps=steps,
+                batch=min(setup.batch, 4 * setup.source.batch),  # enough for all examples of a client
+                partition=setup.partition,
+                loaders=setup.loaders,
+                device="cpu",
+                run_dir=self.folder,
+                observer=self,
+                quiet=True,
+                **settings,
+            )
+        return self._finished()
+
+    def resume(self, stop_at: int = 0) -> weft.RunResult | None:
+        """Train to the end. Pass only what changes, as a user would."""
+        changes: dict[str, Any] = {}
+        if self.later.pattern is not self.setup.pattern:
+            changes = self.later.layout()
+        elif self.later.workers != self.setup.workers:
+            changes["workers"] = self.later.workers
+        if self.later.options != self.setup.options:
+            changes["task_options"] = self.later.options
+        if self.result:
+            changes["steps"] = STEPS
+        if stop_at:
+            changes["save_every"] = stop_at
+        with self._stopping(stop_at) as interrupts:
+            self.result = weft.resume(self.folder, observer=self, quiet=True, interrupts=interrupts, **changes)
+        return self._finished()
+
+    @contextmanager
+    def _stopping(self, step: int) -> Iterator[Interrupts | None]:
+        """Stop as `weft tune` does, because a signal would arrive at a step that depends on timing."""
+        if not step:
+            yield None
+            return
+        self.result = None
+        try:
+            yield Interrupts(pause_at=step / STEPS)
+        except Paused as paused:
+            if f"step {step} " not in paused.message:
+                raise
+        assert self.result is None, f"The run did not stop at step {step}."
+
+    def _finished(self) -> weft.RunResult | None:
+        if self.result:
+            for outcome in ("differed", "repaired"):
+                for check, text in self.result.verified[outcome].items():
+                    self.warnings.append(f"{check} {outcome}: {text}")
+        return self.result
+
+    def reload(self) -> None:
+        """Judge the exported model instead of the run's own."""
+        self._reloaded = self.later.task().reload(self.folder).state_dict()
+
+    def weights(self) -> Weights:
+        assert self.result.steps == STEPS, f"The run ended after {self.result.steps} steps."
+        return self._reloaded or self.result.model().state_dict()
+
+    def first_weights(self) -> Weights:
+        model = self.parent.model() if self.parent else self.setup.task().model()
+        return model.state_dict()
+
+    def assert_checkpoint(self, step: int, expected: Weights) -> None:
+        """Fail unless the run still has the checkpoint of ``step``, with these weights."""
+        path = weft.export(self.folder, "torch", step=step).path
+        assert max_abs_difference(torch.load(path), expected) == 0, f"The checkpoint of step {step} has changed."
