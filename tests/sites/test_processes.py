@@ -256,7 +256,7 @@ def test_the_run_survives_a_killed_site_and_a_killed_server(parties):
     assert [parties.log(name).count("trained for") for name in SITES] == [ROUNDS] * 3
     assert len(tunnels) >= 2  # to each of the two servers
     verified = json.loads((parties.run / "result.json").read_text())["verified"]
-    assert {"shared_attributes", "site_encodings"} <= {*verified["checked"]}
+    assert {"restored_weights", "shared_attributes", "site_encodings"} <= {*verified["checked"]}
     assert {"witness_loss", "next_examples"} <= {*verified["not_checked"]}
 
 
