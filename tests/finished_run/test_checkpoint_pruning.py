@@ -1,7 +1,9 @@
 """`weft ckpt prune`."""
 
+import os
 import resource
 import shutil
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -59,11 +61,18 @@ def test_the_newest_intact_and_the_best_checkpoints_remain(folder, keep, damaged
     assert prune(folder, "--keep", str(keep)).stdout.startswith("nothing to delete\n")
 
 
+def test_a_run_in_a_bucket_is_pruned_too(folder):
+    (folder.checkpoints / "step-00000003" / "model.safetensors").write_text("mine")
+    assert "step-00000004" in weft_command("ckpt", "prune", folder.path.as_uri(), check=True).stdout
+    assert sorted(os.listdir(folder.checkpoints)) == ["frozen", "step-00000003", "step-00000005", "step-00000006"]
+    assert os.listdir(folder.checkpoints / "step-00000003") == ["model.safetensors"]
+    assert os.listdir(folder.checkpoints / "frozen") == ["frozen-c.safetensors"]
+
+
 def test_rejections(folder, tmp_path):
     with folder.locked():
         assert "is still active" in prune(folder).stderr
     assert prune(folder, "--keep", "0").returncode == 2
-    assert "Only a local run" in weft_command("ckpt", "prune", folder.path.as_uri()).stderr
     assert "run.save()" in prune(make_folder(tmp_path / "script", [], cluster="script")).stderr
     assert len(list(folder.checkpoints.glob("step-*"))) == 6
 
@@ -88,7 +97,7 @@ def test_a_linked_checkpoint_stays_intact(folder, tmp_path):
 def test_a_failed_deletion_is_reported(folder, monkeypatch):
     warnings = []
     with monkeypatch.context() as read_only:
-        read_only.setattr(shutil, "rmtree", lambda path, ignore_errors: None)
+        read_only.setattr(os, "unlink", Mock(side_effect=PermissionError))
         prune_run(str(folder.path), 5, False, warnings.append)
     (warning,) = warnings
     assert "step-00000001" in warning

@@ -190,7 +190,7 @@ def trace(
 def ckpt_list(run_dir: RunArgument) -> None:
     """List the checkpoints of a run, oldest first.
 
-    Shows their validation metrics and marks the best one.
+    Shows their validation metrics and marks the best one, and the finished models of an extended run.
     """
     folder = RunFolder.open(run_dir, EVENTS)
     from weft.finished_run.checkpoint_list import describe_checkpoints
@@ -199,13 +199,14 @@ def ckpt_list(run_dir: RunArgument) -> None:
 
 
 def ckpt_prune(
-    run_dir: Annotated[str, typer.Argument(help="The run's folder.")],
+    run_dir: RunArgument,
     keep: Annotated[int, typer.Option(min=1, help="The number of newest intact checkpoints to keep.")] = 1,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what would be deleted.")] = False,
 ) -> None:
     """Delete old checkpoints to free space.
 
-    The newest intact checkpoint and the one kept by --keep-best are never deleted. The run must not be active.
+    The newest intact checkpoint and the one kept by --keep-best are never deleted. The models with which an
+    extended run had finished are deleted like other old checkpoints. The run must not be active.
     """
     from weft.finished_run.checkpoint_pruning import prune_run
     from weft.report.formatting import format_bytes
@@ -215,7 +216,7 @@ def ckpt_prune(
     for path, size in sizes.items():
         echo(f"{verb} {path}  {format_bytes(size)}")
     echo(f"{verb} {format_bytes(sum(sizes.values()))} in total" if sizes else "nothing to delete")
-    if not dry_run:
+    if not (dry_run or is_url(run_dir)):
         remaining = sorted(((size_of(path), path.name) for path in Path(run_dir).iterdir()), reverse=True)
         echo("largest remaining: " + ", ".join(f"{name} {format_bytes(size)}" for size, name in remaining[:3]))
 

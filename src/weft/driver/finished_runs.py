@@ -9,7 +9,8 @@ from typing import Any
 from weft.config import Config
 from weft.errors import RunFolderError
 from weft.job.pattern_references import earlier_pattern
-from weft.storage.run_folder import RESULT, RunFolder
+from weft.storage.bucket_run import holds_run
+from weft.storage.run_folder import FINISHED, RESULT, RunFolder, finished_steps
 
 
 def check_extension(folder: RunFolder, settings: Mapping[str, Any], has_pattern_options: bool) -> None:
@@ -45,12 +46,20 @@ def check_longer(folder: RunFolder, total_steps: int) -> None:
         )
 
 
-def reopen(folder: RunFolder, config: Config) -> None:
-    """Mark the run as unfinished in all places that store it."""
-    if folder.result() is None:
+def reopen(folder: RunFolder, config: Config, resumed_at: int) -> None:
+    """Mark the run as unfinished in all places that store it, after protecting the models with which it finished."""
+    result = folder.result()
+    if result is None:
         return
+
+    # A checkpoint after ``resumed_at`` is lost, and the run may save another model at its step.
+    folder.keep_finished(*(step for step in (result["steps"], result.get("best_step", 0)) if 0 < step <= resumed_at))
     for claim in folder.claims:
+        if holds_run(claim.url):
+            (claim.url / FINISHED).write_bytes((folder.path / FINISHED).read_bytes())
         (claim.url / RESULT).unlink()
     if config.copy_folder:
-        Path(config.copy_folder, RESULT).unlink(missing_ok=True)
+        copy = RunFolder(Path(config.copy_folder))
+        copy.keep_finished(*finished_steps(folder.path))
+        (copy.path / RESULT).unlink(missing_ok=True)
     (folder.path / RESULT).unlink()

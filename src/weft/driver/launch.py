@@ -27,6 +27,7 @@ from weft.clusters.interrupts import Interrupts
 from weft.clusters.launchers import launched_by
 from weft.config import Config
 from weft.driver import equivalence_check
+from weft.driver.bucket_connection import connected
 from weft.driver.finished_runs import reopen
 from weft.driver.launch_consistency import fingerprint
 from weft.driver.newest_checkpoint import find_checkpoint
@@ -44,7 +45,7 @@ from weft.job.result import RunResult
 from weft.job.task_digest import version_of
 from weft.patterns import registry
 from weft.report.exporters import Observer, exported
-from weft.storage.bucket_run import connected, holds_run, urls_of, working_folder
+from weft.storage.bucket_run import holds_run, urls_of, working_folder
 from weft.storage.run_folder import DATA, ORIGIN, PLAN, RunFolder
 from weft.user_code.pinned_sources import read_pattern_sources, read_sources
 from weft.utils.run_origin import Launch, Origin, ProcessEnvironment
@@ -286,7 +287,7 @@ def train(
         prepared.pattern.recovery.prepare_folder(folder.path, prepared.facts, prepared.config, saved)
 
         # Store the settings. Until here, an error leaves a resumed run as it was.
-        reopen(folder, config)
+        reopen(folder, config, found.step if found else 0)
         samples = [] if prepared.pattern.workload.has_private_data else origin.samples or prepared.facts.samples
         origin = msgspec.structs.replace(
             origin,

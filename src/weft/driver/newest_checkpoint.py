@@ -17,6 +17,8 @@ from weft.events import Event
 from weft.patterns import registry
 from weft.report.exporters import Observer
 from weft.resilience.bucket_checkpoints import download_checkpoints
+from weft.resilience.inventory import abandon_later
+from weft.storage.bucket import Location
 from weft.storage.run_folder import CHECKPOINTS, RunFolder
 from weft.utils.run_origin import HASH_SEED, Sample, differing
 
@@ -68,6 +70,11 @@ def find_checkpoint(session: Session, folder: RunFolder, config: Config, observe
     for reason in skipped:
         observer.on_event(Event(kind="warning", role="driver", values={"text": skipped_warning(reason)}))
     if "path" in reply:
+        roots: list[Location] = [*checkpoint_roots(folder, config)]
+        if skipped:
+            roots += [claim.url / CHECKPOINTS for claim in folder.claims]
+        for root in roots:
+            abandon_later(root, Path(reply["path"]))
         return msgspec.convert(reply, NewestCheckpoint, strict=False)
     if skipped:
         raise CheckpointError(f"{str(folder.location)!r} has no intact checkpoint: {'; '.join(skipped)}")

@@ -17,7 +17,7 @@ from weft.report.exporters import Observer
 from weft.resilience.checkpoint_folder import MANIFEST, checked_manifest, path_of
 from weft.resilience.disk import writing
 from weft.storage.bucket import BucketPath
-from weft.storage.deletion import delete_checkpoint
+from weft.resilience.deletion import Incomplete, delete_checkpoint
 from weft.storage.run_folder import INITIAL, RunFolder
 from weft.utils.urls import is_url
 
@@ -47,7 +47,7 @@ def retain(parent: ParentCheckpoint, folder: RunFolder) -> str:
     checkpoints, so local files are linked or copied into ``folder``.
     """
     target = folder.path.absolute() / INITIAL
-    delete_checkpoint(target, "duplicate")
+    delete_checkpoint(target, Incomplete())  # of an earlier start, which saved nothing
     if is_url(parent.path):
         return parent.path
     source = Path(parent.path)

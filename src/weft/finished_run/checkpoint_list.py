@@ -12,7 +12,7 @@ from weft.report.summary import Summary
 from weft.resilience import checkpoint
 from weft.resilience.checkpoint_folder import is_frozen
 from weft.resilience.scoreboard import Scores, none_to_nan
-from weft.storage.run_folder import RunFolder
+from weft.storage.run_folder import RunFolder, finished_steps
 
 
 def describe_checkpoints(folder: RunFolder) -> Iterator[str]:
@@ -28,6 +28,7 @@ def describe_checkpoints(folder: RunFolder) -> Iterator[str]:
         elif event.kind == "ended_early":
             end = f"ended early at step {event.step}: {event.values['reason']}"
     evaluated = dict(summary.evals)
+    finished = finished_steps(folder.path)
     for path in checkpoint.list_checkpoints(folder.stored_checkpoints):
         try:
             manifest = checkpoint.read_manifest(path)
@@ -39,6 +40,8 @@ def describe_checkpoints(folder: RunFolder) -> Iterator[str]:
         size = sum(part.bytes for part in manifest.parts if not is_frozen(part.file))
         figures = "".join(f"  {name} {format_metric(value)}" for name, value in metrics.items())
         mark = f"  (best {best.metric})" if best is not None and best.step == step else ""
+        if step in finished:
+            mark += "  (finished model, kept until pruned)"
         yield f"{path}  step {step}  {manifest.world} workers  {size / 1e6:.2f} MB{figures}{mark}"
     if end:
         yield end

@@ -82,7 +82,8 @@ class RunResult:
     def model(self, best: bool = False, *, task: Task | None = None) -> torch.nn.Module:
         """Load the trained model into this process.
 
-        The model is built as on a worker, by calling the task's ``data()`` and ``model()``.
+        The model is built as on a worker, by calling the task's ``data()`` and ``model()``. If the run has been
+        extended since, this is still the model that belongs to this result.
 
         Args:
             best: Load the checkpoint kept by ``keep_best`` instead of the last one.
@@ -98,9 +99,11 @@ class RunResult:
         Example:
             model = weft.run("digits", keep_best="accuracy").model(best=True)
         """
-        from weft.job.trained_model import trained_model  # it imports torch
+        from weft.job.trained_model import result_checkpoint, trained_model  # it imports torch
 
-        return trained_model(RunFolder.open(self._location), vars(self).get("_task") if task is None else task, best)
+        folder = RunFolder.open(self._location)
+        found = result_checkpoint(folder, self.steps, self.best_step if best else None)
+        return trained_model(folder, vars(self).get("_task") if task is None else task, found)
 
     def history(self) -> list[dict[str, float]]:
         """Return one dict per step, with its training loss and any validation metrics. See ``weft.history``."""

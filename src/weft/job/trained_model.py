@@ -21,17 +21,36 @@ from weft.job.task_loading import load_task, mark_private
 from weft.patterns import registry
 from weft.resilience import checkpoint
 from weft.resilience.checkpoint import Checkpoint
+from weft.resilience.inventory import current_checkpoints
 from weft.resilience.scoreboard import Best, Scores
-from weft.storage.run_folder import RunFolder
+from weft.storage.run_folder import FINISHED, RunFolder, finished_steps
 from weft.task import Task
 
 
-def trained_model(folder: RunFolder, task: Task | TaskRef | None, best: bool) -> nn.Module:
-    """Load the model from a run's latest or best checkpoint. If ``task`` is None, the run's own task builds it."""
+def result_checkpoint(folder: RunFolder, steps: int, best: int | None) -> Checkpoint:
+    """Load the last checkpoint of the result with ``steps`` steps, or its ``best`` one, which is 0 if it has none."""
     check_model_complete(folder)
-    found, skipped = pick_checkpoint(folder, best_step(folder) if best else None)
+    paths = checkpoint.list_checkpoints(folder.stored_checkpoints)
+    step = steps if best is None else best
+    own = [path for path in paths if checkpoint.step_of(path) == step]
+    is_latest = (folder.result() or {}).get("steps") == steps
+    if not is_latest and (not own or (folder.path / FINISHED).exists()):
+        if not own or step not in finished_steps(folder.path):
+            raise CheckpointError(
+                f"The run {str(folder.location)!r} has changed since it finished at step {steps}, and no longer has this "
+                f"result's {'last' if best is None else 'best'} checkpoint. `weft ckpt list` shows what it has."
+            )
+        return checkpoint.load(own[0], only=(COMMON_PART,), lazy=checkpoint.LARGE_STATE)
+    if own:
+        return pick_checkpoint(folder, step)[0]
+    found, skipped = pick_checkpoint(folder, None if best is None else best_step(folder))
     if skipped:  # an older checkpoint would not match the result
         raise CheckpointError(skipped[0])
+    return found
+
+
+def trained_model(folder: RunFolder, task: Task | TaskRef | None, found: Checkpoint) -> nn.Module:
+    """Load the model from one of a run's checkpoints. If ``task`` is None, the run's own task builds it."""
     config, state = folder.config(), model_of(found)
     model = new_model(folder, config.task if task is None else task, config.seed).cpu()
     if config.dtype != "auto":  # also casts buffers that are not in the checkpoint
@@ -73,7 +92,7 @@ def new_model(folder: RunFolder, task: Task | TaskRef, seed: int) -> nn.Module:
 
 def best_of(folder: RunFolder) -> Best | None:
     """Return the run's best evaluation so far, or None if it has none."""
-    for path in reversed(checkpoint.list_checkpoints(folder.stored_checkpoints)):
+    for path in reversed(current_checkpoints(folder.stored_checkpoints)):
         with contextlib.suppress(CheckpointError):
             return Scores.saved_in(checkpoint.read_manifest(path).meta).best
     return None

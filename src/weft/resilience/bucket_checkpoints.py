@@ -5,32 +5,34 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections.abc import Callable, Iterable
+from functools import partial
 from pathlib import Path
 
 import msgspec
 
 from weft.errors import BucketError, CheckpointError, DamagedCheckpoint
 from weft.resilience.checkpoint_copies import copy_checkpoint
-from weft.resilience.checkpoint_files import PartReader, verified_manifest, write_checksummed
+from weft.resilience.checkpoint_files import PartReader, folder_store, verified_manifest, write_checksummed
 from weft.resilience.checkpoint_folder import (
     FROZEN,
     MANIFEST,
     NAME,
     Manifest,
     Part,
+    checked_manifest,
     encode_manifest,
     free_name,
-    is_frozen,
     list_checkpoints,
     path_of,
-    prune,
     read_encoded_manifest,
     step_of,
     wrong_files,
 )
+from weft.resilience.deletion import Incomplete, Superseded, delete_checkpoint, delete_frozen
+from weft.resilience.inventory import best_step_of, current_checkpoints, is_users, leftovers, unused_frozen
+from weft.resilience.publishing import prune
 from weft.storage.bucket import UPLOADS, BucketPath, Location
 from weft.storage.bucket_claim import Claim
-from weft.storage.deletion import delete_checkpoint
 from weft.storage.run_folder import CHECKPOINTS, EVENTS
 from weft.storage.stores import Buffer, Store
 from weft.utils.background import in_parallel
@@ -38,7 +40,7 @@ from weft.utils.background import in_parallel
 logger = logging.getLogger(__name__)
 
 
-def upload_part(part: Part, source: Store, checkpoint: BucketPath) -> Part:
+def upload_part(source: Store, part: Part, checkpoint: BucketPath) -> Part:
     """Upload one file of a checkpoint, and return its entry for the manifest."""
     target = path_of(checkpoint, part.file)
 
@@ -50,8 +52,15 @@ def upload_part(part: Part, source: Store, checkpoint: BucketPath) -> Part:
 
 def publish_upload(
     manifest: Manifest, upload: Callable[[Part, BucketPath], Part], claim: Claim, keep: int, hosts: int = 1
-) -> None:
-    """Call ``upload`` for each file that the bucket lacks, commit the checkpoint, and delete what is outdated."""
+) -> list[str]:
+    """Call ``upload`` for each file that the bucket lacks, commit the checkpoint, and delete what is outdated.
+
+    Return the outcomes of ``delete_checkpoint``.
+    """
+    return _prune_bucket(_commit(manifest, upload, claim, hosts), claim, keep, manifest.best_step)
+
+
+def _commit(manifest: Manifest, upload: Callable[[Part, BucketPath], Part], claim: Claim, hosts: int = 1) -> BucketPath:
     root = claim.url / CHECKPOINTS
     path = free_name(root, manifest.step, claim.number)  # a replaced launcher may still be writing under its name
     frozen = (root / FROZEN).entries()
@@ -67,20 +76,38 @@ def publish_upload(
     claim.check()
     (path / MANIFEST).write_bytes(encode_manifest(manifest))
     read_encoded_manifest(path)  # before older checkpoints are deleted
+    return path
 
-    # Delete the manifests of old checkpoints, and then all files without a manifest.
+
+def _prune_bucket(newest: BucketPath, claim: Claim, keep: int, best_step: int) -> list[str]:
+    root = newest.parent
     claim.check()
-    prune(root, path, keep, [manifest.best_step])
-    folders = {root / name for name in root.entries() if NAME.fullmatch(name)}
-    committed = list_checkpoints(root)
-    files = [folder / name for folder in folders.difference(committed) for name in folder.entries()]
-    with contextlib.suppress(CheckpointError):
-        used = {part.file for each in committed for part in read_encoded_manifest(each).parts}
-        files += [root / FROZEN / name for name in frozen.keys() - used if is_frozen(name)]
-    claim.check()
-    files = [file for file in files if file.name.endswith(".safetensors")]
-    in_parallel(lambda file: delete_checkpoint(file, "superseded"), files)
+    deletions = prune(newest, keep, [best_step])
+    incomplete = leftovers(root)
+    frozen = unused_frozen(root)
+    claim.check()  # after the listings, which must not include the uploads of a launcher that has taken over
+    deletions += [delete_checkpoint(path, Incomplete()) for path in incomplete]
+    deletions += delete_frozen(frozen, root)
     claim.url.abort_uploads(rf"{EVENTS}|{CHECKPOINTS}/({NAME.pattern}|{FROZEN})/.*\.safetensors")
+    return deletions
+
+
+def unsent_checkpoints(root: Path, claim: Claim, keep: int) -> list[Path]:
+    """Return the checkpoints in ``root`` that the bucket lacks and would keep."""
+    superseded = Superseded(claim.url / CHECKPOINTS, keep)
+    return [path for path in current_checkpoints(root) if not is_users(path) and superseded.objection(path)]
+
+
+def upload_checkpoints(paths: list[Path], claim: Claim, keep: int) -> None:
+    """Upload the checkpoints at ``paths``, the last one first. Damaged ones are skipped."""
+    for path in reversed(paths):
+        with contextlib.suppress(CheckpointError):
+            manifest = checked_manifest(path)
+            _commit(manifest, partial(upload_part, folder_store(path)), claim)
+            claim.synced[path.name] = path.stat().st_mtime_ns
+    for newest in current_checkpoints(claim.url / CHECKPOINTS)[-1:]:
+        for kept in filter(None, _prune_bucket(newest, claim, keep, best_step_of(newest))):
+            logger.warning("%s", kept)
 
 
 def download_checkpoints(claim: Claim, root: Path) -> list[str]:

@@ -18,14 +18,13 @@ from weft.resilience.checkpoint_folder import (
     Manifest,
     Part,
     Saved,
-    begin,
     checked_manifest,
     damaged,
-    publish,
 )
+from weft.resilience.deletion import Incomplete, delete_checkpoint
 from weft.resilience.disk import writing
+from weft.resilience.publishing import begin, publish
 from weft.storage.bucket import Location
-from weft.storage.deletion import delete_checkpoint
 from weft.utils.background import in_parallel
 
 _LOCKS: dict[Path, threading.Lock] = {}  # by root, because ``begin`` removes the other staging folders of this process
@@ -42,7 +41,7 @@ def publish_copy(
             manifest = msgspec.structs.replace(manifest, parts=copy_files(Staging(staging)))
             return replace(publish(staging, manifest, keep, spare), seconds=time.perf_counter() - begun)
         except BaseException:
-            delete_checkpoint(staging, "incomplete")
+            delete_checkpoint(staging, Incomplete())
             raise
 
 

@@ -179,7 +179,7 @@ class Destination(Protocol):
 
 
 class Staging:
-    """The ``Destination`` for a folder from ``checkpoint_folder.begin``."""
+    """The ``Destination`` for a folder from ``publishing.begin``."""
 
     _intact: set[tuple[Path, int]] = set()  # the frozen files that this process has verified, with their times
 

@@ -1,4 +1,4 @@
-"""The files of a run's checkpoints: their names, manifests, atomic publication and pruning.
+"""The files of a run's checkpoints: their names and manifests.
 
 This module does not import torch, so that the launcher can write and copy checkpoints in the background.
 """
@@ -8,29 +8,27 @@ from __future__ import annotations
 import contextlib
 import os
 import re
-import secrets
-import time
 import zlib
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any, TypeVar
 
 import msgspec
-import psutil
 
 from weft.errors import CheckpointError, DamagedCheckpoint
-from weft.resilience.disk import writing
 from weft.resilience.scoreboard import SCORES
-from weft.storage.atomic import fsync_directory
-from weft.storage.bounded_json import TOO_DEEP, decode_json, is_too_deep
+from weft.storage.bounded_json import decode_json
 from weft.storage.bucket import BucketPath, Location
-from weft.storage.deletion import delete_checkpoint
 from weft.utils.shell_commands import weft_command
 
 VERSION = 2  # format 1 has no slices and no frozen files, and one checksum per tensor
 MANIFEST = "manifest.json"
 FROZEN = "frozen"  # the folder beside the checkpoints with the files that they share, and the prefix of those files
+PRUNED = ".pruned"  # marks the folder of a deleted checkpoint that still holds the user's files
+ABANDONED = ".abandoned"  # marks a checkpoint that the run skipped, to continue from an earlier one
+#: Files without value, which go with their folder: Weft's marks, and what file managers leave behind.
+LITTER = re.compile(rf"\{PRUNED}|\{ABANDONED}|\.DS_Store|\._.+|\.directory|Thumbs\.db|[Dd]esktop\.ini")
 L = TypeVar("L", Path, BucketPath, Location)
 
 
@@ -108,122 +106,51 @@ class Saved:
     path: Path
     bytes: int
     seconds: float
-
-
-def begin(root: Path, step: int) -> Path:
-    """Create the staging directory of a new checkpoint, and remove those that killed writers left behind.
-
-    With several processes, the coordinator calls ``begin`` and shares the path. Each process writes its files and
-    sends their entries back, and the coordinator calls ``commit``. Only one checkpoint per root may be in progress.
-    """
-    with writing(root):
-        root.mkdir(parents=True, exist_ok=True)
-        fsync_directory(root.parent)
-        for leftover in leftovers(root):
-            delete_checkpoint(leftover, "incomplete")
-        staging = root / f".saving-{step:08d}-{os.getpid()}-{secrets.token_hex(4)}"
-        staging.mkdir()
-    return staging
-
-
-def leftovers(root: Path) -> list[Path]:
-    """Return the folders of interrupted saves and deletions."""
-    return [path for path in root.glob(".saving-*") if not _is_being_written(path)] + list(root.glob(".removing-*"))
-
-
-def _is_being_written(staging: Path) -> bool:
-    """Return True if the directory ``staging`` belongs to another process that is still alive on this host."""
-    pid = staging.name.split("-")[2]
-    return pid.isdecimal() and int(pid) != os.getpid() and psutil.pid_exists(int(pid))
-
-
-def publish(staging: Path, manifest: Manifest, keep: int, spare: Collection[int] = ()) -> Saved:
-    """Write the manifest, publish the checkpoint with an atomic rename, and delete old checkpoints.
-
-    The ``keep`` newest intact checkpoints are kept, counting the new one. Here, intact means that the manifest and the
-    file sizes are valid. The steps in ``spare`` are always kept. Intact checkpoints of later steps are also kept, so
-    that a writer that was suspended cannot delete the work of its replacement. A damaged checkpoint stays available for
-    inspection until it is too old.
-
-    In the result, ``seconds`` measures only this call, and ``bytes`` excludes frozen files that were stored before.
-    """
-    start = time.perf_counter()
-    step, parts = manifest.step, manifest.parts
-    data = encode_manifest(manifest)
-    if is_too_deep(data):
-        raise CheckpointError(f"Cannot save the state of step {step}: its {TOO_DEEP}. Flatten the state.")
-    root, path = staging.parent, free_name(staging.parent, step)
-    with writing(path, len(data)):
-        for part in parts:
-            if is_frozen(part.file):
-                path_of(staging, part.file).stat()  # another writer may have pruned it
-        written = [part for part in parts if path_of(staging, part.file).parent == staging]
-        frozen = [part.file for part in written if is_frozen(part.file)]
-        if frozen:
-            (root / FROZEN).mkdir(exist_ok=True)
-            for name in frozen:
-                os.replace(staging / name, root / FROZEN / name)
-            fsync_directory(root / FROZEN)
-            fsync_directory(root)
-        with (staging / MANIFEST).open("wb") as file:
-            file.write(data)
-            file.flush()
-            os.fsync(file.fileno())
-        fsync_directory(staging)
-        os.rename(staging, path)
-        fsync_directory(root)
-    with writing(root):
-        prune(root, path, keep, spare)
-        for unused in unused_frozen(root):
-            delete_checkpoint(unused, "superseded")
-    return Saved(path, len(data) + sum(part.bytes for part in written), time.perf_counter() - start)
+    deletions: Sequence[str] = ()  # the outcomes of ``delete_checkpoint`` for what it has replaced
 
 
 def encode_manifest(manifest: Manifest) -> bytes:
     return _seal(msgspec.json.encode(manifest)[1:])
 
 
-def free_name(root: L, step: int, lowest: int = 1) -> L:
+def free_name(root: L, step: int, lowest: int = 1, digits: int = 8) -> L:
     """Return an unused path for a checkpoint of ``step``, because overwriting an existing one would not be atomic."""
     times = max([lowest - 1, *(times for found, times, _ in _named(root) if found == step)])
-    return root / (f"step-{step:08d}-{times + 1}" if times else f"step-{step:08d}")
-
-
-def prune(root: Location, newest: Location, keep: int, spare: Collection[int]) -> None:
-    own = _number(newest)[0]
-    kept = {own}
-    for path in reversed(list_checkpoints(root)):
-        step, _ = _number(path)
-        if path == newest:
-            continue
-        if step in kept or (len(kept) >= keep and step not in spare and not (step > own and _looks_intact(path))):
-            # In a bucket, ``publish_upload`` deletes the files once the manifest is gone.
-            delete_checkpoint(path / MANIFEST if isinstance(path, BucketPath) else path, "superseded")
-        elif _looks_intact(path):
-            kept.add(step)
-
-
-def unused_frozen(root: Path, ignored: Collection[Path] = ()) -> list[Path]:
-    """Return the frozen files that no checkpoint refers to, apart from the ``ignored`` checkpoints and saves."""
-    unused = {path.name for path in (root / FROZEN).glob(f"{FROZEN}-*")}
-    if not unused or set(root.glob(".saving-*")).difference(ignored):  # another writer may rely on any of them
-        return []
-    for path in set(list_checkpoints(root)).difference(ignored):
-        try:
-            unused -= {part.file for part in read_encoded_manifest(path).parts}
-        except CheckpointError:  # the user may still restore that manifest
-            return []
-    return [root / FROZEN / name for name in sorted(unused)]
+    return root / (f"step-{step:0{digits}d}-{times + 1}" if times else f"step-{step:0{digits}d}")
 
 
 def list_checkpoints(root: L) -> list[L]:
     """Return the committed checkpoints under ``root``, oldest first, without verifying them."""
-    return [path for _, _, path in sorted(_named(root)) if isinstance(path, Path) or MANIFEST in path.entries()]
+    return [path for _, _, path in sorted(_named(root)) if is_committed(path)]
+
+
+def is_committed(path: Location) -> bool:
+    """Return True if the folder ``path`` holds a checkpoint, which may be damaged."""
+    if isinstance(path, BucketPath):
+        return MANIFEST in path.entries()
+    if os.path.exists(path / MANIFEST):
+        return True
+    names = names_in(path)
+    return PRUNED not in names and not is_only_litter(names)
+
+
+def is_only_litter(names: Collection[str]) -> bool:
+    return bool(names) and all(map(LITTER.fullmatch, names))
+
+
+def names_in(path: Location) -> Collection[str]:
+    """Return the entries of a folder, or none if it cannot be listed."""
+    if isinstance(path, BucketPath):
+        return path.entries()
+    try:
+        return os.listdir(path)
+    except OSError:
+        return ()
 
 
 def step_of(path: Location) -> int:
     """Return the step in a checkpoint's name."""
-    return _number(path)[0]
+    return number_of(path)[0]
 
 
 def read_encoded_manifest(path: Location) -> Manifest:
@@ -251,21 +178,17 @@ def read_encoded_manifest(path: Location) -> Manifest:
 
 
 def wrong_files(path: Location, manifest: Manifest) -> list[str]:
-    """List the files that are missing, unexpected or of the wrong size."""
+    """List the files that are missing or of the wrong size. Files that the manifest does not name are ignored."""
     expected = {part.file: part.bytes for part in manifest.parts}
     if isinstance(path, BucketPath):
         stored = path.entries() | (path.parent / FROZEN).entries()
         found = {name: stored[name] for name in expected if name in stored}
     else:
-        try:
-            found = {entry.name: entry.stat(follow_symlinks=False).st_size for entry in os.scandir(path)}
-        except OSError as error:
-            return [f"its files cannot be listed ({error.strerror})"]
-        for name in filter(is_frozen, expected):
+        found = {}
+        for name in expected:
             with contextlib.suppress(OSError):
                 found[name] = path_of(path, name).lstat().st_size
-    found.pop(MANIFEST, None)  # another process may be pruning this checkpoint
-    problems = [f"{name} is not in the manifest" for name in sorted(found.keys() - expected.keys())]
+    problems = []
     for name, size in expected.items():
         if name not in found:
             problems.append(f"{name} is missing")
@@ -281,13 +204,6 @@ def checked_manifest(path: Location, check: Callable[[Location, Manifest], list[
     if problems:
         raise damaged(path, *problems)
     return manifest
-
-
-def _looks_intact(path: Location) -> bool:
-    try:
-        return not wrong_files(path, read_encoded_manifest(path))
-    except CheckpointError:
-        return False
 
 
 def damaged(path: Location, *problems: str) -> DamagedCheckpoint:
@@ -313,11 +229,11 @@ def _named(root: L) -> Iterator[tuple[int, int, L]]:
     elif root.is_dir():
         names = os.listdir(root)
     for name in filter(NAME.fullmatch, names):
-        step, times = _number(root / name)
+        step, times = number_of(root / name)
         yield step, times, root / name
 
 
-def _number(path: Location) -> tuple[int, int]:
+def number_of(path: Location) -> tuple[int, int]:
     """Parse a checkpoint's folder name into (step, save number). The first save of a step has the number 1."""
     match = NAME.fullmatch(path.name)
     assert match

@@ -26,11 +26,13 @@ from weft.resilience.checkpoint.store import save_jointly
 from weft.resilience.checkpoint.writer import PartWriter
 from weft.resilience.checkpoint_copies import is_disk_error
 from weft.resilience.checkpoint_files import Pieces
+from weft.resilience.deletion import report_deletions
 from weft.resilience.intervals import SaveTimer
 from weft.resilience.scoreboard import SCORES, Best, Scores
 from weft.runtime.reporter import Reporter
 from weft.storage.run_folder import CHECKPOINTS
 from weft.storage.stores import FileStore
+from weft.verification import Verifier
 
 Parts = Mapping[str, checkpoint.State]
 
@@ -47,6 +49,7 @@ class Saver:
         self.stand_in = registry.stand_in_for(pattern)
         self.reporter = reporter
         self.member = member
+        self.verifier = Verifier(reporter.send)
         self.writer = PartWriter(frozen=[p.name for p in job.facts.params if not p.trainable])
         self.timer = SaveTimer(job.saving.nbytes, job.saving.in_memory, job.mtbf_s) if job.saving.is_adaptive else None
         self.links: list[Link] = []  # all of this process's links
@@ -134,6 +137,7 @@ class Saver:
         self._has_warned = False
         if saved is not None:
             self.reporter.send("saved", path=str(saved.path), seconds=time.perf_counter() - begun, bytes=saved.bytes)
+            report_deletions(self.verifier, saved.deletions)
         return None
 
     def _save_to_memory(

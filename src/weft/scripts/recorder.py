@@ -30,7 +30,7 @@ from weft.scripts.rendezvous import Rendezvous
 from weft.scripts.script_log import Begin, ScriptLog, Warnings
 from weft.scripts.script_version import script_version
 from weft.scripts.spec import say
-from weft.storage.run_folder import RunFolder
+from weft.storage.run_folder import RESULT, RunFolder
 
 PER_WORKER_EVENTS = ("started", "ticks", "usage", "warning")  # only worker 0 sends the other kinds
 TRACKER_VARIABLES = ("WANDB_", "MLFLOW_", "DATABRICKS_")
@@ -60,6 +60,8 @@ class Recorder:
             self._at_end.callback(folder.remove_if_unused)
         if self.rank == 0:
             check_trackers(config)
+        if self.holds_earlier and (folder.path / RESULT).exists():
+            folder.keep_finished(checkpoint.step_of(checkpoint.list_checkpoints(folder.checkpoints)[-1]))
         if self.rank == 0 and process.handle is None:
             self._log = ScriptLog(folder, Warnings(), script_version(None))
             self._send = self._log.on_message

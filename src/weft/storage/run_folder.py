@@ -24,7 +24,6 @@ from weft.storage.atomic import temporary_path, write_atomically
 from weft.storage.bounded_json import TOO_DEEP, decode_json, is_too_deep
 from weft.storage.bucket import BucketPath, Location
 from weft.storage.bucket_claim import Claim, newest_claim
-from weft.storage.deletion import Reason, delete_checkpoint
 from weft.utils.run_origin import Origin
 from weft.utils.shell_commands import weft_command
 from weft.utils.urls import is_url
@@ -35,13 +34,15 @@ TRACE, REPORT, HANG = "trace.json", "report.html", "hang.txt"
 ORIGIN, LEDGER = "origin.json", "privacy-ledger.json"
 EQUIVALENCE = ".equivalence"  # the folder for gradients that the equivalence check compares
 INITIAL = ".initial"  # the checkpoint of --init-from
+FINISHED = "finished-steps.json"  # the checkpoints with the models of a run that was extended after it had finished
+RECOVERY = "recovery"  # the checkpoints of --recover
 TRACKERS = "trackers"
 BOOKMARK = "bookmark.json"  # in trackers/NAME/; identifies the tracker's run and the events that it has received
 LOCK = ".lock"
 TOKEN = ".claim"  # identifies this folder in its claims on buckets
 TOKEN_LOCK = ".claim-lock"
 #: What a copy of a run holds besides checkpoints, in the order of copying. The result marks the run as finished.
-STORED_ENTRIES = (ORIGIN, PLAN, DATA, CONFIG, EVENTS, LOGS, SPANS, TENSORBOARD, TRACKERS, TRACE, HANG, RESULT)
+STORED_ENTRIES = (ORIGIN, PLAN, DATA, CONFIG, FINISHED, EVENTS, LOGS, SPANS, TENSORBOARD, TRACKERS, TRACE, HANG, RESULT)
 GROWING_ENTRIES = (EVENTS, LOGS, SPANS, TENSORBOARD)  # their files are only appended to
 LOCK_ATTEMPTS = 200
 RUN_FOLDER_ENTRIES = (*STORED_ENTRIES, LOCK, CHECKPOINTS, REPORT, EQUIVALENCE, LEDGER)
@@ -60,6 +61,19 @@ def _closest_run(path: Path) -> Path | None:
         return max(within, key=lambda file: file.stat().st_mtime).parent
     beside = {file.parent.name: file.parent for file in path.parent.glob(f"*/{CONFIG}")}
     return next((beside[name] for name in difflib.get_close_matches(path.name, beside, n=1)), None)
+
+
+def finished_steps(run: Location) -> set[int]:
+    """Return the steps of the final and the best checkpoints with which the run finished before it was extended."""
+    try:
+        return decode_json((run / FINISHED).read_bytes(), set[int])
+    except FileNotFoundError:
+        return set()
+    except (OSError, msgspec.MsgspecError) as error:
+        raise RunFolderError(
+            f"{str(run / FINISHED)!r} cannot be read: {error}. It lists the checkpoints that are never deleted. "
+            "Write their steps into it, as in [100, 200], or remove it."
+        ) from error
 
 
 class RunFolder:
@@ -96,7 +110,7 @@ class RunFolder:
             url = BucketPath.parse(path)
             folder = cls(Path(tempfile.mkdtemp(prefix="weft-run-")), url)
             weakref.finalize(folder, shutil.rmtree, folder.path, ignore_errors=True)
-            folder.download(url, (CONFIG, ORIGIN, PLAN, RESULT, *needed))
+            folder.download(url, (CONFIG, ORIGIN, PLAN, RESULT, FINISHED, *needed))
             if not cls.holds_run(folder.path):
                 raise RunFolderError(f"{url} is not a run: it has no {CONFIG}. Check the bucket and the prefix.")
             return folder
@@ -160,19 +174,27 @@ class RunFolder:
         if not self.began:
             self.remove(*{*RUN_FOLDER_ENTRIES, TOKEN, TOKEN_LOCK} - self.preexisting)
 
-    def remove(self, *names: str, reason: Reason = "incomplete") -> None:
-        """Remove some entries, and the folder itself if it is then empty. ``reason`` applies to checkpoints."""
+    def remove(self, *names: str) -> None:
+        """Remove some entries, and the folder itself if it is then empty. Checkpoints need ``delete_checkpoint``."""
         for name in names:
             for each in (self.path / name, temporary_path(self.path / name)):
                 with contextlib.suppress(OSError):
                     if name == CHECKPOINTS:
-                        delete_checkpoint(each, reason)
+                        each.rmdir()
                     elif each.is_dir():
                         shutil.rmtree(each)
                     else:
                         each.unlink()
         with contextlib.suppress(OSError):
             self.path.rmdir()
+
+    def set_aside(self, *names: str) -> Path:
+        """Move some entries into a new folder next to this one, and return that folder."""
+        aside = Path(tempfile.mkdtemp(prefix=f"{self.path.name}.kept-", dir=self.path.parent))
+        for name in names:
+            with contextlib.suppress(FileNotFoundError):
+                (self.path / name).rename(aside / name)
+        return aside
 
     def write(self, name: str, value: Any) -> None:
         try:
@@ -188,6 +210,10 @@ class RunFolder:
 
     def write_config(self, config: Config) -> None:
         self.write(CONFIG, config.without_pickle())
+
+    def keep_finished(self, *steps: int) -> None:
+        """Protect the checkpoints of ``steps`` from --keep."""
+        self.write(FINISHED, sorted(finished_steps(self.path).union(steps)))
 
     def config(self) -> Config:
         try:

@@ -168,10 +168,10 @@ def test_a_missing_file_is_named(tmp_path: Path) -> None:
     assert_damaged(path, "worker-1.safetensors is missing")
 
 
-def test_an_additional_file_is_named(tmp_path: Path) -> None:
+def test_an_additional_file_is_ignored(tmp_path: Path) -> None:
     (path,) = save_steps(tmp_path, 3)
     (path / "worker-2.safetensors").write_bytes(b"")
-    assert_damaged(path, "worker-2.safetensors is not in the manifest")
+    assert verify(path) == []
 
 
 def test_a_part_of_another_step_is_detected(tmp_path: Path) -> None:

@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 
 from weft.clusters.agents.keeper import KeeperProcess
-from weft.clusters.agents.kept_copy import KeptCopy, discard_copy, path_of_copy
+from weft.clusters.agents.kept_copy import CODE, KeptCopy, discard_copy
 from weft.clusters.agents.remote_storage import receive_file, send_file
 from weft.clusters.channel import Channel
 from weft.clusters.fork_server_client import ForkServerClient, here
@@ -161,10 +161,10 @@ class RemoteAgent(Agent):
             if all(Path(path).read_bytes() == source for path, source in sources.items()):
                 return reference
         for path, source in sources.items():
-            copy = Path(f"{folder}/code{path}")
+            copy = Path(f"{folder}/{CODE}{path}")
             copy.parent.mkdir(parents=True, exist_ok=True)
             copy.write_bytes(source)
-        return f"{folder}/code{reference}"
+        return f"{folder}/{CODE}{reference}"
 
     def _send_spans(self, member: int) -> None:
         for path in self.scratch.glob(f"{SPANS}/*-{member}.*"):
@@ -182,7 +182,7 @@ class RemoteAgent(Agent):
             return str(self.copy.folder.path) if self.copy else ""
         if op in ("release", "discard"):
             self._release_copy()
-            return discard_copy(path_of_copy(**args)) if op == "discard" else None
+            return discard_copy(**args) if op == "discard" else None
         assert self.copy is not None
         if op == "settings":
             task = self._task_on_disk(args["config"]["task"], args["sources"], self.copy.folder.path)

@@ -15,6 +15,7 @@ import socket
 import subprocess
 import sys
 import threading
+from collections.abc import Sequence
 from io import FileIO
 from pathlib import Path
 from typing import Any
@@ -153,17 +154,17 @@ class Keeper:
     def upload(self, name: str, part: bytes, url: str) -> bytes:
         """Add a file to a checkpoint in a bucket, and return its new entry."""
         source = FileStore(lambda _: self._path(name))
-        return msgspec.json.encode(upload_part(msgspec.json.decode(part, type=Part), source, BucketPath(url)))
+        return msgspec.json.encode(upload_part(source, msgspec.json.decode(part, type=Part), BucketPath(url)))
 
-    def publish(self, manifest: bytes, routes: Any, root: str, keep: int, spare: list[int]) -> None:
-        """Copy a whole checkpoint or snapshot to this host's disk."""
+    def publish(self, manifest: bytes, routes: Any, root: str, keep: int, spare: list[int]) -> Sequence[str]:
+        """Copy a whole checkpoint or snapshot to this host's disk, and return ``Saved.deletions``."""
         index = msgspec.json.decode(manifest, type=Manifest)
         with self._source(routes) as source:
 
             def copy_files(staging: Staging) -> list[Part]:
                 return [staging.copy(part, source, SNAPSHOT) for part in index.parts]
 
-            publish_copy(index, copy_files, Path(root), keep, spare)
+            return publish_copy(index, copy_files, Path(root), keep, spare).deletions
 
     def _source(self, routes: Any) -> contextlib.closing[RoutedStore]:
         return contextlib.closing(RoutedStore(msgspec.convert(routes, dict[str, Route]), self._launcher, self._key))

@@ -13,10 +13,10 @@ import msgspec
 from weft.config import Config
 from weft.cost import AUTO
 from weft.errors import RunFolderError, WeftError
-from weft.resilience.checkpoint_folder import list_checkpoints
-from weft.storage.deletion import delete_checkpoint
+from weft.resilience.deletion import Duplicate, delete_run
 from weft.storage.run_folder import ORIGIN, RunFolder
 
+CODE = "code"  # the folder in a copy with the user's source files
 #: The settings of a copy. It resumes on its own host, unless the user names others.
 ON_ONE_HOST = {"cluster": "local", "hosts": "", "key": "", "insecure": False, "checkpoint_copy": "", "faults": []}
 ON_ONE_HOST |= {"link": AUTO, "port": 0, "collective": AUTO, "min_workers": 1, "env": None}
@@ -29,13 +29,18 @@ def path_of_copy(original: str, run_id: str) -> Path:
     return state / "weft" / "copies" / f"{Path(original).name[:200]}-{digest}"
 
 
-def discard_copy(path: Path) -> None:
-    """Delete a copy, unless the user has resumed it."""
+def discard_copy(original: str, run_id: str, stored_step: int) -> None:
+    """Delete the copy of a run whose newest intact checkpoint is that of ``stored_step``."""
+    _discard(path_of_copy(original, run_id), stored_step)
+
+
+def _discard(path: Path, stored_step: int) -> None:
+    """Delete a copy, unless the user has resumed it or it has a checkpoint after ``stored_step``."""
     folder = RunFolder(path)
     with contextlib.suppress(WeftError, OSError):
         if path.is_dir() and folder.origin().resumed_by is None:
             with folder.locked():
-                delete_checkpoint(path, "duplicate")
+                delete_run(folder, Duplicate(stored_step), CODE)
             path.parent.rmdir()
             path.parent.parent.rmdir()
 
@@ -50,7 +55,7 @@ class KeptCopy(contextlib.ExitStack):
             raise RunFolderError(f"The run was already resumed from its copy in {str(path)!r}.")
         for each in (self.folder.checkpoints, self.folder.logs):
             each.mkdir(parents=True, exist_ok=True)
-        self.callback(lambda: None if list_checkpoints(self.folder.checkpoints) else discard_copy(path))
+        self.callback(_discard, path, stored_step=-1)
         self.enter_context(self.folder.locked())
 
     @classmethod

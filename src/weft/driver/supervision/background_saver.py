@@ -26,9 +26,12 @@ from weft.report.run_log import RunLog
 from weft.report.trackers import UPLOADED, trackers_of
 from weft.resilience.checkpoint_files import verified_manifest
 from weft.resilience.checkpoint_folder import Manifest, Saved, list_checkpoints, step_of
+from weft.resilience.deletion import report_deletions
 from weft.resilience.disk import writing
 from weft.resilience.intervals import MIN_DISK_S, background_interval_s, estimated_cost_s
+from weft.resilience.inventory import abandon_later
 from weft.storage.run_folder import BOOKMARK, RESULT, TRACKERS, RunFolder
+from weft.verification import Verifier
 
 RETRY_S = 0.5
 LAST_UPDATE_S = 20.0  # how long a run that has ended waits for its copy on another host
@@ -51,6 +54,7 @@ class BackgroundSaver(contextlib.ExitStack):
         self.folder = folder
         self.log = log
         self.failures = 0
+        self._verifier = Verifier(log.emit)
         self.snapshots: Snapshots | None = None
         self._copiers: list[Copier] = []
         if isinstance(session, AgentSession):
@@ -184,6 +188,8 @@ class BackgroundSaver(contextlib.ExitStack):
                 break
             try:
                 manifest = verified_manifest(path)
+                for root in roots:
+                    abandon_later(root, path)
                 return summary_of(str(path), manifest.step, manifest.world, manifest.meta)
             except CheckpointError as error:
                 skipped.append(error.message)
@@ -233,6 +239,7 @@ class BackgroundSaver(contextlib.ExitStack):
                 self._to_folder.is_due = True
         if saved is not None:
             self._cost_s = saved.seconds
+            report_deletions(self._verifier, saved.deletions)
             self._on_saved(saved.path)
             values = {"path": str(saved.path), "seconds": saved.seconds, "bytes": saved.bytes, "background": True}
             self.log.on_event(Event(kind="saved", role="driver", step=step_of(saved.path), values=values))

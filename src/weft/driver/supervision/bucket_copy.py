@@ -14,7 +14,8 @@ from weft.errors import BucketError, Interrupted
 from weft.machine.descriptors import allow_open_files
 from weft.machine.linux import descriptor_path
 from weft.resilience.bucket_checkpoints import publish_upload, upload_part
-from weft.resilience.checkpoint_folder import list_checkpoints, path_of, read_encoded_manifest, step_of
+from weft.resilience.checkpoint_folder import path_of, read_encoded_manifest, step_of
+from weft.resilience.inventory import current_checkpoints
 from weft.storage.bucket_claim import Claim
 from weft.storage.bucket_run import BucketFiles
 from weft.storage.run_folder import CHECKPOINTS, RunFolder
@@ -53,8 +54,8 @@ class BucketCopy(BucketFiles, Destination):
         return ""
 
     def plan(self, stack: contextlib.ExitStack, is_retry: bool) -> list[Transfer]:
-        stored = [*map(step_of, list_checkpoints(self.claim.url / CHECKPOINTS))]
-        paths = list_checkpoints(self.folder.checkpoints)
+        stored = [*map(step_of, current_checkpoints(self.claim.url / CHECKPOINTS))]
+        paths = current_checkpoints(self.folder.checkpoints)
         written = {path.name: path.stat().st_mtime_ns for path in paths[-1:]}
         if written.items() <= self.synced.items():
             return []
@@ -70,7 +71,7 @@ class BucketCopy(BucketFiles, Destination):
         transfers: list[Transfer] = [upload, partial(self.synced.update, written)]
 
         # The checkpoint of --keep-best goes first, because the newest one refers to it.
-        by_step = {step_of(path): path for path in list_checkpoints(self.folder.checkpoints)}
+        by_step = {step_of(path): path for path in current_checkpoints(self.folder.checkpoints)}
         best = by_step.get(manifest.best_step)
         if best and manifest.best_step not in (*stored, manifest.step):
             transfers.insert(0, self._upload_from_disk(best, stack))
@@ -82,7 +83,7 @@ class BucketCopy(BucketFiles, Destination):
         allow_open_files(1 << 16)  # a checkpoint has several files per worker
         files = {part.file: stack.enter_context(path_of(path, part.file).open("rb")) for part in manifest.parts}
         source = FileStore(lambda name: descriptor_path(files[name].fileno()))
-        return partial(publish_upload, manifest, lambda part, to: upload_part(part, source, to), self.claim, self.keep)
+        return partial(publish_upload, manifest, partial(upload_part, source), self.claim, self.keep)
 
     def wait(self, copier: Copier, should_give_up: Callable[[], bool], outage_s: float) -> None:
         """Wait until the bucket has the last checkpoint, unless it fails for ``outage_s``."""

@@ -7,21 +7,24 @@ import os
 import time
 from abc import abstractmethod
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from concurrent.futures import Future, wait
 from functools import partial
 from pathlib import Path
 
 from weft.errors import CheckpointError, WeftError
 from weft.report.run_log import RunLog
-from weft.resilience.checkpoint_folder import list_checkpoints, step_of
+from weft.resilience.checkpoint_folder import step_of
+from weft.resilience.deletion import report_deletions
+from weft.resilience.inventory import current_checkpoints
 from weft.storage.run_files import FileDestination
 from weft.storage.run_folder import RESULT, SPANS, TRACE, RunFolder
 from weft.utils.background import in_background
+from weft.verification import Verifier
 
 RETRY_S = 2.0
 
-Transfer = Callable[[], object]
+Transfer = Callable[[], Iterable[str] | None]  # returns the outcomes of the deletions that it has caused
 
 
 class Destination(FileDestination):
@@ -53,19 +56,22 @@ class Destination(FileDestination):
         """Describe why the destination seems to hang, or return "". The current update has taken ``busy_s``."""
         return ""
 
-    def missing_checkpoints(self, stored: Collection[str], send: Callable[[Path, list[int]], object]) -> list[Transfer]:
-        """Return a call of ``send(path, steps to keep)`` for each checkpoint whose name is not in ``stored``."""
-        paths = list_checkpoints(self.folder.checkpoints)
+    def missing_checkpoints(
+        self, is_stored: Callable[[Path], bool], send: Callable[[Path, list[int]], Iterable[str]]
+    ) -> list[Transfer]:
+        """Return a call of ``send(path, steps to keep)`` for each checkpoint that is not stored yet."""
+        paths = current_checkpoints(self.folder.checkpoints)
 
-        def transfer(path: Path) -> None:
+        def transfer(path: Path) -> Iterable[str]:
             try:
-                send(path, [*map(step_of, paths)])
+                return send(path, [*map(step_of, paths)])
             except CheckpointError:
                 # An older checkpoint may be damaged, and any may have been pruned in the meantime.
                 if path == paths[-1] and path.exists():
                     raise
+                return ()
 
-        return [partial(transfer, path) for path in paths if path.name not in stored]
+        return [partial(transfer, path) for path in paths if not is_stored(path)]
 
 
 class Copier:
@@ -88,6 +94,7 @@ class Copier:
         self.begun = self.ended = time.monotonic()
         self.error = ""
         self.failing_since = 0.0
+        self._verifier = Verifier(lambda kind, **values: destination.notices.append((kind, values)))
 
     @property
     def busy_s(self) -> float:
@@ -108,7 +115,7 @@ class Copier:
             self._start()
             self._collect(timeout_s)
 
-    def close(self, last: Transfer, timeout_s: float) -> None:
+    def close(self, last: Callable[[], object], timeout_s: float) -> None:
         """Call ``last`` after the current update, unless that hangs. Errors are ignored, because the run has ended."""
         if self.job is None or wait([self.job], timeout_s).done:
             wait([in_background(last)], timeout_s)
@@ -127,7 +134,7 @@ class Copier:
             transfers = destination.plan(stack, is_retry=bool(self.error))
             destination.copy_files(root, skip=RESULT)
             for transfer in transfers:
-                transfer()
+                report_deletions(self._verifier, transfer() or ())
         if is_finished:
             destination.copy_files(root)  # the result marks the copy as finished
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import shutil
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import BinaryIO
 
@@ -15,6 +16,7 @@ from weft.errors import CheckpointError, ConfigError, DamagedCheckpoint, RunFold
 from weft.resilience.checkpoint_copies import copy_checkpoint
 from weft.resilience.checkpoint_folder import list_checkpoints, read_encoded_manifest, step_of
 from weft.resilience.disk import check_writable, writing
+from weft.resilience.inventory import current_checkpoints, is_copy_of, looks_intact
 from weft.storage.atomic import write_atomically
 from weft.storage.run_files import is_growing
 from weft.storage.run_folder import CONFIG, RunFolder
@@ -33,18 +35,24 @@ class FolderCopy(Destination):
         super().__init__(folder)
         self.config = config
         self.copy = RunFolder(Path(config.copy_folder))
-        self.rescue: Transfer | None = None
+        self.rescue: Callable[[], object] | None = None
 
     def plan(self, stack: contextlib.ExitStack, is_retry: bool) -> list[Transfer]:
         if self.rescue:
             stack.callback(self.rescue)  # also runs if the run folder cannot be read
         with writing(self.copy.path):
             self.copy.logs.mkdir(parents=True, exist_ok=True)
-            stored = [path.name for path in list_checkpoints(self.copy.checkpoints)]
-        return self.missing_checkpoints(stored, self._send)
+            stored = current_checkpoints(self.copy.checkpoints)
 
-    def _send(self, path: Path, spare: list[int]) -> None:
-        copy_checkpoint(path, self.copy.checkpoints, self.config.keep, spare)
+        def is_stored(path: Path) -> bool:
+            if any(is_copy_of(each, path) for each in stored):
+                return True
+            return step_of(path) in map(step_of, stored) and not looks_intact(path)  # only the original is damaged
+
+        return self.missing_checkpoints(is_stored, self._send)
+
+    def _send(self, path: Path, spare: list[int]) -> Sequence[str]:
+        return copy_checkpoint(path, self.copy.checkpoints, self.config.keep, spare).deletions
 
     def put(self, name: str, file: BinaryIO) -> None:
         path = self.copy.path / name

@@ -15,6 +15,7 @@ from weft.driver.supervision.copier import Copier, Destination, Transfer
 from weft.driver.supervision.snapshots import NETWORK_SHARE, POLL_S, Snapshot, Snapshots
 from weft.errors import DamagedCheckpoint, PeerLost, WeftError
 from weft.resilience.checkpoint_folder import list_checkpoints, step_of
+from weft.resilience.inventory import counts
 from weft.storage.run_files import is_growing
 from weft.storage.run_folder import CHECKPOINTS, CONFIG, ORIGIN, RESULT
 from weft.utils.shell_commands import weft_command
@@ -59,7 +60,10 @@ class HostCopy(Destination):
             self._choose_holder()
         if not self._path or (self.snapshots.is_restarting and not self.is_last):
             return []
-        return [*self.missing_checkpoints(self.synced, self._send_checkpoint), self._send_snapshot]
+        return [
+            *self.missing_checkpoints(lambda path: path.name in self.synced, self._send_checkpoint),
+            self._send_snapshot,
+        ]
 
     def copy_files(self, root: Path, skip: str = "") -> None:
         if self._path:
@@ -81,10 +85,11 @@ class HostCopy(Destination):
             self.copy_files(self.folder.path)
             self._call("release")
             return
+        stored_step = max(map(step_of, filter(counts, list_checkpoints(self.folder.checkpoints))), default=-1)
         for node in {node.host: node for node in reversed(self.session.nodes)}.values():  # also earlier holders
             with contextlib.suppress(OSError, WeftError):
                 if node.channel is not None:
-                    node.channel.call("discard", **self._identity)
+                    node.channel.call("discard", stored_step=stored_step, **self._identity)
 
     def _call(self, op: str, **args: object) -> object:
         if self.is_abandoned or self._holder is None or self._holder.channel is None:
@@ -110,33 +115,37 @@ class HostCopy(Destination):
             self.copy_files(self.folder.path)
             self.notices.append(("copied", {"host": holder.name, "command": command}))
 
-    def _send_checkpoint(self, path: Path, spare: list[int]) -> None:
+    def _send_checkpoint(self, path: Path, spare: list[int]) -> list[str]:
+        deletions = []
         with contextlib.suppress(DamagedCheckpoint):  # another attempt would fail too
-            self._publish(path, step_of(path), spare)
+            deletions = self._publish(path, step_of(path), spare)
         self.synced[path.name] = True
+        return deletions
 
-    def _send_snapshot(self) -> None:
+    def _send_snapshot(self) -> list[str]:
         # Early in a run, snapshots shorten what the copy lacks. Later, the checkpoints do, with less wear on the disk.
         now = time.monotonic()
         if now - self._copied_at < MAX_LAG * (now - self._begun) and not self.is_last:
-            return
+            return []
         with self.snapshots.reading() as snapshot:
             if snapshot is None or snapshot.manifest.step <= self._step:
-                return
+                return []
 
             # The copy must already have the checkpoint that the snapshot names as the best.
             for path in list_checkpoints(self.folder.checkpoints):
                 if step_of(path) in snapshot.spare and path.name not in self.synced:
-                    return
+                    return []
             self.copy_files(self.folder.path)
-            self._publish(snapshot, snapshot.manifest.step, snapshot.spare)
+            return self._publish(snapshot, snapshot.manifest.step, snapshot.spare)
 
-    def _publish(self, source: Snapshot | Path, step: int, spare: list[int]) -> None:
+    def _publish(self, source: Snapshot | Path, step: int, spare: list[int]) -> list[str]:
         """Have the holder's keeper fetch a snapshot or checkpoint."""
         assert self._holder is not None
         host = self._holder.host
         root = str(Path(self._path, CHECKPOINTS))
         files = self.snapshots.locate(source, host)
-        self.snapshots.call(host, "publish", **files, root=root, keep=self.snapshots.config.keep, spare=spare)
+        keep = self.snapshots.config.keep
+        deletions = self.snapshots.call(host, "publish", **files, root=root, keep=keep, spare=spare)
         self._step = max(self._step, step)
         self._copied_at = time.monotonic()
+        return list(deletions)

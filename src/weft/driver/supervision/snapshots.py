@@ -188,7 +188,7 @@ class Snapshots:
             except CheckpointError:
                 snapshot.is_on_disk = False
                 raise
-            return [str(saved.path), saved.bytes, saved.seconds]
+            return [str(saved.path), saved.bytes, saved.seconds, saved.deletions]
 
     def _locate_for(self, client: Hashable, member: int, path: str) -> dict[str, Any]:
         if path != SNAPSHOT:
@@ -304,7 +304,7 @@ class Snapshots:
         snapshot.is_on_disk = True
         return saved
 
-    def upload(self, snapshot: Snapshot, claim: Claim) -> None:
+    def upload(self, snapshot: Snapshot, claim: Claim) -> list[str]:
         """Have each host upload its own files of a snapshot. The caller must be ``reading`` it."""
 
         def send(part: Part, checkpoint: BucketPath) -> Part:
@@ -313,7 +313,7 @@ class Snapshots:
             entry = self.call(host, "upload", name=name, part=msgspec.json.encode(part), url=str(checkpoint))
             return msgspec.json.decode(entry, type=Part)
 
-        publish_upload(snapshot.manifest, send, claim, self.config.keep, len(self.session.connected_hosts))
+        return publish_upload(snapshot.manifest, send, claim, self.config.keep, len(self.session.connected_hosts))
 
     def _at_risk(self, snapshot: Snapshot) -> list[Part]:
         """Return the files that would be lost with a single host."""

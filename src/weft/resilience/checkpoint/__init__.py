@@ -24,8 +24,9 @@ from weft.resilience.checkpoint.store import (
     write_part,
 )
 from weft.resilience.checkpoint.stored_tensor import StoredTensor
-from weft.resilience.checkpoint_folder import Manifest, Part, Saved, begin, list_checkpoints, step_of
+from weft.resilience.checkpoint_folder import Manifest, Part, Saved, list_checkpoints, step_of
 from weft.resilience.disk import check_writable, writing
+from weft.resilience.publishing import begin
 
 __all__ = [
     "LARGE_STATE",

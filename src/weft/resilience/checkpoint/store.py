@@ -23,15 +23,14 @@ from weft.resilience.checkpoint_folder import (
     Manifest,
     Part,
     Saved,
-    begin,
     check_name,
     checked_manifest,
     list_checkpoints,
-    publish,
     read_encoded_manifest,
 )
+from weft.resilience.deletion import Incomplete, delete_checkpoint
+from weft.resilience.publishing import begin, publish
 from weft.storage.bucket import Location
-from weft.storage.deletion import delete_checkpoint
 from weft.storage.stores import Store
 
 #: The keys of a part whose size grows with the model.
@@ -98,7 +97,7 @@ def save_jointly(
         return write_and_commit(link, parts, write, partial(commit, staging, **known), share_outcome)
     except BaseException:
         if link.rank == 0:
-            delete_checkpoint(staging, "incomplete")
+            delete_checkpoint(staging, Incomplete())
         raise
 
 
@@ -117,7 +116,7 @@ def commit(
     keep: int = 3,
     spare: Collection[int] = (),
 ) -> Saved:
-    """Publish the checkpoint whose ``parts`` were written to ``staging``. See ``checkpoint_folder.publish``."""
+    """Publish the checkpoint whose ``parts`` were written to ``staging``. See ``publishing.publish``."""
     _check([part.name for part in parts], meta, keep)
     return publish(staging, Manifest(step=step, world=world, meta=encode_meta(meta), parts=list(parts)), keep, spare)
 

@@ -32,6 +32,7 @@ from weft.patterns import registry
 from weft.resilience import checkpoint
 from weft.resilience.checkpoint.store import save_jointly
 from weft.resilience.checkpoint.writer import PartWriter
+from weft.resilience.inventory import abandon_later
 from weft.runtime.resuming import saving_pattern
 from weft.scripts.attached.loader import PreparedLoader
 from weft.scripts.attached.lockstep import Call
@@ -122,6 +123,8 @@ def save(training: Training, prepared: Sequence[Any], values: Mapping[str, Any])
     if saved is not None:
         recorder.flush()
         recorder.emit("saved", path=str(saved.path), seconds=time.perf_counter() - begun, bytes=saved.bytes)
+        for kept in filter(None, saved.deletions):
+            recorder.warn(kept, about="deletions")
     link.barrier()
 
 
@@ -150,6 +153,8 @@ def newest(training: Training, root: Path) -> Path | None:
     Raises CheckpointError if checkpoints exist but all of them are damaged.
     """
     found, skipped = checkpoint.newest_good(root, (), checkpoint.LARGE_STATE) if training.link.rank == 0 else (None, [])
+    if found is not None and isinstance(found.path, Path) and root == training.recorder.folder.checkpoints:
+        abandon_later(root, found.path)
     path, skipped = all_gather_object(training.link, [found and str(found.path), skipped])[0]
     if skipped and path is None:
         raise CheckpointError(f"{root} has no intact checkpoint: {'; '.join(skipped)}")

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import os
-import shutil
 import statistics
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 import msgspec
 
@@ -18,12 +17,13 @@ from weft.events import Event
 from weft.job.task_source import task_names
 from weft.report.exporters import Observer
 from weft.report.measurement import Evaluation, Trial, device_of, read_trial
+from weft.resilience.deletion import clear_trial
 from weft.scripts.launch.launcher import not_distributed
 from weft.scripts.launch.supervisor import OutputSinks, supervise_script
 from weft.scripts.metrics import direction_of
 from weft.scripts.script_log import ScriptLog
 from weft.scripts.spec import ScriptSpec
-from weft.storage.run_folder import RunFolder
+from weft.storage.run_folder import RECOVERY, RESULT, RunFolder
 from weft.utils.shell_commands import weft_command
 
 OUTPUTS = "outputs"  # the folder in a trial's run folder that holds the script's own files
@@ -63,19 +63,24 @@ def run_trial(
     spec: ScriptSpec, path: Path, session: AgentSession, observer: Observer, interrupts: Interrupts
 ) -> ScriptLog:
     """Run the script in the new run folder ``path``, with private output files."""
-    shutil.rmtree(path, ignore_errors=True)  # of an earlier start
+    clear_trial(path, OUTPUTS, RECOVERY)
     folder = RunFolder.create(path.absolute())
     request = msgspec.structs.replace(spec.request, run_dir=str(folder.path))
     spec = msgspec.structs.replace(spec, request=request, outputs=str(folder.path / OUTPUTS))
     with folder.locked():
         log, notes = supervise_script(spec, folder, session, OutputSinks(observer), interrupts)
     if spec.workers > 1 and not {"prepared", "has_process_group"} & notes.keys():
-        shutil.rmtree(path)
-        raise ConfigError(not_distributed(spec))
+        _reject(folder, not_distributed(spec))
     if not log.totals.step:
-        shutil.rmtree(path)
-        raise ConfigError(f"{spec.command[0]} ended without an optimizer step, so there is nothing to measure.")
+        _reject(folder, f"{spec.command[0]} ended without an optimizer step, so there is nothing to measure.")
     return log
+
+
+def _reject(folder: RunFolder, message: str) -> NoReturn:
+    """Delete a trial that is not a measurement, so that it is not mistaken for one later."""
+    folder.remove(RESULT)
+    clear_trial(folder.path, OUTPUTS, RECOVERY)
+    raise ConfigError(message)
 
 
 def logged_names(events: Iterable[Event]) -> list[str]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import datetime
 import secrets
-import shutil
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -12,6 +11,7 @@ from typing import Any
 import msgspec
 
 from weft.errors import RunFolderError
+from weft.resilience.deletion import clear_trial
 from weft.storage.atomic import write_atomically
 from weft.storage.bounded_json import decode_json
 from weft.storage.run_folder import RunFolder
@@ -83,7 +83,8 @@ def is_done(path: Path) -> bool:
         return False
     if RunFolder.open(path).result() is not None:
         return True
-    shutil.rmtree(path)
+    with RunFolder(path).locked():  # the user may have resumed it
+        clear_trial(path)
     return False
 
 

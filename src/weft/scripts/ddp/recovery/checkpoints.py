@@ -24,7 +24,11 @@ from torch import Tensor, nn
 from weft.engine.training.rng_state import host_rng_state, set_host_rng_state
 from weft.errors import CheckpointError, ConfigError, Incompatible
 from weft.machine.child_processes import handle_stop_signals, shield_children
+from weft.resilience.checkpoint_folder import free_name, list_checkpoints
+from weft.resilience.deletion import Incomplete, delete_checkpoint
 from weft.resilience.intervals import SaveTimer
+from weft.resilience.inventory import FRAMEWORK_MANIFEST, FrameworkFiles, leftovers
+from weft.resilience.publishing import prune
 from weft.scripts.checksums import are_close, checksum
 from weft.scripts.process import Process
 from weft.scripts.recorder import Recorder, describe_pattern
@@ -32,12 +36,10 @@ from weft.scripts.request import has_settings
 from weft.scripts.spec import say
 from weft.storage.atomic import fsync_directory
 from weft.storage.bounded_json import decode_json
-from weft.storage.deletion import delete_checkpoint
-
-MANIFEST = "weft.json"
+from weft.storage.run_folder import RECOVERY
 
 
-class Manifest(msgspec.Struct, frozen=True):
+class Manifest(FrameworkFiles, frozen=True):
     step: int
     workers: int
     command: list[str]
@@ -57,7 +59,7 @@ class Recovery:
         self.spec = process.spec
         self.recorder = recorder
         self.agree = agree
-        self.root = recorder.folder.path / "recovery"
+        self.root = recorder.folder.path / RECOVERY
         self._command = [os.path.basename(self.spec.command[0]), *self.spec.command[1:]]
         self._calls = itertools.count(1)
         self._timer = SaveTimer(0, in_memory=False)
@@ -131,7 +133,7 @@ class Recovery:
 
     def _checkpoints(self) -> list[Path]:
         """Return the complete checkpoints, newest first."""
-        return sorted(self._folder.glob("step-*"), reverse=True)
+        return list_checkpoints(self._folder)[::-1]
 
     def _save(self, step: int, batch: Any, save: Callable[[Path], None]) -> None:
         staging = self._folder / f"partial-{step}"
@@ -150,27 +152,30 @@ class Recovery:
     def _publish(self, staging: Path, step: int) -> None:
         if not all((staging / f"weft-{rank}.safetensors").exists() for rank in range(self.spec.workers)):
             raise self._not_shared()
-        (staging / MANIFEST).write_bytes(msgspec.json.encode(Manifest(step, self.spec.workers, self._command)))
         for link in filter(Path.is_symlink, list(staging.iterdir())):  # they only guided the framework's writes
             link.unlink()
+        files = {str(path.relative_to(staging)): path.stat().st_size for path in staging.rglob("*") if path.is_file()}
+        manifest = Manifest(step, self.spec.workers, self._command, files=files)
+        (staging / FRAMEWORK_MANIFEST).write_bytes(msgspec.json.encode(manifest))
         for path in staging.rglob("*"):
             descriptor = os.open(path, os.O_RDONLY)
             os.fsync(descriptor)
             os.close(descriptor)
         fsync_directory(staging)
-        staging.rename(self._folder / f"step-{step:012}")
+        published = staging.rename(free_name(self._folder, step, digits=12))
         fsync_directory(self._folder)
-        for old in self._checkpoints()[self.recorder.config.keep :]:
-            delete_checkpoint(old, "superseded")
-        for leftover in [*self._folder.glob("partial-*"), *self._folder.glob(".removing-*")]:
-            delete_checkpoint(leftover, "incomplete")
+        for kept in filter(None, prune(published, self.recorder.config.keep, spare=())):
+            self.recorder.warn(kept, about="deletions")
+        for leftover in [*self._folder.glob("partial-*"), *leftovers(self._folder)]:
+            delete_checkpoint(leftover, Incomplete())
 
     def _read(self, checkpoint: Path) -> Manifest:
         try:
-            manifest = decode_json((checkpoint / MANIFEST).read_bytes(), Manifest)
+            manifest = decode_json((checkpoint / FRAMEWORK_MANIFEST).read_bytes(), Manifest)
         except (OSError, msgspec.MsgspecError) as error:
             raise CheckpointError(
-                f"Cannot read {checkpoint / MANIFEST}: {error}. Delete its folder to resume from an earlier checkpoint."
+                f"Cannot read {checkpoint / FRAMEWORK_MANIFEST}: {error}. Delete its folder to resume from an earlier "
+                "checkpoint."
             ) from None
         if manifest.command != self._command:
             raise ConfigError(
