@@ -9,7 +9,7 @@ from weft.config import Config
 from weft.engine.facts import Facts
 from weft.engine.pattern import Pattern
 from weft.report.formatting import format_bytes, format_seconds
-from weft.resilience.intervals import background_interval_s, blocking_interval_s, estimated_cost_s
+from weft.resilience.intervals import FIRST_SAVE_S, background_interval_s, blocking_interval_s, estimated_cost_s
 
 MIN_SAVE_EVERY = 25
 
@@ -24,6 +24,7 @@ class Saving:
         in_memory: Whether there is room for snapshots. Without it, adaptive saves go directly to disk.
         nbytes: The estimated size of a checkpoint.
         host_bytes: The most memory that snapshots take on one host.
+        worker_bytes: The most that one worker writes, which determines how long a save takes.
     """
 
     every: int = 0
@@ -31,6 +32,7 @@ class Saving:
     in_memory: bool = False
     nbytes: int = 0
     host_bytes: int = 0
+    worker_bytes: int = 0
 
     def describe(self, total_steps: int, keep: int) -> str:
         """Return the intervals and the most work that can be lost, for the plan."""
@@ -38,11 +40,15 @@ class Saving:
         text = f"{fixed}at the end, the last {keep} are kept"
         if not self.is_adaptive:
             return text
-        often = format_seconds(blocking_interval_s(estimated_cost_s(self.nbytes, self.in_memory), self.in_memory))
+        often_s = blocking_interval_s(estimated_cost_s(self.worker_bytes, self.in_memory), self.in_memory)
+        often = format_seconds(often_s)
+        if often_s > FIRST_SAVE_S:
+            often += f" (first after {format_seconds(FIRST_SAVE_S)})"
         if not self.in_memory:
             why = f"{format_bytes(self.host_bytes)} of snapshots do not fit in memory"
             return f"on disk about every {often}, which a failure can lose ({why}); also {text}"
-        rarely = format_seconds(round(background_interval_s(estimated_cost_s(self.nbytes, False))))
+        rarely_s = background_interval_s(estimated_cost_s(self.worker_bytes, in_memory=False))
+        rarely = format_seconds(round(max(rarely_s, often_s)))  # only a snapshot can be written
         return (
             f"in memory ({format_bytes(self.host_bytes)}) about every {often}, which a worker's failure can lose; on "
             f"disk about every {rarely}, which the machine's failure can lose (both adapt to the measured "
@@ -50,15 +56,27 @@ class Saving:
         )
 
 
+def host_share(config: Config, facts: Facts, pattern: Pattern) -> float:
+    """Return the largest share of the model that one host holds."""
+    if len(facts.hosts) < 2 or not pattern.capabilities.splits_model:
+        return 1.0
+    held: float = pattern.costs.worker_memory(facts, config.workers, config.link)["parameters"]
+    return min(1.0, max(map(len, facts.hosts)) * held / facts.param_bytes)
+
+
+def bytes_per_worker(config: Config, facts: Facts, pattern: Pattern, nbytes: int, copies: int) -> int:
+    """Return the most that one worker writes of ``nbytes``, which include ``copies`` states of the optimizer."""
+    if pattern.capabilities.splits_model:  # the workers of each host divide its share
+        return int(nbytes * host_share(config, facts, pattern) / max(map(len, facts.hosts), default=config.workers))
+    return facts.param_bytes + (nbytes - facts.param_bytes) // copies
+
+
 def snapshot_bytes(config: Config, facts: Facts, pattern: Pattern, nbytes: int) -> int:
     """Return the memory for the snapshots on one host, if a whole checkpoint has ``nbytes``."""
     frozen = sum(p.nbytes for p in facts.params if not p.trainable)  # all snapshots share one copy
     if len(facts.hosts) < 2:
         return frozen + 2 * (nbytes - frozen)
-    share = 1.0
-    if pattern.capabilities.splits_model:
-        held = pattern.costs.worker_memory(facts, config.workers, config.link)["parameters"]
-        share = min(1.0, max(map(len, facts.hosts)) * held / facts.param_bytes)
+    share = host_share(config, facts, pattern)
     mirrored = min(share, 1 - share)  # a host has up to three snapshots, and another host's part of two
     return int(frozen * (share + mirrored) + (nbytes - frozen) * (3 * share + 2 * mirrored))
 
@@ -75,13 +93,14 @@ def choose_saving(config: Config, facts: Facts, pattern: Pattern, total_steps: i
     has_launcher = config.cluster != "inprocess"  # which outlives the workers
     room = min((facts.memory_left or math.inf) - used_bytes, facts.limits.snapshot_bytes or math.inf)
     in_memory = has_launcher and host_bytes <= room
+    sizes = (nbytes, host_bytes, bytes_per_worker(config, facts, pattern, nbytes, copies))
     if config.save_every is not None:
-        return Saving(config.save_every, False, in_memory, nbytes, host_bytes)
+        return Saving(config.save_every, False, in_memory, *sizes)
     period, longest = recovery.sync_period(facts, config), recovery.longest_save_interval(total_steps)
     every = max(MIN_SAVE_EVERY, total_steps // 10)
     every = math.ceil((longest if longest < min(every, total_steps) else every) / period) * period
     # Injected faults strike at fixed steps, so their runs should restart from fixed steps too.
     if not (has_launcher and recovery.takes_snapshots and longest >= total_steps) or config.faults:
-        return Saving(every, False, in_memory, nbytes, host_bytes)
+        return Saving(every, False, in_memory, *sizes)
     # If saves between the pattern's own synchronizations change the result, they must stay at the same steps.
-    return Saving(0 if recovery.pause_period(facts, config) else every, True, in_memory, nbytes, host_bytes)
+    return Saving(0 if recovery.pause_period(facts, config) else every, True, in_memory, *sizes)

@@ -11,6 +11,9 @@ from collections.abc import Callable
 #: The share of the training time that snapshots may take (CheckFreq, Mohan et al. 2021).
 OVERHEAD = 0.015
 MIN_SNAPSHOT_S, MIN_DISK_S = 0.25, 5.0
+#: The latest time for the first save, whatever its estimated cost. Workers agree on a save a little before they take
+#: it, so this leaves a margin to the documented two minutes.
+FIRST_SAVE_S = 60.0
 ASSUMED_MTBF_S = 3600.0  # the mean time between failures, before any has been observed
 #: The (fixed seconds, bytes per second) that are assumed until the first save has been measured.
 MEMORY_SPEED, DISK_SPEED = (0.003, 2e9), (0.01, 3e8)
@@ -36,7 +39,11 @@ def background_interval_s(cost_s: float, elapsed_s: float = 0.0, failures: int =
 
 
 class SaveTimer:
-    """Decides when the workers save next, from the median cost of the latest saves."""
+    """Decides when the workers save next, from the median cost of the latest saves.
+
+    Args:
+        nbytes: The most that one worker writes, from which the cost is estimated until it has been measured.
+    """
 
     def __init__(
         self, nbytes: int, in_memory: bool, mtbf_s: float = 0.0, clock: Callable[[], float] = time.monotonic
@@ -44,16 +51,19 @@ class SaveTimer:
         self.in_memory, self.mtbf_s, self.clock = in_memory, mtbf_s, clock
         self._costs = deque([estimated_cost_s(nbytes, in_memory)], maxlen=5)
         self._due_at = math.inf
+        self._first_by = clock() + FIRST_SAVE_S  # the first call of ``is_due`` may follow a long step or round
 
     def is_due(self) -> bool:
         now = self.clock()
         if self._due_at == math.inf:  # start with the first step, because nothing can be lost before it
-            self._due_at = now + self.interval_s
+            self._due_at = min(now + self.interval_s, self._first_by)
         return now >= self._due_at
 
     @property
     def interval_s(self) -> float:
-        return blocking_interval_s(statistics.median_low(self._costs), self.in_memory, self.mtbf_s)
+        interval_s = blocking_interval_s(statistics.median_low(self._costs), self.in_memory, self.mtbf_s)
+        is_measured = len(self._costs) > 1
+        return interval_s if is_measured else min(interval_s, FIRST_SAVE_S)
 
     def record(self, cost_s: float | None) -> None:
         """Start the next interval. ``cost_s`` is None if the save was skipped."""

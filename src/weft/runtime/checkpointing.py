@@ -51,7 +51,8 @@ class Saver:
         self.member = member
         self.verifier = Verifier(reporter.send)
         self.writer = PartWriter(frozen=[p.name for p in job.facts.params if not p.trainable])
-        self.timer = SaveTimer(job.saving.nbytes, job.saving.in_memory, job.mtbf_s) if job.saving.is_adaptive else None
+        saving = job.saving
+        self.timer = SaveTimer(saving.worker_bytes, saving.in_memory, job.mtbf_s) if saving.is_adaptive else None
         self.links: list[Link] = []  # all of this process's links
         self._has_warned = False  # about the disk, since it last worked
 
@@ -82,9 +83,8 @@ class Saver:
         assert self.timer is not None
         sent = [(each.traffic, each.traffic.bytes_sent) for each in self.links]
         begun, parts, known = time.perf_counter(), point.parts(), self._describe(point, scores)
-        if self.timer.in_memory:
-            is_saved = self._save_to_memory(point, link, parts, known)
-        else:
+        is_saved = self.timer.in_memory and self._save_to_memory(point, link, parts, known)
+        if not self.timer.in_memory:  # also if the memory has only just turned out to be too small
             is_saved = self._save_to_disk(point, link, parts, known) is None
         for traffic, before in sent:  # otherwise the bytes that a run reports would depend on timing
             traffic.bytes_sent = before
@@ -201,7 +201,7 @@ class Saver:
 
     def _stop_using_memory(self, why: str) -> None:
         if self.timer is not None:
-            self.timer = SaveTimer(self.job.saving.nbytes, in_memory=False)
+            self.timer = SaveTimer(self.job.saving.worker_bytes, in_memory=False)
         if self.reporter.leads:
             self.reporter.send("warning", text=f"{why} Saving to disk instead.")
 

@@ -81,7 +81,7 @@ class BackgroundSaver(contextlib.ExitStack):
         self._awaited = [folder.path / TRACKERS / name / BOOKMARK for name in trackers_of(config) if name in UPLOADED]
         self._thread = self.enter_context(ThreadPoolExecutor(1, "background-saver"))
         self._job: Future[Saved | None] | None = None
-        self._cost_s = estimated_cost_s(prepared.saving.nbytes, in_memory=False)
+        self._cost_s = estimated_cost_s(prepared.saving.worker_bytes, in_memory=False)
         self._begun = self._written_at = time.monotonic()
         self._intact = set[Path]()
         self._error = ""  # of the latest write to the run folder
@@ -128,6 +128,9 @@ class BackgroundSaver(contextlib.ExitStack):
             return saved  # a write could prune the checkpoint that is being copied
         now = time.monotonic()
         interval_s = background_interval_s(self._cost_s, now - self._begun, self.failures)
+        snapshot = self.snapshots.newest if self.snapshots else None
+        if snapshot is None or (snapshot.is_on_disk and not self._error):
+            return saved  # an overdue write starts with the next snapshot, instead of an interval later
         if now - self._written_at >= (MIN_DISK_S if self._error else interval_s):
             self._start()
         return saved
