@@ -97,7 +97,7 @@ def test_a_linked_checkpoint_stays_intact(folder, tmp_path):
 def test_a_failed_deletion_is_reported(folder, monkeypatch):
     warnings = []
     with monkeypatch.context() as read_only:
-        read_only.setattr(os, "unlink", Mock(side_effect=PermissionError))
+        read_only.setattr(os, "rmdir", Mock(side_effect=PermissionError))
         prune_run(str(folder.path), 5, False, warnings.append)
     (warning,) = warnings
     assert "step-00000001" in warning

@@ -146,6 +146,19 @@ def test_snapshots_take_the_intended_share_of_the_time(cost_s):
     assert saving_s / now == pytest.approx(OVERHEAD, rel=0.05)
 
 
+@pytest.mark.parametrize("in_memory", [True, False])
+@pytest.mark.parametrize("step_s", [1, 50, 600])
+def test_the_first_save_of_a_huge_model_comes_within_two_minutes_or_one_step(in_memory, step_s):
+    now = 0
+    timer = SaveTimer(10**12, in_memory, clock=lambda: now)
+    now += step_s
+    while not timer.is_due():
+        now += step_s
+    assert now <= max(120, step_s)
+    timer.record(30.0)
+    assert timer.interval_s == pytest.approx(30 / OVERHEAD)
+
+
 def test_the_disk_interval_follows_youngs_formula_and_the_observed_failures():
     assert background_interval_s(2.0) == pytest.approx(math.sqrt(2 * 2 * 3600))
     assert background_interval_s(2.0, elapsed_s=400, failures=9) == pytest.approx(math.sqrt(2 * 2 * 400))

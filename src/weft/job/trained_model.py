@@ -37,8 +37,8 @@ def result_checkpoint(folder: RunFolder, steps: int, best: int | None) -> Checkp
     if not is_latest and (not own or (folder.path / FINISHED).exists()):
         if not own or step not in finished_steps(folder.path):
             raise CheckpointError(
-                f"The run {str(folder.location)!r} has changed since it finished at step {steps}, and no longer has this "
-                f"result's {'last' if best is None else 'best'} checkpoint. `weft ckpt list` shows what it has."
+                f"The run {str(folder.location)!r} has changed since it finished at step {steps}, and no longer has "
+                f"this result's {'last' if best is None else 'best'} checkpoint. `weft ckpt list` shows what it has."
             )
         return checkpoint.load(own[0], only=(COMMON_PART,), lazy=checkpoint.LARGE_STATE)
     if own:

@@ -204,6 +204,7 @@ def test_snapshots_that_do_not_fit_are_replaced_by_checkpoints(free_mb: int, tmp
     saving = choose_saving(config, facts, pattern, 100, used_bytes=1000 * MB)
     assert saving.in_memory == fits
     assert ("7.2 GB of snapshots do not fit" in saving.describe(100, 3)) != fits
+    assert saving.worker_bytes == saving.nbytes // config.workers
 
 
 @pytest.mark.multiprocess
