@@ -228,7 +228,7 @@ HARMLESS = {
     "sites/site.py": (1, "an atomic write"),
     "storage/atomic.py": (2, "an atomic write"),
     "storage/bucket.py": (1, "the definition of unlink"),
-    "storage/bucket_claim.py": (1, "the previous claim"),
+    "storage/bucket_claim.py": (2, "the previous claim, and a probe"),
     "storage/run_folder.py": (5, "downloads, a move to a new folder, and entries other than checkpoints"),
     "tools/comparison/task_trials.py": (2, "runs that only measure the speed"),
 }

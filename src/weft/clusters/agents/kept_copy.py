@@ -13,6 +13,7 @@ import msgspec
 from weft.config import Config
 from weft.cost import AUTO
 from weft.errors import RunFolderError, WeftError
+from weft.resilience.checkpoint_folder import list_checkpoints
 from weft.resilience.deletion import Duplicate, delete_run
 from weft.storage.run_folder import ORIGIN, RunFolder
 
@@ -55,7 +56,7 @@ class KeptCopy(contextlib.ExitStack):
             raise RunFolderError(f"The run was already resumed from its copy in {str(path)!r}.")
         for each in (self.folder.checkpoints, self.folder.logs):
             each.mkdir(parents=True, exist_ok=True)
-        self.callback(_discard, path, stored_step=-1)
+        self.callback(lambda: None if list_checkpoints(self.folder.checkpoints) else _discard(path, stored_step=-1))
         self.enter_context(self.folder.locked())
 
     @classmethod
