@@ -18,7 +18,17 @@ from weft.storage.bucket import BucketPath
 from weft.storage.bucket_claim import MIN_LEASE_S, Claim
 from weft.storage.bucket_run import BucketFiles, holds_run, urls_of
 from weft.storage.run_files import list_files
-from weft.storage.run_folder import CHECKPOINTS, CONFIG, EVENTS, RESULT, STORED_ENTRIES, TOKEN, TOKEN_LOCK, RunFolder
+from weft.storage.run_folder import (
+    CHECKPOINTS,
+    CONFIG,
+    EVENTS,
+    INITIAL,
+    RESULT,
+    STORED_ENTRIES,
+    TOKEN,
+    TOKEN_LOCK,
+    RunFolder,
+)
 from weft.utils.background import in_background
 from weft.utils.shell_commands import weft_command
 
@@ -108,7 +118,7 @@ def _clear(folder: RunFolder, keep: int) -> None:
                 "%s has changed since this machine last wrote to it, and lacks some of this machine's checkpoints. "
                 "They are now in the run folder %s. Delete it if you do not need them.",
                 folder.url,
-                folder.set_aside(CHECKPOINTS, CONFIG, *STORED_ENTRIES),
+                folder.set_aside(CHECKPOINTS, CONFIG, INITIAL, *STORED_ENTRIES),
             )
     folder.remove(CONFIG, *STORED_ENTRIES)
     folder.make()

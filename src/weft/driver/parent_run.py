@@ -15,9 +15,9 @@ from weft.errors import WeftError
 from weft.events import Event
 from weft.report.exporters import Observer
 from weft.resilience.checkpoint_folder import MANIFEST, checked_manifest, path_of
+from weft.resilience.deletion import Incomplete, delete_checkpoint
 from weft.resilience.disk import writing
 from weft.storage.bucket import BucketPath
-from weft.resilience.deletion import Incomplete, delete_checkpoint
 from weft.storage.run_folder import INITIAL, RunFolder
 from weft.utils.urls import is_url
 
