@@ -242,6 +242,22 @@ class WitnessPayload(TypedDict):
     why_no_loss: str
 
 
+class ReplayingPayload(TypedDict):
+    """The progress of a worker that reads its stream again up to the saved position."""
+
+    text: str
+
+
+class BatchPayload(TypedDict):
+    """A fingerprint of what a worker has read. The launcher compares it with the others', and does not log it."""
+
+    part: int  # the number of the worker's local batch
+    count: NotRequired[int]  # the steps since the process started
+    digest: NotRequired[str]  # of its first micro-batch
+    position: NotRequired[list[int]]  # for an undivided stream, the epoch and the examples before the global batch
+    sample: NotRequired[list[Any]]  # the fields of that batch's ``Sample``
+
+
 class BadStepPayload(TypedDict):
     """The loss, a gradient or the update of a step was non-finite on these ranks."""
 

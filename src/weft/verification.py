@@ -13,6 +13,7 @@ from typing import Any, Literal
 from weft.errors import CheckpointError, DataError, Incompatible, WeftError
 
 Outcome = Literal["checked", "repaired", "differed", "not_checked"]
+EPOCH_STEPS = 32  # shorter epochs are not all checked
 EARLY_STEPS = 256  # until this step, the distance between two comparisons doubles
 
 
@@ -89,6 +90,28 @@ def is_due(count: int) -> bool:
     if count >= EARLY_STEPS:
         return count % EARLY_STEPS == 0
     return count > 0 and count & (count - 1) == 0
+
+
+class BatchSchedule:
+    """The steps at which batches are compared: those of ``is_due``, and the first of an epoch."""
+
+    def __init__(self) -> None:
+        self.count = 0  # the steps since this process started
+        self._epoch = 0
+        self._epochs = 0
+        self._compared_at = 0
+
+    def advance(self, epoch: int) -> bool:
+        """Count a step of ``epoch``, and return True if a comparison is due for it."""
+        self.count += 1
+        result = is_due(self.count)
+        if epoch != self._epoch:
+            self._epoch = epoch
+            self._epochs += 1
+            result = result or self._epochs <= 2 or self.count - self._compared_at >= EPOCH_STEPS
+        if result:
+            self._compared_at = self.count
+        return result
 
 
 class Findings:

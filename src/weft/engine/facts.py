@@ -234,6 +234,8 @@ class LoadingFacts(msgspec.Struct, frozen=True, kw_only=True):
     counters: tuple[str, ...] = ()  # the paths in it that change when a batch is loaded again
     unsaved: str = ""  # a note on state of the data that checkpoints omit
     replays_stream: bool = False  # the stream's state_dict does not restore its position exactly
+    replays_epochs: bool = False  # a pass over the stream depends on the earlier ones, and no state_dict describes how
+    is_unrepeatable: bool = False  # each copy of the stream yields other examples
 
 
 class Facts(msgspec.Struct, frozen=True, kw_only=True):

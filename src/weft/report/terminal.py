@@ -247,6 +247,8 @@ class LiveView:
                 n = values.get("lost_steps", 0)
                 lost = f"; {n} {'step is' if n == 1 else 'steps are'} lost" if n else ""
                 return Text(f"restart {values['attempt']}, from step {values['from_step']}{lost}", "bold yellow")
+            case "replaying":
+                return Text(values["text"])
             case "recovered":
                 return Text(f"step {step}: recovered in {format_seconds(values['seconds'])}")
             case "copied":

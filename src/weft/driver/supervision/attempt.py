@@ -27,6 +27,7 @@ from weft.driver.newest_checkpoint import NewestCheckpoint
 from weft.driver.planning.prepare import Prepared
 from weft.driver.restart_limit import RestartLimit
 from weft.driver.supervision.background_saver import BackgroundSaver
+from weft.driver.supervision.distinct_batches import DistinctBatches
 from weft.driver.supervision.failures import FailedAttempt, failed_attempt, report_hang
 from weft.driver.supervision.join_listener import JoinRequest
 from weft.driver.supervision.join_server import JoinedWorker, JoinServer, offer_of
@@ -42,8 +43,11 @@ from weft.report.run_log import RunLog
 from weft.resilience.failure_policy import Failure, RestartBudget
 from weft.storage.run_folder import RunFolder
 from weft.utils.shell_commands import weft_command
+from weft.verification import Verifier
 
 logger = logging.getLogger(__name__)
+
+REPLAY_MESSAGE_S = 10.0
 
 
 @dataclass(frozen=True)
@@ -134,6 +138,7 @@ class Attempt:
         self.expendable_roles = {role.name for role in roles if role.tolerated}
         self.finished_at = math.inf  # when the lead worker exited successfully
         self.is_restarting = False
+        self.replay_shown_at = -math.inf
         self.watchdog = Watchdog(
             self.monitor,
             warn=lambda hang: report_hang(hang, run.log, f"{hang.missing.message} It is still active, so Weft waits. "),
@@ -141,6 +146,8 @@ class Attempt:
             is_elastic=any(link.frames for link in prepared.links),
         )
         self.is_watched = config.cluster != "inprocess"  # threads cannot be killed
+        parts = prepared.pattern.workload.num_local_batches(config.workers)
+        self.batches = DistinctBatches(Verifier(run.log.emit), parts, config.batch)
 
     def supervise(self) -> FailedAttempt | None:
         """Start all processes and wait for them to exit. Return a ``FailedAttempt`` on failure, and None otherwise."""
@@ -155,6 +162,8 @@ class Attempt:
             raise Interrupted(
                 f"Stopped immediately. Progress since the latest checkpoint is lost. Resume with: {run.resume_command}"
             )
+        if failure is None and run.is_over:
+            self.batches.finish()
         if failure is None and not run.is_over:
             # The other processes exited early without an error, so blame the tolerated failures.
             self.monitor.record.failures = self.monitor.record.tolerated
@@ -189,6 +198,14 @@ class Attempt:
 
     def on_event(self, event: Event) -> None:
         self.watchdog.on_progress()
+        if event.kind == "batch":
+            self.batches.on_event(event)
+            return
+        if event.kind == "replaying":
+            self.watchdog.on_heartbeat(event.member, "transferring")  # so that elastic processes keep waiting
+            if time.monotonic() < self.replay_shown_at + REPLAY_MESSAGE_S:
+                return
+            self.replay_shown_at = time.monotonic()
         if event.kind == "ticks":
             self.watchdog.setup_s = 0.0
         if event.kind == "back":

@@ -20,7 +20,7 @@ from weft.engine.training.batches import BatchLoader, check_map_style, groups_of
 from weft.engine.training.client_data import clients_of, small_clients_warning, validation_indices
 from weft.engine.training.data_feed import as_indexable, read_validation_stream
 from weft.engine.training.loading.dataset_state import DatasetState
-from weft.engine.training.loading.streams import count_shards, length_of, name_of, stream_of
+from weft.engine.training.loading.stream_libraries import count_shards, length_of, name_of, stream_of
 from weft.engine.training.object_parts import has_state_dict
 from weft.errors import ConfigError, DataError, Incompatible, TaskError
 from weft.task import Task

@@ -19,8 +19,9 @@ from weft.engine.preflight.data import Data
 from weft.engine.training.batches import BatchCollator
 from weft.engine.training.fingerprints import sample_of
 from weft.engine.training.loading.dataset_state import DatasetState
-from weft.engine.training.loading.streams import Cursor, StreamReader, name_of
-from weft.engine.training.object_parts import has_state_dict
+from weft.engine.training.loading.open_stream import Cursor
+from weft.engine.training.loading.stream_libraries import name_of
+from weft.engine.training.loading.streams import StreamReader
 from weft.engine.training.rng_state import cpu_rng_state, preserve_cpu_rng, seed_cpu, seed_everything
 from weft.errors import CheckpointError, DataError
 from weft.internals.training import LOADERS
@@ -135,27 +136,27 @@ def probe_stream(task: Task, name: str, config: Config) -> dict[str, Any]:
     stream = new_copy()
     expected, state = read(stream, Cursor())
     found: dict[str, Any] = {}
-    if read(stream, Cursor())[0] != expected:
+    has_history = read(stream, Cursor())[0] != expected
+    if has_history:
         found["why_in_worker"] = f"each pass over {name} depends on the earlier ones"
-        if not has_state_dict(stream):
-            found["unsaved"] = (
-                f"{name} yields other examples in a second pass, but has no state_dict, so a resumed run may see other "
-                "examples. Shuffle with a global generator or by set_epoch(epoch) instead."
-            )
 
     other = new_copy()
     if read(other, Cursor())[0] != expected:
+        found["is_unrepeatable"] = True
         found["unsaved"] = (
             f"{name} yields other examples each time that it is created, so workers and resumed runs repeat some "
             "examples and miss others. Seed it, as in shuffle(seed=0), and sort its files."
         )
         if config.partition == DIVIDED:
             raise DataError(found["unsaved"])
-    elif state is not None:  # a state_dict may omit a shuffle buffer, as that of Hugging Face does
+        return found
+
+    if state is not None:  # a state_dict may omit a shuffle buffer, as that of Hugging Face does
         found["replays_stream"] = True
         with suppress(Exception):
             restored = read(other, Cursor(offset=PROBE_EXAMPLES, state=state))[0]
             found["replays_stream"] = not is_savable(state) or restored != expected[1:]
+    found["replays_epochs"] = has_history and (state is None or found["replays_stream"])
     return found
 
 

@@ -79,23 +79,11 @@ class BatchPlacer:
         )
 
     def _with(self, value: Any, parts: Mapping[Any, Any]) -> Any:
-        """Return a shallow copy of ``value`` with its items or attributes replaced by ``parts``.
-
-        If ``parts`` is empty, return ``value`` itself, moved to the device if it has a ``to`` method.
-        """
-        if not parts:
-            moves = self.device.type != "cpu" and not isinstance(value, type) and callable(getattr(value, "to", None))
-            return value.to(self.device) if moves else value
-        result = copy.copy(value)
-        if isinstance(value, Mapping):
-            if getattr(value, "__dict__", None) is value:  # an attribute dict, whose keys are its attributes
-                result.__dict__ = result
-            for key, part in parts.items():
-                result[key] = part
-        else:
-            for key, part in parts.items():
-                object.__setattr__(result, key, part)  # also works on frozen dataclasses
-        return result
+        """Replace the fields of ``value``. If it has none, move it to the device if it has a ``to`` method."""
+        if not parts and self.device.type != "cpu" and not isinstance(value, type):
+            if callable(getattr(value, "to", None)):
+                return value.to(self.device)
+        return replace_fields(value, parts)
 
     def _record_count(self, batch: Any, examples: int) -> None:
         """Record the number of examples in a global table, for a batch that has no tensor to store the number on.
@@ -152,6 +140,22 @@ def placeable_fields(value: Any) -> dict[Any, Any]:
     if is_dataclass(value):
         return {field.name: getattr(value, field.name) for field in fields(value) if hasattr(value, field.name)}
     return {key: part for key, part in getattr(value, "__dict__", {}).items() if isinstance(part, Tensor)}
+
+
+def replace_fields(value: Any, parts: Mapping[Any, Any]) -> Any:
+    """Return a shallow copy of ``value`` with its items or attributes replaced by ``parts``."""
+    if not parts:
+        return value
+    result = copy.copy(value)
+    if isinstance(value, Mapping):
+        if getattr(value, "__dict__", None) is value:  # an attribute dict, whose keys are its attributes
+            result.__dict__ = result
+        for key, part in parts.items():
+            result[key] = part
+    else:
+        for key, part in parts.items():
+            object.__setattr__(result, key, part)  # also works on frozen dataclasses
+    return result
 
 
 def place_model(model: nn.Module, device: torch.device | None, casting: Casting) -> nn.Module:

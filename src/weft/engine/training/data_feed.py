@@ -27,7 +27,8 @@ from weft.engine.training.loading.epochs import Epochs
 from weft.engine.training.loading.keyed_batches import make_batch_loader
 from weft.engine.training.loading.loaders import Loaders
 from weft.engine.training.loading.stream_feed import DividedStreamFeed, StreamFeed
-from weft.engine.training.loading.streams import StreamReader, name_of
+from weft.engine.training.loading.stream_libraries import name_of
+from weft.engine.training.loading.streams import StreamReader
 from weft.errors import DataError
 from weft.task import Task
 
@@ -270,7 +271,7 @@ def make_feed(
         loaders = Loaders(ctx if split else None, train=train)
         if config.partition == DIVIDED:
             return DividedStreamFeed(train, ctx, batches, loaders)
-        return StreamFeed(StreamReader.of(train, ctx, loaders, config.batch), *where, batches)
+        return StreamFeed(StreamReader(train, config.seed, config.batch, loaders=loaders, ctx=ctx), *where, batches)
 
     sampler: Sampler | ShardSampler
     if isinstance(train, Shards):

@@ -16,6 +16,9 @@ from weft.data.shards import Shards
 from weft.engine.training.batches import count_examples
 from weft.engine.training.data_feed import Feed, as_indexable, make_feed, report_once, weighted_batch
 from weft.engine.training.exchange import WorkerModel
+from weft.engine.training.loading.stream_feed import StreamFeed
+from weft.engine.training.shared_batches import SharedBatches, digest_of
+from weft.verification import BatchSchedule
 
 MIN_BATCH_WITH_STATISTICS = 2  # BatchNorm rejects a single example
 
@@ -30,6 +33,7 @@ class TrainingData:
     Attributes:
         local_batch: The number of the local batch that this worker takes from each global batch.
         indices: The examples of the latest local batch.
+        shared: A pattern that splits the model replaces this with one that has its links.
     """
 
     indices: Indices
@@ -59,6 +63,14 @@ class TrainingData:
         self.assign(make_feed(dataset, ctx, relabel(dataset), self.split), self.local_batch)
         self._balancer = self._make_balancer()
 
+        # An undivided stream reports its global batches instead, and clients report nothing about their data.
+        self.shared = SharedBatches(ctx)
+        self._schedule = BatchSchedule()
+        self._is_due = False
+        self._reported_count = 0
+        is_divided = self.num_local_batches > 1 and type(self.feed) is not StreamFeed
+        self._reports_batches = is_divided and workload.num_clients is None and not workload.has_private_data
+
     def _make_balancer(self) -> Balancer | None:
         config = self._ctx.config
         if config.balance != "auto":
@@ -83,7 +95,8 @@ class TrainingData:
 
     def next(self) -> Draw:
         """Sample the next local batch."""
-        draw = self.feed.next()
+        draw = self.shared.draw(self.feed.next())
+        self._is_due = self._schedule.advance(draw.epoch)
         self.indices = draw.indices
         return draw
 
@@ -98,8 +111,16 @@ class TrainingData:
         """Load a micro-batch, and return it with its weight from ``Task.num_examples``.
 
         If the weight is 0 and ``needs_filler`` is set, return a filler batch with weight 0 instead. The loss of the
-        original batch could be NaN.
+        original batch could be NaN. The ranks that share the batch must call this together.
         """
+        batch, weight = self.shared.load(partial(self._load, indices), self._worker.step + 1, self._is_due)
+        count = self._schedule.count
+        if self._is_due and self._reports_batches and self.shared.is_first and weight and count > self._reported_count:
+            self._reported_count = count
+            self._ctx.emit("batch", part=self.local_batch, count=count, digest=digest_of(batch))
+        return batch, weight
+
+    def _load(self, indices: Indices) -> tuple[Any, float]:
         task = self._ctx.task
         batch = None
         weight = 0.0

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import astuple
 from typing import Any
 
 import numpy as np
@@ -15,13 +14,17 @@ from weft.data.seeding import keyed
 from weft.engine.context import Context
 from weft.engine.training.batches import SPARE_BATCH_SIZE, BatchLoader
 from weft.engine.training.loading.loaders import Loaders
-from weft.engine.training.loading.streams import Chunk, Cursor, StreamReader, count_shards, length_of, name_of
+from weft.engine.training.loading.open_stream import Cursor, sample_of_chunk
+from weft.engine.training.loading.stream_libraries import count_shards, is_webdataset, length_of, name_of
+from weft.engine.training.loading.streams import StreamReader
 from weft.errors import ConfigError, DataError
 from weft.resilience.state_broadcast import all_gather_state
+from weft.verification import BatchSchedule
 
 MAX_SPARE_BATCHES = 8  # the most spare batches that a stream offers
 SHARD_CHUNK = 32  # the examples that are read from one shard in a row
 LONG_REPLAY = 256  # batches
+MARKED = "weft/marked"  # the key of a state and its mark; earlier versions saved the bare state
 
 
 class StreamFeed:
@@ -33,13 +36,13 @@ class StreamFeed:
     def __init__(self, reader: StreamReader, batch: int, rank: int, world: int, batches: BatchLoader) -> None:
         self.reader = reader
         self.loaders = reader.loaders
-        self.name = name_of(reader.dataset)
+        self.name = name_of(reader.source.dataset)
         self.size = batch
         self.rank = rank
         self.world = world
         self.batches = batches
-        #: The examples per epoch. For a stream without a length, it is None at least until the first epoch ends.
-        self.num_examples = length_of(reader.dataset)
+        self.num_examples = length_of(reader.source.dataset)  # per epoch
+        self._schedule = BatchSchedule()
         self.position = 0  # the examples that all ranks have taken in this epoch
         self._bounds: Sequence[int] = range(world + 1)
         self._newest: list[Any] = []  # the examples that the latest step may use
@@ -54,7 +57,15 @@ class StreamFeed:
             examples = self.reader.pull()
         self._newest = examples
         self._first = self.position
-        is_last = len(examples) < self.size or self.position + len(examples) == self.num_examples
+        ctx = self.reader.ctx
+        if ctx is not None and self.world > 1 and self._schedule.advance(self.reader.epoch):
+            position = [self.reader.epoch, self.position]
+            ctx.emit("batch", part=self.rank, position=position, sample=sample_of_chunk(examples))
+
+        is_last = len(examples) < self.size
+        if self.position + len(examples) == self.num_examples and not self.reader.has_more():
+            self.reader.pull()
+            is_last = True
         return self._draw(*part_of(len(examples), self._bounds, self.rank), len(examples), is_last)
 
     def _draw(self, begin: int, end: int, total: int, is_last: bool) -> Draw:
@@ -67,7 +78,7 @@ class StreamFeed:
         if is_last:
             self._end_epoch()
         elif self.num_examples is not None and self.position > self.num_examples:
-            raise self._too_long_error()
+            self._on_wrong_length(f"yielded more than {self.num_examples} examples")
         return draw
 
     def batch(self, indices: Indices) -> Any:
@@ -89,7 +100,7 @@ class StreamFeed:
             "stream": self.name,
             "batch": self.size,
             "num_examples": self.num_examples,
-            "seed": self.reader.seed,
+            "seed": self.reader.source.seed,
             "epoch": self.reader.epoch,
             "drawn": self.position,
         }
@@ -102,38 +113,42 @@ class StreamFeed:
                     f"Cannot resume the data stream: the checkpoint was saved with {what}={state.get(what)!r}, but "
                     f"this run has {what}={current.get(what)!r}. Resume with the original {what}, or start a new run."
                 )
-        self.num_examples = state["num_examples"] if self.num_examples is None else self.num_examples
         self.position = state["drawn"]
         self.reader.begin(state["epoch"], [Cursor(offset=self.position)])
 
     def stream_state(self) -> Any:
-        return self.reader.state
+        mark = self.reader.cursor.mark if self.reader.cursors else None
+        return {MARKED: (self.reader.state, mark)}
 
     def load_stream_state(self, state: Any) -> None:
-        self.reader.restore(state)
+        mark = None
+        if isinstance(state, dict) and MARKED in state:
+            state, mark = state[MARKED]
+        self.reader.begin(self.reader.epoch, [Cursor(offset=self.position, state=state, mark=mark)])
         if self.loaders.is_auto and self.position > LONG_REPLAY * self.size:
             self.loaders.count = 1  # a loader that starts later may have to replay the stream a second time
 
     def _end_epoch(self) -> None:
         if self.num_examples is not None and self.position < self.num_examples:
-            raise DataError(
-                f"{self.name} ended after {self.position} of the expected {self.num_examples} examples in epoch "
-                f"{self.reader.epoch + 1}. Weft takes the epoch size from __len__ or from an earlier epoch. Fix the "
-                "dataset's __len__, or make it yield the same examples in every epoch."
-            )
-        if self.num_examples is not None and (self.position > self.num_examples or self.reader.pull()):
-            raise self._too_long_error()
-        if not hasattr(self.reader.dataset, "set_epoch"):  # reshuffling may change the size, as with packing
-            self.num_examples = self.position
+            self._on_wrong_length(f"ended after {self.position} of the expected {self.num_examples} examples")
+        elif self.num_examples is not None and self.position > self.num_examples:
+            self._on_wrong_length(f"yielded more than {self.num_examples} examples")
         self.position = 0
         self.reader.begin(self.reader.epoch + 1)
 
-    def _too_long_error(self) -> DataError:
-        return DataError(
-            f"{self.name} yielded more than {self.num_examples} examples in epoch {self.reader.epoch + 1}. Weft takes "
-            "the epoch size from __len__ or from an earlier epoch, so the extra examples would never be used. Fix the "
-            "dataset's __len__, or make it yield the same number of examples in every epoch."
+    def _on_wrong_length(self, what: str) -> None:
+        """Epochs may differ in size, unless the length of the run was computed from ``__len__``."""
+        ctx = self.reader.ctx
+        if ctx is None or ctx.config.steps is not None:
+            return
+        text = (
+            f"{self.name} {what} in epoch {self.reader.epoch + 1}. Weft converts epochs to steps with __len__, so the "
+            "run would not have the requested number of epochs. Fix the dataset's __len__, or use --steps."
         )
+        if not is_webdataset(self.reader.source.dataset):
+            raise DataError(text)
+        self.num_examples = None  # with_length() is only meant as an estimate
+        ctx.emit("warning", text=text, once=True)
 
 
 class DividedStreamFeed(StreamFeed):
@@ -149,13 +164,12 @@ class DividedStreamFeed(StreamFeed):
         self.shards = count_shards(dataset)
         self.rank = workload.local_batch_of(ctx.rank, ctx.world)
         self.world = workload.num_local_batches(ctx.world)
-        #: One rank for each local batch. The ranks that split a model read the same shards.
-        by_part = {workload.local_batch_of(rank, ctx.world): rank for rank in range(ctx.world)}
+        #: The first rank of each local batch. The ranks that split a model read the same shards.
+        by_part = {workload.local_batch_of(rank, ctx.world): rank for rank in reversed(range(ctx.world))}
         self.readers = [by_part[part] for part in range(self.world)]
-        reader = StreamReader.of(dataset, ctx, loaders, SHARD_CHUNK, cursors_of=self._cursors_of)
+        reader = StreamReader(dataset, ctx.config.seed, SHARD_CHUNK, self._cursors_of, loaders, ctx=ctx)
         super().__init__(reader, ctx.config.batch, self.rank, self.world, batches)
         self.num_examples = None
-        self._chunk: Chunk | None = None
 
     def _cursors_of(self, epoch: int) -> list[Cursor]:
         order = keyed(self.ctx.config.seed, "shards", epoch).permutation(self.shards).tolist()
@@ -180,28 +194,23 @@ class DividedStreamFeed(StreamFeed):
     def _unused(self) -> list[Any]:
         """Return the rest of the current chunk, or of the next one that has any. It is empty if all shards ended."""
         while self.reader.cursors:
-            self._chunk = self._chunk or self.reader.read()
-            unused = self._chunk.examples[self.reader.cursor.used :]
+            chunk = self.reader.read()
+            unused = chunk.examples[self.reader.cursor.used :]
             if unused:
                 return unused
-            self.reader.advance(self._chunk)
-            self._chunk = None
+            self.reader.advance(chunk)
         return []
 
     def spares(self) -> Iterator[Any]:
         if not self._newest:  # this rank has had no example since it started
-            self._newest = StreamReader(self.reader.dataset, self.reader.seed, SHARD_CHUNK).pull()
+            self._newest = StreamReader(self.reader.source.dataset, self.ctx.config.seed, SHARD_CHUNK).pull()
         return super().spares()
-
-    def _end_epoch(self) -> None:
-        self.position = 0
-        self.reader.begin(self.reader.epoch + 1)
 
     def state_dict(self) -> dict[str, Any]:
         return super().state_dict() | {"shards": self.shards}
 
     def stream_state(self) -> Any:
-        gathered = all_gather_state(self.ctx.link, [astuple(cursor) for cursor in self.reader.cursors])
+        gathered = all_gather_state(self.ctx.link, [tuple(vars(cursor).values()) for cursor in self.reader.cursors])
         return [gathered[rank] for rank in self.readers]
 
     def load_stream_state(self, state: Any) -> None:

@@ -1,52 +1,35 @@
-"""Sequential reading of an ``IterableDataset`` or of its shards, from any saved position.
-
-A stream is read in chunks. The global generators are seeded from the position of each chunk, so a random stream yields
-the same examples in every process.
-"""
+"""Sequential reading of an ``IterableDataset`` or of its shards, in chunks, from any saved position."""
 
 from __future__ import annotations
 
-import copy
-import sys
-from collections.abc import Callable, Iterator
+import math
+import time
+from collections.abc import Callable, Generator, Iterator
 from contextlib import nullcontext
-from dataclasses import dataclass
-from itertools import islice
+from functools import partial
 from typing import Any, NamedTuple
+
+from torch.utils.data import IterableDataset
 
 from weft.data.seeding import key_int
 from weft.engine.context import Context
 from weft.engine.training.loading.keyed_batches import one_thread
 from weft.engine.training.loading.loaders import Loaders
-from weft.engine.training.object_parts import has_state_dict
+from weft.engine.training.loading.open_stream import Cursor, Mark, OpenStream, Source, Verdict, reopen, sample_of_chunk
 from weft.engine.training.rng_state import preserve_host_rng, seed_everything
-from weft.errors import DataError
-from weft.internals.integrations import HUGGING_FACE_STREAMS, WEBDATASET
+from weft.verification import Check, is_due
 
 OPEN_SHARDS = 8  # the shards that a worker reads in turn, which mixes their examples and lets loaders share the work
-
-
-@dataclass
-class Cursor:
-    """A position in one shard, or in the whole stream if ``shard`` is None."""
-
-    shard: int | None = None
-    lane: int = 0  # the shard's place in the worker's list for this epoch
-    offset: int = 0  # the examples before the current chunk
-    state: Any = None  # the stream's state_dict at ``offset``, or None to replay up to there
-    used: int = 0  # the examples that were taken from the current chunk
+MARK_CHUNKS = 16  # the most chunks that a stream with an exact state reads again after a restore
+PROGRESS_S = 5.0
 
 
 class Chunk(NamedTuple):
     examples: list[Any]  # fewer than the chunk size at the end of a shard
-    state: Any  # after these examples
-
-
-@dataclass
-class OpenStream:
-    stream: Any
-    iterator: Iterator[Any]
-    offset: int
+    state: Any = None  # after these examples
+    mark: Mark | None = None
+    verdict: Verdict | None = None  # if the stream was reopened for this chunk
+    progress: str = ""  # if set, this is only a message from a replay, and the chunk is still to come
 
 
 class StreamReader:
@@ -55,7 +38,7 @@ class StreamReader:
     Args:
         cursors_of: Returns this worker's cursors at the start of an epoch.
         uses_state: Whether to position a stream with its ``state_dict``, if it has one, instead of replaying it.
-        is_single_threaded: Whether to compute with one thread, as a loader does.
+        ctx: The context of the run, if this is its training stream.
     """
 
     def __init__(
@@ -66,62 +49,53 @@ class StreamReader:
         cursors_of: Callable[[int], list[Cursor]] = lambda epoch: [Cursor()],
         loaders: Loaders | None = None,
         uses_state: bool = True,
-        is_single_threaded: bool = False,
+        ctx: Context | None = None,
     ) -> None:
-        self.dataset = dataset
-        self.seed = seed
-        self.chunk_size = chunk_size
+        self.source = Source(dataset, seed, chunk_size, uses_state)
         self.cursors_of = cursors_of
         self.loaders = loaders or Loaders()
-        self.uses_state = uses_state
-        self.threads = one_thread if is_single_threaded else nullcontext
+        self.ctx = ctx
+        self.threads: Callable[[], Any] = nullcontext
+        self._progress_s = math.inf
+        if ctx is not None:
+            facts = ctx.facts.loading
+            self.source.uses_state = not facts.replays_stream
+            self.source.has_history = facts.replays_epochs
+            self.source.is_unrepeatable = facts.is_unrepeatable
+            self.source.renew = partial(self._renew, ctx)
+            self._progress_s = min(PROGRESS_S, ctx.config.deadline_s / 5)
+            if ctx.config.keys_examples:
+                self.threads = one_thread  # as in a loader
         self._state: Any = None  # the stream's state_dict after the latest chunk, if it was recorded
         self._is_loader = False
+        self._is_restored = False
+        self._is_continuous = True  # this process's copy of the stream has read the latest chunk
+        self._reads_itself = True  # so that there is a chunk to compare a loader with
         self.begin(0)
         self.loaders.lanes = min(OPEN_SHARDS, len(self.cursors))
 
-    @classmethod
-    def of(cls, dataset: Any, ctx: Context, loaders: Loaders, chunk_size: int, **more: Any) -> StreamReader:
-        """Create the reader of a run's training stream."""
-        return cls(
-            dataset,
-            ctx.config.seed,
-            chunk_size,
-            loaders=loaders,
-            uses_state=not ctx.facts.loading.replays_stream,
-            is_single_threaded=ctx.config.keys_examples,
-            **more,
-        )
-
     def begin(self, epoch: int, cursors: list[Cursor] | None = None) -> None:
-        """Move to the start of ``epoch``, or to ``cursors`` within it."""
+        """Move to the start of ``epoch``, or restore ``cursors`` within it."""
         self.epoch = epoch
         self.cursors = self.cursors_of(epoch) if cursors is None else cursors  # unfinished ones, sorted by lane
         self._open: dict[int, OpenStream] = {}  # by lane
+        self._reopening: Generator[str, None, tuple[OpenStream, Verdict]] | None = None
+        self._chunk: Chunk | None = None
         if cursors is not None:
+            self._is_restored = bool(epoch) or any(cursor.offset for cursor in cursors)
+            self._is_continuous = False
+            self._reads_itself = not any(cursor.mark for cursor in cursors)
+            self._state = cursors[0].state if cursors else None
             self.loaders.close()
-
-    def restore(self, state: Any) -> None:
-        """Continue an undivided stream from ``state``. At the start of an epoch, it is from the end of the last one."""
-        self._state = state
-        if self.cursor.offset:
-            self.cursor.state = state
-        elif state is not None and self.uses_state:
-            # A restored stream either has an empty pass left, which this uses up, or starts the next one.
-            self.dataset.load_state_dict(copy.deepcopy(state))
-            with preserve_host_rng():
-                if list(islice(self.dataset, 1)):
-                    self.dataset.load_state_dict(state)
+        elif self.cursors and self.cursor.shard is None:
+            self.cursor.state = self._state  # from the end of the previous epoch
 
     @property
     def state(self) -> Any:
         """The state_dict of an undivided stream after the latest chunk, even if that ended an epoch."""
         if self._state is None and self._open:
-            return self._state_of(self._open[0].stream)
+            return self._open[0].state()
         return self._state
-
-    def _state_of(self, stream: Any) -> Any:
-        return stream.state_dict() if self.uses_state and has_state_dict(stream) else None
 
     @property
     def cursor(self) -> Cursor:
@@ -129,18 +103,36 @@ class StreamReader:
         return min(self.cursors[:OPEN_SHARDS], key=lambda each: (each.lane // OPEN_SHARDS, each.offset))
 
     def read(self) -> Chunk:
-        """Return the chunk at ``cursor``. Call ``advance`` before the next one."""
+        """Return the chunk at ``cursor``, until ``advance`` is called."""
+        while self._chunk is None:
+            if self._reads_itself:
+                chunk = self._load()
+            else:
+                chunk = self.loaders.take(self.cursor.lane, self._key(), self._load, self._upcoming)
+            if self.ctx is None or self._accepts(chunk, self.ctx):
+                self._chunk = chunk
+        self._reads_itself = False
+        self._reopening = None
         if self.loaders.processes:
-            self._open = {}  # their positions are outdated
-        chunk: Chunk = self.loaders.take(self.cursor.lane, self._key(), self._load, self._upcoming)
-        return chunk
+            self._open.pop(self.cursor.lane, None)  # its position is outdated
+            self._is_continuous = False
+        return self._chunk
+
+    def has_more(self) -> bool:
+        """Return True if an undivided stream has more examples in this epoch, without consuming them."""
+        if self.cursors:
+            self._state = self.state
+        return bool(self.cursors and self.read().examples)
 
     def advance(self, chunk: Chunk) -> None:
         cursor = self.cursor
         cursor.offset += len(chunk.examples)
         cursor.state = self._state = chunk.state
         cursor.used = 0
-        if len(chunk.examples) < self.chunk_size:
+        if chunk.mark is not None:
+            cursor.mark = (chunk.mark.offset, chunk.mark.state, chunk.mark.sample)
+        self._chunk = None
+        if len(chunk.examples) < self.source.chunk_size:
             self.cursors.remove(cursor)
             self._open.pop(cursor.lane, None)
 
@@ -152,122 +144,134 @@ class StreamReader:
         self.advance(chunk)
         return chunk.examples
 
+    def _accepts(self, chunk: Chunk, ctx: Context) -> bool:
+        """Report on a replay, and return True if the chunk can be used."""
+        if chunk.progress:
+            ctx.emit("replaying", text=chunk.progress)
+            return False
+        if chunk.verdict is None:
+            return True
+        if not self.loaders.processes:
+            self._report(chunk.verdict, ctx)
+            return True
+
+        # A loader has taken over the stream.
+        is_workers_mark = self.cursor.lane in self._open
+        if chunk.verdict == "same":
+            ctx.verifier.passed(Check.LOADER_BATCHES)
+        elif chunk.verdict == "different" and is_workers_mark:
+            self.loaders.count = 0
+            self.loaders.is_auto = False
+            self.loaders.close()
+            ctx.verifier.repaired(
+                Check.LOADER_BATCHES,
+                "Training continues without loaders, because a loader read other examples from the stream than the "
+                "worker had. Seed the stream, and make its state_dict exact or remove it.",
+            )
+            return False
+        elif chunk.verdict == "different" and not self.source.is_unrepeatable:
+            self.loaders.close()
+            self._reads_itself = True  # only the worker can repair the stream
+            return False
+        else:
+            ctx.verifier.skipped(Check.LOADER_BATCHES, "A loader took over the stream with no chunk to compare.")
+        if self._is_restored:
+            self._report(chunk.verdict, ctx)
+        return True
+
+    def _report(self, verdict: Verdict, ctx: Context) -> None:
+        verifier = ctx.verifier
+        check = Check.NEXT_EXAMPLES
+        if verdict == "same":
+            verifier.passed(check)
+        elif verdict == "unmarked":
+            verifier.skipped(check, "The checkpoint has no fingerprint of the stream's current epoch.")
+        elif verdict == "replayed":
+            verifier.repaired(
+                check,
+                "The training stream yielded other examples when it was restored, so Weft replayed it from its start. "
+                "For a faster resume, save all of its state in state_dict, and count epochs in set_epoch.",
+            )
+        elif ctx.resume is not None and ctx.resume.changed:
+            verifier.skipped(check, "The stream yields other examples, but the task was changed too.")
+        else:
+            verifier.mismatch(
+                check,
+                "The training stream yields other examples than before it was restored, so some may be repeated and "
+                "others missed. Unless it is a live source, seed it, as in shuffle(seed=0), and sort its files.",
+            )
+
+    def _renew(self, ctx: Context) -> Any:
+        """Create the stream again. The task keeps its attributes, except those that refer to a stream."""
+        kept = {name: value for name, value in vars(ctx.task).items() if not isinstance(value, IterableDataset)}
+        seed_everything(key_int(ctx.config.seed, "data"))
+        dataset, _ = ctx.task.data()
+        vars(ctx.task).update(kept)
+        self.loaders.state.sources["train"] = dataset
+        return dataset
+
     def _key(self) -> tuple[int, int, int]:
         return self.epoch, self.cursor.lane, self.cursor.offset
 
     def _upcoming(self, is_own: Callable[[int], bool]) -> Iterator[tuple[Any, Callable[[], Chunk]]]:
         self._is_loader = True
+        self.source.renew = None  # a new copy would miss the changes that training makes to the worker's
         if self.cursor.shard is None and self.cursor.offset:
             self.cursor.state = self.state
 
         # The worker's iterators may rely on its threads and sockets, and closing them here could disturb the worker.
-        self._inherited = self._open
+        self._inherited = (self._open, self._reopening)
         self._open = {}
+        self._reopening = None
         while True:
             self.cursors = [each for each in self.cursors if is_own(each.lane)]
             while self.cursors:
                 yield self._key(), self._load
-                self.advance(self._latest)
+                if not self._latest.progress:
+                    self.advance(self._latest)
             self.begin(self.epoch + 1)
 
     def _load(self) -> Chunk:
-        cursor = self.cursor
         with preserve_host_rng(), self.threads():
-            opened = self._open.get(cursor.lane)
-            if opened is None or opened.offset != cursor.offset:
-                opened = self._open[cursor.lane] = self._open_at(cursor)
-            examples = self._read_seeded(opened, cursor)
+            self._latest = self._read_or_replay(self.cursor)
+        return self._latest
+
+    def _read_or_replay(self, cursor: Cursor) -> Chunk:
+        opened = self._open.get(cursor.lane)
+        if opened is not None and opened.offset == cursor.offset:
+            return self._read(opened, cursor)
+        if not cursor.offset and (self._is_continuous or cursor.shard is not None or not self.epoch):
+            return self._read(OpenStream(self.source, self.epoch, cursor.shard), cursor)
+
+        # Interrupt a long replay with messages, which also reach the worker if this is a loader.
+        self._reopening = self._reopening or reopen(self.source, self.epoch, cursor)
+        report_at = time.monotonic() + self._progress_s
+        while True:
+            try:
+                progress = next(self._reopening)
+            except StopIteration as end:
+                self._reopening = None
+                opened, verdict = end.value
+                return self._read(opened, cursor, verdict)
+            if time.monotonic() > report_at:
+                return Chunk([], progress=progress)
+
+    def _read(self, opened: OpenStream, cursor: Cursor, verdict: Verdict | None = None) -> Chunk:
+        self._open[cursor.lane] = opened
+        self._is_continuous = True
+        size = self.source.chunk_size
+        number = cursor.offset // size + 1
+        is_marked = is_due(number) or number % MARK_CHUNKS == 0 or verdict in ("different", "unmarked")
+        before = cursor.state
+        if is_marked and before is None and cursor.offset:
+            before = opened.state()
+        examples = opened.read()
 
         # A state_dict may be slow, so it is recorded only if the stream cannot be asked for it at a checkpoint.
         state = None
-        if cursor.shard is not None or self._is_loader or len(examples) < self.chunk_size:
-            state = copy.deepcopy(self._state_of(opened.stream))
-        self._latest = Chunk(examples, state)
-        return self._latest
-
-    def _open_at(self, cursor: Cursor) -> OpenStream:
-        seed = key_int(self.seed, *self._seed_key(cursor))
-        stream = stream_of(self.dataset, self.epoch, cursor.shard, seed)
-        is_restored = self.uses_state and cursor.state is not None
-        if is_restored:
-            stream.load_state_dict(cursor.state)
-        seed_everything(seed)
-        opened = OpenStream(stream, iter(stream), cursor.offset if is_restored else 0)
-        while opened.offset < cursor.offset:
-            if len(self._read_seeded(opened, cursor)) < self.chunk_size:
-                raise DataError(
-                    f"{name_of(self.dataset)} ended after {opened.offset} examples in epoch {self.epoch + 1}, but the "
-                    f"run had already read {cursor.offset}. Restore the data, or start a new run."
-                )
-        return opened
-
-    def _read_seeded(self, opened: OpenStream, cursor: Cursor) -> list[Any]:
-        seed_everything(key_int(self.seed, *self._seed_key(cursor), opened.offset))
-        examples: list[Any] = []
-        try:
-            examples.extend(islice(opened.iterator, self.chunk_size))
-        except Exception as error:
-            where = "the stream" if cursor.shard is None else f"shard {cursor.shard}"
-            error.add_note(f"This happened while reading example {opened.offset + len(examples)} of {where}.")
-            raise
-        opened.offset += len(examples)
-        return examples
-
-    def _seed_key(self, cursor: Cursor) -> tuple[str | int, ...]:
-        return ("stream", self.epoch) if cursor.shard is None else ("shard", self.epoch, cursor.shard)
-
-
-def stream_of(dataset: Any, epoch: int, shard: int | None, seed: int) -> Any:
-    """Return the stream, or one shard of it, set up for ``epoch``."""
-    if is_webdataset(dataset):
-        dataset = seeded_webdataset(dataset, epoch, shard, seed)
-    elif shard is not None:
-        dataset = dataset.shard(dataset.num_shards, shard)
-    if hasattr(dataset, "set_epoch"):
-        dataset.set_epoch(epoch)
-    return dataset
-
-
-def count_shards(dataset: Any) -> int:
-    """Return the number of shards that can be read separately, or 0 if the stream has none."""
-    if isinstance(dataset, getattr(sys.modules.get("datasets"), "IterableDataset", ())):
-        HUGGING_FACE_STREAMS.require()
-    if not is_webdataset(dataset):
-        return getattr(dataset, "num_shards", 0) if hasattr(dataset, "shard") else 0
-    source = dataset.pipeline[0]
-    is_plain = isinstance(source, sys.modules["webdataset"].SimpleShardList) and dataset.repetitions == 1
-    return len(source.urls) if is_plain else 0
-
-
-def is_webdataset(dataset: Any) -> bool:
-    return "webdataset" in sys.modules and isinstance(dataset, sys.modules["webdataset"].DataPipeline)
-
-
-def seeded_webdataset(dataset: Any, epoch: int, shard: int | None, seed: int) -> Any:
-    """Copy a WebDataset pipeline, so that it neither splits itself by rank nor shuffles by the clock."""
-    WEBDATASET.require()
-    wds = sys.modules["webdataset"]
-    dropped = [wds.single_node_only, wds.split_by_node, wds.split_by_worker]
-    if shard is not None:
-        dropped.append(wds.compat.check_empty)
-    result = copy.copy(dataset)
-    result.pipeline = [copy.copy(stage) for stage in dataset.pipeline if stage not in dropped]
-    for number, stage in enumerate(result.pipeline):
-        if isinstance(stage, wds.detshuffle):
-            stage.epoch += epoch
-        elif getattr(stage, "f", None) is wds.filters._shuffle and stage.kw.get("seed") is stage.kw.get("rng") is None:
-            stage.kw = stage.kw | {"seed": seed + number}
-    if shard is not None:
-        result.pipeline[0].urls = [result.pipeline[0].urls[shard]]
-    return result
-
-
-def length_of(dataset: Any) -> int | None:
-    try:
-        return len(dataset)
-    except (TypeError, NotImplementedError):  # no __len__, or a torch wrapper around a dataset without one
-        return None
-
-
-def name_of(dataset: Any) -> str:
-    return type(dataset).__name__
+        if cursor.shard is not None or self._is_loader or len(examples) < size:
+            state = opened.state()
+        mark = None
+        if is_marked and self.ctx is not None:
+            mark = Mark(cursor.offset, before, sample_of_chunk(examples))
+        return Chunk(examples, state, mark, verdict)

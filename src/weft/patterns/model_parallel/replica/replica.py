@@ -16,6 +16,7 @@ from weft.engine.training.forward_backward import ForwardBackward, Precision
 from weft.engine.training.model_state import ModelState, first_names
 from weft.engine.training.parameter_replacement import keeping_attributes
 from weft.engine.training.replica import Replica
+from weft.engine.training.shared_batches import SharedBatches
 from weft.engine.training.validation import Validation
 from weft.engine.update import Update
 from weft.errors import TaskError
@@ -85,6 +86,9 @@ class SplitReplica(Replica):
                 self.cleanup.enter_context(forbid_replacement(self.model, type(self.task).__name__))
             on_error.pop_all()
 
+        self.data.shared = SharedBatches(
+            ctx, [self.mesh_position.link_on(PIPELINE), self.mesh_position.link_on(TENSOR)]
+        )
         self.optimizer_shards = OptimizerShards(self.optimizer, self.params, self.link.world)
         self.shard_optimizer(
             self.optimizer_shards.params,

@@ -1,0 +1,95 @@
+"""Checks that the workers that divide a batch read different examples.
+
+The launcher compares their fingerprints, so no worker waits for another, and asynchronous patterns are covered too.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Hashable
+from typing import Any
+
+from weft.events import Event
+from weft.utils.run_origin import Sample
+from weft.verification import Check, Verifier
+
+KEPT_REPORTS = 64  # per local batch, which limits how far apart two workers may be
+MAX_SEQUENCE = 9
+SMALL_BATCH = 4
+
+
+class DistinctBatches:
+    """Compares the "batch" events of one attempt, in constant time per event.
+
+    Args:
+        parts: The number of local batches.
+        batch: The global batch size.
+    """
+
+    def __init__(self, verifier: Verifier, parts: int, batch: int) -> None:
+        self.verifier = verifier
+        self.limit = KEPT_REPORTS * parts
+
+        # Equal batches are normal if the data has few distinct examples. Two workers draw the same n different batches
+        # by chance with a probability of about n! / n^2n at most, which must be small for all pairs of workers.
+        length = 3 + (parts - 1).bit_length()
+        if batch < SMALL_BATCH * parts:
+            length += 3
+        self.length = min(MAX_SEQUENCE, length)
+        self._sequences = defaultdict[int, deque[str]](lambda: deque(maxlen=self.length))  # by process
+        self._earliest: dict[Hashable, dict[str, Any]] = {}  # the first report with each key
+        self._is_decided = False
+
+    def on_event(self, event: Event) -> None:
+        if "position" in event.values:
+            self._compare_streams(event.values)
+        else:
+            self._compare_sequences(event.member, event.values)
+
+    def finish(self) -> None:
+        if self._earliest and not self._is_decided:
+            why = "The workers reported too few batches to compare, or the examples are all alike."
+            self.verifier.skipped(Check.DISTINCT_BATCHES, why)
+
+    def _compare_streams(self, report: dict[str, Any]) -> None:
+        """Workers that take their parts from their own copies of a stream must see the same global batch."""
+        other = self._other_with(tuple(report["position"]), report)
+        if other is None:
+            return
+        if Sample(*other["sample"]).equals(Sample(*report["sample"])):
+            self._decide("")
+            return
+        epoch, offset = report["position"]
+        self._decide(
+            f"The workers' copies of the training stream differ at example {offset:,} of epoch {epoch + 1}. Each "
+            "worker takes its part of a batch from its own copy, so some examples may be repeated and others missed. "
+            "Seed the stream, as in shuffle(seed=0), sort its files, and do not split it by rank."
+        )
+
+    def _compare_sequences(self, member: int, report: dict[str, Any]) -> None:
+        other = self._other_with(report["count"], report)
+        if other is not None and other["digest"] != report["digest"]:
+            self._decide("")
+
+        sequence = self._sequences[member]
+        sequence.append(report["digest"])
+        if len(set(sequence)) == self.length and self._other_with(tuple(sequence), report):
+            self._decide(
+                f"Two workers had identical batches in {self.length} comparisons in a row, so they repeat each "
+                "other's work. Each worker has its own copy of the dataset, with the same state of any generator. "
+                "Select the example by its index, and a shard by its number, or sample with a global generator."
+            )
+
+    def _other_with(self, key: Hashable, report: dict[str, Any]) -> dict[str, Any] | None:
+        """Return the first report with ``key``, if it is for another local batch."""
+        earliest = self._earliest.setdefault(key, report)
+        if len(self._earliest) > self.limit:
+            del self._earliest[next(iter(self._earliest))]
+        return earliest if earliest["part"] != report["part"] else None
+
+    def _decide(self, problem: str) -> None:
+        self._is_decided = True
+        if problem:
+            self.verifier.mismatch(Check.DISTINCT_BATCHES, problem)
+        else:
+            self.verifier.passed(Check.DISTINCT_BATCHES)

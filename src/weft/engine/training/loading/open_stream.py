@@ -1,0 +1,195 @@
+"""One pass over a stream or a shard, and how it is reopened at a saved position.
+
+A stream's ``state_dict`` may omit something, such as a shuffle buffer. So a position includes a ``Mark``, from which
+the stream is read again and compared. If the examples differ, the stream is replayed from its start.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Generator, Mapping
+from dataclasses import dataclass
+from itertools import islice
+from typing import Any, Literal, NamedTuple
+
+import msgspec
+
+from weft.data.seeding import key_int
+from weft.engine.training.fingerprints import sample_of
+from weft.engine.training.loading.stream_libraries import is_hugging_face, name_of, stream_of
+from weft.engine.training.object_parts import has_state_dict
+from weft.engine.training.rng_state import seed_everything
+from weft.errors import DataError
+from weft.utils.run_origin import Sample
+
+COMPARED_EXAMPLES = 4  # of a chunk
+
+#: How a reopened stream compared with its mark. "replayed" means that only a replay from its start was the same.
+Verdict = Literal["same", "replayed", "different", "unmarked"]
+
+
+class Mark(NamedTuple):
+    """A chunk that the run has read."""
+
+    offset: int
+    state: Any  # the stream's state_dict before the chunk, or None
+    sample: list[Any]
+
+
+@dataclass
+class Cursor:
+    """A position in one shard, or in the whole stream if ``shard`` is None. Checkpoints store the fields in order."""
+
+    shard: int | None = None
+    lane: int = 0  # the shard's place in the worker's list for this epoch
+    offset: int = 0  # the examples before the current chunk
+    state: Any = None  # the stream's state_dict at ``offset``, if it was recorded
+    used: int = 0  # the examples that were taken from the current chunk
+    mark: tuple[int, Any, list[Any]] | None = None  # the fields of the latest ``Mark``
+
+
+@dataclass
+class Source:
+    """A stream, and how it is read.
+
+    Attributes:
+        uses_state: Whether to position the stream with its ``state_dict``, if it has one.
+        has_history: Whether a pass depends on the earlier ones in a way that no ``state_dict`` describes.
+        is_unrepeatable: Whether each copy of the stream yields other examples.
+        renew: Returns a copy of the stream that has never been read.
+    """
+
+    dataset: Any
+    seed: int
+    chunk_size: int
+    uses_state: bool = True
+    has_history: bool = False
+    is_unrepeatable: bool = False
+    renew: Callable[[], Any] | None = None
+
+
+class OpenStream:
+    """An iterator that starts at ``offset``, where the stream had ``state``.
+
+    The global generators are seeded from the position of each chunk, so a random stream yields the same examples in
+    every process.
+    """
+
+    def __init__(self, source: Source, epoch: int, shard: int | None, offset: int = 0, state: Any = None) -> None:
+        self.source = source
+        self.epoch = epoch
+        self.shard = shard
+        self._key = ("stream", epoch) if shard is None else ("shard", epoch, shard)
+        if not source.uses_state:
+            state = None
+        if state is not None and not offset:
+            continue_after_epoch(source.dataset, state)
+
+        seed = key_int(source.seed, *self._key)
+        self.stream = stream_of(source.dataset, epoch, shard, seed)
+        self.offset = 0
+        if state is not None and offset:
+            self.stream.load_state_dict(copy.deepcopy(state))
+            self.offset = offset
+        seed_everything(seed)
+        self._iterator = iter(self.stream)
+
+    def state(self) -> Any:
+        if self.source.uses_state and has_state_dict(self.stream):
+            return copy.deepcopy(self.stream.state_dict())
+        return None
+
+    def read(self) -> list[Any]:
+        """Return the next chunk, which is short at the end of the stream."""
+        seed_everything(key_int(self.source.seed, *self._key, self.offset))
+        examples: list[Any] = []
+        try:
+            examples.extend(islice(self._iterator, self.source.chunk_size))
+        except Exception as error:
+            error.add_note(f"This happened while reading example {self.offset + len(examples)} of {self._name}.")
+            raise
+        self.offset += len(examples)
+        return examples
+
+    def skip(self, end: int | None) -> Generator[str, None, None]:
+        """Read up to ``end``, or to the end of the stream. Yield a progress message after each chunk."""
+        while self.offset != end and len(self.read()) == self.source.chunk_size:
+            total = "" if end is None else f" of {end:,}"
+            yield f"Replaying {self._name}: example {self.offset:,}{total} in epoch {self.epoch + 1}"
+
+    def reaches(self, mark: Mark) -> Generator[str, None, bool]:
+        """Read to the end of the marked chunk, and return True if it has the same examples."""
+        yield from self.skip(mark.offset)
+        return Sample(*sample_of_chunk(self.read())).equals(Sample(*mark.sample))
+
+    @property
+    def _name(self) -> str:
+        return "the stream" if self.shard is None else f"shard {self.shard}"
+
+
+def reopen(source: Source, epoch: int, cursor: Cursor) -> Generator[str, None, tuple[OpenStream, Verdict]]:
+    """Open the stream at ``cursor``, and yield progress messages meanwhile."""
+    mark = None if cursor.mark is None else Mark(*cursor.mark)
+    verdict: Verdict = "unmarked"
+
+    # Start from the mark's state, or else from the start of the epoch.
+    if source.has_history:
+        opened = yield from replay_epochs(source, epoch, cursor.shard)
+    elif mark is None:
+        opened = OpenStream(source, epoch, cursor.shard, cursor.offset, cursor.state)
+    else:
+        opened = OpenStream(source, epoch, cursor.shard, mark.offset, mark.state)
+    if mark is not None:
+        verdict = "same" if (yield from opened.reaches(mark)) else "different"
+
+    # If the examples differ, repeat everything that the undisturbed stream has done.
+    if mark is not None and verdict == "different":
+        if source.renew is not None and not (source.has_history or source.is_unrepeatable):
+            opened = yield from replay_epochs(source, epoch, cursor.shard)
+            verdict = "replayed" if (yield from opened.reaches(mark)) else "different"
+
+    # The latest state is the best guess for a stream that is live, or that training has changed since the mark.
+    prefers_state = verdict == "different"
+    if verdict == "same":
+        yield from opened.skip(cursor.offset)
+        if not is_hugging_face(opened.stream):  # which has several states for one position
+            prefers_state = not sample_of(opened.state()).equals(sample_of(cursor.state))
+    if prefers_state and source.uses_state and cursor.state is not None:
+        opened = OpenStream(source, epoch, cursor.shard, cursor.offset, cursor.state)
+
+    yield from opened.skip(cursor.offset)
+    if opened.offset < cursor.offset and not source.is_unrepeatable:
+        raise DataError(
+            f"{name_of(source.dataset)} ended after {opened.offset} examples in epoch {epoch + 1}, but the run had "
+            f"already read {cursor.offset}. Restore the data, or start a new run."
+        )
+    return opened, verdict
+
+
+def replay_epochs(source: Source, epoch: int, shard: int | None) -> Generator[str, None, OpenStream]:
+    """Create the stream again, and return it at the start of ``epoch``. An undivided one reads the earlier epochs."""
+    if source.renew is not None:
+        source.dataset = source.renew()
+    for earlier in range(epoch if shard is None else 0):
+        yield from OpenStream(source, earlier, None).skip(None)
+    return OpenStream(source, epoch, shard)
+
+
+def continue_after_epoch(dataset: Any, state: Any) -> None:
+    """Load the state from the end of an epoch, which either has an empty pass left or starts the next one."""
+    if is_hugging_face(dataset):  # set_epoch selects everything
+        return
+    dataset.load_state_dict(copy.deepcopy(state))
+    if list(islice(dataset, 1)):
+        dataset.load_state_dict(copy.deepcopy(state))
+
+
+def sample_of_chunk(examples: list[Any]) -> list[Any]:
+    """Return the fields of a ``Sample`` of a few examples, without WebDataset's paths, which depend on the host."""
+    compared = []
+    for example in examples[:: -max(1, -(-len(examples) // COMPARED_EXAMPLES))]:
+        if isinstance(example, Mapping):
+            compared.append({key: example[key] for key in example if key not in ("__url__", "__local_path__")})
+        else:
+            compared.append(example)
+    return list(msgspec.structs.astuple(sample_of(compared)))
