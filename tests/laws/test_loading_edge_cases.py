@@ -118,6 +118,21 @@ class Packed(IterableDataset):
         return iter(self.rows[: self.size])
 
 
+class Varying(IterableDataset):
+    """Has no ``set_epoch``, and its length is only an estimate."""
+
+    def __init__(self, rows):
+        self.rows = rows
+        self.passes = 0
+
+    def __len__(self):
+        return 2 * BATCH
+
+    def __iter__(self):
+        yield from self.rows[: SIZES[self.passes]]
+        self.passes += 1
+
+
 def train(folder, kind, **settings):
     settings = {"workers": 1, "steps": 16, "batch": BATCH, "cluster": "inprocess", "restarts": 0} | settings
     return final_parameters(weft.run(Wrapping(kind), run_dir=folder, **settings).run_dir)
@@ -134,10 +149,11 @@ def test_resume_is_exact(tmp_path, kind, step):
     assert max_abs_difference(resumed, train(tmp_path / "plain", kind)) == 0
 
 
-def test_a_stream_with_set_epoch_may_change_its_size(tmp_path):
+@pytest.mark.parametrize("kind", [Packed, pytest.param(Varying, marks=pytest.mark.full)])
+def test_a_stream_may_change_its_size(tmp_path, kind):
     batches = [range(start, min(start + BATCH, size)) for size in SIZES for start in range(0, size, BATCH)]
     expected = train_reference(Wrapping(list), steps=10, batch=BATCH, joined=lambda: [list(each) for each in batches])
-    assert distance(train(tmp_path / "run", Packed, steps=10, dtype="float64"), expected) < EQUAL
+    assert distance(train(tmp_path / "run", kind, steps=10, dtype="float64"), expected) < EQUAL
 
 
 @pytest.mark.multiprocess

@@ -331,34 +331,6 @@ def test_invalid_streams_are_rejected(
     assert_rejected(kind, *words, task=WithData(stream), tmp_path=tmp_path, **settings)
 
 
-class Waning(Counting):
-    def __iter__(self) -> Any:
-        self.n -= 5
-        return super().__iter__()
-
-
-def test_stream_that_shrinks_in_the_second_epoch_fails(tmp_path: Path) -> None:
-    words = ["Waning ended after", "in epoch 2", "of the expected"]
-    assert_rejected(MemberFailed, *words, task=WithData(Waning(100)), tmp_path=tmp_path, steps=40)
-
-
-class Growing(Counting):
-    def __iter__(self) -> Any:
-        self.n += 5
-        return super().__iter__()
-
-
-def test_stream_that_grows_in_the_second_epoch_fails(tmp_path: Path) -> None:
-    assert_rejected(
-        MemberFailed,
-        "Growing yielded more than",
-        "in epoch 2",
-        task=WithData(Growing(100)),
-        tmp_path=tmp_path,
-        steps=40,
-    )
-
-
 def test_validation_stream_is_evaluated_in_full(tmp_path: Path) -> None:
     losses = [
         weft.run(WithData(Counting(50), test), cluster="inprocess", workers=2, steps=2, run_dir=tmp_path / name).loss

@@ -235,6 +235,7 @@ class LoadingFacts(msgspec.Struct, frozen=True, kw_only=True):
     unsaved: str = ""  # a note on state of the data that checkpoints omit
     replays_stream: bool = False  # the stream's state_dict does not restore its position exactly
     replays_epochs: bool = False  # a pass over the stream depends on the earlier ones, and no state_dict describes how
+    is_stream_random: bool = False  # a Hugging Face stream draws from the global generators
     is_unrepeatable: bool = False  # each copy of the stream yields other examples
 
 

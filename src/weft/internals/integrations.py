@@ -33,7 +33,7 @@ WEIGHT_CONVERSION = Feature(
 #: Without these, a stream would count as one that has no shards and is never reshuffled.
 HUGGING_FACE_STREAMS = Feature(
     "Streaming a Hugging Face dataset",
-    {"datasets:IterableDataset": "num_shards set_epoch shard"},
+    {"datasets:IterableDataset": "num_shards set_epoch shard _ex_iterable _distributed"},
     library="datasets",
 )
 
@@ -44,7 +44,12 @@ WEBDATASET = Feature(
         "webdataset.filters": "_shuffle",
         "webdataset.filters:FilterFunction": "f kw",
         "webdataset.filters:detshuffle": "epoch",
+        "webdataset.shardlists": "resampled_",
+        "webdataset.utils": "pytorch_worker_seed",
         "webdataset:SimpleShardList": "urls",
+        "webdataset:ResampledShards": "deterministic epoch seed worker_seed",
+        "webdataset:RandomMix": "datasets",
+        "webdataset:RoundRobin": "datasets",
     },
     library="webdataset",
 )

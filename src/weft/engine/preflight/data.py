@@ -19,8 +19,15 @@ from weft.engine.pattern import Pattern
 from weft.engine.training.batches import BatchLoader, check_map_style, groups_of
 from weft.engine.training.client_data import clients_of, small_clients_warning, validation_indices
 from weft.engine.training.data_feed import as_indexable, read_validation_stream
-from weft.engine.training.loading.dataset_state import DatasetState
-from weft.engine.training.loading.stream_libraries import count_shards, length_of, name_of, stream_of
+from weft.engine.training.loading.stream_libraries import (
+    HUGGING_FACE_SLICES,
+    count_shards,
+    hugging_face_stages,
+    indivisible_stage,
+    length_of,
+    name_of,
+    stream_of,
+)
 from weft.engine.training.object_parts import has_state_dict
 from weft.errors import ConfigError, DataError, Incompatible, TaskError
 from weft.task import Task
@@ -203,8 +210,7 @@ def check_divisible(stream: Any, config: Config, pattern: Pattern) -> None:
         raise ConfigError(
             f"With --partition {DIVIDED}, the number of steps in an epoch is not known in advance. Use --steps."
         )
-    steps = {type(each.value).__name__ for each in DatasetState(train=stream).references().values()}
-    if steps & {"SkipExamplesIterable", "TakeExamplesIterable"}:
+    if any(name_of(stage) in HUGGING_FACE_SLICES for stage in hugging_face_stages(stream)):
         raise Incompatible(
             f"--partition {DIVIDED} does not support skip() and take(), which would select other examples when they "
             "are applied to each shard. Select files, or use filter()."
@@ -212,12 +218,14 @@ def check_divisible(stream: Any, config: Config, pattern: Pattern) -> None:
 
 
 def describe_stream(stream: Any, config: Config, loading: LoadingFacts) -> str:
-    is_divided = config.partition == DIVIDED
+    is_divided = config.partition == DIVIDED and not indivisible_stage(stream)
     read = "that every worker reads in full, keeping its part of each batch"
     if is_divided:
         read = f"of {count_shards(stream)} shards, which are divided among the workers"
     resumed = f"A resumed run replays {'the open shards' if is_divided else 'it'} up to the saved position"
-    if loading.replays_stream:
+    if loading.replays_epochs and not is_divided:
+        resumed = "A resumed run replays all of its epochs so far, because each pass depends on the earlier ones"
+    elif loading.replays_stream:
         resumed += ", because its state_dict is not exact, as with a shuffle buffer"
     elif has_state_dict(stream):
         resumed = "Its state_dict is saved"

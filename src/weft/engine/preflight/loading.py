@@ -6,6 +6,7 @@ import copy
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from itertools import islice
 from typing import Any, get_args
 
 import numpy as np
@@ -20,7 +21,13 @@ from weft.engine.training.batches import BatchCollator
 from weft.engine.training.fingerprints import sample_of
 from weft.engine.training.loading.dataset_state import DatasetState
 from weft.engine.training.loading.open_stream import Cursor
-from weft.engine.training.loading.stream_libraries import name_of
+from weft.engine.training.loading.stream_libraries import (
+    indivisible_stage,
+    is_hugging_face,
+    may_have_exact_state,
+    name_of,
+    without_prefetching,
+)
 from weft.engine.training.loading.streams import StreamReader
 from weft.engine.training.rng_state import cpu_rng_state, preserve_cpu_rng, seed_cpu, seed_everything
 from weft.errors import CheckpointError, DataError
@@ -140,6 +147,11 @@ def probe_stream(task: Task, name: str, config: Config) -> dict[str, Any]:
     if has_history:
         found["why_in_worker"] = f"each pass over {name} depends on the earlier ones"
 
+    if is_hugging_face(stream):
+        with without_prefetching():
+            found["is_stream_random"] = is_random(lambda: list(islice(stream, STREAM_CHUNKS * PROBE_EXAMPLES)))
+        found["replays_stream"] = not may_have_exact_state(stream)
+
     other = new_copy()
     if read(other, Cursor())[0] != expected:
         found["is_unrepeatable"] = True
@@ -147,16 +159,17 @@ def probe_stream(task: Task, name: str, config: Config) -> dict[str, Any]:
             f"{name} yields other examples each time that it is created, so workers and resumed runs repeat some "
             "examples and miss others. Seed it, as in shuffle(seed=0), and sort its files."
         )
-        if config.partition == DIVIDED:
+        if config.partition == DIVIDED and not indivisible_stage(stream):
             raise DataError(found["unsaved"])
         return found
 
-    if state is not None:  # a state_dict may omit a shuffle buffer, as that of Hugging Face does
+    # Workers verify the state after each restore. This only spares them an attempt that is bound to fail.
+    if state is not None and not found.get("replays_stream"):
         found["replays_stream"] = True
         with suppress(Exception):
             restored = read(other, Cursor(offset=PROBE_EXAMPLES, state=state))[0]
             found["replays_stream"] = not is_savable(state) or restored != expected[1:]
-    found["replays_epochs"] = has_history and (state is None or found["replays_stream"])
+    found["replays_epochs"] = has_history and (state is None or found["replays_stream"] or is_hugging_face(stream))
     return found
 
 

@@ -27,7 +27,7 @@ from weft.engine.training.loading.epochs import Epochs
 from weft.engine.training.loading.keyed_batches import make_batch_loader
 from weft.engine.training.loading.loaders import Loaders
 from weft.engine.training.loading.stream_feed import DividedStreamFeed, StreamFeed
-from weft.engine.training.loading.stream_libraries import name_of
+from weft.engine.training.loading.stream_libraries import indivisible_stage, name_of
 from weft.engine.training.loading.streams import StreamReader
 from weft.errors import DataError
 from weft.task import Task
@@ -245,6 +245,26 @@ def read_validation_stream(dataset: Any, seed: int) -> Any:
     return examples
 
 
+def divides_stream(stream: Any, ctx: Context) -> bool:
+    """Return True if each rank reads only its own shards. A resumed run continues as it began."""
+    if ctx.config.partition != DIVIDED:
+        return False
+    stage = indivisible_stage(stream)
+    is_divided = not stage
+    if ctx.resume is not None:
+        is_divided = "shards" in ctx.resume.meta["sampler"]
+    if stage:
+        outcome = "Every worker therefore reads the whole stream. Remove that stage to divide it."
+        if is_divided:
+            outcome = "This run was started that way, and continues so. Start a new run to be sure of its examples."
+        report_once(
+            ctx,
+            f"The stream's stage {stage} may yield other examples if it is applied to each shard, as --partition "
+            f"{DIVIDED} does. {outcome}",
+        )
+    return is_divided
+
+
 def epochs_of(dataset: Any, ctx: Context) -> Epochs:
     is_private = ctx.pattern.workload.has_private_data
     return Epochs(dataset, ctx.task, ctx.config.seed, partial(report_once, ctx), is_private)
@@ -269,7 +289,7 @@ def make_feed(
 
     if isinstance(train, IterableDataset):
         loaders = Loaders(ctx if split else None, train=train)
-        if config.partition == DIVIDED:
+        if divides_stream(train, ctx):
             return DividedStreamFeed(train, ctx, batches, loaders)
         return StreamFeed(StreamReader(train, config.seed, config.batch, loaders=loaders, ctx=ctx), *where, batches)
 

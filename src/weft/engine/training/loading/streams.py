@@ -16,6 +16,7 @@ from weft.engine.context import Context
 from weft.engine.training.loading.keyed_batches import one_thread
 from weft.engine.training.loading.loaders import Loaders
 from weft.engine.training.loading.open_stream import Cursor, Mark, OpenStream, Source, Verdict, reopen, sample_of_chunk
+from weft.engine.training.loading.stream_libraries import without_prefetching
 from weft.engine.training.rng_state import preserve_host_rng, seed_everything
 from weft.verification import Check, is_due
 
@@ -56,6 +57,7 @@ class StreamReader:
         self.loaders = loaders or Loaders()
         self.ctx = ctx
         self.threads: Callable[[], Any] = nullcontext
+        self.prefetching: Callable[[], Any] = without_prefetching
         self._progress_s = math.inf
         if ctx is not None:
             facts = ctx.facts.loading
@@ -64,6 +66,8 @@ class StreamReader:
             self.source.is_unrepeatable = facts.is_unrepeatable
             self.source.renew = partial(self._renew, ctx)
             self._progress_s = min(PROGRESS_S, ctx.config.deadline_s / 5)
+            if not facts.is_stream_random:
+                self.prefetching = nullcontext
             if ctx.config.keys_examples:
                 self.threads = one_thread  # as in a loader
         self._state: Any = None  # the stream's state_dict after the latest chunk, if it was recorded
@@ -232,7 +236,7 @@ class StreamReader:
             self.begin(self.epoch + 1)
 
     def _load(self) -> Chunk:
-        with preserve_host_rng(), self.threads():
+        with preserve_host_rng(), self.threads(), self.prefetching():
             self._latest = self._read_or_replay(self.cursor)
         return self._latest
 
