@@ -94,7 +94,7 @@ def test_resume_of_a_divided_stream_rereads_only_the_current_chunks(tmp_path):
         trial.run(**DIVIDED, loaders=0, save_every=15, faults=[kill(rank=1, step=16)])
     trial.resume()
     first_reads = [[each[0] for each in own].index("step") for own in trial.records()]
-    assert max(first_reads) <= 9 + 2 * 32  # the validation set and two chunks; each worker had trained on 120 examples
+    assert max(first_reads) <= 9 + 3 * 32  # the validation set and three chunks, of which one is compared
 
 
 @pytest.mark.parametrize("kind", ["shuffled", "webdataset"])
@@ -106,6 +106,14 @@ def test_divided_stream_yields_each_example_once_across_resizes(tmp_path, kind):
         trial.resume(workers=2, loaders=2, faults=[kill(rank=0, step=40)])
     trial.resume(workers=4)
     trial.assert_each_example_once_per_epoch()
+
+
+def test_an_endless_stream_is_not_divided(tmp_path):
+    trial = Trial(tmp_path / "trial", "endless")
+    with pytest.warns(UserWarning, match="RepeatExamplesIterable .* reads the whole stream"):
+        trial.run(**DIVIDED | {"workers": 2})
+    ids = [each for batch in trial.global_batches() for each in batch]
+    assert sorted(ids[:TOTAL]) == list(range(TOTAL))
 
 
 def test_sharded_workers_without_examples_keep_computing(tmp_path):

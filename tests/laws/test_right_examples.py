@@ -175,6 +175,12 @@ def test_ranks_that_share_a_batch_get_that_of_the_first(tmp_path, pattern, worke
 
 
 @pytest.mark.multiprocess
+def test_equal_batches_are_not_sent(tmp_path):
+    result = run(tmp_path, Split(IgnoresIndex), pattern="tensor", workers=2, cluster="local", steps=4)
+    assert outcome(result, "shared_batches") == "checked"
+
+
+@pytest.mark.multiprocess
 def test_different_batches_that_cannot_be_sent_stop_the_run(tmp_path):
     with pytest.raises(MemberFailed, match="load different batches"):
         run(tmp_path, Unsendable(ByRank), pattern="tensor", workers=2, cluster="local")

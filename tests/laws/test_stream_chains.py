@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from itertools import islice
+from itertools import count, islice
 from types import SimpleNamespace
 
 import pytest
@@ -26,7 +26,6 @@ pytestmark = pytest.mark.full
 
 BATCH = 24
 STEPS = 44
-TOTAL = sum(SIZES)
 
 
 def coin(example):
@@ -37,9 +36,9 @@ def pairs(batch):
     return {"id": batch["id"][::2]}
 
 
-def new_only():
-    seen = set()
-    return lambda example: not (example["id"] // 2 in seen or seen.add(example["id"] // 2))
+def two_of_three():
+    calls = count()
+    return lambda example: next(calls) % 3
 
 
 def library(name):
@@ -66,7 +65,7 @@ HUGGING_FACE = {
     "interleave": (lambda rows: library("datasets").interleave_datasets([rows, rows.skip(9)], [0.3, 0.7], 0), False),
     "random filter": (lambda rows: rows.filter(coin), None),
     "random filter, shuffle": (lambda rows: rows.filter(coin).shuffle(seed=1, buffer_size=64), None),
-    "stateful filter": (lambda rows: rows.filter(new_only()), None),
+    "stateful filter": (lambda rows: rows.filter(two_of_three()), None),
 }
 
 
@@ -152,7 +151,8 @@ def test_a_restored_stream_continues_like_the_undisturbed_one(folder, name):
             feed.load_stream_state(state)
         assert feed.batch(feed.next().indices) == expected[step], step
     assert "checked" in outcomes
-    assert outcomes <= {"checked", "not_checked"}
+    assert "differed" not in outcomes
+    assert ("repaired" in outcomes) == (name == "stateful filter")
 
 
 @pytest.mark.parametrize("name", [name for name, (_, is_divided) in CHAINS.items() if is_divided is not None])

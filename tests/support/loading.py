@@ -187,6 +187,8 @@ class Library(Watched):
         stream = stream.map(self.read)
         if self.kind != "ordered":
             stream = stream.shuffle(seed=None if self.kind == "unseeded" else 0, buffer_size=20)
+        if self.kind == "endless":
+            stream = stream.repeat(None)
         return stream.skip(9) if self.kind == "skipping" else stream, test
 
     def notes(self):

@@ -26,6 +26,7 @@ class RunTotals(RunState):
         self.spent = defaultdict[int, MemberTotals](MemberTotals)  # by worker, excluding the warmup step 1
         self.saving_s = 0.0
         self.findings = Findings()
+        self._found_at_launch = Findings()  # before the first step, which counts as a rollback to the launch's start
         self.witness: Event | None = None  # the latest one, unless training has rolled back beyond it
 
     def add(self, event: Event) -> None:
@@ -42,6 +43,8 @@ class RunTotals(RunState):
                 self.lead = values["lead"]
             case "verified":
                 self.findings.add(values["check"], values["outcome"], event.step, values["text"])
+                if self._launch_step is not None:
+                    self._found_at_launch.add(values["check"], values["outcome"], event.step, values["text"])
             case "witness":
                 self.witness = event
             case "ended_early":
@@ -63,6 +66,8 @@ class RunTotals(RunState):
         super().rewind(step)
         discard_after(self.losses, step)
         self.findings.rewind(step)
+        self.findings.extend(self._found_at_launch.rows())
+        self._found_at_launch = Findings()
         if self.witness_at(step) is None:
             self.witness = None
 

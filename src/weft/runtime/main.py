@@ -190,7 +190,8 @@ def work(handle: ProcessHandle) -> None:
         Heartbeat(handle, config.deadline_s, lambda: reporter.step).start()
     task = task_of(config)
     if rank and job.facts.samples:
-        require_same_data(task, job.facts.samples, rank)
+        is_shared = pattern.capabilities.splits_model and pattern.workload.local_batch_of(rank, config.workers) == 0
+        require_same_data(task, job.facts, rank, is_shared)
     role = next(r for r in pattern.roles(config.workers) if r.name == handle.spec.role)
     saver = Saver(job, pattern, reporter, rank)
     resume: Resume | None = None

@@ -7,12 +7,16 @@ this check, the workers would silently train on inconsistent inputs.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
+import copy
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
+from torch.utils.data import IterableDataset
 
+from weft.engine.facts import Facts, LoadingFacts
 from weft.engine.training.fingerprints import GOLDEN, sample_of
+from weft.engine.training.loading.dataset_state import DatasetState
 from weft.engine.training.rng_state import preserve_host_rng
 from weft.errors import DataError
 from weft.task import Task
@@ -33,10 +37,10 @@ def samples_of(dataset: Any, first: Sequence[Any] | None = None) -> list[Sample]
     return []
 
 
-def require_same_data(task: Task, known: Sequence[Sample], rank: int) -> None:
+def require_same_data(task: Task, facts: Facts, rank: int, shares_first_batch: bool) -> None:
     """Wrap ``task.data`` so that it raises DataError if its training examples differ from those of rank 0.
 
-    ``known`` holds the fingerprints from rank 0.
+    ``shares_first_batch`` is whether this rank trains on the same local batch as rank 0.
     """
     data_of = task.data
 
@@ -44,8 +48,13 @@ def require_same_data(task: Task, known: Sequence[Sample], rank: int) -> None:
         pair = data_of()
         train = pair[0]
         with preserve_host_rng(), torch.random.fork_rng(devices=[]):
+            rewind = None
+            with contextlib.suppress(Exception):  # training reports it, if it ever loads that example
+                rewind = rewinder(train, facts.loading, shares_first_batch)
             now = samples_of(train) if hasattr(train, "__getitem__") else []
-        others, compared = differing(known, now)
+            if rewind is not None:
+                rewind()
+        others, compared = differing(facts.samples, now)
         if others:
             raise DataError(
                 f"{type(task).__name__}.data returns different examples on rank {rank} than on rank 0 ({others} of "
@@ -57,6 +66,30 @@ def require_same_data(task: Task, known: Sequence[Sample], rank: int) -> None:
         return pair
 
     task.data = data  # type: ignore[method-assign]
+
+
+def rewinder(dataset: Any, loading: LoadingFacts, shares_first_batch: bool) -> Callable[[], None] | None:
+    """Return a function that restores the current state of a map-style dataset, or None if that is not needed.
+
+    Loading examples advances a dataset's own generators, on all ranks but 0. This rank would then get other batches
+    than rank 0 although it shares them. Or, if the generators select the examples, it would repeat those of rank 0 with
+    a delay that hides it.
+    """
+    if not loading.why_in_worker or isinstance(dataset, IterableDataset):
+        return None
+    state = DatasetState(train=dataset)
+    saved = copy.deepcopy(state.state_dict(loading.counters))
+
+    def rewind() -> None:
+        state.load_state_dict(copy.deepcopy(saved))
+
+    if shares_first_batch or not saved:
+        return rewind
+    samples = []
+    for index in (0, len(dataset) - 1):
+        samples.append(sample_of(dataset[index]))
+        rewind()
+    return rewind if samples[0].equals(samples[1]) else None
 
 
 def _spread_samples(dataset: Any) -> list[Sample]:

@@ -22,7 +22,7 @@ from weft.engine.training.rng_state import seed_everything
 from weft.errors import DataError
 from weft.utils.run_origin import Sample
 
-COMPARED_EXAMPLES = 4  # of a chunk
+COMPARED_EXAMPLES = 2  # at each end of a chunk; a stride could coincide with a period of the stream
 
 #: How a reopened stream compared with its mark. "replayed" means that only a replay from its start was the same.
 Verdict = Literal["same", "replayed", "different", "unmarked"]
@@ -187,7 +187,7 @@ def continue_after_epoch(dataset: Any, state: Any) -> None:
 def sample_of_chunk(examples: list[Any]) -> list[Any]:
     """Return the fields of a ``Sample`` of a few examples, without WebDataset's paths, which depend on the host."""
     compared = []
-    for example in examples[:: -max(1, -(-len(examples) // COMPARED_EXAMPLES))]:
+    for example in examples[:COMPARED_EXAMPLES] + examples[-COMPARED_EXAMPLES:]:
         if isinstance(example, Mapping):
             compared.append({key: example[key] for key in example if key not in ("__url__", "__local_path__")})
         else:
