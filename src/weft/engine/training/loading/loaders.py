@@ -160,7 +160,7 @@ class Loaders:
         if comparison.accepts([batch for batch, _, _ in results], own[0], load, is_suspect):
             self._remember()  # the worker's load may have filled a cache
         else:
-            self._give_up()  # new loaders would miss the next change too
+            self.give_up()  # new loaders would miss the next change too
         return own
 
     def _start(self, lane: int, key: Any, load: Callable[[], Any], upcoming: Upcoming) -> list[LoaderProcess]:
@@ -223,7 +223,7 @@ class Loaders:
         self.close()
         self._set_back(f"A {self.name} loader failed: {for_user(str(error))}", is_reported=True)
 
-    def _give_up(self) -> None:
+    def give_up(self) -> None:
         self.count = 0
         self.is_auto = False
         self.close()
@@ -238,7 +238,7 @@ class Loaders:
         self._setbacks = 1 if self._since_setback > RECENT_ITEMS else self._setbacks + 1
         self._since_setback = 0
         if self._setbacks == MAX_SETBACKS:
-            self._give_up()
+            self.give_up()
             text = f"Worker {self.ctx.rank} continues without loaders. {why}"
             self.ctx.emit("warning", text=text)
         elif is_reported and self._setbacks == 1:

@@ -164,9 +164,7 @@ class StreamReader:
         if chunk.verdict == "same":
             ctx.verifier.passed(Check.LOADER_BATCHES)
         elif chunk.verdict == "different" and is_workers_mark:
-            self.loaders.count = 0
-            self.loaders.is_auto = False
-            self.loaders.close()
+            self.loaders.give_up()
             ctx.verifier.repaired(
                 Check.LOADER_BATCHES,
                 "Training continues without loaders, because a loader read other examples from the stream than the "
@@ -196,7 +194,7 @@ class StreamReader:
                 "The training stream yielded other examples when it was restored, so Weft replayed it from its start. "
                 "For a faster resume, save all of its state in state_dict, and count epochs in set_epoch.",
             )
-        elif ctx.resume is not None and ctx.resume.changed:
+        elif ctx.resume is not None and ctx.resume.is_task_changed:
             verifier.skipped(check, "The stream yields other examples, but the task was changed too.")
         else:
             verifier.mismatch(
