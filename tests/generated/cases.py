@@ -85,9 +85,9 @@ class Case:
         return [text for entry in self.entries for word, text in getattr(entry, kind).items() if word in words]
 
     def pairs(self) -> set[Pair]:
-        """Return the pairs that this case tests. If it may be rejected, those are only the pairs that cause that."""
+        """Return the pairs that this case tests. If it has pairs with a limit, only those count."""
         pairs = {frozenset(pair) for pair in combinations(self.entries, 2)}
-        return {pair for pair in pairs if may_be_rejected(*pair)} or pairs
+        return {pair for pair in pairs if has_limit(*pair)} or pairs
 
 
 @cache
@@ -102,14 +102,15 @@ def can_combine(first: Entry, second: Entry) -> bool:
 
 
 @cache
-def may_be_rejected(first: Entry, second: Entry) -> bool:
-    return not (first.words.isdisjoint(second.rejected) and second.words.isdisjoint(first.rejected))
+def has_limit(first: Entry, second: Entry) -> bool:
+    """Return True if Weft may reject the pair or fall back, so that it would not test the rest of its case."""
+    return bool(first.words & {*second.rejected, *second.flagged} or second.words & {*first.rejected, *first.flagged})
 
 
 @cache
 def partners(entry: Entry) -> set[Entry]:
-    """Return the entries with which ``entry`` must train."""
-    return {other for other in LIST_OF if can_combine(entry, other) and not may_be_rejected(entry, other)}
+    """Return the entries with which ``entry`` must train without a limit."""
+    return {other for other in LIST_OF if can_combine(entry, other) and not has_limit(entry, other)}
 
 
 def complete(chosen: list[Entry], ranked) -> list[Entry] | None:

@@ -204,7 +204,16 @@ class Source(Entry):
     imports: tuple[str, ...] = ()
 
 
-HF = {"batch": ROWS_BATCH, "tags": ("stream", "hf"), "imports": ("datasets", "scipy.io"), "is_repeatable": True}
+#: docs/streams.md: Weft divides a stream only where that is known to keep its examples.
+INDIVISIBLE = {"rejected": {"divided": "--partition shards"}}
+READ_WHOLE = {"flagged": {"divided": "Every worker therefore reads the whole stream"}}
+
+HF = {
+    "batch": ROWS_BATCH,
+    "tags": ("stream", "hf"),
+    "imports": ("datasets", "datasets.packaged_modules.generator.generator", "scipy.io"),
+    "is_repeatable": True,
+}
 WDS = {"batch": SAMPLES_BATCH, "tags": ("stream", "wds"), "imports": ("webdataset",)}
 
 SOURCES = [
@@ -218,7 +227,7 @@ SOURCES = [
     Source("hf_generator", FromJson, **HF),
     Source("wds_ordered", FromTars, **WDS),
     Source("wds_shuffled", FromShuffledTars, **WDS),
-    Source("wds_resampled", FromResampledTars, **WDS, rejected={"divided": "shard"}),  # it has no list of files
+    Source("wds_resampled", FromResampledTars, **WDS, **INDIVISIBLE),
 ]
 
 
@@ -265,9 +274,6 @@ def without_sevens(rows: dict[str, list[int]]) -> dict[str, list[int]]:
     return {"id": [i for i in rows["id"] if i % 7]}
 
 
-#: docs/streams.md: Weft divides a stream only where that is known to keep its examples.
-INDIVISIBLE = {"rejected": {"divided": "--partition shards"}}
-
 OPERATIONS = [
     hf("shuffle", lambda stream: stream.shuffle(seed=0)),
     hf("map", lambda stream: stream.map(lambda row: {"id": row["id"] + 1})),
@@ -275,19 +281,19 @@ OPERATIONS = [
     hf("filter", lambda stream: stream.filter(lambda row: row["id"] % 5 > 0)),
     hf("select_columns", lambda stream: stream.select_columns("id")),
     hf("shard", lambda stream: stream.shard(min(2, stream.num_shards), 0)),
-    hf("concatenate", concatenate, **INDIVISIBLE),
-    hf("interleave", interleave, **INDIVISIBLE),
+    hf("concatenate", concatenate),
+    hf("interleave", interleave, **READ_WHOLE),
     hf("skip", lambda stream: stream.skip(100), **INDIVISIBLE),
     hf("take", lambda stream: stream.take(1050), **INDIVISIBLE),
-    hf("repeat", lambda stream: stream.repeat(2), **INDIVISIBLE),
-    hf("repeat_forever", lambda stream: stream.repeat(None), **INDIVISIBLE),
+    hf("repeat", lambda stream: stream.repeat(2), **READ_WHOLE),
+    hf("repeat_forever", lambda stream: stream.repeat(None), **READ_WHOLE),
     wds("shuffle", lambda stream: stream.shuffle(1000)),
     wds("detshuffle", detshuffle),
     wds("map_dict", lambda stream: stream.map_dict(id=lambda i: i + 1)),
     wds("select", lambda stream: stream.select(lambda sample: sample["id"] % 5 > 0)),
     wds("select_randomly", lambda stream: stream.select(lambda sample: random.random() < 0.8)),
-    wds("listed", lambda stream: stream.listed(16).unlisted(), **INDIVISIBLE),
-    wds("slice", lambda stream: stream.slice(250), **INDIVISIBLE),
+    wds("listed", lambda stream: stream.listed(16).unlisted()),
+    wds("slice", lambda stream: stream.slice(250), **READ_WHOLE),
     wds("with_epoch", lambda stream: stream.with_epoch(200), **INDIVISIBLE),
     wds("repeat", lambda stream: stream.repeat(2), **INDIVISIBLE),
 ]

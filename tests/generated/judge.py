@@ -24,7 +24,13 @@ TALLY = BY_NAME["tally"]
 ALLREDUCE = BY_NAME["allreduce"]
 REJECTIONS = (weft.ConfigError, weft.TaskError, DataError)
 #: What every worker needs, besides the modules that entries name.
-IMPORTS = ("tests.generated.task", "tests.generated.layouts", "torch.distributed.fsdp", "torch.distributed.tensor")
+IMPORTS = (
+    "tests.generated.task",
+    "tests.generated.layouts",
+    "torch.distributed.fsdp",
+    "torch.distributed.pipelining",
+    "weft.patterns.model_parallel.preflight",
+)
 
 
 class Judge:

@@ -98,7 +98,7 @@ PATTERNS = [
         needs_plain_sgd=True,
         has_full_batches=True,
         only=SEVERAL["only"],  # a single worker has no exchange at which it could be killed
-        rejected=dict.fromkeys(("stream", "shards"), "by index"),  # docs/federated.md#clients
+        rejected={"stream": "by index", "shards": "by index", "loaders2": "--loaders"},  # docs/federated.md, loaders.md
         **ONE_PASS,
     ),
     Pattern("custom", f"{__name__}:GradientMean", **ONE_PASS),

@@ -370,7 +370,12 @@ MODELS = [
     Model("teacher", WithTeacher),
     Model("stochastic_depth", StochasticDepth, is_random=True),
     Model("layerdrop", LayerDrop),
-    Model("custom_backward", CustomBackward, rejected={"zero_bubble": "backward"}),  # docs/pipeline.md#schedules
+    Model(  # docs/pipeline.md#schedules
+        "custom_backward",
+        CustomBackward,
+        rejected={"zero_bubble": "backward"},
+        flagged=dict.fromkeys(("pipeline", "mesh_pipeline"), "split the backward pass were excluded"),
+    ),
     Model("transformers", Classifier, imports=BERT),
     Model("derived", Derived),
     Model("reference", WithReference, has_parent=True),

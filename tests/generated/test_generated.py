@@ -6,7 +6,17 @@ from itertools import combinations, islice, product
 
 import pytest
 from tests.generated import oracles
-from tests.generated.cases import BY_NAME, LIST_OF, LISTS, Case, can_combine, compatible_pairs, coverage, generate
+from tests.generated.cases import (
+    BY_NAME,
+    LIST_OF,
+    LISTS,
+    Case,
+    can_combine,
+    compatible_pairs,
+    coverage,
+    generate,
+    has_limit,
+)
 from tests.generated.judge import judging
 
 SAMPLE = 16
@@ -53,7 +63,7 @@ def test_a_round_covers_all_compatible_pairs():
 
 
 def trains_with(entry, pair):
-    return all(can_combine(entry, each) and not Case((entry, each)).declared("rejected") for each in pair)
+    return all(can_combine(entry, each) and not has_limit(entry, each) for each in pair)
 
 
 @pytest.mark.ci
