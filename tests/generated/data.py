@@ -219,8 +219,14 @@ WDS = {"batch": SAMPLES_BATCH, "tags": ("stream", "wds"), "imports": ("webdatase
 SOURCES = [
     Source("map_style", MapStyle),
     Source("set_epoch", WithSetEpoch),
-    # Under ps, timing decides which worker's generator serves an example.
-    Source("own_generator", WithGenerator, variants_from=SMALL, depends_on_readers=True, never=("ps",)),
+    Source(
+        "own_generator",
+        WithGenerator,
+        variants_from=SMALL,
+        depends_on_readers=True,
+        never=("ps",),  # timing decides which worker's generator serves an example
+        flagged={"loaders2": "starts no processes"},  # docs/loaders.md#datasets-with-their-own-state
+    ),
     Source("lazy_connection", WithConnection),
     Source("shards", FromShards, depends_on_readers=True),
     Source("hf_table", FromTable, **HF),

@@ -36,7 +36,7 @@ def extended(run: Run, step: int) -> None:
 
 
 def branched(run: Run, step: int) -> None:
-    run.start_from(run.sibling("parent").start(steps=2))
+    run.parent = run.sibling("parent").start(steps=2)
     stopped(run, step)
 
 

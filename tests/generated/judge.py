@@ -130,12 +130,16 @@ class Judge:
             return oracles.in_batches(oracles.read_plainly(setup, seed=0), setup.batch)
 
         simple = replace(setup, model=TALLY, workers=1, microbatches=1, loaders=0)
-        if not setup.pattern.has_full_batches:
+        if not setup.pattern.has_rounds:
             simple = replace(simple, pattern=ALLREDUCE)
         simple_later = simple
         if setup.source.depends_on_readers or setup.partition == "shards":
             simple_later = replace(simple, workers=later.readers)
             simple = replace(simple, workers=setup.readers)
+        if setup.source.variants_from and (later.pattern, later.workers) != (setup.pattern, setup.workers):
+            # Which worker continues with which generator is not promised, so record the same change.
+            simple = replace(setup, model=TALLY, loaders=0)
+            simple_later = replace(later, model=TALLY, loaders=0)
         if simple == simple_later:
             step = 0
 

@@ -40,7 +40,7 @@ class Pattern(Entry):
         resized: Maps the number of workers to the number after a resize.
         is_exact: Whether it equals one process on the global batch.
         needs_plain_sgd: Whether that holds only without momentum.
-        has_full_batches: Whether each step is an epoch.
+        has_rounds: Whether each step is a round over all examples, and an option sets their number.
     """
 
     pattern: str
@@ -50,7 +50,7 @@ class Pattern(Entry):
     resized: Callable[[int], int] = lambda workers: workers % 3 + 1
     is_exact: bool = True
     needs_plain_sgd: bool = False
-    has_full_batches: bool = False
+    has_rounds: bool = False
 
     def options_for(self, workers: int, microbatches: int) -> dict[str, Any]:
         options = dict(self.options)
@@ -96,7 +96,7 @@ PATTERNS = [
         {"clients": 3, "local_steps": 1},
         readers=lambda workers: 1,
         needs_plain_sgd=True,
-        has_full_batches=True,
+        has_rounds=True,
         only=SEVERAL["only"],  # a single worker has no exchange at which it could be killed
         rejected={"stream": "by index", "shards": "by index", "loaders2": "--loaders"},  # docs/federated.md, loaders.md
         **ONE_PASS,

@@ -378,6 +378,8 @@ MODELS = [
     ),
     Model("transformers", Classifier, imports=BERT),
     Model("derived", Derived),
-    Model("reference", WithReference, has_parent=True),
+    Model(
+        "reference", WithReference, has_parent=True, rejected={"ps": "only servers call"}
+    ),  # docs/parameter_server.md
     Model("tally", Tally),
 ]

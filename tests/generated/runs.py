@@ -42,7 +42,7 @@ class Setup:
     @property
     def batch(self) -> int:
         """The size of a full global batch."""
-        return IDS if self.pattern.has_full_batches else self.source.batch
+        return IDS if self.pattern.has_rounds else self.source.batch
 
     @property
     def readers(self) -> int:
@@ -51,12 +51,15 @@ class Setup:
     def task(self) -> Plain:
         return task_class(self.model, self.source)(**self.options)
 
-    def layout(self) -> dict[str, Any]:
-        return {
-            "pattern": self.pattern.pattern,
-            "pattern_options": self.pattern.options_for(self.workers, self.microbatches),
-            "workers": self.workers,
-        }
+    def length(self, steps: int) -> dict[str, Any]:
+        if self.pattern.has_rounds:
+            return {"pattern_options": {"rounds": steps}}
+        return {"steps": steps}
+
+    def layout(self, steps: int = STEPS) -> dict[str, Any]:
+        length = self.length(steps)
+        options = self.pattern.options_for(self.workers, self.microbatches) | length.get("pattern_options", {})
+        return length | {"pattern": self.pattern.pattern, "pattern_options": options, "workers": self.workers}
 
 
 class Run(weft.Observer):
@@ -84,13 +87,10 @@ class Run(weft.Observer):
         run.warnings = self.warnings
         return run
 
-    def start_from(self, parent: weft.RunResult) -> None:
-        self.parent = parent
-
     def start(self, steps: int = STEPS, stop_at: int = 0, **settings: Any) -> weft.RunResult | None:
         setup = self.setup
         task = task_class(setup.model, setup.source)
-        settings |= setup.layout()
+        settings |= setup.layout(steps)
         if self.parent:
             settings["init_from"] = self.parent.run_dir
         if stop_at:
@@ -102,7 +102,6 @@ class Run(weft.Observer):
             self.result = weft.run(
                 f"{task.__module__}:{task.__name__}",
                 task_options=setup.options,
-                steps=steps,
                 batch=min(setup.batch, 4 * setup.source.batch),  # enough for all examples of a client
                 partition=setup.partition,
                 loaders=setup.loaders,
@@ -124,7 +123,7 @@ class Run(weft.Observer):
         if self.later.options != self.setup.options:
             changes["task_options"] = self.later.options
         if self.result:
-            changes["steps"] = STEPS
+            changes |= self.later.length(STEPS)
         if stop_at:
             changes["save_every"] = stop_at
         with self._stopping(stop_at) as interrupts:
