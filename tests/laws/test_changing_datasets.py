@@ -21,6 +21,8 @@ from torch.utils.data import ConcatDataset, Dataset, Subset, default_collate
 
 import weft
 from weft.engine.training.loading import loaders
+from weft.engine.training.loading.comparison import BatchComparison
+from weft.engine.training.loading.dataset_state import DatasetState
 from weft.errors import MemberFailed
 from weft.testing import raise_error
 from weft.verification import Verifier
@@ -267,6 +269,7 @@ def test_the_worker_loads_few_batches_and_a_live_source_keeps_its_loaders(monkey
             pass
 
     monkeypatch.setattr(loaders, "LoaderProcess", Direct)
+    monkeypatch.setattr(loaders, "timed", lambda load: (load(), 0.0, 0.0))
     monkeypatch.setattr(loaders, "why_no_loaders", lambda *_: "")
     events = []
     ctx = SimpleNamespace(
@@ -294,6 +297,14 @@ def test_the_worker_loads_few_batches_and_a_live_source_keeps_its_loaders(monkey
     assert found.count == 16
     assert events == ["not_checked" if is_live else "checked"]
     assert sorted(set(own)) == [0, 2049, 4098, 6147, 8196, 9999]  # each delays 16 batches
+
+
+def test_a_slow_load_postpones_the_next_comparison():
+    comparison = BatchComparison(Verifier(print), "training", DatasetState())
+    comparison.charge(3600)
+    assert not any(comparison.is_due(1) for _ in range(1000))
+    comparison.charge(0)
+    assert comparison.is_due(1)
 
 
 # Epochs

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -24,11 +25,16 @@ class BatchComparison:
         self.state = state
         self.unchecked = 0  # the batches since the latest comparison
         self._suspects = 0
+        self._not_before = 0.0
 
     def is_due(self, loaders: int) -> bool:
         """Count a batch, and return True if it is to be compared. The odd interval rotates among the loaders."""
         self.unchecked += 1
-        return self.unchecked > ROUNDS * loaders
+        return self.unchecked > ROUNDS * loaders and time.monotonic() >= self._not_before
+
+    def charge(self, load_s: float) -> None:
+        """Postpone the next comparison after a slow load, such as one that read the parts that loaders have cached."""
+        self._not_before = time.monotonic() + ROUNDS * load_s
 
     def is_suspect_due(self) -> bool:
         """Count a batch whose loader tried to use a connection of the worker, which may be as harmless as a log."""

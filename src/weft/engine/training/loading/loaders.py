@@ -157,6 +157,7 @@ class Loaders:
             own = timed(load)
         if own is None:
             return results[0]
+        comparison.charge(own[1])
         if comparison.accepts([batch for batch, _, _ in results], own[0], load, is_suspect):
             self._remember()  # the worker's load may have filled a cache
         else:

@@ -11,7 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from weft.engine.training.fingerprints import LARGE, Contents, is_flat
+from weft.engine.training.fingerprints import LARGE, Contents, fingerprint, is_flat
 from weft.engine.training.loading.reach import LOADING, Reach
 from weft.engine.training.object_parts import COLLECTIONS, PLAIN, assign, refill
 from weft.engine.training.traversal import Node
@@ -98,6 +98,9 @@ class Rewrites:
             value = from_stored(stored)
             if path in nodes:
                 holder, keys, current = nodes[path]
+                with suppress(TypeError, ValueError):
+                    if fingerprint(to_stored(current)) == fingerprint(stored):
+                        continue  # keep other references to it and to its items valid
                 if not (is_in_place and overwrite(current, value)):
                     assign(holder, keys[-1], value)
                 continue
