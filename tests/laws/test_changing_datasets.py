@@ -510,7 +510,7 @@ class RandomCollate(Tally):
     "settings", [{}, {"pattern": "federated", "pattern_options": {"clients": 4, "rounds": 7}, "steps": None}]
 )
 def test_a_resume_continues_generators_that_are_created_on_first_use(tmp_path, settings):
-    task = functools.partial(RandomCollate, LazyGenerators)
+    task = functools.partial(RandomCollate, lambda: ConcatDataset([Numbers(8), LazyGenerators()]))
     resumed, _ = train(tmp_path / "resumed", task, stop=4, workers=2, **settings)
     plain, _ = train(tmp_path / "plain", task, workers=2, **settings)
     assert torch.equal(resumed.model().weight, plain.model().weight)

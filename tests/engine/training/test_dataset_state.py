@@ -41,11 +41,13 @@ def test_a_counter_is_restored_wherever_it_can_be_assigned(hold, read):
 
 
 def test_a_value_of_another_kind_is_left_alone():
-    saved = DatasetState(train={"a": 1, "b": random.Random(0), "c": random.SystemRandom()}).state_dict(["train.a"])
+    before = {"a": 1, "b": random.Random(0), "c": random.SystemRandom(), "d": torch.Generator()}
+    saved = DatasetState(train=before).state_dict(["train.a"])
     generator = random.Random(1)
-    dataset = {"a": generator, "b": 2}
+    dataset = {"a": generator, "b": 2, "d": generator}
     DatasetState(train=dataset).load_state_dict(saved)
-    assert dataset == {"a": generator, "b": 2}
+    assert dataset["b"] == 2
+    assert generator.random() == random.Random(1).random()
 
 
 @pytest.mark.full

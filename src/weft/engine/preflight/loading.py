@@ -14,6 +14,7 @@ import numpy as np
 from weft.config import Config
 from weft.data.partition import DIVIDED, Indices
 from weft.data.seeding import key_int
+from weft.data.shards import Reader
 from weft.engine.facts import LoadingFacts, Seeding
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.data import Data
@@ -67,9 +68,12 @@ def probe_batches(task: Task, data: Data, config: Config, can_save: bool) -> dic
     collators = [BatchCollator(dataset, task) for dataset in sets]
     trials = [(each, np.arange(min(PROBE_EXAMPLES, config.batch, len(each.dataset)))) for each in collators]
 
+    varying = [each for each in collators if not isinstance(each.dataset, Reader) and varies(each)]
+
     def load() -> Sample:
         seed_cpu(0)
-        return sample_of([collator.load(indices) for collator, indices in trials])
+        batches = [collator.load(indices) for collator, indices in trials]
+        return sample_of([batches, *map(spread_examples, varying)])
 
     # Find the state of the datasets. The first batch may open files or fill caches.
     load()
@@ -105,6 +109,19 @@ def probe_batches(task: Task, data: Data, config: Config, can_save: bool) -> dic
         build = partial(collator.collate, data.first[:PROBE_EXAMPLES] if data.first else collator.fetch(indices))
     found["is_batch_random"] = found["seeding"] == "batch" or is_random(build)
     return found
+
+
+def spread_examples(collator: BatchCollator) -> list[Any]:
+    return collator.fetch(np.linspace(0, len(collator.dataset) - 1, PROBE_EXAMPLES, dtype=np.int64))
+
+
+def varies(collator: BatchCollator) -> bool:
+    """Return True if examples from across a dataset differ between two loads. Only a later part may have state."""
+    samples = []
+    for _ in range(2):
+        seed_cpu(0)
+        samples.append(sample_of(spread_examples(collator)))
+    return samples[0] != samples[1]
 
 
 def is_random(work: Callable[[], Any]) -> bool:

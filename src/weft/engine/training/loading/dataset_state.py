@@ -127,7 +127,7 @@ class DatasetState:
                 continue
             saved = state[path]
             if isinstance(value, GENERATORS):
-                if isinstance(saved, str):
+                with suppress(TypeError, ValueError, KeyError):  # the saved value is not this kind of generator
                     set_generator_state(value, saved)
             elif _is_stateful(value):
                 try:
