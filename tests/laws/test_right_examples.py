@@ -58,6 +58,11 @@ class Wrapping(Regression):
         return self.wrap([train[index] for index in range(SIZE)]), test
 
 
+class Constant(Wrapping):
+    def schedule(self, optimizer, total_steps):
+        return None
+
+
 def run(folder, task, **settings):
     defaults = {"workers": 1, "steps": 40, "batch": BATCH, "cluster": "inprocess", "restarts": 0, "dtype": "float64"}
     return weft.run(task, run_dir=folder, **defaults | settings)
@@ -219,6 +224,13 @@ class CountsPasses(Stream):
         self.passes += 1
 
 
+class SizedPasses(CountsPasses):
+    """With a length, a checkpoint after the last batch is at the start of the next epoch."""
+
+    def __len__(self):
+        return SIZE
+
+
 class OwnGenerator(Stream):
     def __init__(self, rows):
         super().__init__(rows)
@@ -253,6 +265,14 @@ def test_a_resumed_stream_continues_exactly(tmp_path, kind, step, expected):
     result = resumed(tmp_path / "resumed", kind, step)
     assert outcome(result, "next_examples") == expected
     assert max_abs_difference(weights(result), weights(run(tmp_path / "plain", Wrapping(kind)))) == 0
+
+
+@pytest.mark.parametrize(("steps", "expected"), [(25, "checked"), (50, "repaired")])
+def test_a_stream_that_counts_its_passes_resumes_between_epochs(tmp_path, steps, expected):
+    run(tmp_path / "resumed", Constant(SizedPasses), steps=steps)
+    result = weft.resume(tmp_path / "resumed", task=Constant(SizedPasses), steps=55)
+    assert outcome(result, "next_examples") == expected
+    assert max_abs_difference(weights(result), weights(run(tmp_path / "plain", Constant(SizedPasses), steps=55))) == 0
 
 
 def test_a_live_stream_resumes_with_a_warning(tmp_path):

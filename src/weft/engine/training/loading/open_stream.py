@@ -16,7 +16,7 @@ import msgspec
 
 from weft.data.seeding import key_int
 from weft.engine.training.fingerprints import sample_of
-from weft.engine.training.loading.stream_libraries import is_hugging_face, name_of, stream_of
+from weft.engine.training.loading.stream_libraries import is_hugging_face, is_webdataset, name_of, stream_of
 from weft.engine.training.object_parts import has_state_dict
 from weft.engine.training.rng_state import seed_everything
 from weft.errors import DataError
@@ -66,6 +66,12 @@ class Source:
     has_history: bool = False
     is_unrepeatable: bool = False
     renew: Callable[[], Any] | None = None
+
+    @property
+    def may_count_passes(self) -> bool:
+        """Whether only the end of an epoch can show how the next one begins."""
+        is_told = hasattr(self.dataset, "set_epoch") or (self.uses_state and has_state_dict(self.dataset))
+        return not (is_told or is_webdataset(self.dataset) or self.is_unrepeatable)
 
 
 class OpenStream:
@@ -129,24 +135,17 @@ class OpenStream:
 
 def reopen(source: Source, epoch: int, cursor: Cursor) -> Generator[str, None, tuple[OpenStream, Verdict]]:
     """Open the stream at ``cursor``, and yield progress messages meanwhile."""
-    mark = None if cursor.mark is None else Mark(*cursor.mark)
     verdict: Verdict = "unmarked"
-
-    # Start from the mark's state, or else from the start of the epoch.
-    if source.has_history:
+    if cursor.mark is not None and cursor.offset:
+        opened, verdict = yield from find_mark(source, epoch, cursor.shard, Mark(*cursor.mark))
+    elif cursor.mark is not None:  # from the previous epoch
+        opened, verdict = yield from find_mark(source, epoch - 1, None, Mark(*cursor.mark))
+        yield from opened.skip(None)
+        return OpenStream(source, epoch, None), verdict
+    elif source.has_history:
         opened = yield from replay_epochs(source, epoch, cursor.shard)
-    elif mark is None:
-        opened = OpenStream(source, epoch, cursor.shard, cursor.offset, cursor.state)
     else:
-        opened = OpenStream(source, epoch, cursor.shard, mark.offset, mark.state)
-    if mark is not None:
-        verdict = "same" if (yield from opened.reaches(mark)) else "different"
-
-    # If the examples differ, repeat everything that the undisturbed stream has done.
-    if mark is not None and verdict == "different":
-        if source.renew is not None and not (source.has_history or source.is_unrepeatable):
-            opened = yield from replay_epochs(source, epoch, cursor.shard)
-            verdict = "replayed" if (yield from opened.reaches(mark)) else "different"
+        opened = OpenStream(source, epoch, cursor.shard, cursor.offset, cursor.state)
 
     # The latest state is the best guess for a stream that is live, or that training has changed since the mark.
     prefers_state = verdict == "different"
@@ -164,6 +163,23 @@ def reopen(source: Source, epoch: int, cursor: Cursor) -> Generator[str, None, t
             f"already read {cursor.offset}. Restore the data, or start a new run."
         )
     return opened, verdict
+
+
+def find_mark(
+    source: Source, epoch: int, shard: int | None, mark: Mark
+) -> Generator[str, None, tuple[OpenStream, Verdict]]:
+    """Open the stream after the marked chunk, by the shortest way that gives the same examples."""
+    if not source.has_history:
+        opened = OpenStream(source, epoch, shard, mark.offset, mark.state)
+        if (yield from opened.reaches(mark)):
+            return opened, "same"
+        if source.renew is None or source.is_unrepeatable:
+            return opened, "different"
+
+    opened = yield from replay_epochs(source, epoch, shard)
+    if not (yield from opened.reaches(mark)):
+        return opened, "different"
+    return opened, "same" if source.has_history else "replayed"
 
 
 def replay_epochs(source: Source, epoch: int, shard: int | None) -> Generator[str, None, OpenStream]:

@@ -71,6 +71,7 @@ class StreamReader:
             if ctx.config.keys_examples:
                 self.threads = one_thread  # as in a loader
         self._state: Any = None  # the stream's state_dict after the latest chunk, if it was recorded
+        self._mark: tuple[int, Any, list[Any]] | None = None  # of the cursor that was read last
         self._is_loader = False
         self._is_restored = False
         self._is_continuous = True  # this process's copy of the stream has read the latest chunk
@@ -93,6 +94,8 @@ class StreamReader:
             self.loaders.close()
         elif self.cursors and self.cursor.shard is None:
             self.cursor.state = self._state  # from the end of the previous epoch
+            if self.source.may_count_passes:
+                self.cursor.mark = self._mark
 
     @property
     def state(self) -> Any:
@@ -130,11 +133,12 @@ class StreamReader:
 
     def advance(self, chunk: Chunk) -> None:
         cursor = self.cursor
+        if chunk.mark is not None or not cursor.offset:
+            cursor.mark = chunk.mark and (chunk.mark.offset, chunk.mark.state, chunk.mark.sample)
+        self._mark = cursor.mark
         cursor.offset += len(chunk.examples)
         cursor.state = self._state = chunk.state
         cursor.used = 0
-        if chunk.mark is not None:
-            cursor.mark = (chunk.mark.offset, chunk.mark.state, chunk.mark.sample)
         self._chunk = None
         if len(chunk.examples) < self.source.chunk_size:
             self.cursors.remove(cursor)
@@ -274,6 +278,6 @@ class StreamReader:
         if cursor.shard is not None or self._is_loader or len(examples) < size:
             state = opened.state()
         mark = None
-        if is_marked and self.ctx is not None:
+        if is_marked and len(examples) == size and self.ctx is not None:
             mark = Mark(cursor.offset, before, sample_of_chunk(examples))
         return Chunk(examples, state, mark, verdict)
