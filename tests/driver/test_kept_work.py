@@ -4,10 +4,12 @@ import os
 from pathlib import Path
 
 import pytest
+import torch
 from tests.driver.test_buckets import fail, manifests, train
 from tests.support.command_line import weft_command
 from tests.support.reference import Regression, distance, train_reference
 from tests.support.s3 import Request
+from tests.support.script_workers import on_workers
 
 import weft
 from weft.errors import BucketError, CheckpointError, MemberFailed, WeftError
@@ -140,3 +142,24 @@ def test_a_slow_bucket_gets_what_keep_promises_and_keeps_users_objects(s3, monke
     weft.resume(s3.url, task=Regression(), steps=24)
     assert steps_in(s3.url) == [12, 16, 20, 24]
     assert s3.objects("checkpoints/step-00000004") == [mine]
+
+
+@pytest.mark.multiprocess
+def test_a_script_that_continues_keeps_its_finished_model(tmp_path):
+    def script():
+        run = weft.attach()
+        model = torch.nn.Linear(1, 1)
+        loader = torch.utils.data.DataLoader(torch.ones(2, 1), batch_size=2)
+        model, optimizer, loader = run.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1), loader)
+        run.load()
+        for _ in range(4):
+            for x in loader:
+                model(x).mean().backward()
+                optimizer.step()
+                optimizer.zero_grad()
+            run.save()
+
+    on_workers(script, tmp_path)
+    (tmp_path / "run/result.json").write_text("{}")  # as `weft launch` does at the end
+    on_workers(script, tmp_path)
+    assert steps_in(tmp_path / "run") == [4, 6, 7, 8]

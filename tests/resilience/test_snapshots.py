@@ -17,6 +17,7 @@ from weft.clusters.agents.keeper import Keeper
 from weft.clusters.agents.routes import DISK, RoutedStore
 from weft.driver.supervision.snapshots import Snapshots
 from weft.errors import CheckpointError
+from weft.job.saving import Saving
 from weft.resilience import checkpoint
 from weft.resilience.checkpoint.writer import PartWriter
 from weft.resilience.checkpoint_copies import copy_checkpoint
@@ -157,6 +158,11 @@ def test_the_first_save_of_a_huge_model_comes_within_two_minutes_or_one_step(in_
     assert now <= max(120, step_s)
     timer.record(30.0)
     assert timer.interval_s == pytest.approx(30 / OVERHEAD)
+
+
+def test_the_plan_promises_no_more_checkpoints_than_snapshots():
+    text = Saving(is_adaptive=True, in_memory=True, worker_bytes=90 * 10**9).describe(100, keep=3)
+    assert text.count("about every 50 min") == 2, text  # 45 s are 1.5% of that
 
 
 def test_the_disk_interval_follows_youngs_formula_and_the_observed_failures():

@@ -219,7 +219,7 @@ def delete_run(folder: RunFolder, reason: Reason, *entries: str) -> list[str]:
     """Delete Weft's files in a run folder, and ``entries``, unless a checkpoint is kept. Return why any was."""
     kept = delete_all(folder.checkpoints, reason)
     if not kept:
-        folder.remove(CONFIG, INITIAL, *entries, *RUN_FOLDER_ENTRIES)
+        folder.remove(CONFIG, *entries, *RUN_FOLDER_ENTRIES)
     return kept
 
 
