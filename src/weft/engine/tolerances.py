@@ -14,6 +14,8 @@ TOLERANCES = {
     "gpu": {"float64": 1e-9, "float32": 1e-4, "float16": 2**-8, "bfloat16": 2**-8},
     # --check-equivalence for a script, which cannot repeat a step to measure its rounding error.
     "script": {"float64": 1e-9, "float32": 1e-4, "float16": 2**-7, "bfloat16": 2**-5},
+    # The loss of a model after it is split or wrapped.
+    "split": {"float64": 1e-7, "float32": 1e-4, "float16": 2**-7, "bfloat16": 2**-6},
     # The preflight's warning about gradients that depend on how a batch is split.
     "preflight": {"float64": 1e-5, "float32": 1e-5, "float16": 2e-2, "bfloat16": 2e-2},
     # A witness's loss after a restore, if nothing has changed that affects rounding, and otherwise.

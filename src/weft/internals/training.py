@@ -42,6 +42,7 @@ COMPILE = Feature(
         **COMPILED_MODEL,
         "torch._dynamo:config": "accumulated_recompile_limit recompile_limit",
         "torch._dynamo.eval_frame:_stance": "stance",
+        "torch._dynamo.pgo": "reset_code_state",
         "torch._inductor.config": "fallback_random",
         "torch._inductor.cpp_builder": "get_cpp_compiler",
         "torch._C:_dynamo.eval_frame": "_set_lru_cache",

@@ -19,6 +19,7 @@ from torch.utils.data import Subset, TensorDataset
 
 from weft.data.partition import Indices
 from weft.engine.preflight.mixed_precision import Float32Forward, is_half
+from weft.engine.training.activation_memory import discarding_activations
 from weft.engine.training.batches import count_examples, targets_of
 from weft.engine.training.evaluation import evaluating
 from weft.engine.training.precision import full_precision, without_compilation
@@ -198,10 +199,6 @@ def discard_buffer_writes(model: nn.Module) -> AbstractContextManager[None]:
     return discard_writes([at for each in buffers.values() for at in each])
 
 
-def reject_backward(saved: None) -> torch.Tensor:
-    raise RuntimeError("The probe has saved no activations for a backward pass.")
-
-
 class LossProbe:
     def __init__(
         self, task: Task, model: nn.Module, batch: LoadBatch, *, upcasts: bool, saves_activations: bool
@@ -215,8 +212,8 @@ class LossProbe:
         if upcasts:
             self.model_eps = torch.finfo(torch.float32).eps
             self.modes.append(Float32Forward())  # type: ignore[no-untyped-call]
-        if not saves_activations:  # unlike no_grad, this leaves the task on the code path that it trains with
-            self.modes.append(torch.autograd.graph.saved_tensors_hooks(lambda tensor: None, reject_backward))
+        if not saves_activations:
+            self.modes.append(discarding_activations())
 
     @property
     def rounding(self) -> float:

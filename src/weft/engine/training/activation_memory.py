@@ -56,3 +56,12 @@ def local_tensor(tensor: Any) -> Tensor:
         tensor = tensor.to_local()
     part: Tensor = tensor.trigger_wait() if hasattr(tensor, "trigger_wait") else tensor
     return part
+
+
+def discarding_activations() -> torch.autograd.graph.saved_tensors_hooks:
+    """Return a context that saves no activations. Unlike ``no_grad``, it leaves a task on its training path."""
+
+    def reject_backward(saved: None) -> Tensor:
+        raise RuntimeError("A check has saved no activations for a backward pass.")
+
+    return torch.autograd.graph.saved_tensors_hooks(lambda tensor: None, reject_backward)

@@ -46,11 +46,11 @@ class ForwardBackward:
 
     #: Whether a pass restores the global generators after it has used them.
     hides_draws = False
+    data: TrainingData  # the replica sets it later, because it checks the model before it opens the data
 
-    def __init__(self, worker: WorkerModel, data: TrainingData, precision: Precision) -> None:
+    def __init__(self, worker: WorkerModel, precision: Precision) -> None:
         self.worker = worker
         self.task = worker.ctx.task
-        self.data = data
         self.precision = precision
 
     def run(self, indices: Indices) -> LocalLoss:
@@ -92,7 +92,7 @@ class ForwardBackward:
                 self.check_inputs(value, reloaded)
         return LocalLoss(total, total_weight)
 
-    def trial_loss(self, batch: Any, seed: int) -> Trial | None:
+    def trial_loss(self, batch: Any, seed: int, compiles: bool = False) -> Trial | None:
         """Run the forward pass of a training step for a check, and undo its side effects.
 
         The workers of a split model call this together. It returns None on those that do not report their loss.
@@ -102,7 +102,7 @@ class ForwardBackward:
         with (
             undoing_side_effects(self.task, worker.model, has_written_parameters=has_written_parameters),
             discard_writes(worker.buffers.running_places),
-            without_compiling(),
+            nullcontext() if compiles else without_compiling(),
             self.precision(),
         ):
             seed_everything(seed)

@@ -30,6 +30,7 @@ from weft.engine.training.optimizers.optimizer_state import optimizer_state_by_n
 from weft.engine.training.parameters import ParameterWatcher
 from weft.engine.training.precision import bf16_autocast
 from weft.engine.training.rng_state import optimizer_step_rng, seed_everything, seed_torch
+from weft.engine.training.split_check import SplitCheck
 from weft.engine.training.step_timer import GpuStepTimer
 from weft.engine.training.task_device import assign_device, place_modules
 from weft.engine.training.training_data import TrainingData
@@ -93,11 +94,15 @@ class Replica(WorkerModel):
 
         # Build the model. The optimizer may copy the initial weights, so even a resume loads them first.
         seed_everything(key_int(self.seed, "init"))
+        precision = precision_for(autocast, ctx.device)
+        self.split_check = SplitCheck(ctx, (training_set, validation_set), accumulate, precision)
         model_state = self._make_model()
-        if ctx.initial_weights is not None:
-            model_state.load(ctx.initial_weights)
         wrap_blocks(task, self.model, ctx.pattern.workload.block_options)
         place_modules(task, self.model, ctx.device)
+        self.passes = self._make_passes(precision)
+        self.split_check.verify(self.passes)
+        if ctx.initial_weights is not None:
+            model_state.load(ctx.initial_weights)
         self._watcher = ParameterWatcher(self.model, self.params, task_name)
 
         # Build the optimizer.
@@ -113,9 +118,8 @@ class Replica(WorkerModel):
         if relabel is None:
             attackers = ByzantineWorkers.among_workers(ctx.config)
             relabel = partial(attackers.training_set, member=ctx.rank)
-        precision = precision_for(autocast, ctx.device)
         self.data = TrainingData(self, training_set, relabel, accumulate, self.computes_jointly)
-        self.passes = self._make_passes(precision)
+        self.passes.data = self.data
         self.validation = self._make_validation(validation_set, precision)
         self.training_state = TrainingState(
             worker=self,
@@ -141,6 +145,7 @@ class Replica(WorkerModel):
     def _make_model(self) -> ModelState:
         """Build the model and call ``set_model``."""
         model = place_model(self.task.model(), self.ctx.device, self.ctx.facts.casting)
+        self.split_check.measure_reference(model)
         self.set_model(model, type(self.task).__name__)
         return ModelState(self, first_names(model))
 
@@ -152,7 +157,7 @@ class Replica(WorkerModel):
         return make_schedule(self.task, self.optimizer, ctx.total_steps, ctx.facts.schedule_metric)
 
     def _make_passes(self, precision: Precision) -> ForwardBackward:
-        return ForwardBackward(self, self.data, precision)
+        return ForwardBackward(self, precision)
 
     def _make_validation(self, dataset: Any, precision: Precision) -> Validation:
         return Validation(self, dataset, precision, self.data.num_microbatches)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import inspect
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from functools import partial
 from types import FunctionType, MethodType, SimpleNamespace
 from typing import Any
@@ -28,20 +28,23 @@ MAX_COPIED_ITEMS = 1_000_000  # of one container
 MAX_COPIED_BYTES = 256 << 20  # of all tensors and arrays
 PARAMETERS = "_parameters"  # FSDP swaps the entries of this attribute of a module
 
-Undo = Callable[[], object]
+Undo = partial[Any]
 
 
 @contextlib.contextmanager
-def undoing_side_effects(task: Task, model: nn.Module, *, has_written_parameters: bool = False) -> Iterator[None]:
+def undoing_side_effects(
+    task: Task, model: nn.Module, *others: Any, has_written_parameters: bool = False
+) -> Iterator[None]:
     """Restore the global generators, and the state that ``task`` and ``model`` can reach, on exit.
 
     That state includes attributes, buffers, generators, and the closures and globals that the user's code names. It
     excludes iterators, the internals of other libraries, and tensors of over 16 MB.
 
     Args:
+        others: More objects whose state is restored, such as a dataset.
         has_written_parameters: Also restore trainable parameters, which few tasks write in their forward pass.
     """
-    undos = list(plan_undos(task, model, has_written_parameters))
+    undos = list(plan_undos(task, model, has_written_parameters, *others))
     gpus = [torch.cuda.current_device()] if torch.cuda.is_initialized() else []
     try:
         with preserve_cpu_rng(), torch.random.fork_rng(gpus):
@@ -52,11 +55,16 @@ def undoing_side_effects(task: Task, model: nn.Module, *, has_written_parameters
                 undo()
 
 
-def plan_undos(task: Task, model: nn.Module, has_written_parameters: bool) -> Iterator[Undo]:
+def own_generators(task: Task, model: nn.Module) -> list[tuple[Any, ...]]:
+    """Return each random generator that the user's code can reach, other than the global ones, with its state."""
+    return [undo.args for undo in plan_undos(task, model, False) if undo.func is set_generator_state]
+
+
+def plan_undos(task: Task, model: nn.Module, has_written_parameters: bool, *others: Any) -> Iterator[Undo]:
     modules = list(model.modules())
     hooks = [hook for module in modules for hook in hooks_of(module)]
     params = [p for p in model.parameters() if has_written_parameters or not p.requires_grad]
-    traversal = Traversal(dict(enumerate([task, *modules, *hooks, *params])), LIMITS)
+    traversal = Traversal(dict(enumerate([task, *modules, *hooks, *params, *others])), LIMITS)
     bytes_left = MAX_COPIED_BYTES
     for parameter in model.parameters():
         yield partial(setattr, parameter, "requires_grad", parameter.requires_grad)

@@ -108,7 +108,7 @@ class Peer(PeerModel, Replica):
             self.skipped_steps, self.clock_s = ctx.resume.meta.get("peers", (0.0, 0.0))
 
     def _make_passes(self, precision: Precision) -> ForwardBackward:
-        return PeerPasses(self, self.data, precision)
+        return PeerPasses(self, precision)
 
     def _make_validation(self, dataset: Any, precision: Precision) -> Validation:
         return PeerValidation(self, dataset, precision, self.data.num_microbatches)

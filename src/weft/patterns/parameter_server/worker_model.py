@@ -132,7 +132,7 @@ class WorkerReplica(Replica):
         return None
 
     def _make_passes(self, precision: Precision) -> ForwardBackward:
-        return WorkerPasses(self, self.data, precision)
+        return WorkerPasses(self, precision)
 
     def local_gradients(self, batch: int, share: int) -> Update:
         """Compute the gradient contribution of local batch ``share`` of global batch ``batch``."""

@@ -168,7 +168,7 @@ class DeferredInit(TorchDispatchMode):
         # Some operations need values now. transformers compares tied weights if a file contains both.
         written = [t for t, is_written in self._with_writes(func, args, kwargs) if is_written]
         if func is torch.ops.aten.equal.default or (written and not any(map(self.is_deferred, written))):
-            args, kwargs = tree_map_only(Tensor, self._values, (args, kwargs))
+            args, kwargs = tree_map_only(Tensor, self.values, (args, kwargs))
             return func(*args, **kwargs)
         if not all(map(self.is_deferred, written)):
             raise CannotDefer(f"{func} mixes meta tensors with an in-place write to a tensor that is already allocated")
@@ -263,6 +263,10 @@ class DeferredInit(TorchDispatchMode):
             raise CannotDefer("it uses a conjugate view of a large tensor")
         return TensorSpec(self._key(t), t.dtype, tuple(t.shape), tuple(t.stride()), int(t.storage_offset()))
 
+    def generator_states(self) -> list[Tensor]:
+        """Return the state of the generator before each recorded random operation."""
+        return [done.began for done in self.log if done.began is not None]
+
     def skip_values(self, tensors: Iterable[Tensor]) -> None:
         """Leave ``tensors`` uninitialized when they are materialized, because they will be overwritten."""
         self._skipped.update(self._key(t) for t in tensors if self.is_deferred(t))
@@ -272,7 +276,7 @@ class DeferredInit(TorchDispatchMode):
         with torch.no_grad():
             for tensor in {id(t): t for t in tensors if self.is_deferred(t)}.values():
                 key = self._key(tensor)
-                real = torch.empty_like(tensor, device=CPU) if key in self._skipped else self._values(tensor)
+                real = torch.empty_like(tensor, device=CPU) if key in self._skipped else self.values(tensor)
                 swap_values(tensor, real)
 
     def check_source(self, model: nn.Module) -> None:
@@ -335,7 +339,7 @@ class DeferredInit(TorchDispatchMode):
             done.generator.set_state(now)
         return memory
 
-    def _values(self, tensor: Tensor) -> Tensor:
+    def values(self, tensor: Tensor) -> Tensor:
         """Compute the values that the meta ``tensor`` would have had, and return them as a real tensor."""
         if not self.is_deferred(tensor):
             return tensor

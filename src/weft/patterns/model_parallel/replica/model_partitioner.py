@@ -73,7 +73,7 @@ class ModelPartitioner:
     Args:
         deferred: The recorded initialization of a meta-device model, or None if the model already has values.
         first_names: A map from each parameter name to its canonical name. Tied parameters share one canonical name.
-        resumes: Whether a checkpoint will be loaded into the model.
+        resumes: Whether a checkpoint will be loaded into the model before it runs.
     """
 
     def __init__(

@@ -65,6 +65,8 @@ class SplitPasses(ForwardBackward):
             loss = self.loss(batch)
         for group in fsdp_groups(self.worker.model):  # only a backward pass would free the root's parameters
             group.reshard()
+            group._post_forward_indices.clear()  # or the next backward pass would prefetch in this pass's order
+            group.comm_ctx.post_forward_order.clear()
         return loss if self.position.reports else None
 
     def filler_loss(self, batch: Any) -> Tensor:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import ExitStack, nullcontext
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -35,6 +36,7 @@ from weft.patterns.model_parallel.replica.optimizer_step import OptimizerShards,
 from weft.patterns.model_parallel.replica.passes import PipelinePasses, SplitPasses, tensor_parallel
 from weft.patterns.model_parallel.replica.replaced_modules import forbid_replacement
 from weft.patterns.model_parallel.replica.sliced_state import SlicedState, SplitModelState
+from weft.patterns.model_parallel.replica.unsplit_pass import block_by_block
 from weft.patterns.model_parallel.replica.validation import SplitValidation
 from weft.patterns.model_parallel.tensor.compiled_blocks import accepting_unused_outputs
 from weft.verification import Check
@@ -118,6 +120,12 @@ class SplitReplica(Replica):
         with nullcontext() if ctx.facts.sharding.why_not_deferred else DeferredInit() as deferred:
             model = place_model(self.task.model(), None, ctx.facts.casting)
         names = first_names(model)
+        release_large_blocks(128 << 10)  # or the freed full tensors would leave holes between the shards in the heap
+
+        # Compute the loss that splitting must preserve. Only stages initialize tensors without copying rank 0's.
+        check = self.split_check
+        seeds = deferred.generator_states() if deferred and position.chosen else None
+        check.measure_reference(model, partial(block_by_block, ctx, model, deferred, check.seed), seeds)
 
         # Keep only this worker's stages and shards.
         mesh = self.cleanup.enter_context(device_mesh(position))
@@ -126,7 +134,7 @@ class SplitReplica(Replica):
             mesh,
             deferred,
             names,
-            resumes=ctx.resume is not None,
+            resumes=ctx.resume is not None and not check.is_due,
         )
         tensor = ctx.facts.tensor if self.layout.tensor > 1 else None
         if tensor is not None:
@@ -134,7 +142,6 @@ class SplitReplica(Replica):
         blocks = {}
         if self.layout.sharded > 1 and not ctx.facts.sharding.is_small:
             blocks = find_blocks(self.task, model)
-        release_large_blocks(128 << 10)  # or the freed full tensors would leave holes between the shards in the heap
         with keeping_attributes(model):
             partitioner.partition(
                 model,
@@ -182,7 +189,7 @@ class SplitReplica(Replica):
         return make_optimizer(self.task, self.model, self.ctx.device)
 
     def _make_passes(self, precision: Precision) -> ForwardBackward:
-        arguments = (self.mesh_position, self.gather_log, self, self.data, precision)
+        arguments = (self.mesh_position, self.gather_log, self, precision)
         if self.pipeline is None:
             return SplitPasses(*arguments)
         return PipelinePasses(self.pipeline, *arguments)

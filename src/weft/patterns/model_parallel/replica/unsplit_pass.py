@@ -1,0 +1,90 @@
+"""A forward pass of a model that is not split yet, which holds the values of only one block at a time."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.utils._python_dispatch import _disable_current_modes
+
+from weft.engine.context import Context
+from weft.engine.training.blocks import find_blocks
+from weft.engine.training.rng_state import seed_everything
+from weft.patterns.model_parallel.replica.deferred_init import DeferredInit
+
+
+@contextmanager
+def block_by_block(
+    ctx: Context, model: nn.Module, deferred: DeferredInit | None, seed: int, after_block: Callable[[], object]
+) -> Iterator[None]:
+    """Let ``model`` run on this worker's device, although its tensors are deferred or in host memory."""
+    blocks = find_blocks(ctx.task, model, disjoint=False).values()
+    in_blocks = {module for block in blocks for module in block.modules()}
+    running = {id(model.get_buffer(buffer.name)) for buffer in ctx.facts.running}
+    held = {block: ExitStack() for block in blocks}
+    hold = partial(holding_values, deferred, ctx.device)
+
+    def enter(block: nn.Module, args: Any) -> None:
+        held[block].enter_context(hold(block.modules()))
+
+    def leave(block: nn.Module, args: Any, output: Any) -> None:
+        held[block].close()
+        after_block()
+
+    with ExitStack() as stack:
+        stack.enter_context(hold(module for module in model.modules() if module not in in_blocks))
+        stack.enter_context(hold(in_blocks, only=running))  # a block's next call may read what this one has written
+        for block in blocks:
+            stack.enter_context(held[block])
+            stack.enter_context(block.register_forward_pre_hook(enter, prepend=True))
+            stack.enter_context(block.register_forward_hook(leave))
+
+        # A pipeline seeds the generators after each block that can end a stage.
+        items = ctx.facts.pipeline.items[:-1] if ctx.facts.pipeline is not None else []
+        for next_seed, item in enumerate(items, seed + 1):
+            block = model.get_submodule(item.name)
+            stack.enter_context(block.register_forward_hook(lambda *_, seed=next_seed: seed_everything(seed)))
+        yield
+
+
+@contextmanager
+def holding_values(
+    deferred: DeferredInit | None,
+    device: torch.device,
+    modules: Iterable[nn.Module],
+    only: Collection[int] | None = None,
+) -> Iterator[None]:
+    """Replace the tensors of ``modules`` that are not on ``device`` with copies. ``only`` selects tensors by ID."""
+    copies: dict[int, Tensor] = {}
+    with ExitStack() as stack:
+        for module in modules:
+            stores: list[dict[str, Any]] = [module._parameters, module._buffers]
+            for tensors in stores:
+                for name, tensor in tensors.items():
+                    if (
+                        tensor is None
+                        or tensor.device.type == device.type
+                        or (only is not None and id(tensor) not in only)
+                    ):
+                        continue
+                    if id(tensor) not in copies:
+                        copies[id(tensor)] = copy_to(device, tensor, deferred)
+                    tensors[name] = copies[id(tensor)]
+                    stack.callback(tensors.__setitem__, name, tensor)
+        yield
+
+
+def copy_to(device: torch.device, tensor: Tensor, deferred: DeferredInit | None) -> Tensor:
+    if type(tensor) not in (Tensor, nn.Parameter):
+        raise NotImplementedError(f"a copy of a {type(tensor).__name__} may behave differently")
+    with _disable_current_modes(), torch.autocast("cpu", enabled=False):
+        with torch.no_grad():
+            values = (deferred.values(tensor) if deferred else tensor).to(device)
+        if tensor.requires_grad:  # the autograd graph would keep a leaf alive
+            values.add_(torch.zeros((), dtype=values.dtype, device=device, requires_grad=True))
+    vars(values).update(vars(tensor))
+    return values
