@@ -53,6 +53,9 @@ def test_the_split_model_equals_plain_pytorch(tmp_path, arch, pattern):
     notes = json.loads((tmp_path / "plan.json").read_text())["notes"]
     said = " ".join([*notes, *(event.values["text"] for event in events_of(tmp_path, "warning"))])
 
+    assert "split_loss" in result.verified["checked"], result.verified
+    assert not result.verified["repaired"]
+
     held = int(re.search(r"holds (\d+)% of the parameters", said)[1])
     print(f"{arch} under {pattern}: {held}%")
     if pattern != "pipeline" and arch not in NOT_TRANSFORMERS:

@@ -216,6 +216,7 @@ class ShardingFacts(msgspec.Struct, frozen=True, kw_only=True):
     block_bytes: dict[str, int] = {}  # parameter bytes, by block
     is_small: bool = False  # the model is gathered at once because of its size, so block_bytes is empty
     evaluates_outside_blocks: bool = False  # the evaluation uses a block's parameters without calling the block
+    skippable_lists: list[str] = []  # the lists of blocks in which the model may skip some at random
     why_not_deferred: str = ""  # why a worker must build the full model before it keeps its shard, if it must
     skipped_blocks: int = 0  # repeated blocks that the preflight did not build (see preflight/abridgement.py)
     why_not_abridged: str = ""  # the error that made the preflight build them after all

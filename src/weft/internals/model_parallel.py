@@ -51,8 +51,8 @@ SHARDING = Feature(
         f"{FSDP}._fsdp_param_group:FSDPParamGroup": "_post_forward_indices _register_post_backward_hook "
         "_reshard_after_forward comm_ctx fsdp_params is_unsharded post_backward pre_forward reshard unshard "
         "wait_for_unshard",
-        f"{FSDP}._fsdp_state:FSDPState": "_fsdp_param_groups _lazy_init _register_root_post_backward_final_callback "
-        "_training_state",
+        f"{FSDP}._fsdp_state:FSDPState": "_fsdp_param_groups _lazy_init _post_forward _pre_forward "
+        "_register_root_post_backward_final_callback _training_state",
         f"{FSDP}._fsdp_common": "TrainingState",
         "torch.nn.utils.clip_grad": "_get_total_norm",
     },

@@ -33,6 +33,7 @@ from weft.patterns.model_parallel.pipeline.preflight import learn as learn_stage
 from weft.patterns.model_parallel.pipeline.schedule_choice import num_microbatches, worthwhile_microbatches
 from weft.patterns.model_parallel.pipeline.stage_runner import min_microbatch_size
 from weft.patterns.model_parallel.pipeline.time_chunks import learn as learn_chunks
+from weft.patterns.model_parallel.random_skips import check_fixed_blocks, skippable_lists
 from weft.patterns.model_parallel.tensor.dry_run import dry_run
 from weft.patterns.model_parallel.tensor.partition_plan import SequenceParallelRequest
 from weft.patterns.model_parallel.tensor.partition_plan import learn as learn_tensor
@@ -61,9 +62,12 @@ def learn(pattern: SplitPattern, tried: TriedTask, facts: Facts) -> Facts:
     if layout.pipeline > 1:
         check_frozen(task, model)
         check_independent_updates(task, model)
+        check_fixed_blocks(type(task).__name__, model, blocks, partial(task.loss, model, batch(tried.microbatch)))
     if layout.sharded > 1:
         check_modes(task, model)
         loss = partial(task.loss, model, batch(tried.microbatch))
+        if not is_small:
+            sharding = learned["sharding"] = replace(sharding, skippable_lists=skippable_lists(model, blocks, loss))
         if pattern.reshard_after_forward:  # one forward pass serves both checks
             check_results(task, model, partial(check_uses, task, model, loss, stays=False))
         else:

@@ -22,6 +22,9 @@ def shard_module(module: nn.Module, **options: Any) -> None:
         p = owner.get_parameter(name)
         p.data = p.data.contiguous()
     fully_shard(module, **options)
+    # With this flag, transformers runs the layers that LayerDrop should skip. generate needs it to stay in step.
+    for each in module.modules():
+        vars(each)["_is_fsdp_managed_module"] = hasattr(type(each), "generate")
     for group in fsdp_groups(module):
         for param in group.fsdp_params:
             original = strides.get((param._module_info.module, param._module_info.param_name))

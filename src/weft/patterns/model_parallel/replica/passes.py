@@ -13,14 +13,17 @@ from torch.distributed.tensor import DTensor
 
 from weft.data.partition import Indices
 from weft.data.seeding import key_int
+from weft.engine.training.blocks import find_blocks
 from weft.engine.training.forward_backward import ForwardBackward, LocalLoss
 from weft.errors import TaskError
 from weft.patterns.model_parallel.device_mesh import PIPELINE
 from weft.patterns.model_parallel.dtensors import full_tensor, local, placed_like
 from weft.patterns.model_parallel.pipeline.executor import PipelineExecutor
+from weft.patterns.model_parallel.random_skips import block_lists
 from weft.patterns.model_parallel.replica.fsdp_hooks import GatherLog
-from weft.patterns.model_parallel.replica.fsdp_layout import fsdp_groups
+from weft.patterns.model_parallel.replica.live_sharding import forget_forward
 from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
+from weft.patterns.model_parallel.replica.skipped_blocks import loss_with_stand_ins
 from weft.patterns.model_parallel.tensor.parallelize import tensor_parallel_context
 
 if TYPE_CHECKING:
@@ -34,6 +37,10 @@ class SplitPasses(ForwardBackward):
         super().__init__(*args)
         self.position = position
         self.gather_log = gather_log
+        self._skippable = []
+        if names := self.worker.ctx.facts.sharding.skippable_lists:
+            lists = block_lists(self.worker.model, find_blocks(self.task, self.worker.model))
+            self._skippable = [lists[name] for name in names]
 
     def run(self, indices: Indices) -> LocalLoss:
         loss = super().run(indices)
@@ -51,7 +58,8 @@ class SplitPasses(ForwardBackward):
                 p.grad = p.grad.redistribute(placements=p.placements)
 
     def loss(self, batch: Any) -> Tensor:
-        loss: Tensor = full_tensor(super().loss(batch))
+        task_loss = super().loss
+        loss = loss_with_stand_ins(self._skippable, self.worker.ctx.device, lambda: full_tensor(task_loss(batch)))
         if self.position.layout.sharded > 1 and loss.requires_grad:
             # FSDP finalizes with the backward pass that first registers its callback. That must be the outermost one,
             # not the one of a reentrant checkpoint.
@@ -63,10 +71,7 @@ class SplitPasses(ForwardBackward):
     def _trial_forward(self, batch: Any, seed: int) -> Tensor | None:
         with tensor_parallel(self.position, self.worker.ctx):
             loss = self.loss(batch)
-        for group in fsdp_groups(self.worker.model):  # only a backward pass would free the root's parameters
-            group.reshard()
-            group._post_forward_indices.clear()  # or the next backward pass would prefetch in this pass's order
-            group.comm_ctx.post_forward_order.clear()
+        forget_forward(self.worker.model)
         return loss if self.position.reports else None
 
     def filler_loss(self, batch: Any) -> Tensor:
