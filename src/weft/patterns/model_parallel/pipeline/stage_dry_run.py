@@ -13,7 +13,6 @@ from torch.utils._pytree import tree_leaves
 
 from weft.engine.tolerances import base_tolerance
 from weft.engine.training.parameter_replacement import replaced_parameters
-from weft.engine.training.precision import full_precision
 from weft.engine.training.rng_state import preserve_host_rng, seed_everything
 from weft.engine.training.rounding import NOISE_FACTOR, rounding_tolerance
 from weft.patterns.model_parallel.pipeline.backward import full_backward, input_gradient, needing_gradients
@@ -102,7 +101,6 @@ class DryRun:
             )
         return ""
 
-    @full_precision()
     def split_backward_error(self) -> str:
         """Return how the gradients change if each stage computes those of its inputs first, or an empty string."""
         cuts = range(1, self.staged.num_items)
