@@ -94,7 +94,6 @@ PATTERNS = [
         "federated",
         "federated",
         {"clients": 3, "local_steps": 1},
-        readers=lambda workers: 1,
         needs_plain_sgd=True,
         has_rounds=True,
         only=SEVERAL["only"],  # a single worker has no exchange at which it could be killed
