@@ -175,15 +175,16 @@ class StochasticDepth(Plain):
 
 
 class LayerDropNet(Net):
-    """Skips whole layers in training, as transformers does. Rates of 0 and 1 make that comparable to a plain loop."""
+    """Skips whole layers in training, as transformers does."""
 
-    def __init__(self) -> None:
+    def __init__(self, rates: tuple[float, ...]) -> None:
         super().__init__()
+        self.rates = rates
         self.layers.append(Block())
 
     def forward(self, tokens):
         x = self.embedding(tokens)
-        for layer, rate in zip(self.layers, (0.0, 0.0, 1.0, 0.0, 0.0), strict=True):
+        for layer, rate in zip(self.layers, self.rates, strict=True):
             if not (self.training and torch.rand([]) < rate):
                 x = layer(x)
         return self.head(x)
@@ -191,7 +192,12 @@ class LayerDropNet(Net):
 
 class LayerDrop(Plain):
     def build(self):
-        return LayerDropNet()
+        return LayerDropNet((0.0, 0.0, 1.0, 0.0, 0.0))  # a plain loop can reproduce these rates
+
+
+class RandomLayerDrop(Plain):
+    def build(self):
+        return LayerDropNet((0.0, 0.3, 0.3, 0.3, 0.3))
 
 
 class FusedScale(torch.autograd.Function):
@@ -359,6 +365,7 @@ class Model(Entry):
     imports: tuple[str, ...] = ()
 
 
+PIPELINES = ("pipeline", "mesh_pipeline")
 BERT = ("transformers.models.bert.modeling_bert",)
 PEFT = ("transformers.models.gpt2.modeling_gpt2", "peft")
 
@@ -370,11 +377,17 @@ MODELS = [
     Model("teacher", WithTeacher),
     Model("stochastic_depth", StochasticDepth, is_random=True),
     Model("layerdrop", LayerDrop),
+    Model(  # docs/pipeline.md#limits
+        "random_layerdrop",
+        RandomLayerDrop,
+        is_random=True,
+        rejected=dict.fromkeys(PIPELINES, "skips blocks of .* at random"),
+    ),
     Model(  # docs/pipeline.md#schedules
         "custom_backward",
         CustomBackward,
         rejected={"zero_bubble": "backward"},
-        flagged=dict.fromkeys(("pipeline", "mesh_pipeline"), "split the backward pass were excluded"),
+        flagged=dict.fromkeys(PIPELINES, "split the backward pass were excluded"),
     ),
     Model("transformers", Classifier, imports=BERT),
     Model("derived", Derived),
