@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import inspect
 import json
 import os
+import traceback
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -21,12 +23,14 @@ from weft.finished_run.difference import final_parameters
 from weft.report.exporters import SilentObserver
 
 BLOCKS = 4
+CHECKS = {"trial_loss", "measure_reference"}  # the functions whose passes are not part of training
 
 
 def record(log: str, **values: Any) -> None:
     if log:
         with open(log, "a") as file:
-            file.write(json.dumps(values | {"pid": os.getpid()}) + "\n")
+            if CHECKS.isdisjoint(frame.f_code.co_name for frame, _ in traceback.walk_stack(inspect.currentframe())):
+                file.write(json.dumps(values | {"pid": os.getpid()}) + "\n")
 
 
 class Block(nn.Module):
