@@ -407,7 +407,7 @@ def run(
         (whole,) = parts.values()
         model = {n: t.clone() for n, t in whole["model"].items() if t.is_floating_point()}
         history.saves.append((known["meta"]["member"], known["step"], model))
-        return types.SimpleNamespace(path="", bytes=0)
+        return types.SimpleNamespace(path="", bytes=0, deletions=[])
 
     monkeypatch.setattr("weft.runtime.checkpointing.save_jointly", save)
 
