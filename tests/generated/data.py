@@ -223,7 +223,6 @@ SOURCES = [
         "own_generator",
         WithGenerator,
         variants_from=SMALL,
-        depends_on_readers=True,
         never=("ps",),  # timing decides which worker's generator serves an example
         flagged={"loaders2": "starts no processes"},  # docs/loaders.md#datasets-with-their-own-state
     ),

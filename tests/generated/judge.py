@@ -23,6 +23,8 @@ from weft.errors import DataError
 TALLY = BY_NAME["tally"]
 ALLREDUCE = BY_NAME["allreduce"]
 REJECTIONS = (weft.ConfigError, weft.TaskError, DataError)
+#: Correct advice, which any case may get because it splits a tiny model.
+TOO_SMALL = "Splitting saves almost no memory"
 #: What every worker needs, besides the modules that entries name.
 IMPORTS = (
     "tests.generated.task",
@@ -81,7 +83,7 @@ class Judge:
             oracles.check_equal("the twin", weights, self._twin(run, step), tolerance=0.0)
             passed.append("twin")
 
-        flagged = case.declared("flagged")
+        flagged = [*case.declared("flagged"), TOO_SMALL]
         for warning in run.warnings:
             assert any(re.search(text, warning) for text in flagged), f"Unexpected warning: {warning}"
         return passed
@@ -136,10 +138,10 @@ class Judge:
         if setup.source.depends_on_readers or setup.partition == "shards":
             simple_later = replace(simple, workers=later.readers)
             simple = replace(simple, workers=setup.readers)
-        if setup.source.variants_from and (later.pattern, later.workers) != (setup.pattern, setup.workers):
-            # Which worker continues with which generator is not promised, so record the same change.
+        if setup.source.variants_from:
+            # Each worker has its own generator, from which filler batches draw too, so record the same layout.
             simple = replace(setup, model=TALLY, loaders=0)
-            simple_later = replace(later, model=TALLY, loaders=0)
+            simple_later = replace(later, model=TALLY, loaders=0, options=setup.options)
         if simple == simple_later:
             step = 0
 

@@ -74,17 +74,15 @@ HALVES = {**MESH, "readers": lambda workers: workers // 2}
 WITHIN = {"accumulate": "within.accumulate"}
 # Gossip continues without a killed peer, and promises only a similar accuracy (docs/faults.md).
 PEERS = {**SEVERAL, "never": ("kill",)}
-# docs/tensor.md: the plan states how much stays replicated, which is most of this tiny model.
-REPLICATED = {"adapter": "Splitting saves almost no memory"}
 ONE_PASS = {"never": ("accumulate3",)}  # they have no such option
 
 PATTERNS = [
     Pattern("allreduce", "allreduce"),
     Pattern("sharded", "sharded", **SEVERAL),
-    Pattern("tensor", "tensor", flagged=REPLICATED, **SPLIT),
+    Pattern("tensor", "tensor", **SPLIT),
     Pattern("pipeline", "pipeline", **STAGES),
     Pattern("zero_bubble", "pipeline", {"schedule": "interleaved-zb"}, **STAGES),
-    Pattern("mesh_tensor", "mesh", {"tensor": 2}, flagged=REPLICATED, **HALVES),
+    Pattern("mesh_tensor", "mesh", {"tensor": 2}, **HALVES),
     Pattern("mesh_pipeline", "mesh", {"pipeline": 2}, accumulate="microbatches", **HALVES),
     Pattern("ps", "ps", flagged={"kill": r"Worker \d is gone"}),  # docs/parameter_server.md#failures
     Pattern("localsgd_1", "localsgd", {"every": 1}, needs_plain_sgd=True, **WITHIN),

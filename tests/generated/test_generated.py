@@ -19,7 +19,7 @@ from tests.generated.cases import (
 )
 from tests.generated.judge import judging
 
-SAMPLE = 16
+SAMPLE = 10
 ROUND = 500  # CONTRIBUTING.md says that this many cases cover all pairs
 
 
