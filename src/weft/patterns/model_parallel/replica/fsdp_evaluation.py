@@ -42,7 +42,7 @@ class GatherOnDemand(TorchFunctionMode):
                 undo.callback(delattr, group, "pre_forward")
             # With this flag, transformers adds collectives that need the same calls of generate on every worker.
             for module in self.model.modules():
-                undo.callback(setattr, module, "_is_fsdp_managed_module", module._is_fsdp_managed_module)
+                undo.callback(setattr, module, "_is_fsdp_managed_module", hasattr(type(module), "generate"))
                 module._is_fsdp_managed_module = False
             if outside_blocks:
                 undo.enter_context(without_compilation())
