@@ -391,8 +391,14 @@ MODELS = [
     ),
     Model("transformers", Classifier, imports=BERT),
     Model("derived", Derived),
-    Model(
-        "reference", WithReference, has_parent=True, rejected={"ps": "only servers call"}
-    ),  # docs/parameter_server.md
+    Model(  # docs/parameter_server.md, resume.md#starting-from-another-run
+        "reference",
+        WithReference,
+        has_parent=True,
+        rejected={
+            "ps": "only servers call",
+            **dict.fromkeys((*PIPELINES, "sharded", "to_sharded"), "copies the model"),
+        },
+    ),
     Model("tally", Tally),
 ]

@@ -131,3 +131,13 @@ def test_a_renamed_fsdp_attribute_stops_only_sharded(tmp_path: Path, monkeypatch
             weft.run(Regression(), "sharded", workers=2, steps=1, run_dir=tmp_path / "sharded")
         assert f"torch {torch.__version__}" in raised.value.message
         assert weft.run("digits-mlp", "tensor", workers=2, steps=1, run_dir=tmp_path / "tensor").steps == 1
+
+
+def test_names_are_found_after_a_library_has_wrapped_their_constructor(monkeypatch):
+    original = torch.nn.Module.__init__
+
+    def patched_init(self, *args, **kwargs):
+        original(self, *args, **kwargs)
+
+    monkeypatch.setattr(torch.nn.Module, "__init__", patched_init)
+    assert not Feature("Training", {"torch.nn:Module": "_backward_hooks"}).missing

@@ -169,6 +169,7 @@ class OptimizerFacts(msgspec.Struct, frozen=True, kw_only=True):
     #: The update after which the learning rate is at most half of its peak. None if it never is.
     lr_drop_step: int | None = None
     has_all_params: bool = False  # it holds every trainable parameter
+    copied_model: str = ""  # the attribute in which ``Task.optimizer`` keeps a copy of the model
     resumed_lr: float | None = None  # the task's learning rate at the step from which the run resumes
 
 

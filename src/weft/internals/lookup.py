@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dis
 import inspect
 import pkgutil
@@ -30,6 +31,11 @@ def _code_of(owner: object) -> Iterator[CodeType]:
     for member in members:
         if isinstance(member, FunctionType) and isinstance(function := inspect.unwrap(member), FunctionType):
             yield function.__code__
+            # torch.compile replaces Module.__init__ with a function that calls the original.
+            for cell in function.__closure__ or ():
+                with contextlib.suppress(ValueError):  # the cell is empty
+                    if isinstance(cell.cell_contents, FunctionType):
+                        yield cell.cell_contents.__code__
 
 
 def _assigns(code: CodeType, name: str) -> bool:

@@ -17,6 +17,7 @@ from torch.utils.data import IterableDataset
 from weft.engine.facts import Facts, LoadingFacts
 from weft.engine.training.fingerprints import GOLDEN, sample_of
 from weft.engine.training.loading.dataset_state import DatasetState
+from weft.engine.training.loading.lazy_handles import LazyHandles
 from weft.engine.training.rng_state import preserve_host_rng
 from weft.errors import DataError
 from weft.task import Task
@@ -48,12 +49,15 @@ def require_same_data(task: Task, facts: Facts, rank: int, shares_first_batch: b
         pair = data_of()
         train = pair[0]
         with preserve_host_rng(), torch.random.fork_rng(devices=[]):
+            handles = LazyHandles(DatasetState(train=train))
             rewind = None
             with contextlib.suppress(Exception):  # training reports it, if it ever loads that example
                 rewind = rewinder(train, facts.loading, shares_first_batch)
             now = samples_of(train) if hasattr(train, "__getitem__") else []
             if rewind is not None:
                 rewind()
+            if not facts.loading.why_in_worker:  # its loaders must find the dataset as data() has returned it
+                handles.reset()
         others, compared = differing(facts.samples, now)
         if others:
             raise DataError(

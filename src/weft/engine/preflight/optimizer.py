@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from copy import copy
 from itertools import islice
 from typing import Any
@@ -18,7 +18,7 @@ from weft.engine.training.attributes.state_warnings import omitted_state_warning
 from weft.engine.training.compressed_buffers import momentum_of, set_momentum
 from weft.engine.training.config_changes import outside_configs
 from weft.engine.training.evaluation import has_modes
-from weft.engine.training.fingerprints import fingerprint
+from weft.engine.training.fingerprints import fingerprint, sampled
 from weft.engine.training.optimizers.combined_optimizer import CombinedOptimizer, build_optimizer
 from weft.engine.training.optimizers.elementwise_optimizers import has_hooks
 from weft.engine.training.optimizers.optimizer_state import custom_entries, inner_optimizers
@@ -133,6 +133,28 @@ def check_without_optimizer(task: Task, model: nn.Module, batch: Any, before: Ma
         pass
     finally:
         own |= made
+
+
+def find_copied_model(task: Task, model: nn.Module, before: Mapping[str, Any]) -> str:
+    """Return the name of an attribute that ``Task.optimizer`` has set to a copy of some of the model, or "".
+
+    ``before`` holds the task's attributes from before that call.
+    """
+    made = {name: value for name, value in vars(task).items() if isinstance(value, nn.Module)}
+    made = {name: module for name, module in made.items() if before.get(name) is not module}
+    if not made:
+        return ""
+
+    def weights_of(params: Iterable[nn.Parameter]) -> set[str]:
+        samples = [sampled(p.detach()) for p in params if not p.is_meta and p.numel()]
+        return {fingerprint(each) for each in samples if each.min() != each.max()}  # constants are equal by chance
+
+    own = set(model.parameters())
+    weights = weights_of(own)
+    for name, module in made.items():
+        if weights & weights_of(set(module.parameters()) - own):
+            return name
+    return ""
 
 
 def has_momentum(optimizer: torch.optim.Optimizer) -> bool:

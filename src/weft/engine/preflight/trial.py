@@ -45,6 +45,7 @@ from weft.engine.preflight.optimizer import (
     check_optimizer,
     check_schedule,
     check_without_optimizer,
+    find_copied_model,
     find_lr_drop,
     has_momentum,
     lr_at,
@@ -177,6 +178,7 @@ def collect_facts(
     optimizer = build_optimizer(task, Parameters(params))
     moves = describe_moved_parameter(f"{name}.optimizer", params, pointers)
     check_optimizer(optimizer, params, name)
+    copied_model = find_copied_model(task, model, before_optimizer)
     total_steps = config.total_steps(data.num_train)
     schedule = task.schedule(optimizer, max(total_steps, 100))  # a federated run may have more rounds than that total
     check_schedule(schedule, name)
@@ -339,6 +341,7 @@ def collect_facts(
         ),
         optimizer=OptimizerFacts(
             name=type(optimizer).__name__,
+            copied_model=copied_model,
             state_bytes=round(trainable_ratio * stepper.state_bytes),
             is_elementwise=type(optimizer) in ELEMENTWISE,
             has_momentum=has_momentum(optimizer),

@@ -97,6 +97,8 @@ class FederatedReplica(Replica):
         super().__init__(ctx, relabel=partial(flip_attackers_labels, ctx))
         self.timer = StepTimer(ctx.spans)  # a round has no phases that a GPU could time
         facts = ctx.facts
+        if self.step:
+            cast(IndexedFeed, self.data.feed).begin_epoch(self.step - 1)
 
         # Assign the examples to clients, and schedule the clients' rounds.
         examples = client_examples(ctx, self.data.dataset)

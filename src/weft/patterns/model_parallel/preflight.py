@@ -54,6 +54,12 @@ def learn(pattern: SplitPattern, tried: TriedTask, facts: Facts) -> Facts:
     is_small = layout.sharded > 1 and is_gathered_at_once(task, model, config.grain_bytes)
     sharding = replace(facts.sharding, block_bytes={} if is_small else block_bytes, is_small=is_small)
     learned: dict[str, Any] = {"sharding": sharding}
+    if facts.optimizer.copied_model and layout.sharded * layout.pipeline > 1:
+        raise Incompatible(
+            f"{type(task).__name__}.optimizer copies the model into self.{facts.optimizer.copied_model}, but with "
+            "this pattern each worker has only some of its weights by then. Create the copy in model(), where it does "
+            "not get the weights of --init-from, or use --pattern allreduce or tensor."
+        )
     if layout.world > layout.data:
         check_optimizer_uses_params(task, model)
         check_hooks(task, model, in_parts=layout.tensor * layout.sharded > 1)

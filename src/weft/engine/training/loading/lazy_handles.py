@@ -29,7 +29,7 @@ class LazyHandles:
         self._known = {id(each) for holder, _, value in self._nodes for each in (holder, value)} - {id(None)}
 
     def reset(self) -> None:
-        """Forget the handles that loading has opened since, and the flags next to them. This runs in a loader."""
+        """Forget the handles that loading has opened since, and the flags next to them."""
         self._inherited = self.state.references()  # finalizing a handle here could disturb the worker
         places = [(holder, keys[-1], value) for holder, keys, value in self._inherited.values()]
         places = [place for place in places if id(place[0]) in self._known]
