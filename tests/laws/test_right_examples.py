@@ -7,6 +7,7 @@ import random
 import time
 from dataclasses import dataclass
 from itertools import count
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -273,6 +274,127 @@ def test_a_stream_that_counts_its_passes_resumes_between_epochs(tmp_path, steps,
     result = weft.resume(tmp_path / "resumed", task=Constant(SizedPasses), steps=55)
     assert outcome(result, "next_examples") == expected
     assert max_abs_difference(weights(result), weights(run(tmp_path / "plain", Constant(SizedPasses), steps=55))) == 0
+
+
+class Tied(Stream):
+    def __init__(self, rows, shared):
+        super().__init__(rows)
+        self.shared = shared
+
+
+class Leveled(Tied):
+    def __iter__(self):
+        return ((x, y + self.shared.level) for x, y in self.rows * 3)
+
+
+class LeveledDraws(Tied):
+    def __init__(self, rows, shared):
+        super().__init__(rows, shared)
+        self.generator = random.Random(0)
+
+    def __iter__(self):
+        while True:
+            x, y = self.generator.choice(self.rows)
+            yield x, y + self.shared.level
+
+
+class SharedGenerator(Tied):
+    def __len__(self):
+        return SIZE
+
+    def __iter__(self):
+        return iter(self.shared.generator.sample(self.rows, SIZE))
+
+
+class SharedPasses(SharedGenerator):
+    def __iter__(self):
+        yield from random.Random(self.shared.passes).sample(self.rows, SIZE)
+        self.shared.passes += 1
+
+
+class Curriculum(Constant):
+    """Shares an object with its stream, and raises the level in it every 10 steps."""
+
+    def data(self):
+        train, test = Regression.data(self)
+        self.shared = SimpleNamespace(level=0, steps=0, passes=0, generator=random.Random(0))
+        return self.wrap([train[index] for index in range(SIZE)], self.shared), test
+
+    def loss(self, model, batch):
+        if model.training:
+            self.shared.steps += 1
+            self.shared.level = self.shared.steps // 10
+        return super().loss(model, batch)
+
+
+class HiddenCurriculum(Curriculum):
+    """Its code does not name the object."""
+
+    def loss(self, model, batch):
+        if model.training:
+            for shared in vars(self).values():
+                if isinstance(shared, SimpleNamespace):
+                    shared.steps += 1
+                    shared.level = shared.steps // 10
+        return Regression.loss(self, model, batch)
+
+
+@pytest.mark.parametrize(
+    ("task", "kind", "step", "expected"),
+    [
+        pytest.param(Curriculum, LeveledDraws, 6, "checked", marks=pytest.mark.ci),
+        (Curriculum, LeveledDraws, 12, "differed"),
+        (Curriculum, Leveled, 12, "differed"),
+        (HiddenCurriculum, Leveled, 12, "differed"),
+        (Curriculum, SharedGenerator, 25, "differed"),
+        (Curriculum, SharedPasses, 25, "differed"),
+        (Curriculum, SharedPasses, 30, "checked"),
+    ],
+)
+def test_a_resumed_stream_stays_connected_to_its_task(tmp_path, task, kind, step, expected):
+    run(tmp_path / "resumed", task(kind), steps=step, loaders=0)
+    result = weft.resume(tmp_path / "resumed", task=task(kind), steps=40)
+    assert max_abs_difference(weights(result), weights(run(tmp_path / "plain", task(kind), loaders=0))) == 0
+    assert outcome(result, "next_examples") == expected
+
+
+class Counted(IterableDataset):
+    def __init__(self, scale, log):
+        self.scale = scale
+        self.log = log
+        self.position = 0
+
+    def __iter__(self):
+        while True:
+            self.position += 1
+            with open(self.log, "a") as file:
+                file.write(".")
+            yield torch.full([6], self.position % 7 * self.scale), torch.zeros(1)
+
+    def state_dict(self):
+        return {"position": self.position}
+
+    def load_state_dict(self, state):
+        self.position = state["position"]
+
+
+class Scaled(Regression):
+    def __init__(self, log: str = "", scale: float = 0.1):
+        super().__init__()
+        self.log = log
+        self.scale = scale
+
+    def data(self):
+        return Counted(self.scale, self.log), super().data()[1]
+
+
+def test_the_stream_of_a_changed_task_is_not_replayed(tmp_path):
+    log = tmp_path / "reads"
+    run(tmp_path / "run", Scaled(str(log)), steps=64, loaders=0)
+    log.unlink()
+    result = weft.resume(tmp_path / "run", task=Scaled(str(log), 0.2), steps=65)
+    assert outcome(result, "next_examples") == "not_checked"
+    assert len(log.read_text()) < 32 * BATCH
 
 
 def test_a_live_stream_resumes_with_a_warning(tmp_path):

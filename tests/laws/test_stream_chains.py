@@ -19,6 +19,7 @@ from weft.engine.training.loading.stream_feed import StreamFeed
 from weft.engine.training.loading.stream_libraries import count_shards, indivisible_stage, stream_of
 from weft.engine.training.loading.streams import StreamReader
 from weft.engine.training.rng_state import seed_everything
+from weft.engine.training.stream_ties import tie_to_task
 from weft.resilience.checkpoint.state import decode, encode
 from weft.verification import Verifier
 
@@ -89,6 +90,7 @@ WEBDATASET = {
     "own stage": (lambda urls: opened(urls).compose(lambda source: islice(source, 5, None)), False),
     "repeat": (lambda urls: opened(urls).shuffle(100).repeat(2), False),
     "resampled": (lambda urls: opened(urls, resampled=True).shuffle(100).with_epoch(300), False),
+    "sliced repeat": (lambda urls: opened(urls).shuffle(100).slice(50).repeat(), False),
     "resampling stage": (resampling_stage, False),
     "mix": (
         lambda urls: library("webdataset").RandomMix([opened(urls, resampled=True), opened(urls).shuffle(9)]),
@@ -135,9 +137,12 @@ def test_a_restored_stream_continues_like_the_undisturbed_one(folder, name):
     def new_feed():
         verifier = Verifier(lambda kind, outcome, **values: outcomes.add(outcome))
         ctx = SimpleNamespace(task=task, config=config, facts=facts, resume=None, verifier=verifier)
+        ctx.pattern = SimpleNamespace(capabilities=SimpleNamespace(saves_attributes=True))
         seed_everything(key_int(0, "data"))
         batches = BatchLoader(None, task, torch.device("cpu"), Casting())
-        return StreamFeed(StreamReader(task.data()[0], 0, BATCH, ctx=ctx), BATCH, 0, 1, batches)
+        reader = StreamReader(task.data()[0], 0, BATCH, ctx=ctx)
+        tie_to_task(reader, ctx)
+        return StreamFeed(reader, BATCH, 0, 1, batches)
 
     undisturbed = new_feed()
     expected = [undisturbed.batch(undisturbed.next().indices) for _ in range(STEPS)]
@@ -163,3 +168,28 @@ def test_a_stream_is_divided_only_if_that_keeps_its_examples(folder, name):
     if shards:
         divided = [int(row["id"]) for shard in range(shards) for row in stream_of(stream, 0, shard, 0)]
         assert sorted(divided) == sorted(int(row["id"]) for row in stream)
+
+
+def resampled(urls, is_deterministic):
+    wds = library("webdataset")
+    shards = wds.ResampledShards(urls, nshards=6, deterministic=is_deterministic)
+    return wds.DataPipeline(shards, wds.map(lambda shard: {"id": shard["url"]}))
+
+
+SELECTIONS = {
+    "shuffle": lambda urls: opened(urls).shuffle(100).slice(6),
+    "detshuffle": lambda urls: opened(urls).compose(library("webdataset").detshuffle(100)).slice(6),
+    "resampled": lambda urls: resampled(urls, False),
+    "deterministic": lambda urls: resampled(urls, True),
+}
+
+
+@pytest.mark.parametrize("repetitions", [3, -1])
+@pytest.mark.parametrize("name", SELECTIONS)
+def test_each_repetition_in_each_epoch_selects_other_examples(folder, name, repetitions):
+    stream = SELECTIONS[name](f"{folder}/{{0..7}}.tar").repeat(repetitions)
+    passes = set()
+    for epoch in range(2):
+        ids = [row["id"] for row in islice(stream_of(stream, epoch, None, key_int(epoch)), 18)]
+        passes.update(tuple(ids[start : start + 6]) for start in (0, 6, 12))
+    assert len(passes) == 6

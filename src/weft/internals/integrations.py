@@ -47,7 +47,7 @@ WEBDATASET = Feature(
         "webdataset.shardlists": "resampled_",
         "webdataset.utils": "pytorch_worker_seed",
         "webdataset:SimpleShardList": "urls",
-        "webdataset:ResampledShards": "deterministic epoch seed worker_seed",
+        "webdataset:ResampledShards": "deterministic epoch nshards seed worker_seed",
         "webdataset:RandomMix": "datasets",
         "webdataset:RoundRobin": "datasets",
     },

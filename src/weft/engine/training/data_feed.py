@@ -29,6 +29,7 @@ from weft.engine.training.loading.loaders import Loaders
 from weft.engine.training.loading.stream_feed import DividedStreamFeed, StreamFeed
 from weft.engine.training.loading.stream_libraries import indivisible_stage, name_of
 from weft.engine.training.loading.streams import StreamReader
+from weft.engine.training.stream_ties import tie_to_task
 from weft.errors import DataError
 from weft.task import Task
 
@@ -289,9 +290,13 @@ def make_feed(
 
     if isinstance(train, IterableDataset):
         loaders = Loaders(ctx if split else None, train=train)
+        feed: StreamFeed
         if divides_stream(train, ctx):
-            return DividedStreamFeed(train, ctx, batches, loaders)
-        return StreamFeed(StreamReader(train, config.seed, config.batch, loaders=loaders, ctx=ctx), *where, batches)
+            feed = DividedStreamFeed(train, ctx, batches, loaders)
+        else:
+            feed = StreamFeed(StreamReader(train, config.seed, config.batch, loaders=loaders, ctx=ctx), *where, batches)
+        tie_to_task(feed.reader, ctx)
+        return feed
 
     sampler: Sampler | ShardSampler
     if isinstance(train, Shards):

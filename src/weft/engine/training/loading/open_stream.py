@@ -11,6 +11,7 @@ from collections.abc import Callable, Generator, Mapping
 from dataclasses import dataclass
 from itertools import islice
 from typing import Any, Literal, NamedTuple
+from weakref import WeakValueDictionary
 
 import msgspec
 
@@ -26,6 +27,9 @@ COMPARED_EXAMPLES = 2  # at each end of a chunk; a stride could coincide with a 
 
 #: How a reopened stream compared with its mark. "replayed" means that only a replay from its start was the same.
 Verdict = Literal["same", "replayed", "different", "unmarked"]
+
+#: The streams that this process has opened, by ID. A stream may outlive its reader.
+_opened = WeakValueDictionary[int, Any]()
 
 
 class Mark(NamedTuple):
@@ -56,7 +60,9 @@ class Source:
         uses_state: Whether to position the stream with its ``state_dict``, if it has one.
         has_history: Whether a pass depends on the earlier ones in a way that no ``state_dict`` describes.
         is_unrepeatable: Whether each copy of the stream yields other examples.
-        renew: Returns a copy of the stream that has never been read.
+        is_changed: Whether the user has changed the task since the checkpoint.
+        renew: Returns a copy of the stream that has never been read, or None if it would be cut off from the task.
+        remember: Returns a function that undoes what the stream writes to the task from then on.
     """
 
     dataset: Any
@@ -65,7 +71,18 @@ class Source:
     uses_state: bool = True
     has_history: bool = False
     is_unrepeatable: bool = False
+    is_changed: bool = False
     renew: Callable[[], Any] | None = None
+    remember: Callable[[], Callable[[], None]] | None = None
+
+    def rewind(self) -> bool:
+        """Replace the stream with an unread copy if it has been read. Return False if that is not possible."""
+        if id(self.dataset) not in _opened:
+            return True
+        dataset = self.renew() if self.renew else None
+        if dataset is not None:
+            self.dataset = dataset
+        return dataset is not None
 
     @property
     def may_count_passes(self) -> bool:
@@ -82,6 +99,7 @@ class OpenStream:
     """
 
     def __init__(self, source: Source, epoch: int, shard: int | None, offset: int = 0, state: Any = None) -> None:
+        _opened[id(source.dataset)] = source.dataset
         self.source = source
         self.epoch = epoch
         self.shard = shard
@@ -135,15 +153,23 @@ class OpenStream:
 
 def reopen(source: Source, epoch: int, cursor: Cursor) -> Generator[str, None, tuple[OpenStream, Verdict]]:
     """Open the stream at ``cursor``, and yield progress messages meanwhile."""
+    # The task's attributes already include the effects of the examples that are read again.
+    undo = source.remember() if source.remember else lambda: None
+
     verdict: Verdict = "unmarked"
     if cursor.mark is not None and cursor.offset:
         opened, verdict = yield from find_mark(source, epoch, cursor.shard, Mark(*cursor.mark))
     elif cursor.mark is not None:  # from the previous epoch
         opened, verdict = yield from find_mark(source, epoch - 1, None, Mark(*cursor.mark))
         yield from opened.skip(None)
+        if not is_rebuilt(source, verdict):
+            undo()
         return OpenStream(source, epoch, None), verdict
     elif source.has_history:
-        opened = yield from replay_epochs(source, epoch, cursor.shard)
+        source.rewind()
+        yield from replay_epochs(source, epoch, cursor.shard)
+        undo()
+        opened = OpenStream(source, epoch, cursor.shard)
     else:
         opened = OpenStream(source, epoch, cursor.shard, cursor.offset, cursor.state)
 
@@ -154,9 +180,12 @@ def reopen(source: Source, epoch: int, cursor: Cursor) -> Generator[str, None, t
         if not is_hugging_face(opened.stream):  # which has several states for one position
             prefers_state = not sample_of(opened.state()).equals(sample_of(cursor.state))
     if prefers_state and source.uses_state and cursor.state is not None:
-        opened = OpenStream(source, epoch, cursor.shard, cursor.offset, cursor.state)
+        undo()
+        return OpenStream(source, epoch, cursor.shard, cursor.offset, cursor.state), verdict
 
     yield from opened.skip(cursor.offset)
+    if verdict != "unmarked" and not is_rebuilt(source, verdict):
+        undo()
     if opened.offset < cursor.offset and not source.is_unrepeatable:
         raise DataError(
             f"{name_of(source.dataset)} ended after {opened.offset} examples in epoch {epoch + 1}, but the run had "
@@ -165,30 +194,35 @@ def reopen(source: Source, epoch: int, cursor: Cursor) -> Generator[str, None, t
     return opened, verdict
 
 
+def is_rebuilt(source: Source, verdict: Verdict) -> bool:
+    """Return True if a replay from the start gave the right examples, so that what it wrote is right too."""
+    return verdict == "replayed" or (verdict == "same" and source.has_history)
+
+
 def find_mark(
     source: Source, epoch: int, shard: int | None, mark: Mark
 ) -> Generator[str, None, tuple[OpenStream, Verdict]]:
     """Open the stream after the marked chunk, by the shortest way that gives the same examples."""
-    if not source.has_history:
+    if source.has_history:
+        source.rewind()
+    else:
         opened = OpenStream(source, epoch, shard, mark.offset, mark.state)
         if (yield from opened.reaches(mark)):
             return opened, "same"
-        if source.renew is None or source.is_unrepeatable:
+        if source.is_unrepeatable or source.is_changed or not source.rewind():
             return opened, "different"
 
-    opened = yield from replay_epochs(source, epoch, shard)
+    yield from replay_epochs(source, epoch, shard)
+    opened = OpenStream(source, epoch, shard)
     if not (yield from opened.reaches(mark)):
         return opened, "different"
     return opened, "same" if source.has_history else "replayed"
 
 
-def replay_epochs(source: Source, epoch: int, shard: int | None) -> Generator[str, None, OpenStream]:
-    """Create the stream again, and return it at the start of ``epoch``. An undivided one reads the earlier epochs."""
-    if source.renew is not None:
-        source.dataset = source.renew()
+def replay_epochs(source: Source, epoch: int, shard: int | None) -> Generator[str, None, None]:
+    """Read the epochs before ``epoch``, unless the stream is divided."""
     for earlier in range(epoch if shard is None else 0):
         yield from OpenStream(source, earlier, None).skip(None)
-    return OpenStream(source, epoch, shard)
 
 
 def continue_after_epoch(dataset: Any, state: Any) -> None:

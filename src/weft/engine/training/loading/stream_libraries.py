@@ -21,6 +21,8 @@ from torch.utils.data import ChainDataset
 from weft.data.seeding import key_int
 from weft.internals.integrations import HUGGING_FACE_STREAMS, WEBDATASET
 
+EPOCH_STRIDE = 1_000_003  # more than the passes that a repeated pipeline makes in one epoch
+
 #: Hugging Face's stages that treat each example or batch by itself.
 HUGGING_FACE_PLAIN = {
     "ExamplesIterable",
@@ -192,6 +194,12 @@ def seeded_webdataset(dataset: Any, epoch: int, shard: int | None, seed: int) ->
         dropped.append(wds.compat.check_empty)
     stages = [stage for stage in dataset.pipeline if stage not in dropped]
     result = copy.copy(dataset)
+
+    # Some stages number their passes. If each pass selects other examples, the epochs must not share numbers.
+    result.pipeline = stages[1:]
+    is_selective = indivisible_stage(result) or getattr(stages[0], "nshards", sys.maxsize) < sys.maxsize
+    if is_selective and dataset.repetitions != 1:
+        epoch *= min(dataset.repetitions, EPOCH_STRIDE)
     result.pipeline = [seeded_stage(stage, epoch, seed + number) for number, stage in enumerate(stages)]
     if shard is not None:
         result.pipeline[0].urls = [result.pipeline[0].urls[shard]]
@@ -216,7 +224,7 @@ def seeded_stage(stage: Any, epoch: int, seed: int) -> Any:
     elif function is wds.shardlists.resampled_:
         stage.f = partial(resample, random.Random(seed))
     elif function is wds.filters._shuffle and stage.kw.get("seed") is stage.kw.get("rng") is None:
-        stage.kw = stage.kw | {"seed": seed}
+        stage.kw = stage.kw | {"rng": random.Random(seed)}  # a seed would give each repetition the same order
     return stage
 
 

@@ -6,18 +6,14 @@ import math
 import time
 from collections.abc import Callable, Generator, Iterator
 from contextlib import nullcontext
-from functools import partial
 from typing import Any, NamedTuple
 
-from torch.utils.data import IterableDataset
-
-from weft.data.seeding import key_int
 from weft.engine.context import Context
 from weft.engine.training.loading.keyed_batches import one_thread
 from weft.engine.training.loading.loaders import Loaders
 from weft.engine.training.loading.open_stream import Cursor, Mark, OpenStream, Source, Verdict, reopen, sample_of_chunk
 from weft.engine.training.loading.stream_libraries import without_prefetching
-from weft.engine.training.rng_state import preserve_host_rng, seed_everything
+from weft.engine.training.rng_state import preserve_host_rng
 from weft.verification import Check, is_due
 
 OPEN_SHARDS = 8  # the shards that a worker reads in turn, which mixes their examples and lets loaders share the work
@@ -64,7 +60,7 @@ class StreamReader:
             self.source.uses_state = not facts.replays_stream
             self.source.has_history = facts.replays_epochs
             self.source.is_unrepeatable = facts.is_unrepeatable
-            self.source.renew = partial(self._renew, ctx)
+            self.source.is_changed = ctx.resume is not None and ctx.resume.is_task_changed
             self._progress_s = min(PROGRESS_S, ctx.config.deadline_s / 5)
             if not facts.is_stream_random:
                 self.prefetching = nullcontext
@@ -92,7 +88,7 @@ class StreamReader:
             self._reads_itself = not any(cursor.mark for cursor in cursors)
             self._state = cursors[0].state if cursors else None
             self.loaders.close()
-        elif self.cursors and self.cursor.shard is None:
+        elif epoch and self.cursors and self.cursor.shard is None:
             self.cursor.state = self._state  # from the end of the previous epoch
             if self.source.may_count_passes:
                 self.cursor.mark = self._mark
@@ -198,23 +194,15 @@ class StreamReader:
                 "The training stream yielded other examples when it was restored, so Weft replayed it from its start. "
                 "For a faster resume, save all of its state in state_dict, and count epochs in set_epoch.",
             )
-        elif ctx.resume is not None and ctx.resume.is_task_changed:
+        elif self.source.is_changed:
             verifier.skipped(check, "The stream yields other examples, but the task was changed too.")
         else:
             verifier.mismatch(
                 check,
-                "The training stream yields other examples than before it was restored, so some may be repeated and "
-                "others missed. Unless it is a live source, seed it, as in shuffle(seed=0), and sort its files.",
+                "The training stream yields other examples than before it was restored, so the result may differ from "
+                "an undisturbed run. If it shares state with the task, as a curriculum does, give it a state_dict that "
+                "includes that state. If it is not a live source, seed it, as in shuffle(seed=0), and sort its files.",
             )
-
-    def _renew(self, ctx: Context) -> Any:
-        """Create the stream again. The task keeps its attributes, except those that refer to a stream."""
-        kept = {name: value for name, value in vars(ctx.task).items() if not isinstance(value, IterableDataset)}
-        seed_everything(key_int(ctx.config.seed, "data"))
-        dataset, _ = ctx.task.data()
-        vars(ctx.task).update(kept)
-        self.loaders.state.sources["train"] = dataset
-        return dataset
 
     def _key(self) -> tuple[int, int, int]:
         return self.epoch, self.cursor.lane, self.cursor.offset
@@ -222,6 +210,7 @@ class StreamReader:
     def _upcoming(self, is_own: Callable[[int], bool]) -> Iterator[tuple[Any, Callable[[], Chunk]]]:
         self._is_loader = True
         self.source.renew = None  # a new copy would miss the changes that training makes to the worker's
+        self.source.remember = None  # the task's attributes do not follow what loaders read
         if self.cursor.shard is None and self.cursor.offset:
             self.cursor.state = self.state
 
