@@ -18,7 +18,7 @@ from torch.utils.data import IterableDataset, default_collate
 
 import weft
 from weft.engine.training.loading.stream_feed import StreamFeed
-from weft.errors import MemberFailed
+from weft.errors import Incompatible, MemberFailed
 from weft.finished_run.difference import final_parameters
 from weft.testing import raise_error
 
@@ -133,6 +133,11 @@ def test_ranks_that_divide_a_batch_are_compared(tmp_path, kind, settings, expect
     result = run(tmp_path, Wrapping(kind), **{"workers": 2, "steps": 16} | settings)
     assert outcome(result, "distinct_batches") == expected
     assert not events_of(tmp_path, "batch")
+
+
+def test_clients_reject_a_stream_before_its_length_matters(tmp_path):
+    with pytest.raises(Incompatible, match="by index"):
+        weft.run(Wrapping(Stream), "federated", epochs=1, run_dir=tmp_path, cluster="inprocess")
 
 
 # -- Ranks that share a batch
@@ -312,13 +317,17 @@ class SharedPasses(SharedGenerator):
         self.shared.passes += 1
 
 
-class Curriculum(Constant):
-    """Shares an object with its stream, and raises the level in it every 10 steps."""
+class Sharing(Constant):
+    """Shares an object with its stream."""
 
     def data(self):
         train, test = Regression.data(self)
         self.shared = SimpleNamespace(level=0, steps=0, passes=0, generator=random.Random(0))
         return self.wrap([train[index] for index in range(SIZE)], self.shared), test
+
+
+class Curriculum(Sharing):
+    """Raises the level every 10 steps."""
 
     def loss(self, model, batch):
         if model.training:
@@ -327,7 +336,7 @@ class Curriculum(Constant):
         return super().loss(model, batch)
 
 
-class HiddenCurriculum(Curriculum):
+class HiddenCurriculum(Sharing):
     """Its code does not name the object."""
 
     def loss(self, model, batch):
@@ -336,7 +345,7 @@ class HiddenCurriculum(Curriculum):
                 if isinstance(shared, SimpleNamespace):
                     shared.steps += 1
                     shared.level = shared.steps // 10
-        return Regression.loss(self, model, batch)
+        return super().loss(model, batch)
 
 
 @pytest.mark.parametrize(

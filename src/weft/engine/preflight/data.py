@@ -72,6 +72,11 @@ def load_data(task: Task, pattern: Pattern, config: Config, known: Mapping[str, 
     train, test = as_indexable(train, indexes.get("training"), warn), as_indexable(test, indexes.get("held-out"), warn)
     first: list[Any] | None = None
     if isinstance(train, IterableDataset):
+        if pattern.workload.num_clients is not None:
+            raise Incompatible(
+                f"Pattern {pattern.name!r} reads each client's examples by index, but the training set of {name} is "
+                "a stream. Use a dataset with len() and [i]."
+            )
         num_train, first = check_stream(train, task, config)
     else:
         num_train = check_map_style(train, "training", task)
@@ -111,11 +116,6 @@ def load_data(task: Task, pattern: Pattern, config: Config, known: Mapping[str, 
     clients: list[int] = []
     judged = 0
     if pattern.workload.num_clients is not None:
-        if streams:
-            raise Incompatible(
-                f"Pattern {pattern.name!r} reads each client's examples by index, but the training set of {name} is "
-                f"{streams}. Use a dataset with len() and [i]."
-            )
         clients, judged = count_clients(train, test, task, config, pattern.workload.num_clients)
     elif "training" in indexes:
         owned = ShardSampler(indexes["training"], config.batch, 0, config.workers, config.seed).owned()
