@@ -31,7 +31,8 @@ from weft.tasks.digits import Digits
 
 TIMES = "BENCH_CHECK_TIMES"  # the file to which the workers append
 CHECKS = (
-    "weft.engine.training.witness:take_witness",
+    "weft.engine.training.witness:load_examples",
+    "weft.engine.training.witness:add_loss",
     "weft.engine.training.training_state:TrainingState.reload",
     "weft.engine.training.training_state:TrainingState.verify",
     "weft.engine.training.split_check:SplitCheck.measure_reference",

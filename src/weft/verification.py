@@ -73,9 +73,9 @@ class Verifier:
         """Record a mismatch that the caller has repaired. ``text`` says what differed and what was done."""
         self._report(check, "repaired", text)
 
-    def mismatch(self, check: Check, text: str) -> None:
-        """Stop the run if training would be meaningless, and warn otherwise. ``text`` ends with a remedy."""
-        if check in FATAL:
+    def mismatch(self, check: Check, text: str, is_certain: bool = True) -> None:
+        """Stop the run if training would certainly be meaningless, and warn otherwise. ``text`` ends with a remedy."""
+        if check in FATAL and is_certain:
             raise FATAL[check](text)
         self._report(check, "differed", text)
 

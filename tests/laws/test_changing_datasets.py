@@ -383,6 +383,25 @@ def test_a_task_that_calls_set_epoch_keeps_its_own_epochs(tmp_path):
     assert tally(result) == counts([*range(SIZE), *range(2 * SIZE)])
 
 
+class Annealed:
+    def set_epoch(self, epoch):
+        self.epoch = epoch
+
+
+class SetsAnotherEpoch(Tally):
+    criterion = Annealed()
+
+    def loss(self, model, batch):
+        self.criterion.set_epoch(0)
+        return super().loss(model, batch)
+
+
+@FULL
+def test_set_epoch_of_another_object_does_not_replace_that_of_the_dataset(tmp_path):
+    result, _ = train(tmp_path, lambda: SetsAnotherEpoch(Stateless))
+    assert tally(result) == counts(range(3 * SIZE))
+
+
 # State that training rewrites
 
 ROWS = 5000  # far more than a sample covers

@@ -1,6 +1,7 @@
 """A restore gives back what was saved, or the run says that it did not."""
 
 import copy
+import glob
 import json
 import os
 import random
@@ -185,7 +186,7 @@ class Stateful(Plain):
 def test_the_witness_leaves_no_trace(tmp_path, monkeypatch):
     start = CALLS
     with monkeypatch.context() as patch:
-        patch.setattr("weft.engine.training.loop.record_witness", lambda *args: None)
+        patch.setattr("weft.engine.training.loop.computes_witness", lambda replica: False)
         twin = weft.run(Stateful(), steps=8, run_dir=tmp_path / "twin", **THREADS)
     without = CALLS - start
     witnessed = weft.run(Stateful(), steps=8, run_dir=tmp_path / "witnessed", **THREADS)
@@ -232,6 +233,24 @@ def test_an_unfair_comparison_is_not_made(task, options, unchecked, tmp_path):
     verified = weft.resume(tmp_path, task=type(task)(**options), steps=8).verified
     assert set(verified["not_checked"]) == unchecked
     assert not verified["differed"]
+
+
+class NeedsRealBatches(Plain):
+    def loss(self, model, batch):
+        output = model(batch[0])
+        hardest = (output - batch[1]).square().flatten().topk(3 if model.training else 1).values
+        return hardest.mean()
+
+
+@pytest.mark.multiprocess
+@pytest.mark.parametrize(
+    "pattern", [weft.AllReduce(), weft.Sharded(), weft.Pipeline(microbatches=1)], ids=lambda each: each.name
+)
+def test_a_loss_that_fails_on_the_witness_does_not_fail_the_run(pattern, tmp_path):
+    with weft.warm():
+        weft.run(NeedsRealBatches(), pattern, workers=2, steps=2, run_dir=tmp_path, restarts=0, **JOB)
+        result = weft.resume(tmp_path, task=NeedsRealBatches(), steps=4)
+    assert "witness_loss" in result.verified["not_checked"]
 
 
 @pytest.mark.full
@@ -418,3 +437,24 @@ def test_lost_initial_weights_are_noticed(tmp_path):
     lost = weft.resume(tmp_path / "run", task=WithReference(), steps=8)
     assert not from_parent.verified["differed"]
     assert list(lost.verified["differed"]) == ["witness_loss"]
+
+
+class OutlivesItsParent(Plain):
+    def __init__(self, parent, run):
+        self.parent = parent
+        self.run = run
+
+    def loss(self, model, batch):
+        if glob.glob(f"{self.run}/checkpoints/step-*"):
+            shutil.rmtree(self.parent, ignore_errors=True)
+        return super().loss(model, batch)
+
+
+@pytest.mark.multiprocess
+def test_a_restart_does_not_need_the_other_run(tmp_path):
+    parent = weft.run(Plain(), steps=2, run_dir=tmp_path / "parent", **THREADS).run_dir
+    task = OutlivesItsParent(parent, str(tmp_path / "run"))
+    job = JOB | {"workers": 2, "save_every": 2, "faults": [kill(rank=1, step=6)], "restarts": 1}
+    result = weft.run(task, steps=8, init_from=f"file://{parent}", run_dir=task.run, **job)
+    assert result.steps == 8
+    assert any("--init-from are not available" in text for text in warnings_of(result))

@@ -16,6 +16,7 @@ from torch.utils.data import IterableDataset
 import weft
 from weft.engine.training import split_check
 from weft.engine.training.block_forward import BlockForward
+from weft.engine.training.fingerprints import LARGE
 from weft.finished_run.difference import final_parameters
 
 pytestmark = pytest.mark.multiprocess
@@ -184,3 +185,74 @@ def test_compiled_blocks_are_checked_with_the_graphs_that_training_uses(tmp_path
     assert "split_loss" in result.verified["checked"]
     graphs = [len((tmp_path / name).read_text().split()) for name in ("of the check", "of the run")]
     assert graphs[0] == graphs[1] <= 2 * 4  # on each worker, the three blocks share theirs
+
+
+class WithBank(Quirky):
+    """Each step overwrites a memory bank that is too large to copy for a check."""
+
+    def model(self):
+        model = super().model()
+        self.bank = torch.ones(LARGE // 4 + 1)
+        if self.quirk == "buffer":
+            model.register_buffer("bank", vars(self).pop("bank"))
+        return model
+
+    def loss(self, model, batch):
+        bank = model.bank if self.quirk == "buffer" else self.bank
+        scale = float(bank[0])
+        if model.training:
+            bank.mul_(0.5)
+        return scale * super().loss(model, batch)
+
+    def evaluate(self, model, batch):
+        return {"scale": ((model.bank if self.quirk == "buffer" else self.bank)[0], 1)}
+
+
+@pytest.mark.parametrize(("place", "outcome"), [("buffer", "checked"), ("attribute", "not_checked")])
+def test_large_state_is_left_as_it_was(tmp_path, place, outcome):
+    wrapped = run(WithBank(place), weft.AllReduce(recompute=True), tmp_path / "wrapped", workers=1)
+    plain = run(WithBank(place), weft.AllReduce(), tmp_path / "plain", workers=1)
+    assert "split_loss" in wrapped.verified[outcome]
+    assert wrapped.loss == plain.loss
+    assert plain.metrics["scale"] == 0.5**2
+
+
+class OneOpenFile(torch.utils.data.Dataset):
+    """Closes one file when it opens another."""
+
+    def __init__(self, folder):
+        self.folder = folder
+        self.files = {1: open(f"{folder}/1")}  # noqa: SIM115
+
+    def __len__(self):
+        return 32
+
+    def __getitem__(self, index):
+        number = index // 16
+        if number not in self.files:
+            self.files.popitem()[1].close()
+            self.files[number] = open(f"{self.folder}/{number}")  # noqa: SIM115
+        self.files[number].seek(0)
+        return torch.full((6,), float(self.files[number].read())), torch.zeros(1)
+
+
+class FromFiles(Quirky):
+    def data(self):
+        return OneOpenFile(self.quirk), super().data()[1]
+
+
+def test_a_check_does_not_bring_back_closed_files(tmp_path):
+    for number in range(2):
+        (tmp_path / str(number)).write_text(str(number))
+    assert run(FromFiles(str(tmp_path)), weft.Sharded(), tmp_path / "run", steps=4).steps == 4
+
+
+class Insensitive(Quirky):
+    def loss(self, model, batch):
+        return 7 + 0.02 * super().loss(model, batch).float().tanh() + 0.05 * isinstance(model, FSDPModule)
+
+
+def test_half_precision_does_not_excuse_a_difference_that_rounding_cannot_cause(tmp_path):
+    with pytest.warns(UserWarning, match="another function"):
+        verified = run(Insensitive(), weft.Sharded(autocast="bf16"), tmp_path).verified
+    assert list(verified["differed"]) == ["split_loss"]

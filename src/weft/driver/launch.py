@@ -31,7 +31,7 @@ from weft.driver.bucket_connection import connected
 from weft.driver.finished_runs import reopen
 from weft.driver.launch_consistency import fingerprint
 from weft.driver.newest_checkpoint import find_checkpoint
-from weft.driver.parent_run import LOST_PARENT, find_parent, find_retained, retain
+from weft.driver.parent_run import find_parent, find_retained, retain
 from weft.driver.planning.prepare import prepare
 from weft.driver.restarted_jobs import MACHINES, check_same_command, command_of, find_bucket_run, find_run_folder
 from weft.driver.run_changes import review_changes
@@ -42,6 +42,7 @@ from weft.events import Event
 from weft.job import validation
 from weft.job.pattern_references import earlier_pattern
 from weft.job.result import RunResult
+from weft.job.spec import LOST_PARENT
 from weft.job.task_digest import version_of
 from weft.patterns import registry
 from weft.report.exporters import Observer, exported

@@ -21,10 +21,6 @@ from weft.storage.bucket import BucketPath
 from weft.storage.run_folder import INITIAL, RunFolder
 from weft.utils.urls import is_url
 
-LOST_PARENT = (
-    "The weights of --init-from are no longer available. If optimizer() copies the model, it gets those of model()."
-)
-
 
 class ParentCheckpoint(msgspec.Struct, frozen=True):
     path: str

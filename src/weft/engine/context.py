@@ -6,6 +6,7 @@ A role's entry function receives a ``Context`` and yields a ``SafePoint`` after 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
@@ -72,6 +73,7 @@ class Context:
     initial_weights: Mapping[str, Any] | None = None  # the state dict of --init-from, whose tensors are still on disk
     scoreboard: Scoreboard = field(default_factory=Scoreboard)
     data: tuple[Any, Any] | None = None  # the task's datasets, if they are already loaded
+    unread: dict[int, Any] = field(default_factory=dict)  # what the datasets held before they were read, by their IDs
     spans: Spans | None = None  # set if the run is traced
     # Called as watch(replica, exchange, update) with each step's reduced gradients, before they are applied.
     watch: Callable[[Any, Any, Update], None] | None = None
@@ -160,7 +162,8 @@ class SafePoint:
         parts: Returns the checkpoint parts that this process writes, by name. The call may be a collective.
         joint: Whether ranks other than 0 also write parts.
         scored: Called with the scores of a monitored evaluation, before the checkpoint is saved.
-        witness: Records what a resume compares. It is called after the last save, and may be a collective.
+        witness: Returns a context that records what a resume compares. It is entered after the last save, and encloses
+            the last evaluation. No collective may follow it.
         is_follower: Whether this process only reports its progress, and leaves evaluating, saving and stopping to the
             leader.
         leads: Whether this process is the leader, or None if the leader never changes.
@@ -182,4 +185,4 @@ class SafePoint:
     link: Link | None = None
     snapshot: bool = False  # all processes agreed to take an adaptive save
     why_ended: str = ""  # why the role ended before the last step, if it did
-    witness: Callable[[], None] = lambda: None
+    witness: Callable[[], AbstractContextManager[None]] = nullcontext

@@ -180,6 +180,7 @@ class SideEffects(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     writes_parameter: str = ""  # a method of the task writes to a parameter
+    writes_large_attribute: str = ""  # the step writes more of the task's tensors than a check can restore
     changes_parameter: str = ""  # the loss leaves a parameter with other values
     moves_parameter: str = ""  # creating the optimizer gives a parameter new storage
     reassigns_parameter: str = ""  # the optimizer's step does that, with p.data = ...

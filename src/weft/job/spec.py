@@ -12,6 +12,7 @@ from weft.job.saving import Saving
 from weft.utils.run_origin import ProcessEnvironment
 
 SNAPSHOT = "snapshot"  # in place of the path of a checkpoint: the newest snapshot
+LOST_PARENT = "The weights of --init-from are not available. If optimizer() copies the model, it gets those of model()."
 
 
 class AttemptStart(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

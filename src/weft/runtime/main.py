@@ -189,9 +189,10 @@ def work(handle: ProcessHandle) -> None:
     if config.cluster != "inprocess" and job.joins is None:
         Heartbeat(handle, config.deadline_s, lambda: reporter.step).start()
     task = task_of(config)
+    unread: dict[int, Any] = {}
     if rank and job.facts.samples:
         is_shared = pattern.capabilities.splits_model and pattern.workload.local_batch_of(rank, config.workers) == 0
-        require_same_data(task, job.facts, rank, is_shared)
+        require_same_data(task, job.facts, rank, is_shared, unread=unread)
     role = next(r for r in pattern.roles(config.workers) if r.name == handle.spec.role)
     saver = Saver(job, pattern, reporter, rank)
     resume: Resume | None = None
@@ -233,8 +234,9 @@ def work(handle: ProcessHandle) -> None:
             emit=reporter.send,
             stop_requested=handle.stop_requested,
             resume=resume,
-            initial_weights=initial_weights(job, rank),
+            initial_weights=initial_weights(job, rank, reporter.send),
             scoreboard=scoreboard_of(job, pattern, resume),
+            unread=unread,
             spans=connections.spans,
             elastic=ElasticContext(
                 endpoint=connections.endpoint,

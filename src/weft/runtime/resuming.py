@@ -18,8 +18,8 @@ from weft.engine.checkpoint_conversion import drop_extra_state
 from weft.engine.context import Resume
 from weft.engine.pattern import Pattern, dropped_state
 from weft.engine.training.compressed_buffers import STATE
-from weft.errors import CheckpointError, PeerLost
-from weft.job.spec import SNAPSHOT, AttemptStart, Job
+from weft.errors import BucketError, CheckpointError, PeerLost
+from weft.job.spec import LOST_PARENT, SNAPSHOT, AttemptStart, Job
 from weft.patterns import registry
 from weft.resilience import checkpoint
 from weft.resilience.checkpoint_files import folder_store
@@ -103,19 +103,22 @@ def load_checkpoint(job: Job, pattern: Pattern, rank: int) -> Resume:
     )
 
 
-def initial_weights(job: Job, rank: int) -> Mapping[str, Any] | None:
-    """Return the state dict of ``--init-from`` without reading its tensors, or None if it is not available."""
+def initial_weights(job: Job, rank: int, emit: Callable[..., None]) -> Mapping[str, Any] | None:
+    """Return the state dict of ``--init-from`` without reading its tensors, or None if there is none."""
     if not job.init_from:
         return None
-    if job.joins:  # it runs on another host, or with other credentials
-        if is_url(job.init_from) or not Path(job.init_from).is_dir():
-            return None
-        found = checkpoint.load(Path(job.init_from), (COMMON_PART,), checkpoint.LARGE_STATE)
-    elif is_url(job.init_from):
-        found = checkpoint.load(BucketPath.parse(job.init_from), (COMMON_PART,), checkpoint.LARGE_STATE)
-    else:
-        with open_saved_state(msgspec.structs.replace(job, resume_from=job.init_from), rank) as load:
-            found = load(only=(COMMON_PART,), lazy=checkpoint.LARGE_STATE)
+    try:
+        if is_url(job.init_from):
+            found = checkpoint.load(BucketPath.parse(job.init_from), (COMMON_PART,), checkpoint.LARGE_STATE)
+        else:
+            source = msgspec.structs.replace(job, resume_from=job.init_from, is_spread=job.is_spread and not job.joins)
+            with open_saved_state(source, rank) as load:
+                found = load(only=(COMMON_PART,), lazy=checkpoint.LARGE_STATE)
+    except (CheckpointError, BucketError):
+        if not (job.resume_from or job.joins):  # otherwise, the model gets newer weights anyway
+            raise
+        emit("warning", text=LOST_PARENT, once=True)
+        return None
     return dict(found.parts[COMMON_PART]["model"])
 
 

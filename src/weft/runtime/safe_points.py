@@ -70,18 +70,18 @@ def save_and_evaluate(
     """Save a checkpoint and evaluate, if either is due at this safe point."""
     link, reporter, job = point.link or link, saver.reporter, saver.job
     eval_every = job.config.eval_every
+    is_last = point.ended or point.stop
     if is_new and is_save_due(point, job):
         reporter.flush()
         with span("save"):
-            saver.save(point, link, scores, is_last=point.ended or point.stop)
-        if point.ended or point.stop:
-            point.witness()
-    if point.ended or job.pauses(point.version) or (eval_every and point.version % eval_every == 0):
-        reporter.flush()
-        with span("evaluate"):
-            metrics = point.evaluate()
-        if reporter.leads:
-            reporter.send("eval", **metrics)
+            saver.save(point, link, scores, is_last=is_last)
+    with point.witness() if is_new and is_last else contextlib.nullcontext():
+        if point.ended or job.pauses(point.version) or (eval_every and point.version % eval_every == 0):
+            reporter.flush()
+            with span("evaluate"):
+                metrics = point.evaluate()
+            if reporter.leads:
+                reporter.send("eval", **metrics)
 
 
 def is_save_due(point: SafePoint, job: Job) -> bool:
@@ -119,8 +119,6 @@ def evaluate_and_score(
             is_last = point.ended or point.stop or bool(why_end)
             if not saver.save(point, link, scores, before.best if regroups else None, is_last) and is_best:
                 scores, is_best = msgspec.structs.replace(scores, best=before.best), False  # it has no checkpoint
-        if is_last:
-            point.witness()
     if regroups:  # peers adopt the new scores only after they are reported and saved
         link.barrier()
     board.scores = scores
@@ -135,4 +133,7 @@ def evaluate_and_score(
             )
         if why_end:
             reporter.send("ended_early", reason=why_end)
+    if is_unsaved and (point.ended or point.stop or why_end):
+        with point.witness():
+            pass  # the evaluation came before the save
     return bool(why_end)

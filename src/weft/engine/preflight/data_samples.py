@@ -17,7 +17,7 @@ from torch.utils.data import IterableDataset
 from weft.engine.facts import Facts, LoadingFacts
 from weft.engine.training.fingerprints import GOLDEN, sample_of
 from weft.engine.training.loading.dataset_state import DatasetState
-from weft.engine.training.loading.lazy_handles import LazyHandles
+from weft.engine.training.loading.lazy_handles import remember_unread
 from weft.engine.training.rng_state import preserve_host_rng
 from weft.errors import DataError
 from weft.task import Task
@@ -38,10 +38,11 @@ def samples_of(dataset: Any, first: Sequence[Any] | None = None) -> list[Sample]
     return []
 
 
-def require_same_data(task: Task, facts: Facts, rank: int, shares_first_batch: bool) -> None:
+def require_same_data(task: Task, facts: Facts, rank: int, shares_first_batch: bool, unread: dict[int, Any]) -> None:
     """Wrap ``task.data`` so that it raises DataError if its training examples differ from those of rank 0.
 
-    ``shares_first_batch`` is whether this rank trains on the same local batch as rank 0.
+    ``shares_first_batch`` is whether this rank trains on the same local batch as rank 0. ``unread`` becomes
+    ``Context.unread``.
     """
     data_of = task.data
 
@@ -49,15 +50,13 @@ def require_same_data(task: Task, facts: Facts, rank: int, shares_first_batch: b
         pair = data_of()
         train = pair[0]
         with preserve_host_rng(), torch.random.fork_rng(devices=[]):
-            handles = LazyHandles(DatasetState(train=train))
+            remember_unread(unread, train=train)
             rewind = None
             with contextlib.suppress(Exception):  # training reports it, if it ever loads that example
                 rewind = rewinder(train, facts.loading, shares_first_batch)
             now = samples_of(train) if hasattr(train, "__getitem__") else []
             if rewind is not None:
                 rewind()
-            if not facts.loading.why_in_worker:  # its loaders must find the dataset as data() has returned it
-                handles.reset()
         others, compared = differing(facts.samples, now)
         if others:
             raise DataError(

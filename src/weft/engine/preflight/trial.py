@@ -262,7 +262,7 @@ def collect_facts(
     chooses_sizes = pattern.workload.chooses_microbatches(config.workers) or config.balance == "auto"
     if (checks or chooses_sizes) and is_split and not is_random:
         probed = source
-        if chooses_sizes:  # random augmentations would make the probes inconclusive
+        if chooses_sizes or loading.saves_state or loading.unsaved:  # random augmentations would mislead the probes
             probed = probe_source(data, ProbeLoader(data.train, task, device, casting))
         about_loss = loss_weighting_warning(task, model, *probed, data.train, limit, autocast)
         if not (step.side_effects.writes_parameter or hooked_parameter(model)):

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import nullcontext
 from typing import Any, NamedTuple, cast
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
@@ -24,7 +25,7 @@ from weft.engine.preflight.step_inputs import StepInputs, check_step_inputs
 from weft.engine.preflight.trial_optimizer import TrialOptimizer
 from weft.engine.training.attributes.attribute_state import AttributeState, Location
 from weft.engine.training.batches import check_loss, count_examples
-from weft.engine.training.fingerprints import checksum
+from weft.engine.training.fingerprints import LARGE, checksum
 from weft.engine.training.optimizers.elementwise_optimizers import ELEMENTWISE, has_hooks
 from weft.engine.training.optimizers.optimizer_state import check_state, options_of
 from weft.engine.training.parameters import (
@@ -34,6 +35,7 @@ from weft.engine.training.parameters import (
 )
 from weft.engine.training.rng_state import random_state
 from weft.engine.training.running_buffers import BufferWriteDetector
+from weft.engine.training.side_effects import MAX_COPIED_BYTES
 from weft.errors import Incompatible, TaskError
 from weft.task import Task
 
@@ -181,6 +183,7 @@ def trial_step(
         sparse=sparse,
         side_effects=SideEffects(
             writes_parameter=describe_write(name, model, written_params),
+            writes_large_attribute=describe_large_write(changed_attributes),
             changes_parameter=describe_write(name, model, changed_params),
             reassigns_parameter=reassigns,
             sets_optimizer_option=changed_option and f"{name}.loss sets {changed_option!r} of the optimizer",
@@ -191,6 +194,17 @@ def trial_step(
         unsaved=unsaved,
         is_random=is_random,
     )
+
+
+def describe_large_write(changed: list[Location]) -> str:
+    sizes = {each.path: each.value.nbytes for each in changed if is_dense_array(each.value)}
+    if not sizes or (max(sizes.values()) <= LARGE and sum(sizes.values()) <= MAX_COPIED_BYTES):
+        return ""
+    return f"Training writes to {max(sizes, key=sizes.__getitem__)}, which is too large to restore after a check"
+
+
+def is_dense_array(value: Any) -> bool:
+    return isinstance(value, np.ndarray) or (isinstance(value, torch.Tensor) and value.layout is torch.strided)
 
 
 def repeated_writes(task: Task, model: nn.Module, first_writes: list[str], batch: Callable[[], Any]) -> list[str]:

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import math
-import sys
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -14,6 +13,7 @@ from torch import Tensor
 from weft.data.partition import Indices
 from weft.engine.training.batches import check_loss
 from weft.engine.training.exchange import WorkerModel
+from weft.engine.training.precision import without_compilation
 from weft.engine.training.rng_state import random_state, seed_everything
 from weft.engine.training.running_buffers import discard_writes
 from weft.engine.training.side_effects import undoing_side_effects
@@ -102,7 +102,7 @@ class ForwardBackward:
         with (
             undoing_side_effects(self.task, worker.model, has_written_parameters=has_written_parameters),
             discard_writes(worker.buffers.running_places),
-            nullcontext() if compiles else without_compiling(),
+            nullcontext() if compiles else without_compilation(),
             self.precision(),
         ):
             seed_everything(seed)
@@ -142,13 +142,6 @@ class ForwardBackward:
         if ctx.pattern.recovery.skips_bad_steps:
             problem += f"\nRank {ctx.rank} had the training examples {self.data.indices.tolist()}."
         raise DataError(f"The loss is {loss} at step {step}: {problem}").at_bad_step(step, ctx.rank)
-
-
-def without_compiling() -> AbstractContextManager[Any]:
-    """Return a context in which compiled code runs eagerly, because another batch size would compile it again."""
-    if "torch._dynamo" not in sys.modules:
-        return nullcontext()
-    return cast(AbstractContextManager[Any], torch.compiler.set_stance("force_eager"))
 
 
 def backward_scaled(loss: Tensor, scale: float) -> None:

@@ -22,7 +22,7 @@ from weft.engine.training.finite_check import FiniteCheck
 from weft.engine.training.optimizers.metric_schedule import step_on_scores
 from weft.engine.training.replica import Replica
 from weft.engine.training.traffic_meter import Meter
-from weft.engine.training.witness import record_witness, verify_witness
+from weft.engine.training.witness import recording_witness, verify_witness
 from weft.machine.allocator import reuse_memory_between_steps
 from weft.resilience.checkpoint.writer import SLICES, slices_in
 
@@ -78,9 +78,10 @@ def run(ctx: Context, replica: Replica, exchange: Exchange) -> Iterator[SafePoin
         exchange.check_task("evaluate")
         return metrics
 
-    def witness() -> None:
-        if computes_witness(replica):
-            record_witness(replica, replica.data.feed)
+    def witness() -> contextlib.AbstractContextManager[None]:
+        if not computes_witness(replica):
+            return contextlib.nullcontext()
+        return recording_witness(replica, replica.data.feed)
 
     def has_ended() -> bool:
         return replica.step == ctx.total_steps or bool(replica.why_ended)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import inspect
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterator
 from functools import partial
 from types import FunctionType, MethodType, SimpleNamespace
@@ -25,26 +25,23 @@ from weft.utils.tracebacks import is_library
 
 LIMITS = Limits(items=MAX_ITEMS, objects=200_000)
 MAX_COPIED_ITEMS = 1_000_000  # of one container
-MAX_COPIED_BYTES = 256 << 20  # of all tensors and arrays
+MAX_COPIED_BYTES = 256 << 20  # of all parameters, and of all other tensors and arrays
 PARAMETERS = "_parameters"  # FSDP swaps the entries of this attribute of a module
 
 Undo = partial[Any]
 
 
 @contextlib.contextmanager
-def undoing_side_effects(
-    task: Task, model: nn.Module, *others: Any, has_written_parameters: bool = False
-) -> Iterator[None]:
+def undoing_side_effects(task: Task, model: nn.Module, *, has_written_parameters: bool = False) -> Iterator[None]:
     """Restore the global generators, and the state that ``task`` and ``model`` can reach, on exit.
 
     That state includes attributes, buffers, generators, and the closures and globals that the user's code names. It
     excludes iterators, the internals of other libraries, and tensors of over 16 MB.
 
     Args:
-        others: More objects whose state is restored, such as a dataset.
-        has_written_parameters: Also restore trainable parameters, which few tasks write in their forward pass.
+        has_written_parameters: Also restore the model's parameters, which few tasks write in their forward pass.
     """
-    undos = list(plan_undos(task, model, has_written_parameters, *others))
+    undos = list(plan_undos(task, model, has_written_parameters))
     gpus = [torch.cuda.current_device()] if torch.cuda.is_initialized() else []
     try:
         with preserve_cpu_rng(), torch.random.fork_rng(gpus):
@@ -60,26 +57,27 @@ def own_generators(task: Task, model: nn.Module) -> list[tuple[Any, ...]]:
     return [undo.args for undo in plan_undos(task, model, False) if undo.func is set_generator_state]
 
 
-def plan_undos(task: Task, model: nn.Module, has_written_parameters: bool, *others: Any) -> Iterator[Undo]:
+def plan_undos(task: Task, model: nn.Module, has_written_parameters: bool) -> Iterator[Undo]:
     modules = list(model.modules())
     hooks = [hook for module in modules for hook in hooks_of(module)]
-    params = [p for p in model.parameters() if has_written_parameters or not p.requires_grad]
-    traversal = Traversal(dict(enumerate([task, *modules, *hooks, *params, *others])), LIMITS)
-    bytes_left = MAX_COPIED_BYTES
-    for parameter in model.parameters():
+    params = list(model.parameters())
+    skipped = set() if has_written_parameters else set(map(id, params))
+    traversal = Traversal(dict(enumerate([task, *modules, *hooks, *params])), LIMITS)
+    copied_bytes = Counter[bool]()  # a teacher's parameters must not use up the room for other tensors
+    for parameter in params:
         yield partial(setattr, parameter, "requires_grad", parameter.requires_grad)
     for node in traversal:
         value = node.value
-        if isinstance(node.holder, type | FunctionType) or is_global(node):
+        if isinstance(node.holder, type | FunctionType) or node.is_global:
             yield partial(rebind, node)
         if traversal.has_seen(node):
             continue
         if isinstance(value, Tensor | np.ndarray):
             traversal.expand(node)
-            is_skipped = isinstance(value, nn.Parameter) and value.requires_grad and not has_written_parameters
-            array = writable_part(value)
-            if not is_skipped and array is not None and array.nbytes <= min(LARGE, bytes_left):
-                bytes_left -= array.nbytes
+            array = None if id(value) in skipped else writable_part(value)
+            is_parameter = isinstance(value, nn.Parameter)
+            if array is not None and array.nbytes <= min(LARGE, MAX_COPIED_BYTES - copied_bytes[is_parameter]):
+                copied_bytes[is_parameter] += array.nbytes
                 yield partial(restore_values, array, copy_values(array))
         elif isinstance(value, GENERATORS):
             with contextlib.suppress(NotImplementedError):  # the operating system's generator has no state
@@ -100,10 +98,6 @@ def is_users(value: Any) -> bool:
         return True
     module = inspect.getmodule(type(value))
     return not is_opaque(value) and not is_library(getattr(module, "__file__", None) or "")
-
-
-def is_global(node: Node) -> bool:
-    return isinstance(node.holder, dict) and "__builtins__" in node.holder
 
 
 def rebind(node: Node) -> None:

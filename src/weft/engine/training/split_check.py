@@ -30,9 +30,13 @@ from weft.engine.training.activation_memory import discarding_activations
 from weft.engine.training.batch_placement import tensors_in
 from weft.engine.training.data_feed import as_indexable, report_once
 from weft.engine.training.fingerprints import fingerprint
-from weft.engine.training.forward_backward import ForwardBackward, Precision, without_compiling
+from weft.engine.training.forward_backward import ForwardBackward, Precision
+from weft.engine.training.loading.dataset_state import DatasetState
 from weft.engine.training.loading.keyed_batches import make_batch_loader
+from weft.engine.training.loading.lazy_handles import remember_unread
+from weft.engine.training.precision import without_compilation
 from weft.engine.training.rng_state import generator_state, seed_everything
+from weft.engine.training.running_buffers import buffer_slots, discard_writes
 from weft.engine.training.side_effects import own_generators, undoing_side_effects, writable_part
 from weft.engine.training.task_device import place_modules
 from weft.engine.training.training_data import MIN_BATCH_WITH_STATISTICS
@@ -96,7 +100,7 @@ class SplitCheck:
         """
         if not self.is_due:
             return
-        why_not = self._why_not_repeatable() or self._load_batch(model, initialization)
+        why_not = self._why_not_repeatable() or self._load_batch(initialization)
         if not why_not and self.link.rank == 0:
             why_not = self._run_reference(model, running)
             self._share(1, self._expected, DTYPES.index(self._dtype))
@@ -117,18 +121,20 @@ class SplitCheck:
             return shared.tolist()
 
     def _why_not_repeatable(self) -> str:
-        if writes := self.ctx.facts.side_effects.writes_parameter:
+        side_effects = self.ctx.facts.side_effects
+        if writes := side_effects.writes_parameter or side_effects.writes_large_attribute:
             return f"{writes}."
         if any(isinstance(value, Iterator) for value in vars(self.ctx.task).values()):
             return "The task holds an iterator, which another call of its loss could advance."
         return ""
 
-    def _load_batch(self, model: nn.Module, initialization: object) -> str:
+    def _load_batch(self, initialization: object) -> str:
         """Load the same batch on all ranks, or return why that failed."""
         ctx = self.ctx
         dataset, validation_set = self.datasets
         name = "training"
-        if isinstance(dataset, IterableDataset | Shards):  # each rank must read only what it trains on
+        # Each rank must read only what it trains on, and a generator that is created on first use cannot be rewound.
+        if isinstance(dataset, IterableDataset | Shards) or ctx.facts.loading.why_in_worker:
             dataset = as_indexable(validation_set, ctx.facts.indexes.get("held-out"), partial(report_once, ctx))
             name = "validation"
 
@@ -138,7 +144,9 @@ class SplitCheck:
         why_not = ""
         digest = -1
         try:
-            with undoing_side_effects(ctx.task, model, dataset):
+            sources = {"train" if name == "training" else name: dataset, "collate": ctx.task.collate}
+            remember_unread(ctx.unread, **sources)
+            with DatasetState(**sources).preserved(ctx.facts.loading.counters):
                 seed_everything(self.seed)
                 self._batch = copy.deepcopy(make_batch_loader(dataset, ctx, name)(np.arange(size) % len(dataset)))
             digest = zlib.crc32(fingerprint([list(tensors_in(self._batch)), initialization], default=repr).encode())
@@ -157,12 +165,14 @@ class SplitCheck:
             dtypes.names.add("float16")  # TF32 has the same precision
         place_modules(ctx.task, model, ctx.device)
         generators = own_generators(ctx.task, model) if ctx.facts.pipeline is not None else []
+        running_slots = buffer_slots(model, {buffer.name for buffer in ctx.facts.running})
         try:
             batch = copy.deepcopy(self._batch)
             with (
                 undoing_side_effects(ctx.task, model),
-                without_compiling(),
+                without_compilation(),
                 running(partial(self._share, 0, 0, 0)),
+                discard_writes([slot for slots in running_slots.values() for slot in slots]),
                 discarding_activations(),
                 self.precision(),
                 dtypes,
@@ -184,14 +194,20 @@ class SplitCheck:
             return
         loss = self._loss(passes, self.seed)
         difference = abs(loss - self._expected)
-        if difference <= base_tolerance("split", self._dtype) * max(1.0, abs(self._expected)):
+        scale = max(1.0, abs(self._expected))
+        tolerance = base_tolerance("split", self._dtype) * scale
+        # The loss of an untrained model hardly depends on its function, so half precision would excuse almost anything.
+        expected_error = min(tolerance, base_tolerance("split", "float32") * scale) if self.keeps_kernels else tolerance
+        if difference <= expected_error:
             self.ctx.verifier.passed(Check.SPLIT_LOSS)
         elif why_unfair := self._why_unfair(passes, loss, difference):
             self.ctx.verifier.skipped(
                 Check.SPLIT_LOSS, f"The loss is {loss:.6g} instead of {self._expected:.6g}, but {why_unfair}."
             )
         else:
-            self.ctx.verifier.mismatch(Check.SPLIT_LOSS, self._describe_mismatch(loss))
+            self.ctx.verifier.mismatch(
+                Check.SPLIT_LOSS, self._describe_mismatch(loss), is_certain=difference > tolerance
+            )
         self._batch = None
         if "compile" in self.options:  # or torch would compile for any shape, if the first real batch has another one
             torch._dynamo.pgo.reset_code_state()

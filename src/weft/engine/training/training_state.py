@@ -119,8 +119,8 @@ class TrainingState:
         """Drop the datasets' state that only the user has changed, and warn if training has changed it too."""
         changed = [path for path, digest in initial.items() if self._initial_datasets.get(path, digest) != digest]
         overridden = [path for path in changed if path in saved and short_digest(saved[path]) != initial[path]]
-        if overridden:
-            self.worker.ctx.emit("warning", text=overridden_state_warning(overridden), once=True)
+        if overridden and self.worker.ctx.rank == 0:  # the others have loaded examples to compare their data
+            self.worker.ctx.emit("warning", text=overridden_state_warning(overridden))
         return {path: value for path, value in saved.items() if path in overridden or path not in changed}
 
     def _load_schedule(self, state: Any) -> None:

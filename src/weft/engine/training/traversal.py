@@ -57,6 +57,10 @@ class Node(NamedTuple):
     def path(self) -> str:
         return path_of(self.keys)
 
+    @property
+    def is_global(self) -> bool:
+        return isinstance(self.holder, dict) and "__builtins__" in self.holder
+
 
 class Traversal:
     """An iterator over ``roots``, and over the children of each node that the caller enters during the iteration.

@@ -14,6 +14,7 @@ from typing import Any
 
 import msgspec
 import numpy as np
+import torch
 
 from weft.data.partition import Indices
 from weft.data.seeding import key_int
@@ -22,10 +23,8 @@ from weft.engine.tolerances import base_tolerance
 from weft.engine.training.batches import SPARE_BATCH_SIZE, BatchLoader
 from weft.engine.training.data_feed import Feed, IndexedFeed
 from weft.engine.training.fingerprints import fingerprint, sample_of
-from weft.engine.training.forward_backward import Trial
 from weft.engine.training.replica import Replica
-from weft.engine.training.rng_state import preserve_cpu_rng, seed_cpu
-from weft.errors import CommError
+from weft.engine.training.rng_state import seed_cpu
 from weft.task import Task
 from weft.utils.run_origin import Sample
 from weft.utils.tracebacks import one_line
@@ -58,13 +57,26 @@ class Witness(msgspec.Struct, kw_only=True):
     why_no_loss: str = ""
 
 
-def record_witness(replica: Replica, feed: Feed) -> None:
-    """Emit the witness of the state that was just saved."""
+@contextlib.contextmanager
+def recording_witness(replica: Replica, feed: Feed) -> Iterator[None]:
+    """Emit the witness of the state that was just saved.
+
+    The examples are loaded first, because an evaluation may advance the datasets' generators. The loss comes last, so
+    that neither its side effects nor its failure can affect the result.
+    """
     ctx = replica.ctx
     if ctx.pattern.workload.has_private_data:
+        yield
         return
-    witness = take_witness(replica, feed)
-    if witness is not None:
+    witness, batch = load_examples(replica, feed)
+    yield
+    is_reporter = not replica.computes_jointly or ctx.rank == 0
+    try:
+        if all_agree(replica, batch is not None):
+            is_reporter = add_loss(replica, witness, batch)
+    except Exception as error:  # the other workers of a split model notice that this one exits
+        witness.why_no_loss = describe_failure(error)
+    if is_reporter:
         ctx.emit("witness", **msgspec.to_builtins(witness))
 
 
@@ -79,23 +91,54 @@ def verify_witness(replica: Replica, feed: Feed, resume: Resume) -> bool:
     elif resume.is_task_changed:
         why = "The task's code or options have changed."
     else:
-        now = take_witness(replica, feed)
-        if now is not None:
-            compare_examples(ctx.verifier, before, now)
-            compare_losses(ctx.verifier, before, now)
-        return True
+        return compare(replica, feed, before)
     ctx.verifier.skipped(Check.WITNESS_LOSS, why)
     if isinstance(feed, IndexedFeed):
         ctx.verifier.skipped(Check.NEXT_EXAMPLES, why)
     return False
 
 
+def compare(replica: Replica, feed: Feed, before: Witness) -> bool:
+    verifier = replica.ctx.verifier
+    now, batch = load_examples(replica, feed)
+
+    # A split model cannot recover from an error, so it runs only batches on which the loss has worked.
+    if replica.computes_jointly and replica.data.local_batch:
+        is_same_batch = before.sampling == now.sampling
+    else:
+        compare_examples(verifier, before, now)
+        is_same_batch = before.batch.equals(now.batch)
+    if before.loss is None or not all_agree(replica, batch is not None and is_same_batch):
+        why = before.why_no_loss or now.why_no_loss or "Its batch has other examples than at the save."
+        verifier.skipped(Check.WITNESS_LOSS, why)
+        return False
+
+    try:
+        if add_loss(replica, now, batch):
+            compare_losses(verifier, before, now)
+    except Exception as error:
+        if replica.computes_jointly:
+            raise
+        verifier.skipped(Check.WITNESS_LOSS, describe_failure(error))
+    return True
+
+
+def all_agree(replica: Replica, is_ready: bool) -> bool:
+    """Return True if all workers that compute the loss together are ready."""
+    if not replica.computes_jointly:
+        return is_ready
+    unready = torch.tensor([float(not is_ready)], device=replica.ctx.device)
+    replica.link.all_reduce([unready])
+    return not unready.item()
+
+
+def describe_failure(error: Exception) -> str:
+    return f"The task fails on its batch ({type(error).__name__}: {one_line(error)})."
+
+
 def compare_losses(verifier: Verifier, before: Witness, now: Witness) -> None:
     if before.loss is None or now.loss is None:
-        verifier.skipped(Check.WITNESS_LOSS, before.why_no_loss or now.why_no_loss)
-        return
-    if not before.batch.equals(now.batch):
-        verifier.skipped(Check.WITNESS_LOSS, "Its batch has other examples than when the checkpoint was saved.")
+        verifier.skipped(Check.WITNESS_LOSS, now.why_no_loss)
         return
     if before.draws and now.draws and before.draws != now.draws:
         verifier.skipped(Check.WITNESS_LOSS, "The loss gets other random numbers under this layout.")
@@ -135,8 +178,8 @@ def compare_examples(verifier: Verifier, before: Witness, now: Witness) -> None:
         )
 
 
-def take_witness(replica: Replica, feed: Feed) -> Witness | None:
-    """Compute the witness without a trace. Of the workers of a split model, only one returns it."""
+def load_examples(replica: Replica, feed: Feed) -> tuple[Witness, Any]:
+    """Return a witness without its loss, and the batch for that loss, which is None if there is none."""
     ctx = replica.ctx
     config = ctx.config
     numerics = [config.pattern, config.pattern_options, config.workers, config.threads, ctx.facts.processor]
@@ -147,29 +190,20 @@ def take_witness(replica: Replica, feed: Feed) -> Witness | None:
         numerics=fingerprint(numerics, default=repr),
         dtype=least_precise_dtype(replica),
     )
+    validation = replica.validation.batches
     try:
         if isinstance(feed, IndexedFeed):
             witness.examples, batch = peek(replica, feed)
-        elif len(replica.validation.dataset) and type(ctx.task).evaluate is Task.evaluate:  # so the loss accepts them
-            batch = load(
-                replica, replica.validation.batches, np.arange(batch_size(replica)) % len(replica.validation.dataset)
-            )
+        elif len(validation.dataset) and type(ctx.task).evaluate is Task.evaluate:  # so the loss accepts them
+            batch = load(replica, validation, np.arange(batch_size(replica)) % len(validation.dataset))
         else:
             witness.why_no_loss = "A check cannot take examples from a stream."
-            return None if replica.computes_jointly and ctx.rank else witness
+            return witness, None
         witness.batch = sample_of(batch)
-        seed = key_int(config.seed, "witness") >> 1
-        trials = [replica.passes.trial_loss(copy.deepcopy(batch), seed) for _ in range(2)]
     except Exception as error:
-        if replica.computes_jointly or isinstance(error, CommError):
-            raise
-        witness.why_no_loss = f"The task fails on its batch ({type(error).__name__}: {one_line(error)})."
-        return witness
-
-    if trials[0] is None or trials[1] is None or (replica.computes_jointly and replica.data.local_batch):
-        return None
-    add_loss(replica, witness, trials[0], trials[1])
-    return witness
+        witness.why_no_loss = describe_failure(error)
+        return witness, None
+    return witness, batch
 
 
 def peek(replica: Replica, feed: IndexedFeed) -> tuple[Sample, Any]:
@@ -202,21 +236,19 @@ def in_epoch(batches: BatchLoader, epoch: int) -> Iterator[None]:
 
 
 def load(replica: Replica, batches: BatchLoader, indices: Indices) -> Any:
-    """Load a batch, and restore the generators and counters of the datasets."""
-    loading = replica.ctx.facts.loading
-    datasets = replica.training_state.datasets
-    state = copy.deepcopy(datasets.state_dict(loading.counters)) if loading.saves_state else {}
-    try:
-        with preserve_cpu_rng():
-            seed_cpu(key_int(replica.seed, "witness"))
-            return batches(indices)
-    finally:
-        if state:
-            datasets.load_state_dict(state)
+    with replica.training_state.datasets.preserved(replica.ctx.facts.loading.counters):
+        seed_cpu(key_int(replica.seed, "witness"))
+        return batches(indices)
 
 
-def add_loss(replica: Replica, witness: Witness, first: Trial, second: Trial) -> None:
-    ctx = replica.ctx
+def add_loss(replica: Replica, witness: Witness, batch: Any) -> bool:
+    """Complete ``witness``. Return False on the workers of a split model that do not have the first batch's loss."""
+    seed = key_int(replica.seed, "witness") >> 1
+    first = replica.passes.trial_loss(copy.deepcopy(batch), seed)
+    second = replica.passes.trial_loss(copy.deepcopy(batch), seed)
+    if first is None or second is None or (replica.computes_jointly and replica.data.local_batch):
+        return False
+
     tolerance = base_tolerance("same layout", witness.dtype) * max(1.0, abs(first.loss))
     if not math.isfinite(first.loss):
         witness.why_no_loss = "The loss of its batch is not finite."
@@ -225,7 +257,8 @@ def add_loss(replica: Replica, witness: Witness, first: Trial, second: Trial) ->
     else:
         witness.loss = first.loss
     if first.may_be_random:
-        witness.draws = witness.numerics if replica.computes_jointly else ctx.device.type
+        witness.draws = witness.numerics if replica.computes_jointly else replica.ctx.device.type
+    return True
 
 
 def least_precise_dtype(replica: Replica) -> str:

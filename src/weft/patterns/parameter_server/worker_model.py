@@ -19,7 +19,7 @@ from weft.engine.training.forward_backward import ForwardBackward, Precision
 from weft.engine.training.loading.epochs import Epochs
 from weft.engine.training.replica import Replica
 from weft.engine.training.rng_state import seed_everything
-from weft.engine.training.witness import record_witness, verify_witness
+from weft.engine.training.witness import recording_witness, verify_witness
 from weft.engine.update import Update
 from weft.errors import Incompatible, TaskError
 from weft.patterns.parameter_server.pattern import ParameterServer
@@ -122,7 +122,8 @@ class WorkerReplica(Replica):
         if resume is not None and resume.is_stored and version == resume.step:
             verify_witness(self, self._first_feed, resume if is_exact else dataclasses.replace(resume, witness=None))
         elif version == self.ctx.total_steps and is_exact:
-            record_witness(self, self._first_feed)
+            with recording_witness(self, self._first_feed):
+                pass
 
     def _make_optimizer(self) -> torch.optim.Optimizer:
         # This optimizer never steps. The task's own could allocate state as large as an embedding table.

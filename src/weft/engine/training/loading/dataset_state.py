@@ -6,11 +6,12 @@ every step, because it only samples large containers.
 
 from __future__ import annotations
 
+import copy
 import inspect
 import random
 import threading
 from collections.abc import Container, Hashable, Iterable, Iterator, Mapping
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import cache
 from types import BuiltinMethodType, FunctionType, MethodType, NoneType
 from typing import Any, cast
@@ -138,6 +139,19 @@ class DatasetState:
             elif isinstance(saved, int | float) and isinstance(value, int | float | NoneType):
                 if path in existing or not _is_from_library(holder):  # a new connection keeps its own counters
                     assign(holder, keys[-1], saved)
+
+    @contextmanager
+    def preserved(self, counters: Container[str]) -> Iterator[None]:
+        """Restore the global generators and ``state_dict`` on exit.
+
+        Anything else that loading changes stays, because it may have to agree with an open file.
+        """
+        saved = copy.deepcopy(self.state_dict(counters))
+        try:
+            with preserve_cpu_rng():
+                yield
+        finally:
+            self.load_state_dict(saved)
 
     def _create(self, paths: Iterable[str]) -> dict[str, Node]:
         """Load a few examples until ``paths`` exist, since a generator may be created on first use. Return all."""

@@ -29,7 +29,7 @@ class Epochs:
         self.current = -1
         self._parts = parts_of(dataset, set())
         self.targets = [part for part in self._parts if has_set_epoch(part)]
-        if self.targets and "set_epoch" in Reach.of_training(task).names:  # the task calls it itself
+        if self.targets and calls_set_epoch(task, self._parts):
             self.targets = []
         for target in self.targets:
             why = "the run has differential privacy" if is_private else why_not_callable(target.set_epoch)
@@ -50,6 +50,12 @@ class Epochs:
         for part in self._parts:
             if isinstance(part, ConcatDataset) and not has_set_epoch(part):  # it remembers the lengths
                 part.cumulative_sizes = part.cumsum(part.datasets)
+
+
+def calls_set_epoch(task: Task, datasets: Iterable[Any]) -> bool:
+    """Return True if the task's own code names ``set_epoch``, and can reach one of ``datasets``."""
+    training = Reach.of_training(task)
+    return "set_epoch" in training.names and any(id(dataset) in training.objects for dataset in datasets)
 
 
 def parts_of(dataset: Any, seen: set[int]) -> list[Any]:

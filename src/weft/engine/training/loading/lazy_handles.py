@@ -15,21 +15,33 @@ from typing import Any
 from weft.engine.training.loading.dataset_state import DatasetState
 from weft.engine.training.loading.reach import LOADING, Reach
 from weft.engine.training.object_parts import COLLECTIONS, assign, remove_child
+from weft.engine.training.traversal import Node
 
 MAX_OBJECTS = 1000  # that are searched for a handle
+
+
+def remember_unread(unread: dict[int, Any], **sources: Any) -> list[Node]:
+    """Return what ``sources`` referred to at the first call for each. Call this before loading from a dataset.
+
+    ``unread`` is ``Context.unread``. It keeps the objects alive, so that their IDs are not reused.
+    """
+    for name, source in sources.items():
+        if id(source) not in unread:
+            unread[id(source)] = list(DatasetState(**{name: source}).references().values())
+    return [node for source in sources.values() for node in unread[id(source)]]
 
 
 class LazyHandles:
     """Remembers the values of ``state`` before anything is loaded."""
 
-    def __init__(self, state: DatasetState) -> None:
+    def __init__(self, state: DatasetState, unread: dict[int, Any]) -> None:
         self.state = state
-        self._nodes = list(state.references().values())  # keeps the objects alive, so that their IDs are not reused
+        self._nodes = remember_unread(unread, **state.sources)
         self._initial = {(id(holder), keys[-1]): value for holder, keys, value in self._nodes}
         self._known = {id(each) for holder, _, value in self._nodes for each in (holder, value)} - {id(None)}
 
     def reset(self) -> None:
-        """Forget the handles that loading has opened since, and the flags next to them."""
+        """Forget the handles that loading has opened since, and the flags next to them. This runs in a loader."""
         self._inherited = self.state.references()  # finalizing a handle here could disturb the worker
         places = [(holder, keys[-1], value) for holder, keys, value in self._inherited.values()]
         places = [place for place in places if id(place[0]) in self._known]

@@ -83,7 +83,7 @@ class Loaders:
         self._contents: dict[str, Contents] = {}
         if ctx is not None and self.is_possible and not isinstance(sources.get("train"), IterableDataset):
             self._comparison = BatchComparison(ctx.verifier, name, self.state)
-            self._handles = LazyHandles(self.state)
+            self._handles = LazyHandles(self.state, ctx.unread)
         self._starts = 0  # with the current count
         self._is_new_step = False
         self._has_warned = False

@@ -68,8 +68,7 @@ class Rewrites:
         found = {}
         for path, node in nodes.items():
             size = size_of(node.value)
-            is_global = isinstance(node.holder, dict) and "__builtins__" in node.holder
-            is_assigned = (is_global or id(node.holder) in training.objects) and node.keys[-1] in training.assigned
+            is_assigned = (node.is_global or id(node.holder) in training.objects) and node.keys[-1] in training.assigned
             if size <= LARGE and (is_assigned or (size and id(node.value) in training.objects)):
                 found[path] = node
 
