@@ -163,7 +163,8 @@ def test_a_step_synchronizes_once(tmp_path, task, pattern):
         pytest.skip("Only the simulated device counts synchronizations.")
     counts = [int(line) for line in log.read_text().split()][:: pattern.accumulate]
     # Steps 2, 3 and 5 also read a checksum of the parameters, which happens after 1, 2, 4, 8, ... updates.
-    assert [after - before for before, after in pairwise(counts[-8:])] == [1, 2, 2, 1, 2, 1, 1]
+    # Steps 2, 4 and 8 read the two tensors of a batch before their forward pass, to compare it with the other workers'.
+    assert [after - before for before, after in pairwise(counts[-8:])] == [3, 2, 4, 1, 2, 1, 3]
     ticks = [e.values for e in read_events(tmp_path / "run" / "events.jsonl") if e.kind == "ticks"]
     assert sum(tick["compute_s"] for tick in ticks) > 0
 

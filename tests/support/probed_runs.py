@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import inspect
 import json
 import os
-import traceback
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -13,6 +11,7 @@ from typing import Any
 
 import psutil
 import torch
+from tests.support.checks import is_in_check
 from tests.support.reference import Regression
 from torch import Tensor, nn
 
@@ -23,14 +22,12 @@ from weft.finished_run.difference import final_parameters
 from weft.report.exporters import SilentObserver
 
 BLOCKS = 4
-CHECKS = {"trial_loss", "measure_reference"}  # the functions whose passes are not part of training
 
 
 def record(log: str, **values: Any) -> None:
-    if log:
+    if log and not is_in_check():
         with open(log, "a") as file:
-            if CHECKS.isdisjoint(frame.f_code.co_name for frame, _ in traceback.walk_stack(inspect.currentframe())):
-                file.write(json.dumps(values | {"pid": os.getpid()}) + "\n")
+            file.write(json.dumps(values | {"pid": os.getpid()}) + "\n")
 
 
 class Block(nn.Module):

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from tests.support.checks import is_in_check
 from tests.support.streaming import ids_of
 from torch import Tensor, nn
 from torch.utils.data import IterableDataset, TensorDataset
@@ -101,7 +102,7 @@ class Watched(weft.Task):
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
         ids = batch[0] if isinstance(batch, list) else batch
-        if model.training and self.clock is not None:
+        if model.training and self.clock is not None and not is_in_check():
             self.note("step", self.clock.last_epoch, ids.tolist())
         x = ids[:, None].to(model.weight.dtype) / self.n
         return (model(x) - x.sin()).pow(2).mean()

@@ -31,9 +31,8 @@ class ConfigChanges:
         self.model = model
         self.earlier = earlier or {}
         self.configs = find_configs(model)
-        self.elsewhere: list[
-            Settings
-        ] = []  # the ``changes`` of all pipeline stages, of which later ones take precedence
+        #: The ``changes`` of all pipeline stages, of which later ones take precedence.
+        self.elsewhere: list[Settings] = []
         for path, missing in self._missing(self.earlier).items():
             vars(self.configs[path]).update(missing)
         self._baseline = self._settings()
@@ -73,8 +72,11 @@ def saved_changes(meta: Mapping[str, Any]) -> Settings:
 
 def outside_configs(places: Iterable[Any]) -> list[str]:
     """Return the paths of those ``AttributeState.places`` that are not settings, which all checkpoints hold."""
-    config_class = getattr(sys.modules.get("transformers.configuration_utils"), "PretrainedConfig", ())
-    return [each.path for each in places if not isinstance(each.holder, config_class)]
+    return [each.path for each in places if not is_config(each.holder)]
+
+
+def is_config(value: Any) -> bool:
+    return isinstance(value, getattr(sys.modules.get("transformers.configuration_utils"), "PretrainedConfig", ()))
 
 
 def not_in(known: Mapping[str, Any], settings: Mapping[str, Any]) -> dict[str, Any]:

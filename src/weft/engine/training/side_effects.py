@@ -15,6 +15,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import Dataset
 
+from weft.engine.training.config_changes import is_config
 from weft.engine.training.fingerprints import LARGE, fingerprint
 from weft.engine.training.loading.dataset_state import references_of
 from weft.engine.training.object_parts import children_of, hooks_of, refill, remove_child, set_child
@@ -95,6 +96,8 @@ def is_users(value: Any) -> bool:
     if isinstance(value, nn.Module | Dataset | Task | type | FunctionType | MethodType | partial):
         return True
     if isinstance(value, dict | list | tuple | set | deque | SimpleNamespace):
+        return True
+    if is_config(value):  # a forward pass may write to it
         return True
     module = inspect.getmodule(type(value))
     return not is_opaque(value) and not is_library(getattr(module, "__file__", None) or "")
