@@ -279,6 +279,7 @@ def test_the_worker_loads_few_batches_and_a_live_source_keeps_its_loaders(monkey
         task=Tally(Numbers),
         pattern=None,
         resume=None,
+        unread={},
         total_steps=10_000,
     )
     own = []
@@ -463,7 +464,7 @@ def test_loaders_see_a_rewritten_label(tmp_path, kinds):
 def test_a_resume_keeps_rewritten_labels(tmp_path, workers):
     result, texts = train(tmp_path, lambda: Relabels(dict(enumerate(range(6), 1))), stop=8, workers=workers)
     assert tally(result) == counts([0, 1, 3, 7, 15, 31, *[63] * 12] * BATCH)
-    assert not texts
+    assert not [text for text in texts if "identical batches" not in text]  # all examples of a step are equal
 
 
 class SharesArray(Tally):

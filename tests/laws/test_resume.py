@@ -329,6 +329,7 @@ def reference_for(optimizer: str, taken: Collection[int]) -> dict[str, Tensor]:
         keep=2,
     ),
 )
+@pytest.mark.filterwarnings("error:After loading the checkpoint")
 def test_resume_moves_momentum_between_codec_and_optimizer(
     tmp_path: Path, optimizer: str, before: tuple[Pattern, int], after: tuple[Pattern, int]
 ) -> None:

@@ -196,7 +196,7 @@ def test_a_resized_run_stays_within_rounding(tmp_path, monkeypatch):
 )
 def test_digits_keeps_its_guarantee(pattern, tmp_path):
     """``test_a_fault_inside_a_worker_leaves_no_trace`` covers the others, except tensor, which recovers like mesh."""
-    length = {} if pattern == "gossip" else {"epochs": 4}  # its accuracy has to converge
+    length = {} if pattern == "gossip" else {"epochs": 10}  # its accuracy has to converge
     result = weft.chaos("digits", pattern, pattern_options=OPTIONS.get(pattern), count=2, run_dir=tmp_path, **length)
     assert result.passed, result
     assert result.landed == 2, result

@@ -39,10 +39,14 @@ def set_up(ctx: Context) -> tuple[Replica, Exchange]:
         if verify_witness(replica, replica.data.feed, resume):
             replica.training_state.reload(resume)
 
+    # Most exchanges load state of their own into the replica, but some take the momentum out of its optimizer.
+    takes_momentum = ctx.pattern.resolver.needs_momentum
+    if resume is not None and is_restored and takes_momentum:
+        replica.training_state.verify(resume)
     exchange: Exchange = worker.make_exchange(replica, ctx.pattern)
     if resume is not None:
         exchange.load(resume)
-        if is_restored:
+        if is_restored and not takes_momentum:
             replica.training_state.verify(resume)
         resume.parts = {}  # free the checkpoint
     return replica, exchange
