@@ -34,20 +34,20 @@ def set_up(ctx: Context) -> tuple[Replica, Exchange]:
     worker = importlib.import_module(ctx.pattern.worker)
     replica: Replica = worker.make_replica(ctx, ctx.pattern)
     resume = ctx.resume
-    is_restored = resume is not None and resume.is_stored
-    if resume is not None and is_restored and computes_witness(replica):
-        if verify_witness(replica, replica.data.feed, resume):
-            replica.training_state.reload(resume)
+    stored = resume if resume is not None and resume.is_stored else None  # a running peer's state is not verified
+    if stored is not None and computes_witness(replica):
+        if verify_witness(replica, replica.data.feed, stored):
+            replica.training_state.reload(stored)
 
     # Most exchanges load state of their own into the replica, but some take the momentum out of its optimizer.
     takes_momentum = ctx.pattern.resolver.needs_momentum
-    if resume is not None and is_restored and takes_momentum:
-        replica.training_state.verify(resume)
+    if stored is not None and takes_momentum:
+        replica.training_state.verify(stored)
     exchange: Exchange = worker.make_exchange(replica, ctx.pattern)
     if resume is not None:
         exchange.load(resume)
-        if is_restored and not takes_momentum:
-            replica.training_state.verify(resume)
+        if stored is not None and not takes_momentum:
+            replica.training_state.verify(stored)
         resume.parts = {}  # free the checkpoint
     return replica, exchange
 

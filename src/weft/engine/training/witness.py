@@ -1,4 +1,4 @@
-"""The witness: the next examples, and the loss of the first of them with fixed random numbers.
+"""The witness of a checkpoint: a fingerprint of the next examples, and the loss of a small batch with a fixed seed.
 
 A run records it after its last checkpoint, and a resume computes it again. It depends on everything that the task's
 code reads, so it shows state that no checkpoint holds. One worker computes it, or all workers of a split model.
@@ -109,7 +109,7 @@ def compare(replica: Replica, feed: Feed, before: Witness) -> bool:
         compare_examples(verifier, before, now)
         is_same_batch = before.batch.equals(now.batch)
     if before.loss is None or not all_agree(replica, batch is not None and is_same_batch):
-        why = before.why_no_loss or now.why_no_loss or "Its batch has other examples than at the save."
+        why = before.why_no_loss or now.why_no_loss or "The witness batch differs from the recorded one."
         verifier.skipped(Check.WITNESS_LOSS, why)
         return False
 
@@ -133,7 +133,7 @@ def all_agree(replica: Replica, is_ready: bool) -> bool:
 
 
 def describe_failure(error: Exception) -> str:
-    return f"The task fails on its batch ({type(error).__name__}: {one_line(error)})."
+    return f"The task raises an error on the witness batch ({type(error).__name__}: {one_line(error)})."
 
 
 def compare_losses(verifier: Verifier, before: Witness, now: Witness) -> None:
@@ -141,7 +141,7 @@ def compare_losses(verifier: Verifier, before: Witness, now: Witness) -> None:
         verifier.skipped(Check.WITNESS_LOSS, now.why_no_loss)
         return
     if before.draws and now.draws and before.draws != now.draws:
-        verifier.skipped(Check.WITNESS_LOSS, "The loss gets other random numbers under this layout.")
+        verifier.skipped(Check.WITNESS_LOSS, "The loss samples different random numbers under this layout.")
         return
 
     kind = "same layout" if before.numerics == now.numerics else "other layout"
@@ -163,11 +163,11 @@ def compare_examples(verifier: Verifier, before: Witness, now: Witness) -> None:
         return
     is_sampled_alike = before.sampling == now.sampling
     if not before.examples.exact or not now.examples.exact:
-        verifier.skipped(Check.NEXT_EXAMPLES, "They cannot be loaded twice with the same result.")
+        verifier.skipped(Check.NEXT_EXAMPLES, "Loading the same examples twice gives different values.")
     elif before.examples.equals(now.examples) or (before.batch.equals(now.batch) and not is_sampled_alike):
         verifier.passed(Check.NEXT_EXAMPLES)
     elif not is_sampled_alike:
-        verifier.skipped(Check.NEXT_EXAMPLES, "The batches are divided in another way now.")
+        verifier.skipped(Check.NEXT_EXAMPLES, "The batches are split differently among the workers.")
     else:
         verifier.mismatch(
             Check.NEXT_EXAMPLES,
@@ -251,7 +251,7 @@ def add_loss(replica: Replica, witness: Witness, batch: Any) -> bool:
 
     tolerance = base_tolerance("same layout", witness.dtype) * max(1.0, abs(first.loss))
     if not math.isfinite(first.loss):
-        witness.why_no_loss = "The loss of its batch is not finite."
+        witness.why_no_loss = "The loss of the witness batch is not finite."
     elif not abs(first.loss - second.loss) <= tolerance / 10:
         witness.why_no_loss = "The loss differs between two calls with the same random numbers."
     else:
