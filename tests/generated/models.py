@@ -137,14 +137,14 @@ class WithReference(Plain):
         return self.net
 
     def optimizer(self, params):
-        self.reference = copy.deepcopy(self.net).requires_grad_(False)
+        self.copies = {"reference": copy.deepcopy(self.net).requires_grad_(False)}
         return super().optimizer(params)
 
     def loss(self, model, batch):
         tokens = tokens_of(batch["id"])
         logits = model(tokens)
         fit = F.cross_entropy(logits.flatten(0, 1), tokens.roll(1, dims=1).flatten())
-        return fit + F.mse_loss(logits, self.reference(tokens))
+        return fit + F.mse_loss(logits, self.copies["reference"](tokens))
 
 
 class Derived(Plain):

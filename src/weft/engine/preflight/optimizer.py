@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from copy import copy
 from itertools import islice
 from typing import Any
@@ -24,6 +24,7 @@ from weft.engine.training.optimizers.elementwise_optimizers import has_hooks
 from weft.engine.training.optimizers.optimizer_state import custom_entries, inner_optimizers
 from weft.engine.training.parameter_replacement import foreign_parameters_message
 from weft.engine.training.parameters import describe_foreign_parameter
+from weft.engine.training.traversal import ATOMS, ATTRIBUTE_LIMITS, Traversal, children, is_opaque
 from weft.errors import Incompatible, TaskError
 from weft.task import Parameters, Task
 
@@ -135,26 +136,36 @@ def check_without_optimizer(task: Task, model: nn.Module, batch: Any, before: Ma
         own |= made
 
 
-def find_copied_model(task: Task, model: nn.Module, before: Mapping[str, Any]) -> str:
-    """Return the name of an attribute that ``Task.optimizer`` has set to a copy of some of the model, or "".
+def held_parameters(task: Task) -> dict[nn.Parameter, str]:
+    """Return the parameters of all modules in the task's attributes, each with the path of its module."""
+    paths: dict[nn.Parameter, str] = {}
+    traversal = Traversal(vars(task), ATTRIBUTE_LIMITS)
+    for node in traversal:
+        if isinstance(node.value, nn.Module):
+            paths = dict.fromkeys(node.value.parameters(), node.path) | paths
+        elif not isinstance(node.value, ATOMS) and not is_opaque(node.value):
+            traversal.enter(node, children(node.value))
+    return paths
 
-    ``before`` holds the task's attributes from before that call.
+
+def find_copied_model(task: Task, model: nn.Module, before: Mapping[nn.Parameter, str]) -> str:
+    """Return the path of a copy of some of the model that ``Task.optimizer`` has stored in the task, or "".
+
+    ``before`` is the result of ``held_parameters`` before that call.
     """
-    made = {name: value for name, value in vars(task).items() if isinstance(value, nn.Module)}
-    made = {name: module for name, module in made.items() if before.get(name) is not module}
+    own = set(model.parameters())
+    made = {p: path for p, path in held_parameters(task).items() if p not in before and p not in own}
     if not made:
         return ""
 
-    def weights_of(params: Iterable[nn.Parameter]) -> set[str]:
-        samples = [sampled(p.detach()) for p in params if not p.is_meta and p.numel()]
-        return {fingerprint(each) for each in samples if each.min() != each.max()}  # constants are equal by chance
+    def digest(p: nn.Parameter) -> str | None:
+        if p.is_meta or not p.numel():
+            return None
+        sample = sampled(p.detach())
+        return None if sample.min() == sample.max() else fingerprint(sample)  # constants are equal by chance
 
-    own = set(model.parameters())
-    weights = weights_of(own)
-    for name, module in made.items():
-        if weights & weights_of(set(module.parameters()) - own):
-            return name
-    return ""
+    digests = set(map(digest, own)) - {None}
+    return next((path for p, path in made.items() if digest(p) in digests), "")
 
 
 def has_momentum(optimizer: torch.optim.Optimizer) -> bool:

@@ -48,6 +48,7 @@ from weft.engine.preflight.optimizer import (
     find_copied_model,
     find_lr_drop,
     has_momentum,
+    held_parameters,
     lr_at,
     momentum_before,
     monitored_metric,
@@ -159,10 +160,7 @@ def collect_facts(
     configs = ConfigChanges(model)
     initial_values = {} if pattern.workload.has_private_data else initial_fingerprints(model)
     about_norm = sync_batch_norm_warning(model, name, config.workers, pattern.capabilities.splits_model)
-    before_step: dict[str, Any] = {"sharding": builder.sharding_facts(task, model, casting)}
-    learn_before_step = pattern_hook(pattern, "learn_before_step")
-    if learn_before_step:
-        before_step |= learn_before_step(pattern, task, model, casting, config)
+    sharding = builder.sharding_facts(task, model, casting)
     block_options = pattern.workload.block_options
     if block_options:
         check_not_compiled(model, name, in_place=True)
@@ -175,10 +173,11 @@ def collect_facts(
     trainable_ratio = abridgement.trainable_ratio
     pointers = {n: p.data_ptr() for n, p in params.items()}
     before_optimizer = dict(vars(task))
+    held = held_parameters(task)
     optimizer = build_optimizer(task, Parameters(params))
     moves = describe_moved_parameter(f"{name}.optimizer", params, pointers)
     check_optimizer(optimizer, params, name)
-    copied_model = find_copied_model(task, model, before_optimizer)
+    copied_model = find_copied_model(task, model, held)
     total_steps = config.total_steps(data.num_train)
     schedule = task.schedule(optimizer, max(total_steps, 100))  # a federated run may have more rounds than that total
     check_schedule(schedule, name)
@@ -354,7 +353,7 @@ def collect_facts(
         side_effects=msgspec.structs.replace(
             step.side_effects, writes_parameter=writes, moves_parameter=moves, carries_data=carries
         ),
-        **before_step,
+        sharding=sharding,
     )
     if microbatch < local_batch and is_light(facts, workers) and not pattern.workload.accumulates:
         # A pipeline is compared with unsplit batches, and a small model's time does not scale with its examples.
