@@ -22,6 +22,7 @@ from torch import Tensor
 from torch._C._distributed_c10d import HashStore, _create_work_from_future  # type: ignore[attr-defined]
 from torch.futures import Future
 
+from weft.comm.float16 import widened
 from weft.comm.link import Link, SoloLink
 from weft.errors import CommError, Incompatible
 
@@ -73,12 +74,12 @@ class LinkGroup(dist.ProcessGroup):
             self.link.all_reduce(negative, "max")
             for tensor, n in zip(tensors, negative, strict=True):
                 torch.neg(n, out=tensor)
-        elif (
-            op == dist.ReduceOp.SUM or op == dist.ReduceOp.AVG
-        ):  # `in` fails, because ReduceOp equality is not symmetric
+        elif op == dist.ReduceOp.SUM:
             self.link.all_reduce(tensors)
-            if op == dist.ReduceOp.AVG:
-                torch._foreach_div_(list(tensors), self.link.world)
+        elif op == dist.ReduceOp.AVG:
+            with widened(tensors) as sums:
+                self.link.all_reduce(sums)
+                torch._foreach_div_(sums, self.link.world)
         else:
             raise Incompatible(
                 f"Weft's torch.distributed backend does not support the reduction {op}. Use sum, avg, max or min."
@@ -104,10 +105,12 @@ class LinkGroup(dist.ProcessGroup):
 
     def reduce_scatter_single(self, output: Tensor, given: Tensor, opts: Any = None) -> Any:
         op, rows = opts.reduceOp if opts is not None else dist.ReduceOp.SUM, given.reshape(self.link.world, -1)
-        if op == dist.ReduceOp.SUM or op == dist.ReduceOp.AVG:
+        if op == dist.ReduceOp.SUM:
             self.link.reduce_scatter(output.view(-1), rows)
-            if op == dist.ReduceOp.AVG:
-                output.div_(self.link.world)
+        elif op == dist.ReduceOp.AVG:
+            with widened([output.view(-1)]) as (total,):
+                self.link.reduce_scatter(total, rows.to(total.dtype))
+                total.div_(self.link.world)
         else:  # rare, and never part of a training step
             whole = rows.clone()
             self.allreduce([whole], opts)

@@ -77,6 +77,8 @@ class ScriptModel(PeerModel):
     parameters and buffers named in ``ignored`` are not exchanged.
     """
 
+    has_local_means = True
+
     def __init__(
         self,
         model: nn.Module,
@@ -139,9 +141,13 @@ class GradientWeight:
     """Hooks that multiply the gradients of each backward pass by a factor before they are added to ``grad``.
 
     No hooks are installed while the factor is 1.
+
+    Args:
+        headroom: Returns the number by which to divide the factor for a float16 gradient.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, headroom: Callable[[], float] = lambda: 1.0) -> None:
+        self._headroom = headroom
         self.factor = 1.0
         self._hooks: list[tuple[Any, Any]] = []  # autograd nodes are kept alive only by references
 
@@ -154,8 +160,14 @@ class GradientWeight:
             self._hooks = [(node, node.register_prehook(self._weighed)) for node in nodes]
 
     def _weighed(self, gradients: tuple[Tensor | None, ...]) -> tuple[Tensor | None, ...]:
-        """Scale the gradients. A factor of 0 returns zeros, because a loss over no examples can have NaN gradients."""
-        return tuple(g if g is None else g * self.factor if self.factor else torch.zeros_like(g) for g in gradients)
+        return tuple(None if each is None else self._scaled(each) for each in gradients)
+
+    def _scaled(self, gradient: Tensor) -> Tensor:
+        if not self.factor:  # a loss over no examples can have NaN gradients
+            return torch.zeros_like(gradient)
+        if gradient.dtype == torch.float16:
+            return gradient * (self.factor / self._headroom())
+        return gradient * self.factor
 
 
 def parameters_of(optimizer: Optimizer) -> list[nn.Parameter]:

@@ -169,6 +169,8 @@ class CompressedBuffers(FlatBuffers):
         large = {n: p for n, p in params.items() if is_compressed(p.shape) and n not in whole}
         super().__init__(params, link, first=large, buckets=buckets)
         self.link, self.seed = link, seed
+        if spec.name == "fp16":
+            self.in_float16 |= self.first
         self.num_compressed = len({p.dtype for p in large.values()})
         self.parts: list[CompressedSlice] = []
         for (bucket, names), k in product(enumerate(self.buckets), range(self.num_compressed)):

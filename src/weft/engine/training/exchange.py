@@ -9,6 +9,7 @@ from typing import Any, Literal
 import torch
 from torch import Tensor, nn
 
+from weft.comm.link import Link, SoloLink
 from weft.engine.context import Context, Resume, StepReport
 from weft.engine.training.attributes.saved_attributes import ATTRIBUTES, SavedAttributes
 from weft.engine.training.collected_gradients import dense
@@ -16,6 +17,7 @@ from weft.engine.training.flat_buffers import all_finite, local_tensors
 from weft.engine.training.running_buffers import ModelBuffers
 from weft.engine.training.step_timer import StepTimer
 from weft.engine.update import Update
+from weft.task import Task
 
 STOP = 1
 SNAPSHOT = 2
@@ -31,6 +33,18 @@ def trainable(model: nn.Module) -> dict[str, nn.Parameter]:
     return {n: p for n, p in model.named_parameters() if p.requires_grad and not p.is_meta}
 
 
+def needs_exact_weights(ctx: Context) -> bool:
+    """Return True if the terms of a weighted mean must be divided by the true total weight before they are added.
+
+    Otherwise they are divided by the number of examples, and the sum is corrected afterward, which saves a collective.
+    If the task counts tokens or pixels, that sum is many times the mean, and overflows in float16.
+    """
+    if any(p.trainable and p.dtype == "float16" for p in ctx.facts.params):
+        return True
+    has_own_count = isinstance(ctx.task, Task) and type(ctx.task).num_examples is not Task.num_examples
+    return has_own_count and getattr(ctx.pattern, "compress", None) == "fp16"
+
+
 class WorkerModel:
     """A worker's model and per-step bookkeeping, which an Exchange reads and updates.
 
@@ -41,6 +55,10 @@ class WorkerModel:
     optimizer_state: Callable[[], dict[str, Any]]
     #: The groups that communicate in the background. Their time does not count toward the step's exchange time.
     background_groups: Collection[str] = ()
+    #: Whether the gradients are means over the local batch, as in a script, and not terms of the global mean.
+    has_local_means = False
+    #: The factor by which this worker's float16 gradients are too small, because the true values might overflow.
+    float16_headroom = 1.0
 
     def __init__(self, ctx: Context) -> None:
         self.ctx = ctx
@@ -51,6 +69,8 @@ class WorkerModel:
         self.averaged_over = ctx.pattern.workload.num_local_batches(ctx.world)  # the number of averaged local batches
         self.total_examples = 0.0  # the total number of examples in those batches in this step, as far as it is known
         self.local_weight = 0.0  # the weight of this worker's local batch
+        self.averaging_link: Link = SoloLink()  # connects the workers whose gradients are averaged
+        self.exact_weight = 0.0  # their total weight in this step, if they have called ``agree_on_weight``
         self.epoch_ended = False
         self.report = StepReport()
         self.timer = StepTimer(ctx.spans)
@@ -66,6 +86,17 @@ class WorkerModel:
         running = {b.name for b in self.ctx.facts.running}
         self.running = {n: b for n, b in model.named_buffers() if n in running}
         self.buffers = ModelBuffers(model, running, who)
+
+    @property
+    def divisor(self) -> float:
+        """The number by which this step's weighted gradients are divided before they are added."""
+        return self.exact_weight or self.total_examples
+
+    def agree_on_weight(self, own: float) -> None:
+        """Make ``divisor`` the sum of all workers' ``own`` weights. This is a collective on ``averaging_link``."""
+        total = torch.tensor([own], dtype=torch.float64, device="cpu")
+        self.averaging_link.all_reduce([total])
+        self.exact_weight = total.item()
 
     def begin_report(self) -> StepReport:
         """Start the measurements of a new step."""

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from weft.codecs.base import Exchanging, Sum
 from weft.comm.link import Link
 from weft.engine.context import Resume
+from weft.engine.update import multiply
 
 Buckets = Sequence[Sequence[str]]  # parameter names, in sending order
 #: Exchanges in progress, each with the result of its latest request.
@@ -34,6 +35,11 @@ class FlatBuffers:
     parameters into consecutive groups. The caller may then start the exchange of all but the last one early.
     """
 
+    #: The parameters whose values are added in float16.
+    in_float16: frozenset[str] = frozenset()
+    #: The number by which their gradients are divided before they are added.
+    float16_divisor = 1
+
     def __init__(
         self, params: Mapping[str, Tensor], link: Link, first: Collection[str] = (), buckets: Buckets = ()
     ) -> None:
@@ -54,6 +60,7 @@ class FlatBuffers:
                 offset += p.numel()
         self.views = {name: self.views[name] for name in params}  # restore the parameter order
         self.sums = self.buffers  # the tensors that hold the result of an exchange
+        self.in_float16 = frozenset(name for name, p in params.items() if p.dtype == torch.float16)
         self.buckets = buckets or [list(params)]
         self.bucket_slices = [self._slices(names) for names in self.buckets]
 
@@ -64,6 +71,21 @@ class FlatBuffers:
             if own := [name for name in names if self.places[name][0] == k]:
                 slices[k] = buffer.narrow(0, self.places[own[0]][1], sum(self.views[name].numel() for name in own))
         return slices
+
+    def scale_float16(self, name: str, headroom: float) -> None:
+        """Divide a gradient that has just been copied by ``float16_divisor``, if it is in ``in_float16``.
+
+        ``headroom`` is ``WorkerModel.float16_headroom``.
+        """
+        if self.float16_divisor != 1 and name in self.in_float16:
+            view = self.views[name]
+            view.mul_((headroom if view.dtype == torch.float16 else 1.0) / self.float16_divisor)
+
+    def scale_sums(self, factor: float) -> None:
+        """Multiply the result of an exchange by ``factor``, and undo the division of ``scale_float16``."""
+        divided = {self.places[name][0] for name in self.in_float16} if self.float16_divisor != 1 else set()
+        multiply([flat for k, flat in enumerate(self.sums) if k not in divided], factor)
+        multiply([self.sums[k] for k in divided], factor * self.float16_divisor)
 
     def copy_from(self, tensors: Mapping[str, Tensor]) -> None:
         """Fill the buffers from ``tensors``, which must be in the order of ``views``."""

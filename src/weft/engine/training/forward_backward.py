@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, NamedTuple
 
 import torch
@@ -12,7 +12,7 @@ from torch import Tensor
 
 from weft.data.partition import Indices
 from weft.engine.training.batches import check_loss
-from weft.engine.training.exchange import WorkerModel
+from weft.engine.training.exchange import WorkerModel, needs_exact_weights
 from weft.engine.training.precision import without_compilation
 from weft.engine.training.rng_state import random_state, seed_everything
 from weft.engine.training.running_buffers import discard_writes
@@ -46,23 +46,36 @@ class ForwardBackward:
 
     #: Whether a pass restores the global generators after it has used them.
     hides_draws = False
+    #: Whether gradients stay on this worker until they are accumulated, so that hooks on the parameters can scale them.
+    has_local_gradients = True
     data: TrainingData  # the replica sets it later, because it checks the model before it opens the data
 
     def __init__(self, worker: WorkerModel, precision: Precision) -> None:
         self.worker = worker
         self.task = worker.ctx.task
         self.precision = precision
+        self.needs_exact_weights = needs_exact_weights(worker.ctx)
 
     def run(self, indices: Indices) -> LocalLoss:
-        """Scale each micro-batch's gradients by its fraction of the step's ``total_examples``."""
+        """Scale each micro-batch's gradients by its fraction of the step's ``divisor``."""
         worker = self.worker
         timer = worker.timer
         microbatches = self.data.split(indices)
         last = max(0, sum(len(each) > 0 for each in microbatches) - 1)  # the empty ones come last
+        loaded = self.load_all(microbatches) if self.needs_exact_weights else []
+
+        # Small float16 values would underflow if a pass started from a fraction of the global batch. As under DDP,
+        # the passes compute the mean of the local batch, which the last one scales down.
+        fraction = 1.0
+        weights = [weight for _, weight in loaded]
+        if any(weights) and self.has_local_gradients and any(p.dtype == torch.float16 for p in worker.params.values()):
+            fraction = sum(weights) / worker.divisor
+            last = max(number for number, weight in enumerate(weights) if weight)
+
         results = []
         for number, microbatch in enumerate(microbatches):
             with timer.phase("data"):
-                batch, weight = self.data.load(microbatch)
+                batch, weight = loaded[number] if loaded else self.data.load(microbatch)
             if not weight and not self.data.needs_filler:
                 continue
 
@@ -73,7 +86,8 @@ class ForwardBackward:
             with timer.phase("backward"):
                 if number == last and worker.before_last_backward is not None:
                     worker.before_last_backward()
-                backward_scaled(loss, weight / worker.total_examples)
+                with scaling_gradients(worker.params.values(), fraction if number == last else 1.0):
+                    backward_scaled(loss, weight / (worker.divisor * fraction))
 
         # Read the losses only now, because that waits for a GPU.
         timer.wait()
@@ -91,6 +105,14 @@ class ForwardBackward:
                 reloaded, _ = self.data.load(microbatch)
                 self.check_inputs(value, reloaded)
         return LocalLoss(total, total_weight)
+
+    def load_all(self, microbatches: Sequence[Indices]) -> list[tuple[Any, float]]:
+        """Return each micro-batch with its weight, and agree on the step's total weight if that is needed."""
+        with self.worker.timer.phase("data"):
+            loaded = [self.data.load(microbatch) for microbatch in microbatches]
+        if self.needs_exact_weights:
+            self.worker.agree_on_weight(sum(weight for _, weight in loaded))
+        return loaded
 
     def trial_loss(self, batch: Any, seed: int, compiles: bool = False) -> Trial | None:
         """Run the forward pass of a training step for a check, and undo its side effects.
@@ -142,6 +164,22 @@ class ForwardBackward:
         if ctx.pattern.recovery.skips_bad_steps:
             problem += f"\nRank {ctx.rank} had the training examples {self.data.indices.tolist()}."
         raise DataError(f"The loss is {loss} at step {step}: {problem}").at_bad_step(step, ctx.rank)
+
+
+@contextmanager
+def scaling_gradients(params: Iterable[Tensor], factor: float) -> Iterator[None]:
+    """Multiply the accumulated gradients by ``factor``, and also those that are computed within this context."""
+    hooks = []
+    for p in params if factor != 1.0 else ():
+        if p.grad is not None:
+            p.grad.mul_(factor)
+        if p.requires_grad:
+            hooks.append(p.register_hook(lambda gradient: None if gradient is None else gradient * factor))
+    try:
+        yield
+    finally:
+        for hook in hooks:
+            hook.remove()
 
 
 def backward_scaled(loss: Tensor, scale: float) -> None:

@@ -16,6 +16,7 @@ import torch
 from torch import Tensor
 
 from weft.codecs.spec import NONE, parse
+from weft.comm.float16 import sum_dtype
 from weft.comm.link import Link, all_gather_object
 from weft.config import COMMON_PART
 from weft.engine.aspects import NUM_COLUMNS, tail_numel
@@ -62,7 +63,7 @@ class RunningBuffers:
         self.elsewhere = [b for n, b in synced.items() if n in elsewhere]
         self.has_examples = True
         device = replica.ctx.device
-        self.staged = [flat_buffer(link, b.numel(), b.dtype, device).view(b.shape) for b in self.floats]
+        self.staged = [flat_buffer(link, b.numel(), sum_dtype(b), device).view(b.shape) for b in self.floats]
 
     def stage(self, scale: float) -> list[Tensor]:
         """Return the floating-point buffers multiplied by ``scale``, for the caller to include in its all-reduce.
@@ -76,7 +77,7 @@ class RunningBuffers:
                 fill_lowest(buffer)
         self.has_examples = scale > 0
         for staged, buffer in zip(self.staged, self.floats, strict=True):
-            torch.mul(buffer, scale, out=staged)
+            torch.mul(buffer.to(staged.dtype), scale, out=staged)
         return self.staged
 
     def finish(self, correction: float) -> None:
@@ -148,9 +149,12 @@ class GradientAllReduce(Exchange):
         self.compress = compress
         self.took_momentum = False
         self.divergence_check: DivergenceCheck | None = None  # set if all ranks should make identical updates
+        replica.averaging_link = link
         if link.world == 1:
             return
         self.flat = self._make_buffers()
+        if replica.has_local_means:  # their sum may overflow in float16, so divide first, as DDP does
+            self.flat.float16_divisor = link.world
         if compress != NONE:
             self.writers = range(link.world)
         self.tail = link.allocate(tail_numel(link.world, len(self.position)), torch.float64)
@@ -191,7 +195,7 @@ class GradientAllReduce(Exchange):
         if not update.weight and replica.ctx.world > 1:
             return update  # workers outside this group may still have examples
         self._check(replica.report.losses, [update.weight])
-        multiply(update.tensors(), replica.total_examples / update.weight)
+        multiply(update.tensors(), replica.divisor / update.weight)
         return update
 
     def _join(self, update: Update) -> Update:
@@ -220,7 +224,7 @@ class GradientAllReduce(Exchange):
             self.presence[[self.position[n] for n in touched]] = 1.0
         if self.running.count != len(replica.running):
             self.running = self._make_running()
-        staged = self.running.stage(replica.local_weight / replica.total_examples)
+        staged = self.running.stage(replica.local_weight / replica.divisor)
 
         self._exchange([*staged, self.tail])
 
@@ -238,11 +242,11 @@ class GradientAllReduce(Exchange):
         present = self.presence.tolist()
         if not all(present):
             self.flat.take_back(n for n, p in zip(self.position, present, strict=True) if not p)
-        correction = replica.total_examples / sum(weights)  # 1 unless local batches or the task's counts are uneven
-        multiply(self.flat.sums, correction)  # empty if the exchange keeps no sums on this rank
+        correction = replica.divisor / sum(weights)  # 1 unless local batches or the task's counts are uneven
+        self.flat.scale_sums(correction)
         self.running.finish(correction)
         if any(late_buffers):
-            self.reduce_late_buffers(replica.local_weight / replica.total_examples, correction)
+            self.reduce_late_buffers(replica.local_weight / replica.divisor, correction)
         return self._combined(update, correction, present)
 
     def _exchange(self, beside: list[Tensor]) -> None:
@@ -266,6 +270,8 @@ class GradientAllReduce(Exchange):
                 target.append(view)
         if target:
             torch._foreach_copy_(target, source)
+        for name in filter(self._to_copy, self.flat.in_float16):
+            self.flat.scale_float16(name, self.replica.float16_headroom)
 
     def _touched(self, update: Update) -> Collection[str]:
         """Return the names of the parameters for which this worker has a gradient."""
@@ -305,7 +311,7 @@ class GradientAllReduce(Exchange):
             else:
                 rows = update.entries[name]
                 assert isinstance(rows, SparseEntry)
-                entries[name] = self._gather(rows, correction)
+                entries[name] = self._gather(name, rows, correction)
         return Update(entries, sum(self.replica.report.weights), update.version)
 
     def state(self) -> dict[str, Any]:
@@ -322,7 +328,13 @@ class GradientAllReduce(Exchange):
         if isinstance(self.flat, CompressedBuffers) and self.flat.momentum is not None and not compressed:
             self.flat.begin_with(*extract_velocity(self.replica, self.flat.momentum))
 
-    def _gather(self, rows: SparseEntry, correction: float) -> SparseEntry:
+    def _gather(self, name: str, rows: SparseEntry, correction: float) -> SparseEntry:
+        if self.replica.has_local_means and rows.values.dtype == torch.float16:
+            # Divide first. In ``rows``, this worker's duplicate indices have already been added.
+            if (own := self.replica.params[name].grad) is not None:
+                values = own._values() * (self.replica.float16_headroom / self.link.world)
+                rows = SparseEntry(own._indices()[0], values, rows.shape)
+            correction *= self.link.world
         indices: Tensor = torch.cat(self.link.all_gather(rows.indices))
         values = torch.cat(self.link.all_gather(rows.values)) * correction
         synced = torch.sparse_coo_tensor(indices[None], values, rows.shape, check_invariants=False).coalesce()

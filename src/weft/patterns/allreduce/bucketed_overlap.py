@@ -86,6 +86,7 @@ class BucketSender:
                 "overlap=off, or checkpoint with use_reentrant=False."
             )
         self.flat.views[name].copy_(gradient)
+        self.flat.scale_float16(name, self.replica.float16_headroom)
         if name in self.arrived:
             self.num_early = min(self.num_early, number)
             return

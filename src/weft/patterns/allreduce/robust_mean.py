@@ -48,7 +48,7 @@ class RobustMean(GradientAllReduce):
     def _exchange(self, beside: list[Tensor]) -> None:
         assert self.flat is not None
         self.link.all_reduce(beside)
-        weights, joined = self.rows[:, 0].tolist(), self.replica.total_examples
+        weights, joined = self.rows[:, 0].tolist(), self.replica.divisor
         if own := weights[self.link.rank]:
             # rescale from a term of the global mean to the local mean
             torch._foreach_mul_(self.flat.buffers, joined / own)

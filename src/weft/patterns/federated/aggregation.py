@@ -9,7 +9,9 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from weft.comm.float16 import sum_dtype
 from weft.engine.training.running_buffers import fill_lowest
+from weft.engine.update import multiply
 from weft.patterns.federated.client.control_variates import DriftCorrection
 from weft.patterns.federated.client_updates import ClientUpdates, rows_of, stacked_zeros
 from weft.patterns.federated.device_simulation import Round
@@ -64,16 +66,23 @@ class UpdateSum:
         #: One row per client of the round: a flag that is 1 once the client has reported, followed by its update.
         self.per_client = params[0].new_zeros(num_kept, 1 + sum(p.numel() for p in params)).detach()
         self.loss, self.weight = 0.0, 0.0  # the weighted sum of losses, and the sum of their weights
+        self.has_float16 = any(p.dtype == torch.float16 for p in params)
+        self.divisor = 1.0  # ``sums`` are divided by it, so that they stay in the range of float16
 
     def start_round(self, selected: Round, weights: ClientWeights) -> None:
         """Reset all sums to zero."""
         self.clients, self.weights = selected.clients, weights
         self.loss, self.weight = 0.0, 0.0
+        self.divisor = 1.0
         torch._foreach_zero_(self.flat_sums)
         self.per_client.zero_()
         self.buffers.start_round()
         if self.corrections is not None:
             self.corrections.start_round()
+
+    def set_divisor(self, divisor: float) -> None:
+        multiply(self.flat_sums, self.divisor / divisor)
+        self.divisor = divisor
 
     def add(self, sent: ClientUpdates) -> None:
         """Add the updates that the server received from a group of clients."""
@@ -83,7 +92,9 @@ class UpdateSum:
             self.per_client[rows, 1:] = torch.cat([rows_of(update) for update in sent.updates], 1).to(self.per_client)
         weights = sent.weights if self.pattern.weighting == "examples" else [1.0] * len(sent.clients)
         scales = [self.weights.update[client] * weight for client, weight in zip(sent.clients, weights, strict=True)]
-        scale = torch.tensor(scales, dtype=torch.float64).to(self.sums[0])
+        if self.has_float16:
+            self.set_divisor(max([self.divisor, *weights]))
+        scale = (torch.tensor(scales, dtype=torch.float64) / self.divisor).to(self.sums[0])
         sums, updates = (self.flat_sums, sent.flat) if sent.flat else (self.sums, sent.updates)
         for total, update in zip(sums, updates, strict=True):
             total.view(-1).addmv_(rows_of(update).t(), scale.to(update), alpha=-1)
@@ -102,7 +113,7 @@ class BufferMean:
     """
 
     def __init__(self, buffers: Sequence[Tensor]) -> None:
-        self.buffers, self.sums = buffers, [torch.zeros_like(b) for b in buffers]
+        self.buffers, self.sums = buffers, [torch.zeros_like(b, dtype=sum_dtype(b)) for b in buffers]
 
     def start_round(self) -> None:
         for total in self.sums:

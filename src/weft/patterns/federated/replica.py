@@ -311,6 +311,9 @@ class FederatedReplica(Replica):
         if self.is_abandoned:
             total.weight = 1.0  # the exchange needs a positive weight, but the server will not step
         self.total_examples = 1.0
+        if total.has_float16:
+            self.agree_on_weight(total.weight)
+            total.set_divisor(self.divisor)
         self.local_weight = total.weight
         report.losses = [total.loss]
         report.weights = [total.weight]

@@ -95,7 +95,7 @@ class FederatedServer:
     @torch.no_grad()
     def apply(self) -> None:
         """Aggregate and step, for a server that has received all updates itself."""
-        gradients = [total / self.sum.weight for total in self.sum.sums]
+        gradients = [total / (self.sum.weight / self.sum.divisor) for total in self.sum.sums]
         if self.pattern.combine.robust:
             self.combine_robustly(gradients)
         for p, gradient in zip(self.model.params, gradients, strict=True):

@@ -13,6 +13,7 @@ from torch import Tensor
 
 from weft.codecs.spec import NONE, parse
 from weft.comm.collectives import as_bytes
+from weft.comm.float16 import widened
 from weft.comm.link import SoloLink, all_gather_object
 from weft.config import part_of
 from weft.engine.aspects import OWN
@@ -285,9 +286,10 @@ class Mixing(PeriodicExchange):
         if self.robust is not None:
             self.robust.global_aggregate(self.flat.buffers)
         else:
-            multiply(self.flat.buffers, weight)
-            self.link.all_reduce(self.flat.buffers)
-            multiply(self.flat.buffers, 1 / self.link.world)
+            with widened(self.flat.buffers) as sums:
+                multiply(sums, weight)
+                self.link.all_reduce(sums)
+                multiply(sums, 1 / self.link.world)
         self._copy_to_model()
 
     def _verify_average(self, own: Mapping[str, Tensor]) -> int:

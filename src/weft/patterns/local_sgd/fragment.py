@@ -18,6 +18,8 @@ from weft.engine.update import multiply
 class Fragment:
     """Some or all of the model's parameters. A round calls ``stage``, ``all_reduce`` and ``step``, in that order.
 
+    With ``exact_weights``, the header is sent before the deltas. See ``needs_exact_weights``.
+
     Attributes:
         anchor: The parameters after the last outer step, which are the same on all ranks.
         delta: How far this rank has moved from the anchor, and after ``all_reduce`` the weighted mean of that.
@@ -26,7 +28,10 @@ class Fragment:
     """
 
     @torch.no_grad()
-    def __init__(self, params: Mapping[str, nn.Parameter], link: Link, compress: str, seed: int) -> None:
+    def __init__(
+        self, params: Mapping[str, nn.Parameter], link: Link, compress: str, seed: int, exact_weights: bool
+    ) -> None:
+        self.exact_weights = exact_weights
         self.params = params
         self.link = link
         self.delta = make_buffers(params, link, compress, seed=seed)
@@ -45,7 +50,8 @@ class Fragment:
         deltas = list(self.delta.views.values())
         self.delta.copy_from(self.anchor.views)
         torch._foreach_sub_(deltas, list(self.params.values()))
-        multiply(deltas, scale)
+        if not self.exact_weights:
+            multiply(deltas, scale)
         self.header.zero_()
         self.rows[self.link.rank] = self.header.new_tensor([self.weight, flags, late_buffers])
         self._staged_examples = self.global_examples
@@ -56,12 +62,20 @@ class Fragment:
     @torch.no_grad()
     def all_reduce(self, step: int, beside: Sequence[Tensor] = ()) -> float:
         """Sum the deltas, the header and ``beside``. Return the factor that turns such a sum into a weighted mean."""
-        self.delta.all_reduce(self.link, [*beside, self.header], step)
-        total = sum(self.rows[:, 0].tolist())
+        if self.exact_weights:
+            self.link.all_reduce([*beside, self.header])
+        else:
+            self.delta.all_reduce(self.link, [*beside, self.header], step)
+        weights = self.rows[:, 0].tolist()
+        total = sum(weights)
         if total <= 0:
             raise zero_weight_error(total, f"in the period up to step {step}")
         correction: float = self._staged_examples / total  # 1 unless the task defines its own batch weights
-        multiply(self.delta.buffers, correction)
+        if self.exact_weights:
+            multiply(self.delta.buffers, weights[self.link.rank] / total)
+            self.delta.all_reduce(self.link, [], step)
+        else:
+            multiply(self.delta.buffers, correction)
         return correction
 
     def step(self, optimizer: torch.optim.Optimizer) -> None:

@@ -6,11 +6,12 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
+from weft.comm.float16 import widened
 from weft.comm.link import SoloLink
 from weft.config import COMMON_PART, part_of
 from weft.engine.aspects import LOCAL, OUTER_MOMENTUM
 from weft.engine.training.compressed_buffers import STATE
-from weft.engine.training.exchange import PeriodicExchange, WorkerModel, request_flags
+from weft.engine.training.exchange import PeriodicExchange, WorkerModel, needs_exact_weights, request_flags
 from weft.engine.training.flat_buffers import FlatBuffers
 from weft.engine.training.gradient_all_reduce import (
     GradientAllReduce,
@@ -78,7 +79,7 @@ class PeriodicAveraging(PeriodicExchange):
         return request_flags(self.replica.ctx)
 
     def _make_fragments(self, compress: str) -> list[Fragment]:
-        return [Fragment(self.params, self.link, compress, self.replica.seed)]
+        return [Fragment(self.params, self.link, compress, self.replica.seed, needs_exact_weights(self.replica.ctx))]
 
     def gradients(self, update: Update) -> Update:
         if self.finite_check is not None:
@@ -157,13 +158,15 @@ class PeriodicAveraging(PeriodicExchange):
     @torch.no_grad()
     def average_anchors(self) -> None:
         anchors = [flat for fragment in self.fragments for flat in fragment.anchor.buffers]
-        self.link.all_reduce(anchors)
-        torch._foreach_div_(anchors, self.link.world)
+        with widened(anchors) as sums:
+            self.link.all_reduce(sums)
+            torch._foreach_div_(sums, self.link.world)
 
     def _start_period(self) -> None:
         """Start a new period from the current parameters, which are the same on all ranks."""
         self.rebase()
         self.replica.averaged_over = self.island_size if self.is_local else self.link.world
+        self.replica.averaging_link = self.inner.link if self.is_local else self.link
         self.local_steps = 0
         for fragment in self.fragments:
             fragment.weight = 0.0

@@ -20,7 +20,7 @@ from weft.engine.context import Context
 from weft.engine.facts import Facts
 from weft.engine.training.attributes.extra_state import tensors_of
 from weft.engine.training.batch_placement import place_model
-from weft.engine.training.exchange import trainable
+from weft.engine.training.exchange import needs_exact_weights, trainable
 from weft.engine.training.flat_buffers import all_finite
 from weft.engine.training.model_state import first_names, retie_weights
 from weft.engine.training.optimizers.combined_optimizer import build_optimizer
@@ -77,6 +77,8 @@ class FullModel:
     """
 
     def __init__(self, ctx: Context) -> None:
+        #: Whether each worker divides its gradients by its own weight, because it cannot know those of the others.
+        self.receives_means = needs_exact_weights(ctx)
         assert ctx.elastic.endpoint is not None
         self.task, self.total_steps, self.endpoint = ctx.task, ctx.total_steps, ctx.elastic.endpoint
         config = ctx.config
@@ -141,8 +143,11 @@ class FullModel:
 class ShardStore:
     """One server's replica of a shard, with the optimizer that updates it."""
 
+    receives_means = False  # see ``FullModel``
+
     def __init__(self, full_model: FullModel, layout: ShardLayout, pattern: ParameterServer) -> None:
         self.layout, self.pattern = layout, pattern
+        self.receives_means = full_model.receives_means
         #: The parameter objects that the optimizer receives and may keep references to. Their data is later redirected
         #: to this shard's memory. A single server uses the model's own parameters, because hooks may inspect the model.
         self.optimizer_params = full_model.params
@@ -282,8 +287,11 @@ class ShardStore:
     def aggregate(self, pushed: Sequence[PushedGradient], factor: float) -> None:
         """Aggregate the workers' gradients for the next step, applying any staleness correction.
 
-        The gradients are summed in the given order, and the sum is multiplied by ``factor``.
+        The gradients are summed in the given order, and the sum is multiplied by ``factor``. If they are the means of
+        their local batches, each is multiplied by its fraction of the total weight instead.
         """
+        if self.receives_means:
+            factor = 1.0
         self._average_running(pushed)
         self.rows = [self._aggregate_rows(k, pushed, factor) for k in range(len(self.tables))]
         self.absent = frozenset.intersection(*(each.absent for each in pushed))
@@ -295,7 +303,7 @@ class ShardStore:
         If there is only one gradient and it needs no scaling or correction, it may be returned without a copy.
         """
         dc, alone = self.pattern.correction == "dc", not self.pattern.waits
-        scales = [self._scale(each) for each in pushed]
+        scales = self._scales(pushed)
         late = [dc and each.version < self.version for each in pushed]
         if len(pushed) == 1 and alone and not late[0] and scales[0] * factor == 1.0:
             return self.layout.views(pushed[0].memory)[0]
@@ -323,10 +331,18 @@ class ShardStore:
     def _aggregate_rows(self, k: int, pushed: Sequence[PushedGradient], factor: float) -> IndexedRows:
         """Aggregate the gradients of sparse table ``k``, summing duplicate rows."""
         indices = torch.cat([each.rows[k].indices for each in pushed])
-        values = torch.cat([each.rows[k].values * self._scale(each) for each in pushed])
+        values = torch.cat(
+            [each.rows[k].values * scale for each, scale in zip(pushed, self._scales(pushed), strict=True)]
+        )
         shape = (len(self.tables[k]), self.layout.tables[k].width)
         grad = torch.sparse_coo_tensor(indices[None], values * factor, shape, check_invariants=False).coalesce()
         return IndexedRows(grad._indices()[0], grad._values())
+
+    def _scales(self, pushed: Sequence[PushedGradient]) -> list[float]:
+        if not self.receives_means:
+            return [self._scale(each) for each in pushed]
+        total = sum(each.weight for each in pushed)
+        return [self._scale(each) * each.weight / total for each in pushed]
 
     def _scale(self, pushed: PushedGradient) -> float:
         return 1.0 / (self.version - pushed.version + 1) if self.pattern.correction == "rate" else 1.0

@@ -39,7 +39,7 @@ class Reducer:
         self.buffer_check = buffer_check
         self.has_unsynced_gradients = False
         self._in_backward = False
-        self._weight = GradientWeight()
+        self._weight = GradientWeight(self._make_headroom)
         self._hooked: set[str] = set()
         setup.cleanup.callback(self._close)
         self._make_exchange()
@@ -59,9 +59,25 @@ class Reducer:
             self.lockstep.wait_for_link = self.exchange.sender.release_link
 
     def set_factor(self, factor: float) -> None:
+        self._set_headroom(1.0)
         if self.exchange.compress == NONE and self.replica.thawed():
             self._make_exchange()
         self._weight.set(factor, self.replica.params.values())
+
+    def _make_headroom(self) -> float:
+        """Leave a factor above 1 to the exchange, which also divides, so that float16 gradients do not overflow."""
+        if self.gradients.syncs and not self.lockstep.skipping and self.replica.link.world > 1:
+            self._set_headroom(max(1.0, self._weight.factor))
+        return self.replica.float16_headroom
+
+    def _set_headroom(self, headroom: float) -> None:
+        replica = self.replica
+        if headroom == replica.float16_headroom:
+            return
+        for p in replica.params.values():
+            if p.grad is not None and p.dtype == torch.float16:
+                p.grad.detach().mul_(replica.float16_headroom / headroom)
+        replica.float16_headroom = headroom
 
     def before_backward(self) -> None:
         if self.replica.before_last_backward is None:
@@ -108,6 +124,7 @@ class Reducer:
         self.has_unsynced_gradients = False
         replica.check_none_thawed()
         mean = average(self.exchange, replica.gradients())
+        replica.float16_headroom = 1.0
         if mean is not None:
             assign_gradients(mean, replica.params)
 
@@ -115,6 +132,7 @@ class Reducer:
         """Give all workers the accumulated gradients of rank ``source``."""
         link = self.lockstep.link
         params = self.replica.params
+        self._set_headroom(1.0)
         own = None
         if link.rank == source:  # copied, because a buffer must be in shared memory on all ranks or on none
             own = dict.fromkeys(params)

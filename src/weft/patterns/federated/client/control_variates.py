@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 import torch
 from torch import Tensor, nn
 
+from weft.comm.float16 import sum_dtype, widened
 from weft.comm.link import Link
 from weft.engine.training.flat_buffers import FlatBuffers
 from weft.patterns.federated.client_state import ClientState
@@ -22,7 +23,7 @@ class DriftCorrection(ABC):
         self.server, self.zeros = ([torch.zeros_like(p) for p in params.values()] for _ in range(2))
         self.client_state = ClientState(params)
         # Sums over this worker's clients. After the exchange, they cover all clients of the round.
-        self.sums = FlatBuffers(params, link)
+        self.sums = FlatBuffers({name: p.to(sum_dtype(p)) for name, p in params.items()}, link)
         self.rows: dict[int, int] = {}  # the row in ``before`` of each client that is being trained
         self.before: list[Tensor] = []  # the stored state of those clients, (clients, *shape)
 
@@ -81,19 +82,21 @@ class Scaffold(DriftCorrection):
 
     def start_clients(self, clients: Sequence[int]) -> None:
         super().start_clients(clients)
-        self.gradient_sums, self.steps = [torch.zeros_like(t) for t in self.before], [0] * len(clients)
+        self.gradient_sums = [torch.zeros_like(t, dtype=sum_dtype(t)) for t in self.before]
+        self.steps = [0] * len(clients)
 
     def correct(self, gradients: list[Tensor]) -> None:
         rows = len(gradients[0])
         torch._foreach_add_([gradient_sums[:rows] for gradient_sums in self.gradient_sums], gradients)
         for row in range(rows):
             self.steps[row] += 1
-        torch._foreach_add_(gradients, self.server)
-        torch._foreach_sub_(gradients, [before[:rows] for before in self.before])
+        with widened(gradients) as sums:
+            torch._foreach_add_(sums, self.server)
+            torch._foreach_sub_(sums, [before[:rows] for before in self.before])
 
     def end_client(self, client: int, updates: list[Tensor]) -> None:
         row, sums = self.rows[client], list(self.sums.views.values())
-        new = [gradient_sums[row] / self.steps[row] for gradient_sums in self.gradient_sums]
+        new = [(total[row] / self.steps[row]).to(like) for total, like in zip(self.gradient_sums, self.zeros)]
         torch._foreach_add_(sums, new)
         torch._foreach_sub_(sums, [before[row] for before in self.before])
         self.client_state.put(client, new)

@@ -33,6 +33,8 @@ if TYPE_CHECKING:
 class SplitPasses(ForwardBackward):
     """The passes of a sharded or tensor-parallel model."""
 
+    has_local_gradients = False
+
     def __init__(self, position: MeshPosition, gather_log: GatherLog, *args: Any) -> None:
         super().__init__(*args)
         self.position = position
@@ -96,19 +98,15 @@ class PipelinePasses(SplitPasses):
         worker = self.worker
 
         # Load all micro-batches first, because the schedule interleaves them.
-        batches = []
-        weights = []
-        with worker.timer.phase("data"):
-            for microbatch in self.data.split(indices):
-                batch, weight = self.data.load(microbatch)
-                batches.append(batch)
-                weights.append(weight)
+        loaded = self.load_all(self.data.split(indices))
+        batches = [batch for batch, _ in loaded]
+        weights = [weight for _, weight in loaded]
 
         # Run the schedule.
         with worker.timer.phase("pipeline"):
             losses = self.pipeline.step(
                 batches,
-                shares=[weight / worker.total_examples for weight in weights],
+                shares=[weight / worker.divisor for weight in weights],
                 seed=key_int(worker.seed, "step", self.data.local_batch, worker.step) >> 1,
                 precision=self.precision,
             )

@@ -247,6 +247,9 @@ class SplitReplica(Replica):
             self.report.weights = [0.0]
         return update
 
+    def agree_on_weight(self, own: float) -> None:
+        super().agree_on_weight(own if self.mesh_position.reports else 0.0)
+
     def _seconds_in_links(self) -> float:
         links = [self.link]
         for name, link in self.ctx.groups.items():
