@@ -119,6 +119,7 @@ class MemberSpec:
     imports: tuple[str, ...] = ()  # modules to import once in the fork server, before forking
     streams: Streams | None = None
     uses_gpu: bool = True  # False keeps the process on the CPU in a run on GPUs
+    can_prompt: bool = False  # whether its debugger may use the launcher's terminal; the session sets this
 
     @property
     def device(self) -> str:
@@ -359,8 +360,12 @@ class Session(ABC):
     def request_stop(self) -> None:
         """Ask every process to stop at its next safe point."""
 
-    def signal(self, number: int) -> None:
-        """Send a signal to every process."""
+    def signal(self, number: int, member: int | None = None) -> None:
+        """Send a signal to every process, or only to ``member``."""
+        raise NotImplementedError
+
+    def tell(self, member: int, text: str) -> None:
+        """Answer a process that is waiting for the terminal."""
         raise NotImplementedError
 
     @abstractmethod

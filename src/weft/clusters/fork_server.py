@@ -38,6 +38,7 @@ from weft.clusters.base import (
     Message,
     ProcessSnapshot,
 )
+from weft.clusters.debugger import Debugger
 from weft.clusters.forked_process import DUMP_STACK, STOP, ForkedProcessHandle, run_child, run_program
 from weft.clusters.links import GroupTransport, namespace_for
 from weft.clusters.message_pipe import Closed, Pipe
@@ -50,6 +51,7 @@ from weft.machine.child_processes import handle_stop_signals, kill_trees, surviv
 from weft.machine.descriptors import nonblocking_pipe, wait_ready
 from weft.machine.linux import adopt_orphans, die_with_parent, process_state
 from weft.settings.options import load_validator
+from weft.user_code.import_watch import when_imported
 from weft.user_code.pinned_sources import pin
 from weft.utils.python_versions import default_to_fork
 
@@ -86,6 +88,7 @@ class ForkServer:
         self.respawn_state = RespawnState([])
         self.pids: dict[int, int] = {}  # processes of the latest start, including those that have exited
         self.preload: list[str] = []
+        self.terminal: list[int] = []  # the launcher's input and output, for debuggers
         self.suspended: dict[int, float] = {}  # the seconds for which each child has been stopped, by PID
         self.selector = selectors.DefaultSelector()
         self.wake_read, wake_write = nonblocking_pipe()
@@ -154,6 +157,12 @@ class ForkServer:
                     self.namespaces = msgspec.convert(command["namespaces"], list[NetworkNamespace])
                 case {"do": "signal"}:
                     self.signal(command["signal"], command["member"])
+                case {"do": "terminal"}:
+                    self.terminal = command["fds"]
+                    for fd in self.terminal:
+                        os.set_inheritable(fd, False)
+                case {"do": "tell"}:
+                    self._tell(command["member"], command["text"])
                 case {"do": "dump stacks"}:
                     self._dump_stacks()
                 case {"do": "reset"}:
@@ -167,6 +176,12 @@ class ForkServer:
             if member in (None, child.member):
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(child.pid, number)
+
+    def _tell(self, member: int, text: str) -> None:
+        for child in self.children.values():
+            if child.member == member:
+                with contextlib.suppress(Closed):
+                    child.pipe.send(text)
 
     def _start(self, members: list[MemberSpec], links: list[LinkSpec]) -> None:
         # Create what the children inherit.
@@ -238,9 +253,9 @@ class ForkServer:
                 child.close()
             self.launcher.close()
             self.selector.close()
-            handle = ForkedProcessHandle(
-                spec, Pipe(theirs), self.transports, self.board, self.respawn_state, stack_write
-            )
+            pipe = Pipe(theirs)
+            handle = ForkedProcessHandle(spec, pipe, self.transports, self.board, self.respawn_state, stack_write)
+            when_imported("pdb", Debugger(spec, handle.send, pipe, self.terminal).install)
             run = run_child if spec.streams is None else run_program
             run(handle, namespace_for(spec.member, self.namespaces))
 

@@ -16,6 +16,7 @@ from typing import Any
 
 import psutil
 
+from weft.clusters.debugger import terminal_descriptors
 from weft.clusters.fork_server import BARE
 from weft.clusters.message_pipe import Closed, Pipe
 from weft.errors import MemberFailed
@@ -55,17 +56,19 @@ class ForkServerClient:
         command = [sys.executable, "-m", "weft.clusters.fork_server", str(theirs.fileno()), str(os.getpid())]
         if self._preload is None:
             command, own = [sys.executable, "-u", *command[1:], BARE], {}
-        self._process = subprocess.Popen(
-            command,
-            pass_fds=[theirs.fileno()],
-            env={**os.environ, **self._env, **own, HASH_SEED: str(hash_seed)},
-            start_new_session=True,
-            stdin=None if self._shares_stdin else subprocess.DEVNULL,
-            stdout=subprocess.DEVNULL,  # worker output arrives as events
-            stderr=None if sys.stderr else subprocess.DEVNULL,
-        )
+        with terminal_descriptors(output=1 if self._preload is None else 2) as terminal:  # a task's stdout may be JSON
+            self._process = subprocess.Popen(
+                command,
+                pass_fds=[theirs.fileno(), *terminal],
+                env={**os.environ, **self._env, **own, HASH_SEED: str(hash_seed)},
+                start_new_session=True,
+                stdin=None if self._shares_stdin else subprocess.DEVNULL,
+                stdout=subprocess.DEVNULL,  # worker output arrives as events
+                stderr=None if sys.stderr else subprocess.DEVNULL,
+            )
         theirs.close()
         self._pipe = Pipe(ours)
+        self.send({"do": "terminal", "fds": terminal})
 
     def restore_environment(self, wanted: ProcessEnvironment) -> list[str]:
         if wanted.hash_seed not in (None, self.hash_seed):

@@ -25,6 +25,7 @@ from weft.clusters.message_pipe import Closed, Pipe
 from weft.clusters.network_namespace import NetworkNamespace
 from weft.clusters.respawn_state import RespawnState
 from weft.comm.flight_recorder import CallBoard, LastCall
+from weft.comm.grace_period import EXTEND, GRACE
 from weft.comm.link import WORLD
 from weft.errors import to_wire
 from weft.machine.child_processes import handle_stop_signals
@@ -57,6 +58,9 @@ class ForkedProcessHandle(ProcessHandle):
         self._stop = False
         signal.signal(STOP, self._on_stop)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {STOP})
+        deadline_s = max((transport.spec.deadline_s for transport in transports), default=0.0)
+        signal.signal(EXTEND, lambda *_: GRACE.extend(deadline_s))
+        signal.siginterrupt(EXTEND, False)  # a script's native code may not expect EINTR
         faulthandler.register(DUMP_STACK, stack_fd, all_threads=True)
         if spec.streams is None:
             faulthandler.enable(stack_fd)

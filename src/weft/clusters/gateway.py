@@ -16,6 +16,7 @@ from typing import Any
 
 from weft.clusters.channel import CALL_S, answer, result_of
 from weft.clusters.message_pipe import Closed, Pipe
+from weft.comm.grace_period import GRACE
 
 Call = Callable[..., Any]  # takes the name of an operation, and its keyword arguments
 
@@ -95,8 +96,9 @@ class LauncherStore:
         self._call("set", key, value=value)
 
     def get(self, key: str) -> bytes:
-        if (value := self._call("get", key, wait_s=self.deadline_s)) is None:
-            raise RuntimeError("it has not published its address")
+        while (value := self._call("get", key, wait_s=self.deadline_s)) is None:
+            if GRACE.is_over:
+                raise RuntimeError("it has not published its address")
         return str(value).encode()
 
     def _call(self, op: str, key: str, **args: Any) -> Any:

@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Sequence
 
 from weft.clusters.base import Exited, Frozen, LinkSpec, MemberSpec, Message, ProcessSnapshot, Session, StopRequested
+from weft.clusters.debugger import OUTPUT_S, Prompts
 from weft.clusters.interrupts import Interrupts
 from weft.errors import Interrupted
 from weft.resilience.failure_policy import Failure, FailureRecord, root_cause
@@ -88,20 +89,53 @@ class ProcessMonitor:
         self._has_requested_stacks = False
         self._last_message_at = time.monotonic()
         self._kill_at = math.inf
+        self._prompts = Prompts(session, members)
 
     def run(self, links: Sequence[LinkSpec] = ()) -> Failure | None:
-        """Start the processes and wait for them to exit. Return the root cause if they have failed."""
+        """Start the processes and wait for them to exit. Return the root cause if they have failed.
+
+        Raises Interrupted or ConfigError if a debugger has ended them.
+        """
         logger.debug("Starting %d process(es) at %s", len(self.members), self.members[0].entry)
         self.session.start(self.members, links)
         while self.alive or self._awaits_stacks:
-            for event in self.session.poll(POLL_S):
-                self.dispatch(event)
+            self._poll(POLL_S)
+            if self._prompts.waiting and self._prompts.quitter is None and not self.killed:
+                self._serve_prompts()
             self.handle(Polled())
             if not self.killed:
                 self._handle_signals()
                 self._handle_failures()
                 self._handle_timeouts()
+        if self._prompts.quitter is not None:
+            raise self._prompts.quit_error()
         return self.root_cause
+
+    def _poll(self, timeout_s: float) -> None:
+        for event in self.session.poll(timeout_s):
+            if not self._prompts.consume(event):
+                self.dispatch(event)
+
+    def _serve_prompts(self) -> None:
+        """Suspend supervision while processes are stopped in a debugger."""
+        self._poll(OUTPUT_S)
+        interrupts = self.interrupts or Interrupts()
+        signals = interrupts.count
+        begun = time.monotonic()
+        events = self._prompts.serve(should_stop=lambda: interrupts.count > signals)
+        paused_s = time.monotonic() - begun
+        self._last_message_at += paused_s
+        self._kill_at += paused_s
+
+        if interrupts.count > signals:
+            self.timed_out = True
+            self.kill("a process at a prompt cannot reach a safe point")
+        elif self._prompts.quitter is not None and self._is_script:
+            self.kill_after(SCRIPT_GRACE_S)  # time for its cleanup
+        elif self._prompts.quitter is not None:
+            self.kill("a debugger has quit")
+        for event in events:
+            self.dispatch(event)
 
     def dispatch(self, event: object) -> None:
         """Process an event of the session, or of a process that another launcher has started."""

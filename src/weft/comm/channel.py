@@ -25,6 +25,7 @@ import torch.distributed as dist
 from torch.distributed._functional_collectives import AsyncCollectiveTensor
 
 from weft.comm.collectives import byte_view
+from weft.comm.grace_period import GRACE, TICK_S
 from weft.comm.link import Link, timeout_error
 from weft.comm.trace_spans import SECOND_THREAD
 from weft.errors import CommError
@@ -121,9 +122,9 @@ class TensorChannel:
                 if self._pending != pending:
                     pending, progress_at = self._pending, time.monotonic()
                 left = self.deadline_s - (time.monotonic() - progress_at)
-                if left <= 0:
+                if left <= 0 and GRACE.is_over:
                     raise timeout_error([self.peer], self.deadline_s, what)
-                self._change.wait(left)
+                self._change.wait(max(left, TICK_S))
         self._check()
         self.waited_s += time.monotonic() - begin
         return found
@@ -206,7 +207,7 @@ class NcclChannel(TensorChannel):
             self._check()
             if self._release():
                 progress_at = time.monotonic()
-            elif time.monotonic() - progress_at > self.deadline_s:
+            elif time.monotonic() - progress_at > self.deadline_s and GRACE.is_over:
                 raise timeout_error([self.peer], self.deadline_s, f"the transfer of message {self._in_flight[0][0]}")
             else:
                 time.sleep(POLL_S)

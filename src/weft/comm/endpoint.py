@@ -470,14 +470,14 @@ class Endpoint(ABC):
         until = time.monotonic() + self.deadline_s
         while self._num_queued(peer) >= MAX_QUEUED:
             remaining_s = until - time.monotonic()
-            if remaining_s <= 0:
+            if remaining_s <= 0 and GRACE.is_over:
                 raise DeadlineExceeded(
                     f"Timed out after {self.deadline_s:g} s waiting for process {peer} to receive its messages. The "
                     f"send queue is full ({MAX_QUEUED} messages). Check whether that process is stuck, or use a "
                     "longer --deadline.",
                     (peer,),
                 )
-            self._progress(remaining_s)
+            self._progress(max(remaining_s, TICK_S))
 
     # Helpers for transports
 

@@ -1,4 +1,6 @@
-"""The time during which this process's timeouts do not expire: after a suspension, and while a peer is saving."""
+"""The time during which this process's timeouts do not expire: after a suspension, and while a peer is saving or
+is stopped in a debugger.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,7 @@ SUSPENDED_S = 1.0
 
 
 class GracePeriod:
-    """Inactive unless the process has a heartbeat thread, which calls ``tick``."""
+    """Only a process with a heartbeat thread, which calls ``tick``, notices a suspension."""
 
     _ticked_at = math.inf
     _ends_at = 0.0

@@ -6,8 +6,10 @@ from collections.abc import Iterator
 from typing import Any
 
 from rich.console import Console, ConsoleOptions, RenderableType
+from rich.live import Live
 from rich.segment import Segment
 
+from weft.utils.live_displays import SHOWN
 from weft.utils.safe_text import escape_controls
 
 
@@ -16,6 +18,15 @@ class SafeConsole(Console):
 
     def __init__(self, **options: Any) -> None:
         super().__init__(markup=False, emoji=False, **options)
+
+    def set_live(self, live: Live) -> bool:
+        is_outermost = super().set_live(live)
+        SHOWN.append(live)
+        return is_outermost
+
+    def clear_live(self) -> None:
+        super().clear_live()
+        SHOWN.remove(next(live for live in reversed(SHOWN) if live.console is self))
 
     def render(self, renderable: RenderableType, options: ConsoleOptions | None = None) -> Iterator[Segment]:
         for text, style, control in super().render(renderable, options):

@@ -12,7 +12,8 @@ from types import ModuleType
 from typing import Any
 
 from weft.errors import ConfigError
-from weft.scripts.patching import Patches, when_imported
+from weft.scripts.patching import Patches
+from weft.user_code.import_watch import when_imported
 
 Log = Callable[[dict[str, float]], None]
 

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Protocol
 
-from weft.errors import DeadlineExceeded, Mismatch, PeerLost, WeftError, to_wire
+from weft.errors import ConfigError, DeadlineExceeded, Mismatch, PeerLost, WeftError, to_wire
 from weft.scripts.hints import DECIDE_TOGETHER, hint_for, line_of_script
 from weft.scripts.patching import Patches
 from weft.scripts.spec import ScriptRequest, ScriptSpec, say
@@ -114,6 +114,8 @@ class Process:
         if os.getpid() != self.pid or hasattr(sys, "ps1"):  # a child process, or an interactive prompt
             self._print_error(kind, error, stack)
             return
+        if self.handle is not None and kind.__name__ == "BdbQuit":
+            error = ConfigError("The debugger has quit or run out of commands. A prompt needs a terminal as stdin.")
         if self.is_attaching and self.world > 1 and (hint := hint_for(error)):
             error.add_note(f"weft: {hint}")
         wire = to_wire(error, "".join(traceback.format_exception(error)))

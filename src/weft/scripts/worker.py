@@ -18,9 +18,9 @@ from weft.scripts.file_changes import watch_files
 from weft.scripts.file_guard import FileGuard
 from weft.scripts.isolation import Mirror
 from weft.scripts.metrics import capture_output, parse_metric
-from weft.scripts.patching import when_imported
 from weft.scripts.process import Process, this_process
 from weft.scripts.spec import ScriptSpec, thread_variables
+from weft.user_code.import_watch import when_imported
 from weft.user_code.pinned_sources import PinnedLoader
 
 

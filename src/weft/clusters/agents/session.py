@@ -309,6 +309,9 @@ class AgentSession(Session):
         command["sources"] = self.sources
         if node not in self.nodes:
             return self._lose(node, "the connection was closed")
+        is_attended = node.channel is None and (self.shares_stdin or not self.runs_trials)
+        for member in command["members"]:
+            member["can_prompt"] = is_attended and member["member"] != CHECK
         for member in command["members"] if node.channel is not None else ():
             payload = member["payload"]
             task = payload["config"]["task"]
@@ -343,6 +346,9 @@ class AgentSession(Session):
 
     def signal(self, number: int, member: int | None = None) -> None:
         self._send_to_all({"do": "signal", "signal": int(number), "member": member})
+
+    def tell(self, member: int, text: str) -> None:
+        self.fork_server.send({"do": "tell", "member": member, "text": text})
 
     def request_stacks(self) -> None:
         self._send_to_all({"do": "dump stacks"})

@@ -13,6 +13,7 @@ from typing import NoReturn
 import msgspec
 
 from weft.comm.call_site import call_site
+from weft.comm.grace_period import GRACE
 from weft.comm.link import Traffic, name_ranks, timeout_error
 from weft.comm.shm.plan import CallPlan
 from weft.comm.shm.region import (
@@ -147,7 +148,7 @@ class RankSync:
                 f"{self._named(lost).capitalize()} died or disconnected before the end of {self._call_text()}.",
                 self._members(lost),
             )
-        if missing and late:
+        if missing and late and GRACE.is_over:
             raise timeout_error(self._members(missing), self._limit_s, self._call_text())
 
     def missing(self, target: int) -> list[int]:

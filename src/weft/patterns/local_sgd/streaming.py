@@ -13,12 +13,14 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping
+from concurrent import futures
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from weft.comm.grace_period import GRACE
 from weft.comm.trace_spans import SECOND_THREAD
 from weft.engine.aspects import LOCAL, OUTER_MOMENTUM
 from weft.engine.context import Resume
@@ -100,10 +102,10 @@ class StreamingAveraging(PeriodicAveraging):
         if p not in self.transfers:
             return
         begun = time.perf_counter()
-        try:
-            transfer_s = self.transfers[p].result(self.link.deadline_s)
-        except TimeoutError:
-            raise DeadlineExceeded(f"An averaging round did not finish within {self.link.deadline_s:g} s.") from None
+        while not futures.wait([self.transfers[p]], self.link.deadline_s).done:
+            if GRACE.is_over:
+                raise DeadlineExceeded(f"An averaging round did not finish within {self.link.deadline_s:g} s.")
+        transfer_s = self.transfers[p].result()
         del self.transfers[p]
         blocked_s = time.perf_counter() - begun
         self.replica.report.exchange_s += blocked_s

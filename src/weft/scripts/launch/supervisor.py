@@ -54,10 +54,10 @@ def open_session(
     """Yield a session that runs the script on this machine, or through ssh on ``hosts``."""
     with SshSession(None) if hosts else LocalSession(ForkServerClient(None, shares_stdin=shares_stdin)) as session:
         session.runs_trials = runs_trials
+        session.shares_stdin = shares_stdin
         task = TaskRef(name="script", target=spec.target)
         session.sources = read_sources(task)
         if hosts:
-            session.shares_stdin = shares_stdin
             deadline_s = spec.request.deadline_s or DEADLINE_S
             session.join(
                 {}, Config(task=task, pattern="", hosts=hosts, env=spec.env, deadline_s=min(deadline_s, RETURN_S))
