@@ -28,7 +28,7 @@ class Patches:
         if isinstance(owner, ModuleType):  # pickle looks a function up by these names
             patched.__module__, patched.__qualname__ = owner.__name__, name
         # unlike getattr, vars keeps the descriptor that binds a C++ method to its instance
-        self._originals.append((owner, name, vars(owner).get(name, original), patched))
+        self._originals.append((owner, name, vars(owner).get(name), patched))
         setattr(owner, name, patched)
 
     def before(self, owner: Any, path: str, call: Callable[..., None]) -> None:
@@ -40,9 +40,17 @@ class Patches:
 
         self.around(owner, path, wrapper)
 
+    def replace(self, owner: Any, path: str, call: Callable[..., Any] = lambda *args, **kwargs: None) -> None:
+        """Call ``call`` instead of the function. By default, calls do nothing."""
+        self.around(owner, path, lambda original, /, *args, **kwargs: call(*args, **kwargs))
+
     def undo(self) -> None:
         self.is_active = False  # for the references that other code has taken meanwhile
         while self._originals:
             owner, name, original, patched = self._originals.pop()
-            if getattr(owner, name) is patched:
+            if getattr(owner, name) is not patched:
+                continue
+            if original is None:  # it was inherited
+                delattr(owner, name)
+            else:
                 setattr(owner, name, original)

@@ -15,15 +15,13 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from weft.engine.training.attributes.changes import ChangeCodec, NotSaved
-from weft.engine.training.attributes.snapshots import NO_STATE, STATE_DICT, Snapshot, take_snapshots
+from weft.engine.training.attributes.changes import ChangeCodec
+from weft.engine.training.attributes.snapshots import NO_STATE, Snapshot, take_snapshots
 from weft.engine.training.fingerprints import fingerprint, short_digest
 from weft.engine.training.object_parts import children_of, hooks_of
 from weft.engine.training.optimizers.optimizer_state import inner_optimizers
 from weft.engine.training.running_buffers import saved_buffers
 from weft.engine.training.traversal import is_opaque, path_of
-from weft.errors import CheckpointError
-from weft.resilience.checkpoint.state import encode
 from weft.task import Task
 
 FROZEN = "frozen parameters"
@@ -127,26 +125,10 @@ class AttributeState:
             for place in _changed_locations(was, now, Location(name, self.roots, name)):
                 if place.path in self._initial_digests:
                     initial[place.path] = self._initial_digests[place.path]
-            root = self.roots[name]
-            parts = children_of(root)
-            before = was.parts or {}
-            after = now.parts or {}
-            if now.kind == STATE_DICT:  # it is saved as a whole, under the key None
-                parts = {None: root}
-                before = {None: was}
-                after = {None: now}
-            for key, snapshot in after.items():
-                path = name if key is None else f"{name}.{key}"
-                try:
-                    change = self.codec.encode(parts[key], before.get(key), snapshot, path)
-                    encode(path, change)  # find unsupported values now, before they can fail the save
-                except CheckpointError as error:
-                    lost.append(error.message)
-                except NotSaved as error:
-                    lost += error.args
-                else:
-                    if change is not None:
-                        state.setdefault(name, []).append([key, change])
+            changes, unsaved = self.codec.encode_root(self.roots[name], was, now, name)
+            lost += unsaved
+            if changes:
+                state[name] = changes
         if state and initial:
             state[INITIAL] = initial
         return state, lost
@@ -160,10 +142,7 @@ class AttributeState:
             if name not in self.roots:
                 continue
             for key, change in changes:
-                if key is None:
-                    self.codec.apply(self.roots[name], *change)
-                else:
-                    self.codec.apply_to_child(self.roots[name], key, change)
+                self.codec.apply_to_root(self.roots[name], key, change)
 
 
 def _roots(task: Task, model: nn.Module, optimizer: Optimizer | None) -> dict[str, Any]:

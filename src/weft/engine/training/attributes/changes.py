@@ -24,6 +24,8 @@ from weft.engine.training.object_parts import (
 )
 from weft.engine.training.rng_state import GENERATORS, generator_state, set_generator_state
 from weft.engine.training.saved_tensors import place_like
+from weft.errors import CheckpointError
+from weft.resilience.checkpoint.state import encode
 
 
 class NotSaved(Exception):
@@ -40,6 +42,31 @@ class ChangeCodec:
         self.tensors = tensors
         self.device = device
         self.tensor_names = {id(tensor): name for name, tensor in tensors.items()}
+
+    def encode_root(self, root: Any, was: Snapshot, now: Snapshot, name: str) -> tuple[list[Any], list[str]]:
+        """Return a key and a change for each changed child of ``root``, and a description of those that are lost."""
+        parts = children_of(root)
+        before = was.parts or {}
+        after = now.parts or {}
+        if now.kind == STATE_DICT:  # it is saved as a whole, under the key None
+            parts = {None: root}
+            before = {None: was}
+            after = {None: now}
+        changes = []
+        lost: list[str] = []
+        for key, snapshot in after.items():
+            path = name if key is None else f"{name}.{key}"
+            try:
+                change = self.encode(parts[key], before.get(key), snapshot, path)
+                encode(path, change)  # find unsupported values now, before they can fail the save
+            except CheckpointError as error:
+                lost.append(error.message)
+            except NotSaved as error:
+                lost += error.args
+            else:
+                if change is not None:
+                    changes.append([key, change])
+        return changes, lost
 
     def encode(self, value: Any, was: Snapshot | None, now: Snapshot, path: str) -> Any:
         """Encode how ``value`` changed between two snapshots, or return None if there is nothing to save."""
@@ -104,6 +131,13 @@ class ChangeCodec:
         if kind == "id":
             return id(self.tensors[key])
         return key
+
+    def apply_to_root(self, root: Any, key: Any, change: Any) -> None:
+        """Apply one of the changes from ``encode_root``."""
+        if key is None:
+            self.apply(root, *change)
+        else:
+            self.apply_to_child(root, key, change)
 
     def apply_to_child(self, holder: Any, key: Any, change: Any) -> None:
         before = children_of(holder).get(key)

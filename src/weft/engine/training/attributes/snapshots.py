@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from enum import Enum
 from typing import Any, NamedTuple
 
@@ -31,7 +31,11 @@ class Snapshot(NamedTuple):
 
 
 def take_snapshots(
-    roots: Mapping[str, Any], tensor_names: Mapping[int, str], optimizer: Optimizer | None, schedule: Any
+    roots: Mapping[str, Any],
+    tensor_names: Mapping[int, str],
+    optimizer: Optimizer | None = None,
+    schedule: Any = None,
+    inspect: Callable[[Node], Snapshot | Mapping[Any, Any] | None] = lambda node: None,
 ) -> dict[str, Snapshot]:
     """Return a snapshot of each root. An object with several references belongs to the first one, depth first.
 
@@ -39,6 +43,7 @@ def take_snapshots(
         tensor_names: The names of the tensors that are checkpointed separately, by their IDs.
         optimizer: The optimizer whose ``param_groups`` are checkpointed separately.
         schedule: The learning rate scheduler, which is checkpointed separately.
+        inspect: Returns a value's snapshot or the children to search, or None for the default treatment.
     """
     traversal = Traversal(roots, ATTRIBUTE_LIMITS, depth_first=True)
     traversal.seen.update((id(each), each) for each in (*roots.values(), schedule))
@@ -77,16 +82,26 @@ def take_snapshots(
             return Snapshot(type(value), generator_state(value))
         return of_object(node)
 
+    def of_node(node: Node) -> Snapshot:
+        found = inspect(node)
+        if found is None:
+            return of_attribute(node) if node.depth else of_object(node)
+        if isinstance(found, Snapshot):
+            return found
+        if node.depth and traversal.has_seen(node):
+            return Snapshot(NO_STATE)
+        traversal.expand(node, ((node.value, key, part) for key, part in found.items()))
+        return Snapshot(type(node.value), None, {})
+
     snapshots: dict[str, Snapshot] = {}
     siblings: dict[int, Any] = {0: snapshots}  # by depth, along the current path
     for node in traversal:
-        if node.depth == 0:
-            snapshot = of_object(node)
-        else:
-            try:
-                snapshot = of_attribute(node)
-            except Exception:  # third-party objects may raise when they are inspected
-                snapshot = Snapshot(UNSEEN)
+        try:
+            snapshot = of_node(node)
+        except Exception:  # third-party objects may raise when they are inspected
+            if node.depth == 0:
+                raise
+            snapshot = Snapshot(UNSEEN)
         siblings[node.depth][node.keys[-1]] = snapshot
         siblings[node.depth + 1] = snapshot.parts
     return snapshots
