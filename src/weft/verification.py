@@ -26,6 +26,8 @@ class Check(enum.StrEnum):
     NEXT_EXAMPLES = enum.auto()
     WITNESS_LOSS = enum.auto()
     REPEATED_LOSSES = enum.auto()
+    RESTORED_ATTRIBUTES = enum.auto()  # only for scripts, like the next one
+    OUTPUT_FILES = enum.auto()
     # Ranks read the right examples.
     SHARED_BATCHES = enum.auto()
     DISTINCT_BATCHES = enum.auto()

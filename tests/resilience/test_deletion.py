@@ -220,7 +220,7 @@ HARMLESS = {
     "resilience/publishing.py": (2, "commits to a free name, and files that are named after their content"),
     "runtime/equivalence/comparison.py": (1, "its scratch files"),
     "scripts/attached/equivalence/replay.py": (2, "its scratch files"),
-    "scripts/ddp/recovery/checkpoints.py": (2, "its own links, and a commit to a free name"),
+    "scripts/ddp/recovery/outputs.py": (1, "sets aside the files of steps that are repeated"),
     "scripts/file_guard.py": (3, "what the script has written during a check"),
     "scripts/isolation.py": (4, "a trial's private outputs"),
     "scripts/node_handle.py": (1, "a stack dump"),

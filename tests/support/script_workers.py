@@ -35,7 +35,7 @@ def on_workers(
     script: Callable[[], Any], folder: Path, workers: int = 2, pattern: str = "allreduce", **settings: Any
 ) -> list[Any]:
     """Return each worker's result, or raise the first error. ``pattern`` can have options: "localsgd every=2"."""
-    statuses, _ = _fork(script, folder, workers, pattern, **settings)
+    statuses, _ = fork_workers(script, folder, workers, pattern, **settings)
     assert statuses == [0] * workers
     found = [torch.load(folder / f"returned-{rank}", "cpu", weights_only=False) for rank in range(workers)]
     if errors := [each for each in found if isinstance(each, Exception)]:
@@ -47,7 +47,7 @@ def verdict_of(script: Callable[[], Any], folder: Path, workers: int = 2) -> str
     """Run the two trials of ``--check-equivalence``, and return the verdict or the error's message."""
     trial = TrialSettings(tape=str(folder), steps=3, tolerance=None)
     for world in (1, workers):
-        _, notes = _fork(script, folder / str(world), world, "allreduce", trial)
+        _, notes = fork_workers(script, folder / str(world), world, "allreduce", trial)
         for path in (folder / str(world)).glob("returned-*"):
             if not isinstance(error := torch.load(path, weights_only=False), PeerLost | None):
                 raise error
@@ -99,7 +99,7 @@ class Launcher:
             self.log.on_message(message)
 
 
-def _fork(
+def fork_workers(
     script: Callable[[], Any],
     folder: Path,
     workers: int,

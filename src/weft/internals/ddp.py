@@ -26,6 +26,7 @@ UNMODIFIED_SCRIPTS = Feature(
         "skip_all_reduce_unused_params",
         "torch.utils._pytree": "tree_leaves tree_map_only",
         "torch.utils.data.dataloader": "_BaseDataLoaderIter",
+        "torch.utils.data.dataloader:_BaseDataLoaderIter": "_next_index",
     },
     alternative="run the script with torchrun",
 )
@@ -50,7 +51,9 @@ WITHOUT_RECOVERY = "remove --recover, and use --restarts with the script's own c
 TRAINER_RECOVERY = Feature(
     "--recover",
     {
-        "transformers:Trainer": "_save_checkpoint is_deepspeed_enabled is_fsdp_enabled",
+        "transformers:Trainer": "_get_output_dir _issue_warnings_after_load _load_from_checkpoint "
+        "_load_optimizer_and_scheduler _load_rng_state _save_checkpoint current_flos get_batch_samples "
+        "is_deepspeed_enabled is_fsdp_enabled set_initial_training_values",
         "transformers:TrainingArguments": "push_to_hub restore_callback_states_from_checkpoint save_on_each_node "
         "save_only_model save_strategy save_total_limit",
     },
@@ -64,12 +67,19 @@ def lightning_recovery(package: str) -> Feature:
     return Feature(
         "--recover",
         {
-            f"{package}:Trainer": "_checkpoint_connector fit_loop",
+            f"{package}:Trainer": "_checkpoint_connector _logger_connector _run_stage fit_loop",
+            f"{package}.callbacks:ModelCheckpoint": "_last_time_checked _link_checkpoint",
+            f"{package}.loggers:CSVLogger": "_version",
+            f"{package}.loggers:TensorBoardLogger": "_version",
             f"{package}.loops.fit_loop": "_set_sampler_epoch call",
-            f"{package}.loops.fit_loop:_FitLoop": "_combined_loader _data_fetcher _restarting epoch_loop "
-            "epoch_progress",
+            f"{package}.loops.fit_loop:_FitLoop": "_combined_loader _last_train_dl_reload_epoch _restarting "
+            "epoch_loop epoch_progress on_iteration_done",
             f"{package}.loops.fetchers:_DataFetcher": "fetched",
-            f"{package}.loops.training_epoch_loop:_TrainingEpochLoop": "_restarting batch_progress on_run_start",
+            f"{package}.loops.training_epoch_loop:_TrainingEpochLoop": "_restarting _results advance batch_progress "
+            "on_run_start val_loop",
+            f"{package}.trainer.connectors.logger_connector.logger_connector:_LoggerConnector": "_callback_metrics "
+            "_current_fx _first_loop_iter _logged_metrics _progress_bar_metrics",
+            f"{package}.trainer.connectors.logger_connector.result": "_Metadata _ResultCollection _ResultMetric _Sync",
             f"{package}.trainer.call": "_call_callback_hooks _call_lightning_module_hook",
             f"{package}.trainer.connectors.checkpoint_connector:_CheckpointConnector": "dump_checkpoint",
         },

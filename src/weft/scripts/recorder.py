@@ -32,7 +32,7 @@ from weft.scripts.script_version import script_version
 from weft.scripts.spec import say
 from weft.storage.run_folder import RESULT, RunFolder
 
-PER_WORKER_EVENTS = ("started", "ticks", "usage", "warning")  # only worker 0 sends the other kinds
+PER_WORKER_EVENTS = ("started", "ticks", "usage", "warning", "verified")  # only worker 0 sends the other kinds
 TRACKER_VARIABLES = ("WANDB_", "MLFLOW_", "DATABRICKS_")
 NO_WARMUP = "The codec has no warm-up, because Weft does not know how many steps the script trains."
 

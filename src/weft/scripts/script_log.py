@@ -145,9 +145,14 @@ class ScriptLog(RunLog):
     def close(self, error: BaseException | None) -> None:
         """Record how the run has ended."""
         with self, self._exporters:
+            early, self._early = self._early or [], None
             if self.begin is None:
+                for event in filter(lambda event: event.kind == "warning", early):
+                    self.observer.on_event(event)
                 return
-            self._early = None
+            for event in early:  # a restarted script may have had nothing left to train
+                if event.kind in ("warning", "verified", "log"):
+                    self.on_event(event)
             if error is None:
                 self.result = self._result(self.begin)
                 with contextlib.suppress(RunFolderError):  # the log has warned of the disk
@@ -184,6 +189,7 @@ class ScriptLog(RunLog):
             world=config.workers,
             run_dir=str(self.folder.path),
             bottleneck=bottleneck,
+            verified=totals.findings.as_json() if totals.findings.rows() else {},
         )
 
 

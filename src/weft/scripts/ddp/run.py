@@ -30,7 +30,7 @@ from weft.scripts.ddp.comm_hooks import AllReduceHook, CommHook
 from weft.scripts.ddp.deferral import POINT_TO_POINT, Deferral, blocking_methods, leaves_of_backward
 from weft.scripts.ddp.interception import eager, is_in_backward_pass
 from weft.scripts.ddp.local_models import AveragingCoordinator, LocalModel, Reason
-from weft.scripts.ddp.recovery.checkpoints import Recovery
+from weft.scripts.ddp.recovery.recovery import Recovery
 from weft.scripts.ddp.reducer import reduced_parameters
 from weft.scripts.ddp.replica_check import ReplicaCheck, is_checked
 from weft.scripts.ddp.step_clock import StepClock
@@ -349,7 +349,7 @@ class DDPRun:
         if self.recovery is None:
             self.link = self.link or self.rendezvous.link(torch.device("cpu"))
             self.clock.watch([each.replica.ctx for each in self.hooks], self.link)
-            self.recovery = Recovery(self.process, self.recorder, self._agree)
+            self.recovery = Recovery(self.process, self.recorder, self.link, self._agree)
         return self.recovery
 
     def _agree(self, *values: float) -> list[float]:

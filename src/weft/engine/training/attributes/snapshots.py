@@ -88,7 +88,7 @@ def take_snapshots(
             return of_attribute(node) if node.depth else of_object(node)
         if isinstance(found, Snapshot):
             return found
-        if node.depth and traversal.has_seen(node):
+        if node.depth and traversal.has_seen(node) and not isinstance(node.value, tuple):
             return Snapshot(NO_STATE)
         traversal.expand(node, ((node.value, key, part) for key, part in found.items()))
         return Snapshot(type(node.value), None, {})

@@ -1,223 +1,165 @@
-"""Decides when a framework saves, publishes its checkpoints atomically, and checks that a resume is exact.
+"""The checkpoints of one call of a framework's training method.
 
-A checkpoint is taken when the first batch of a step has been loaded. The previous step's evaluation and logging are
-then complete, and that batch shows whether the resumed loader continues at the right place. Next to the framework's
-files, each rank stores its random state and a checksum of the batch.
+They are ordinary checkpoints with one part per worker, and with the framework's files inside worker 0's part. Format 1,
+which is only read, is a folder of the framework's files, with each worker's random state next to them.
 """
 
 from __future__ import annotations
 
-import contextlib
-import itertools
-import os
-import signal
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 import msgspec
 import torch
-from safetensors.torch import load_file, save_file
-from torch import Tensor, nn
+from safetensors.torch import load_file
+from torch import Tensor
 
-from weft.engine.training.rng_state import host_rng_state, set_host_rng_state
-from weft.errors import CheckpointError, ConfigError, Incompatible
-from weft.machine.child_processes import handle_stop_signals, shield_children
-from weft.resilience.checkpoint_folder import free_name, list_checkpoints
+from weft.comm.link import Link, all_gather_object
+from weft.engine.training.fingerprints import fingerprint
+from weft.errors import CheckpointError
+from weft.resilience import checkpoint
+from weft.resilience.checkpoint.state import Slice, decode_with, encode
+from weft.resilience.checkpoint.store import save_jointly
+from weft.resilience.checkpoint.writer import SLICES, PartWriter
 from weft.resilience.deletion import Incomplete, delete_checkpoint
-from weft.resilience.intervals import SaveTimer
-from weft.resilience.inventory import FRAMEWORK_MANIFEST, FrameworkFiles, leftovers
-from weft.resilience.publishing import prune
-from weft.scripts.checksums import are_close, checksum
-from weft.scripts.process import Process
-from weft.scripts.recorder import Recorder, describe_pattern
-from weft.scripts.request import has_settings
-from weft.scripts.spec import say
-from weft.storage.atomic import fsync_directory
+from weft.resilience.inventory import FRAMEWORK_MANIFEST
 from weft.storage.bounded_json import decode_json
-from weft.storage.run_folder import RECOVERY
+
+SCRATCH = "partial-files"  # the folder in which the framework writes and reads its files
+LAZY = ("model", "optimizers", "attributes", "framework", "files")  # the keys of a part that may be large
 
 
-class Manifest(FrameworkFiles, frozen=True):
+class FirstFormat(msgspec.Struct, frozen=True):
     step: int
     workers: int
     command: list[str]
-    version: int = 1
 
 
-class Recovery:
-    """One worker's part in saving and resuming. All workers must call its methods together.
+@dataclass(frozen=True)
+class Restored:
+    """A checkpoint that a call resumes from.
 
-    Args:
-        agree: Returns the maximum of each of its arguments over all workers.
+    Attributes:
+        files: The folder that holds the framework's files.
+        own: This worker's state, or that of worker 0 if the number of workers has changed.
+        lead: Worker 0's state.
     """
 
-    def __init__(self, process: Process, recorder: Recorder, agree: Callable[..., list[float]]) -> None:
-        assert process.spec is not None
-        self.process = process
-        self.spec = process.spec
-        self.recorder = recorder
-        self.agree = agree
-        self.root = recorder.folder.path / RECOVERY
-        self._command = [os.path.basename(self.spec.command[0]), *self.spec.command[1:]]
-        self._calls = itertools.count(1)
-        self._timer = SaveTimer(0, in_memory=False)
-        self._handlers: dict[int, Any] = {}  # the script's, while Weft catches the stop signals
-        self._signal = 0
-        shield_children()
-        process.send({"recovers": True})
+    step: int
+    workers: int
+    files: Path
+    own: dict[str, Any]
+    lead: dict[str, Any] = field(default_factory=dict)
+    meta: dict[str, Any] = field(default_factory=dict)
 
-    @contextlib.contextmanager
-    def training(self) -> Iterator[Path | None]:
-        """Wrap a call of the framework's training method. Yield the checkpoint that it should resume from, if any."""
-        self._folder = self.root / f"call-{next(self._calls)}"
-        self._resumed = next(iter(self._checkpoints()), None)
-        self._step = -1  # the latest one that has begun
-        step = self._read(self._resumed).step if self._resumed else 0
-        highest, lowest = self.agree(step, -step)
-        if highest != -lowest:
-            raise self._not_shared()
-        if self.recorder.from_step is None:
-            self.recorder.from_step = step
-        if self._resumed and self.recorder.rank == 0:
-            say(f"Resuming from step {step}.")
-        try:
-            yield self._resumed
-        finally:
-            self._release_signals()
+    @property
+    def is_finished(self) -> bool:
+        return bool(self.meta.get("is_finished"))
 
-    def before_step(self, step: int, batch: Any, save: Callable[[Path], None]) -> None:
-        """Call this with each step's first batch. ``save`` makes the framework write a checkpoint into a folder."""
-        if step == self._step:
-            return
-        is_first, self._step = self._step < 0, step
-        if not self._handlers:
-            self._handlers = handle_stop_signals(self._on_signal)
-        if is_first:
-            if self._resumed is not None:
-                self._restore(self._resumed, batch)
-            return
-        is_due = step % self.spec.save_every == 0 if self.spec.save_every else self._timer.is_due()
-        is_due_anywhere, is_stopping = self.agree(is_due, self._signal)
-        if is_due_anywhere or is_stopping:
-            began_s = time.monotonic()
-            self._save(step, batch, save)
-            self._timer.record(time.monotonic() - began_s)
-        if is_stopping:
-            self._release_signals()
-
-    def after_training(self, model: nn.Module) -> None:
-        if self.spec.parameters_file:
-            state = {name: x.contiguous().clone() for name, x in model.state_dict().items() if isinstance(x, Tensor)}
-            if self.recorder.rank == 0:
-                save_file(state, self.spec.parameters_file)
-
-    # -- signals
-
-    def _on_signal(self, number: int, frame: object) -> None:
-        self._signal = number
-
-    def _release_signals(self) -> None:
-        """Give the script its handlers back, and deliver the signal that was held back."""
-        for number, handler in self._handlers.items():
-            if signal.getsignal(number) == self._on_signal:  # the framework may have reset it
-                signal.signal(number, handler)
-        self._handlers = {}
-        number, self._signal = self._signal, 0
-        if number:
-            self.recorder.flush()
-            signal.raise_signal(number)
-
-    # -- files
-
-    def _checkpoints(self) -> list[Path]:
-        """Return the complete checkpoints, newest first."""
-        return list_checkpoints(self._folder)[::-1]
-
-    def _save(self, step: int, batch: Any, save: Callable[[Path], None]) -> None:
-        staging = self._folder / f"partial-{step}"
-        staging.mkdir(parents=True, exist_ok=True)
-        state = random_state()
-        save(staging)
-        set_random_state(state)
-        own = staging / f"weft-{self.recorder.rank}.safetensors"
-        save_file(state | {"batch": torch.tensor(checksum(batch), dtype=torch.float64, device="cpu")}, own)
-        self.agree(0)
-        if self.recorder.rank == 0:
-            self._publish(staging, step)
-        self.agree(0)  # a worker's exit could end worker 0 before it is done
-        self.process.send({"saved": step})
-
-    def _publish(self, staging: Path, step: int) -> None:
-        if not all((staging / f"weft-{rank}.safetensors").exists() for rank in range(self.spec.workers)):
-            raise self._not_shared()
-        for link in filter(Path.is_symlink, list(staging.iterdir())):  # they only guided the framework's writes
-            link.unlink()
-        files = {str(path.relative_to(staging)): path.stat().st_size for path in staging.rglob("*") if path.is_file()}
-        manifest = Manifest(step, self.spec.workers, self._command, files=files)
-        (staging / FRAMEWORK_MANIFEST).write_bytes(msgspec.json.encode(manifest))
-        for path in staging.rglob("*"):
-            descriptor = os.open(path, os.O_RDONLY)
-            os.fsync(descriptor)
-            os.close(descriptor)
-        fsync_directory(staging)
-        published = staging.rename(free_name(self._folder, step, digits=12))
-        fsync_directory(self._folder)
-        for kept in filter(None, prune(published, self.recorder.config.keep, spare=())):
-            self.recorder.warn(kept, about="deletions")
-        for leftover in [*self._folder.glob("partial-*"), *leftovers(self._folder)]:
-            delete_checkpoint(leftover, Incomplete())
-
-    def _read(self, checkpoint: Path) -> Manifest:
-        try:
-            manifest = decode_json((checkpoint / FRAMEWORK_MANIFEST).read_bytes(), Manifest)
-        except (OSError, msgspec.MsgspecError) as error:
-            raise CheckpointError(
-                f"Cannot read {checkpoint / FRAMEWORK_MANIFEST}: {error}. Delete its folder to resume from an earlier "
-                "checkpoint."
-            ) from None
-        if manifest.command != self._command:
-            raise ConfigError(
-                f"The run folder holds checkpoints of another command: {' '.join(manifest.command)}. Repeat that "
-                "command to continue it, or choose another --run-dir."
-            )
-        return manifest
-
-    def _restore(self, checkpoint: Path, batch: Any) -> None:
-        """Restore this rank's random state, and warn of everything that differs from an uninterrupted run."""
-        workers = self._read(checkpoint).workers
-        if workers != self.spec.workers:
-            self.warn(f"it was saved by {workers} workers, so the batches and random numbers differ")
-            return
-        state = load_file(checkpoint / f"weft-{self.recorder.rank}.safetensors")
-        if not are_close([state["batch"].item(), checksum(batch)]):
-            self.warn(
-                "the data loader returns another batch. Its order or its augmentation depends on random state that "
-                "the framework does not save"
-            )
-        set_random_state(state)
-        if has_settings(self.recorder.config):
-            pattern = describe_pattern(self.recorder.config)
-            self.warn(f"the framework saves neither the state of {pattern} nor each worker's own optimizer")
-
-    def warn(self, why: str) -> None:
-        self.recorder.warn(f"The resumed run differs from an uninterrupted one, because {why}.", on_any_rank=True)
-
-    def _not_shared(self) -> Incompatible:
-        return Incompatible(
-            f"The workers see different files in {self.root}. --recover needs a --run-dir on a file system that all "
-            "hosts share."
-        )
+    @property
+    def is_first_format(self) -> bool:
+        return not self.meta
 
 
-def random_state() -> dict[str, Tensor]:
-    state = {"host": host_rng_state(), "torch": torch.get_rng_state()}
-    return state | ({"cuda": torch.cuda.get_rng_state()} if torch.cuda.is_initialized() else {})
+class Checkpoints:
+    """The checkpoints in ``folder``. All workers call ``save`` and ``load`` together."""
+
+    def __init__(self, folder: Path, link: Link, keep: int) -> None:
+        self.folder = folder
+        self.link = link
+        self.keep = keep
+        self.scratch = folder / SCRATCH
+        self.latest = ""  # on worker 0, the name of the checkpoint that was saved last
+        self._writer: PartWriter | None = None
+
+    def save(self, step: int, state: dict[str, Any], meta: dict[str, Any], frozen: Collection[str]) -> list[str]:
+        """Save ``state`` and the files in ``scratch``. Return the outcomes of deleting older checkpoints.
+
+        The entries ``frozen`` of ``state["model"]`` are stored only once while they do not change.
+        """
+        self._writer = self._writer or PartWriter(frozen)
+        self._wait()
+        if self.link.rank == 0:
+            files = {str(path.relative_to(self.scratch)): path for path in self.scratch.rglob("*") if path.is_file()}
+            state = state | {"files": {name: _mapped(path) for name, path in files.items()}}
+        name = f"worker-{self.link.rank}"
+        tree, tensors = encode(name, state)
+        slices = self._common_slices(tensors)
+        own = decode_with(tree, lambda node: slices.get(node["$tensor"], tensors[node["$tensor"]]))
+        known = {"step": step, "world": self.link.world, "meta": meta, "keep": self.keep}
+        parts = {name: own, SLICES: list(slices.values())}
+        saved = save_jointly(self.folder, parts, self.link, known, self._writer, share_outcome=True)
+        if saved is None:
+            return []
+        self.latest = saved.path.name
+        return list(saved.deletions)
+
+    def _common_slices(self, tensors: dict[str, Tensor]) -> dict[str, Slice]:
+        """Return the tensors that are equal on all workers, which are stored once."""
+        candidates = {name: each for name, each in tensors.items() if each.numel() and each.is_contiguous()}
+        digests = {name: fingerprint(each) if self.link.world > 1 else "" for name, each in candidates.items()}
+        first = all_gather_object(self.link, None if self.link.rank else digests)[0]
+        differs = torch.tensor([0, *(digests.get(name) != first[name] for name in first)], device="cpu")
+        self.link.all_reduce([differs], op="max")
+        ranks = tuple(range(self.link.world))
+        common = {name: tensors[name].detach() for name, flag in zip(first, differs[1:], strict=True) if not flag}
+        return {name: Slice(name, each.shape, each, (0,) * each.dim(), ranks) for name, each in common.items()}
+
+    def newest(self, is_usable: Callable[[dict[str, Any]], bool], on_damage: Callable[[str], None]) -> str:
+        """Return the name of the newest intact checkpoint whose metadata ``is_usable`` accepts, or ""."""
+        for path in reversed(checkpoint.list_checkpoints(self.folder)):
+            if (path / FRAMEWORK_MANIFEST).exists():
+                return path.name
+            if problems := checkpoint.verify(path):
+                on_damage(problems[0])
+            elif is_usable(checkpoint.read_manifest(path).meta):
+                return path.name
+        return ""
+
+    def load(self, name: str) -> Restored:
+        path = self.folder / name
+        rank = self.link.rank
+        if (path / FRAMEWORK_MANIFEST).exists():
+            manifest = read_first_format(path)
+            random = load_file(path / f"weft-{rank if manifest.workers == self.link.world else 0}.safetensors")
+            return Restored(manifest.step, manifest.workers, path, {"random": random, "batch": random["batch"].item()})
+
+        own = f"worker-{rank if checkpoint.read_manifest(path).world == self.link.world else 0}"
+        loaded = checkpoint.load(path, only={own, "worker-0"}, lazy=LAZY)
+        lead = loaded.parts["worker-0"]
+        self.clear_scratch()
+        for relative, content in lead["files"].items() if rank == 0 else ():
+            file = self.scratch / relative
+            if not file.resolve().is_relative_to(self.scratch.resolve()):
+                raise CheckpointError(f"{path} names a file outside its folder: {relative!r}. Delete the checkpoint.")
+            file.parent.mkdir(parents=True, exist_ok=True)
+            content.read().numpy().tofile(file)
+        self._wait()
+        return Restored(loaded.step, loaded.world, self.scratch, loaded.parts[own], lead, loaded.meta)
+
+    def clear_scratch(self) -> None:
+        if self.link.rank == 0:
+            delete_checkpoint(self.scratch, Incomplete())
+            self.scratch.mkdir(exist_ok=True)
+        self._wait()
+
+    def _wait(self) -> None:
+        all_gather_object(self.link, None)
 
 
-def set_random_state(state: dict[str, Tensor]) -> None:
-    set_host_rng_state(state["host"])
-    torch.set_rng_state(state["torch"])
-    if "cuda" in state and torch.cuda.is_initialized():
-        torch.cuda.set_rng_state(state["cuda"])
+def read_first_format(path: Path) -> FirstFormat:
+    try:
+        return decode_json((path / FRAMEWORK_MANIFEST).read_bytes(), FirstFormat)
+    except (OSError, msgspec.MsgspecError) as error:
+        raise CheckpointError(
+            f"Cannot read {path / FRAMEWORK_MANIFEST}: {error}. Delete its folder to resume from an earlier checkpoint."
+        ) from None
+
+
+def _mapped(file: Path) -> Tensor:
+    size = file.stat().st_size
+    if not size:
+        return torch.empty(0, dtype=torch.uint8, device="cpu")
+    return torch.from_file(str(file), shared=False, size=size, dtype=torch.uint8, device="cpu")

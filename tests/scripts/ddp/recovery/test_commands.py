@@ -134,21 +134,25 @@ def test_a_resume_in_mid_epoch_is_bit_equal(tmp_path, kind):
     in_forks(tmp_path / "plain", kind)
     with pytest.raises(EOFError):
         in_forks(tmp_path, kind, fails_at=30, recovers=True, save_every=7)
-    assert [path.name[-2:] for path in sorted(tmp_path.glob("run/recovery/call-1/*"))] == ["14", "21", "28"]
+    assert [path.name[-2:] for path in sorted(tmp_path.glob("run/recovery/call-1/step-*"))] == ["14", "21", "28"]
     in_forks(tmp_path, kind, fails_at=28, recovers=True, save_every=7)
     assert distance(weights(tmp_path, kind), weights(tmp_path / "plain", kind)) == 0
     assert warnings_in(tmp_path) == []
 
 
-def test_a_resume_that_is_not_exact_says_why_and_another_command_is_rejected(tmp_path):
+def test_an_inexact_resume_warns_and_another_command_is_rejected(tmp_path):
     pytest.importorskip("lightning")
     collate = "lambda rows: [(x := torch.utils.data.default_collate(rows))[0] + torch.rand(64), x[1]]"
-    same = {"edits": {"batch_size=16": f"batch_size=16, collate_fn={collate}"}, "recovers": True, "save_every": 5}
+    same = {
+        "edits": {"batch_size=16": f"batch_size=16, collate_fn={collate}, num_workers=1, persistent_workers=True"},
+        "recovers": True,
+        "save_every": 5,
+    }
     with pytest.raises(EOFError):
-        in_forks(tmp_path, "lightning", fails_at=7, **same)
+        in_forks(tmp_path, "lightning", fails_at=27, **same)
     in_forks(tmp_path, "lightning", **same)
     assert ["returns another batch" in text for text in warnings_in(tmp_path)] == [True]
-    for manifest in tmp_path.glob("run/recovery/*/*/weft.json"):
+    for manifest in tmp_path.glob("run/recovery/*/call.json"):
         manifest.write_text(manifest.read_text().replace("train.py", "other.py"))
     with pytest.raises(ConfigError, match=r"another command: other\.py"):
         in_forks(tmp_path, "lightning", **same)

@@ -1,0 +1,346 @@
+"""The state of a script's objects in memory, independent of what the framework's checkpoint holds of it.
+
+It has the parameters and buffers of every module that the trainer can reach, the optimizers, and the attributes that
+have changed since the call began. The search enters the script's own objects, but only known objects of libraries.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from enum import Enum
+from functools import partial
+from types import FunctionType, MethodType
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.nn.utils import prune
+from torch.optim import Optimizer
+from torch.utils._pytree import tree_map_only
+
+from weft.engine.training.attributes.changes import ChangeCodec, NotSaved
+from weft.engine.training.attributes.snapshots import NO_STATE, SAVED, STATE_DICT, UNSEEN, Snapshot, take_snapshots
+from weft.engine.training.fingerprints import LARGE, fingerprint, sampled, short_digest
+from weft.engine.training.loading.reach import named_globals
+from weft.engine.training.object_parts import CONTAINERS, PLAIN, assign, children_of, has_state_dict
+from weft.engine.training.restored_state import verify_optimizer, verify_weights
+from weft.engine.training.traversal import ATOMS, MAX_ITEMS, SEARCHED_TYPES, Node, is_opaque, path_of
+from weft.errors import CheckpointError
+from weft.resilience.checkpoint import materialize
+from weft.resilience.checkpoint.state import NAME_OF, encode
+from weft.scripts.ddp.recovery.framework import Framework
+from weft.utils.name_lists import abbreviate_names
+from weft.utils.tracebacks import is_library
+from weft.verification import Verifier
+
+MODEL = "model"
+GLOBALS = "globals of "
+#: The packages whose objects are searched only if the framework names them.
+FRAMEWORKS = frozenset({"torch", "transformers", "accelerate", "lightning", "pytorch_lightning", "lightning_fabric"})
+NOTHING = Snapshot(NO_STATE)
+TIMESTAMP = 1e9  # a larger number may be the current time
+
+
+class Leaf(NamedTuple):
+    path: str
+    holder: Any
+    key: Any
+    was: Snapshot
+    now: Snapshot
+
+
+class Survey:
+    """The objects of a call at one moment.
+
+    Attributes:
+        tensors: The parameters and buffers by name. Those of the model have the names of its state dict.
+    """
+
+    def __init__(self, framework: Framework) -> None:
+        self.framework = framework
+        model = framework.model
+        self.roots: dict[str, Any] = dict(model.named_modules(prefix=MODEL))
+        self.roots |= {name: root for name, root in framework.roots().items() if root is not None}
+        self._packages = {_package_of(root) for root in self.roots.values()} - FRAMEWORKS
+        self._root_ids = set(map(id, self.roots.values()))
+        self._globals: dict[int, set[str]] = {}
+        self._add_globals()
+        self.tensors = dict([*model.named_parameters(), *model.named_buffers()])
+        self.names = {id(tensor): name for name, tensor in self.tensors.items()}
+        self.snapshots = take_snapshots(self.roots, {}, inspect=self._inspect)
+
+    def _add_globals(self) -> None:
+        """Add the global variables that the methods of the script's classes name."""
+        kinds = dict.fromkeys(kind for root in self.roots.values() for kind in type(root).__mro__)
+        for method in [*(each for kind in kinds for each in vars(kind).values()), *self.roots.values()]:
+            for variables, name, _ in named_globals(method) if isinstance(method, FunctionType) else ():
+                self.roots[f"{GLOBALS}{variables.get('__name__')}"] = variables
+                self._globals.setdefault(id(variables), set()).add(name)
+
+    def _inspect(self, node: Node) -> Snapshot | Mapping[Any, Any] | None:
+        value = node.value
+        if isinstance(value, Tensor):
+            return self._inspect_tensor(node)
+        if id(value) in self._globals:
+            return {name: value[name] for name in sorted(self._globals[id(value)])}
+        if _is_library_function(value) or (isinstance(value, MethodType) and id(value.__self__) in self._root_ids):
+            return NOTHING
+        if type(value) is tuple and len(value) <= MAX_ITEMS:  # equal tuples are often one object
+            return dict(enumerate(value))
+        if isinstance(value, dict) and next(iter(value), None) in self._root_ids:  # a cache of this process
+            return NOTHING
+        if isinstance(value, (*ATOMS, Enum)):
+            return None
+        if (parts := self.framework.parts(value)) is not None:
+            return parts
+        if isinstance(value, DistributedDataParallel):
+            return {"_modules": value._modules}
+        if isinstance(value, Optimizer) and node.depth == 0:
+            return {key: part for key, part in children_of(value).items() if key != "param_groups"}
+        if is_opaque(value) or isinstance(value, (*SEARCHED_TYPES, nn.Module)) or has_state_dict(value):
+            return None
+        return None if node.depth == 0 or self._is_searched(value) else NOTHING
+
+    def _inspect_tensor(self, node: Node) -> Snapshot:
+        tensor = node.value
+        if id(tensor) not in self.names and node.keys[-2:-1] in (("_parameters",), ("_buffers",)):
+            name = "/" + _readable(node.keys)
+            self.tensors[name] = tensor
+            self.names[id(tensor)] = name
+        if id(tensor) in self.names:
+            return Snapshot(SAVED, self.names[id(tensor)])
+        if not is_storable(tensor):
+            return NOTHING
+        version = tensor._version if tensor.nbytes > LARGE and not tensor.is_inference() else 0
+        return Snapshot(Tensor, (fingerprint(sampled(tensor.detach())), version))
+
+    def _is_searched(self, value: Any) -> bool:
+        kind = type(value)
+        file = getattr(sys.modules.get(kind.__module__), "__file__", "") or ""
+        is_scripts = bool(file) and not is_library(file)
+        return is_scripts or _package_of(value) in {"__main__", *self._packages} or kind.__name__.endswith("Config")
+
+    def leaves(self, baseline: Survey) -> Iterator[Leaf]:
+        """Yield the values that have no searched parts, each with its snapshot in ``baseline``."""
+
+        def walk(holder: Any, keys: tuple[Any, ...], value: Any, was: Snapshot, now: Snapshot) -> Iterator[Leaf]:
+            if now.parts is None and now.kind not in (NO_STATE, SAVED):
+                yield Leaf(_readable(tuple(self.names.get(key, key) for key in keys)), holder, keys[-1], was, now)
+            values = children_of(value) if now.parts else {}
+            for key, part in (now.parts or {}).items():
+                before = (was.parts or {}).get(key, NOTHING)
+                yield from walk(value, (*keys, key), values[key], before, part)
+
+        for name, now in self.snapshots.items():
+            yield from walk(None, (name,), self.roots[name], baseline.snapshots.get(name, NOTHING), now)
+
+
+class LateObjects(ChangeCodec):
+    """A codec that also encodes the objects that hooks create, because these hooks run again before a restore."""
+
+    def encode(self, value: Any, was: Snapshot | None, now: Snapshot, path: str) -> Any:
+        is_new = was is None or was.kind != now.kind
+        if is_new and now.kind != UNSEEN and type(value) not in CONTAINERS.values():
+            was = Snapshot(now.kind, None, {})
+        change = super().encode(value, was, now, path)
+        return _without_numpy(change) if now.kind == STATE_DICT else change
+
+    def _apply_to_parts(self, value: Any, type_name: str, changes: Any, removed: Any) -> Any:
+        if type(value).__name__ != type_name and type_name not in CONTAINERS:
+            raise NotSaved
+        return super()._apply_to_parts(value, type_name, changes, removed)
+
+
+class LiveState:
+    """Saves and restores the objects of one call. Create it before the framework changes any of them."""
+
+    def __init__(self, framework: Framework) -> None:
+        self.framework = framework
+        self.baseline = Survey(framework)
+
+    def hints(self) -> dict[str, str]:
+        """Return digests of the initial weights, and of the plain values that cannot be a time or a path."""
+        leaves = [leaf for leaf in self.baseline.leaves(self.baseline) if not leaf.path.startswith(GLOBALS)]
+        values = [_plain_value(leaf.now) for leaf in leaves if leaf.now.kind in PLAIN]
+        numbers = [each for each in values if isinstance(each, int | float) and abs(each) < TIMESTAMP]
+        words = [each for each in values if isinstance(each, str) and each.replace("_", "").isalpha()]
+        weights = [sampled(p.detach()) for p in self.framework.model.parameters() if is_storable(p)]
+        return {"attributes": short_digest([numbers, words]), "initial weights": short_digest(weights)}
+
+    def state(self) -> dict[str, Any]:
+        survey = Survey(self.framework)
+        codec = self._codec(survey.tensors)
+        changes = {}
+        lost: list[str] = []
+        for name, now in survey.snapshots.items():
+            was = self.baseline.snapshots.get(name, NOTHING)
+            if was != now:
+                changes[name], unsaved = codec.encode_root(survey.roots[name], was, now, name)
+                lost += unsaved
+        storable = {name: tensor for name, tensor in survey.tensors.items() if is_storable(tensor)}
+        trained = [name for name, tensor in survey.tensors.items() if tensor.requires_grad]
+        optimizers = [_optimizer_state(each, survey.names) for each in self.framework.optimizers]
+        return {
+            "model": storable,
+            "parameters": [name for name, tensor in storable.items() if isinstance(tensor, nn.Parameter)],
+            "trained": trained,
+            "optimizers": optimizers,
+            "has_all_tensors": storable.keys() >= set(trained) and None not in optimizers,
+            "attributes": changes,
+            "digests": [[path, digest] for path, digest in self._digests(survey).items()],
+            "lost": lost,
+        }
+
+    def _digests(self, survey: Survey) -> dict[str, Any]:
+        """Return what a restore must reproduce: all tensors, and all other values that have changed."""
+        digests = {}
+        for leaf in survey.leaves(self.baseline):
+            if leaf.now.kind is Tensor:
+                digests[leaf.path] = leaf.now.content[0]
+            elif leaf.now != leaf.was and leaf.now.kind != UNSEEN:
+                content = leaf.now.content if leaf.now.kind is str else short_digest(leaf.now.content)
+                digests[leaf.path] = "" if leaf.now.kind == STATE_DICT else content
+        return digests
+
+    def _codec(self, tensors: Mapping[str, Tensor]) -> ChangeCodec:
+        return LateObjects(tensors, next((p.device for p in self.framework.model.parameters()), torch.device("cpu")))
+
+    @torch.no_grad()
+    def load_weights(self, saved: Mapping[str, Any]) -> Survey:
+        """Load those of the saved parameters and buffers that exist."""
+        _repeat_pruning(self.framework.model, saved["model"])
+        survey = Survey(self.framework)
+        for name, stored in saved["model"].items():
+            tensor = survey.tensors.get(name)
+            if tensor is None or not is_storable(tensor):
+                continue
+            if (tensor.shape, tensor.dtype) == (stored.shape, stored.dtype):
+                tensor.copy_(stored.read())
+            elif tensor.shape == stored.shape or not isinstance(tensor, nn.Parameter):
+                tensor.data = stored.read().to(tensor.device)
+        return survey
+
+    @torch.no_grad()
+    def load(self, saved: Mapping[str, Any], rename: Callable[[str], str], verifier: Verifier) -> list[str]:
+        """Restore and verify everything, with ``rename`` applied to all strings. Return the paths of what differs.
+
+        Raises:
+            CheckpointError: If the model's weights differ from the saved ones.
+        """
+        survey = self.load_weights(saved)
+        parameters = set(saved["parameters"])
+        own = {name for name, p in self.framework.model.named_parameters() if is_storable(p)}
+        if unmatched := own ^ {name for name in parameters if not name.startswith("/")}:
+            raise CheckpointError(
+                f"The model and its checkpoint do not both have {abbreviate_names(sorted(unmatched))}, so training "
+                "would not continue from the saved model. Create all parameters before training, or use --restarts "
+                "with the script's own checkpoints."
+            )
+        trained = set(saved["trained"])
+        for name in parameters & survey.tensors.keys():
+            survey.tensors[name].requires_grad_(name in trained)
+
+        # The attributes include the dicts of buffers, so this also registers the buffers that training has added.
+        codec = self._codec(survey.tensors)
+        added = saved["model"].keys() - survey.tensors.keys() - parameters
+        codec.tensors = survey.tensors | {name: saved["model"][name].read().to(codec.device) for name in added}
+        differing = list(saved["lost"])
+        self._reset_plain_values(survey)
+        for name, changes in tree_map_only(str, rename, materialize(saved["attributes"])).items():
+            for key, change in changes if name in survey.roots else ():
+                try:
+                    codec.apply_to_root(survey.roots[name], key, change)
+                except (NotSaved, KeyError, RuntimeError):  # it refers to an object that no longer exists
+                    differing.append(path_of((name, key)))
+
+        # Creating or loading a scheduler may change the learning rate, so the optimizers come last.
+        for optimizer, state in zip(self.framework.optimizers, saved["optimizers"], strict=False):
+            if state is not None:
+                _load_optimizer(optimizer, state, survey.tensors)
+                verify_optimizer(verifier, _without_numpy(optimizer.state_dict()), state)
+
+        survey = Survey(self.framework)
+        verify_weights(verifier, survey.tensors, saved["model"], saved["model"])
+        differing += [name.lstrip("/") for name in saved["model"] if name not in survey.tensors]
+        expected = dict(tree_map_only(str, rename, saved["digests"]))
+        found = self._digests(survey)
+        differing += [path for path, digest in expected.items() if found.get(path) != digest]
+        return _outermost(differing)
+
+    def _reset_plain_values(self, survey: Survey) -> None:
+        """Undo what hooks have assigned since the call began. The checkpoint lists only values that had changed."""
+        for leaf in survey.leaves(self.baseline):
+            if leaf.now != leaf.was and leaf.was.kind in PLAIN and leaf.now.kind in PLAIN:
+                assign(leaf.holder, leaf.key, _plain_value(leaf.was))
+
+
+def is_storable(tensor: Tensor) -> bool:
+    is_plain = type(tensor) in (Tensor, nn.Parameter) and tensor.layout is torch.strided
+    return is_plain and tensor.dtype in NAME_OF and not (tensor.is_meta or tensor.is_nested)
+
+
+def _optimizer_state(optimizer: Optimizer, names: Mapping[int, str]) -> dict[str, Any] | None:
+    """Return the state dict and the names of each group's parameters, or None if the framework must save it."""
+    if hasattr(optimizer, "consolidate_state_dict"):  # each rank holds a shard
+        return None
+    state: dict[str, Any] = _without_numpy(optimizer.state_dict())
+    try:
+        encode("optimizer", state)
+    except CheckpointError:
+        return None
+    return state | {"weft_names": [[names.get(id(p)) for p in group["params"]] for group in optimizer.param_groups]}
+
+
+def _load_optimizer(optimizer: Optimizer, saved: Mapping[str, Any], tensors: Mapping[str, Tensor]) -> None:
+    state = dict(materialize(saved))
+    groups = state.pop("weft_names")
+    if all(name in tensors for group in groups for name in group):  # a hook may have added groups
+        earlier = [*optimizer.param_groups, *[optimizer.defaults] * len(groups)]
+        optimizer.param_groups[:] = [
+            group | {"params": [tensors[name] for name in names]} for group, names in zip(earlier, groups, strict=False)
+        ]
+    optimizer.load_state_dict(state)
+
+
+def _repeat_pruning(model: nn.Module, saved: Mapping[str, Any]) -> None:
+    """Add the masks that ``torch.nn.utils.prune`` has added during training."""
+    for name, _ in list(model.named_parameters()):
+        if f"{name}_orig" in saved and f"{name}_mask" in saved:
+            owner, _, attribute = name.rpartition(".")
+            prune.identity(model.get_submodule(owner), attribute)
+
+
+def _is_library_function(value: Any) -> bool:
+    if not isinstance(value, FunctionType | MethodType | partial):
+        return False
+    code = getattr(getattr(value, "func", value), "__code__", None)
+    return code is None or is_library(code.co_filename)
+
+
+def _without_numpy(state: Any) -> Any:
+    return tree_map_only(np.generic, lambda number: number.item(), state)
+
+
+def _plain_value(snapshot: Snapshot) -> Any:
+    return float(snapshot.content) if snapshot.kind is float else snapshot.content
+
+
+def _package_of(value: Any) -> str:
+    return type(value).__module__.partition(".")[0]
+
+
+def _readable(keys: tuple[Any, ...]) -> str:
+    return path_of(tuple(key for key in keys if key not in ("_modules", "_parameters", "_buffers")))
+
+
+def _outermost(paths: list[str]) -> list[str]:
+    """Return ``paths`` without those that are inside an earlier one. A path may be followed by a remark."""
+    kept: dict[str, str] = {}
+    for text in paths:
+        parts = text.partition(" (")[0].split(".")
+        if not any(".".join(parts[: end + 1]) in kept for end in range(len(parts))):
+            kept[".".join(parts)] = text
+    return list(kept.values())

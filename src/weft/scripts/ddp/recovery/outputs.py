@@ -1,0 +1,149 @@
+"""An undo log for the checkpoints and TensorBoard files that a script writes between two of Weft's checkpoints.
+
+A resume repeats those steps. Files that they have left behind would change the names of new checkpoints and their
+rotation, and files that they have deleted may be needed again. Backups are hard links, so nothing is copied.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import secrets
+import shutil
+from collections.abc import Callable, Iterable, Mapping
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from weft.engine.training.fingerprints import short_digest
+
+ENTRIES = "entries.jsonl"
+
+
+class Entry(msgspec.Struct, frozen=True):
+    """What ``path`` was before its first change. It has a ``size`` if it is only appended to."""
+
+    path: str
+    stamp: str = ""
+    backup: str = ""
+    size: int | None = None
+
+
+class Outputs:
+    """The outputs of one call. Only worker 0 uses this.
+
+    Attributes:
+        written: The checkpoints that the call has written, as absolute paths.
+    """
+
+    def __init__(self) -> None:
+        self.written: set[str] = set()
+        self._folder = Path()
+        self._entries: dict[str, Entry] = {}
+
+    def open(self, folder: Path) -> None:
+        """Log further changes in ``folder``, which may hold those of an earlier start."""
+        self._folder = folder
+        self._entries = {}
+        folder.mkdir(exist_ok=True)
+        (folder / ENTRIES).touch()
+        for line in (folder / ENTRIES).read_bytes().splitlines():
+            with contextlib.suppress(msgspec.DecodeError):  # a crash interrupted it, before its file was changed
+                entry = msgspec.json.decode(line, type=Entry)
+                self._entries[entry.path] = entry
+
+    def before_write(self, path: str | os.PathLike[str]) -> None:
+        self.before_change(path)
+        self.written.add(_absolute(path))
+
+    def before_change(self, path: str | os.PathLike[str]) -> None:
+        """Call this before a file or folder is created, replaced or deleted."""
+        path = _absolute(path)
+        if path in self._entries:
+            return
+        entry = Entry(path, stamp(path), f"backup-{secrets.token_hex(4)}")
+        if entry.stamp:
+            with contextlib.suppress(OSError):  # another file system, so only the stamp shows a change
+                _clone(path, self._folder / entry.backup, _link)
+        self._add(entry)
+
+    def before_events(self, writers: Iterable[Any], is_saved: bool = True) -> None:
+        """Flush TensorBoard writers, and log their files' sizes. Without ``is_saved``, a restart repeats all events."""
+        for writer in writers:
+            writer.flush()
+            for file in Path(writer.get_logdir()).glob(f"events.out.tfevents.*.{os.getpid()}.*"):
+                if _absolute(file) not in self._entries:
+                    self._add(Entry(_absolute(file), size=file.stat().st_size if is_saved else 0))
+
+    def _add(self, entry: Entry) -> None:
+        self._entries[entry.path] = entry
+        with (self._folder / ENTRIES).open("ab") as file:
+            file.write(b"\n" + msgspec.json.encode(entry))
+
+    def undo(self) -> list[str]:
+        """Undo the logged changes, and return the URLs among them, which are left alone."""
+        for entry in self._entries.values():
+            backup = self._folder / entry.backup
+            if entry.size is not None:
+                with contextlib.suppress(FileNotFoundError):
+                    os.truncate(entry.path, min(entry.size, os.path.getsize(entry.path)))
+            elif stamp(entry.path) != entry.stamp == stamp(backup):
+                if os.path.lexists(entry.path):
+                    shutil.move(entry.path, self._folder / f"undone-{secrets.token_hex(4)}")
+                if entry.stamp:
+                    _clone(backup, entry.path, _link)
+        return [path for path in self._entries if "://" in path]
+
+    def state(self) -> dict[str, str]:
+        """Return the stamps of the call's checkpoints that exist."""
+        stamps = {path: stamp(path) for path in sorted(self.written)}
+        return {path: each for path, each in stamps.items() if each}
+
+    def restore(self, stamps: Mapping[str, str], moved: Mapping[str, str]) -> list[str]:
+        """Return the checkpoints that differ from ``stamps``. Link the others into their ``moved`` folders."""
+        changed = [path for path, each in stamps.items() if stamp(path) != each]
+        self.written.update(stamps)
+        for old, new in moved.items():
+            for path in stamps.keys() - changed:
+                if Path(path).is_relative_to(_absolute(old)):
+                    target = Path(new, Path(path).relative_to(_absolute(old)))
+                    self.written.remove(path)
+                    self.written.add(_absolute(target))
+                    if not os.path.lexists(target):
+                        _clone(path, target, _link_or_copy)
+        return changed
+
+
+def stamp(path: str | Path) -> str:
+    """Return a digest of the sizes and times of a file or of a folder's files, or "" if there is no such path."""
+    path = Path(path)
+    if path.is_symlink():
+        return short_digest(os.readlink(path))
+    if not path.exists():
+        return ""
+    files = sorted(filter(Path.is_file, path.rglob("*"))) if path.is_dir() else [path]
+    return short_digest([(str(file.relative_to(path)), file.stat().st_size, file.stat().st_mtime_ns) for file in files])
+
+
+def _absolute(path: str | os.PathLike[str]) -> str:
+    return str(path) if "://" in str(path) else os.path.abspath(path)
+
+
+def _clone(source: str | Path, target: str | Path, copy: Callable[[Any, Any], None]) -> None:
+    Path(target).parent.mkdir(parents=True, exist_ok=True)
+    if os.path.isdir(source) and not os.path.islink(source):
+        shutil.copytree(source, target, symlinks=True, copy_function=copy)
+    else:
+        copy(source, target)
+
+
+def _link(source: Any, target: Any) -> None:
+    os.link(source, target, follow_symlinks=False)
+
+
+def _link_or_copy(source: Any, target: Any) -> None:
+    try:
+        _link(source, target)
+    except OSError:
+        shutil.copy2(source, target, follow_symlinks=False)

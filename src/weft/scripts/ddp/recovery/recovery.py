@@ -1,0 +1,163 @@
+"""One worker's part in recovery, over all calls of a script: their folders, and the signals that stop it."""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from weft.comm.link import Link, all_gather_object
+from weft.errors import CheckpointError, ConfigError, Incompatible, WeftError, from_wire, to_wire
+from weft.machine.child_processes import handle_stop_signals, shield_children
+from weft.resilience.checkpoint_folder import list_checkpoints
+from weft.resilience.intervals import SaveTimer
+from weft.resilience.inventory import FRAMEWORK_MANIFEST
+from weft.scripts.ddp.recovery.calls import Call, match
+from weft.scripts.ddp.recovery.checkpoints import read_first_format
+from weft.scripts.process import Process
+from weft.scripts.recorder import Recorder
+from weft.scripts.spec import say
+from weft.storage.atomic import write_atomically
+from weft.storage.bounded_json import decode_json
+from weft.storage.run_folder import RECOVERY
+from weft.utils.name_lists import abbreviate_names
+
+CALL = "call.json"
+
+
+class Recovery:
+    """What the calls of one script share. All workers must call its methods together.
+
+    Args:
+        agree: Returns the maximum of each of its arguments over all workers. It must precede any other use of ``link``.
+    """
+
+    def __init__(self, process: Process, recorder: Recorder, link: Link, agree: Callable[..., list[float]]) -> None:
+        assert process.spec is not None
+        self.process = process
+        self.spec = process.spec
+        self.recorder = recorder
+        self.link = link
+        self.agree = agree
+        self.root = recorder.folder.path / RECOVERY
+        self.command = [os.path.basename(self.spec.command[0]), *self.spec.command[1:]]
+        self.timer = SaveTimer(0, in_memory=False)
+        self.signal = 0  # the one that is held back
+        self._claimed: list[str] = []
+        self._handlers: dict[int, Any] = {}  # the script's, while Weft catches the stop signals
+        shield_children()
+        process.send({"recovers": True})
+
+    def on_lead(self, work: Callable[[], Any]) -> Any:
+        """Run ``work`` on worker 0. Return its result as JSON data, or raise its error, on all workers."""
+        self.agree(0)
+        try:
+            reply = {"result": work() if self.link.rank == 0 else None}
+        except WeftError as error:
+            reply = {"error": to_wire(error, "")}
+        reply = all_gather_object(self.link, reply)[0]
+        if "error" in reply:
+            raise from_wire(reply["error"])
+        return reply["result"]
+
+    # -- folders
+
+    def claim(self, describe: Callable[[], Call], length: frozenset[str]) -> tuple[Path, Call, bool]:
+        """Return the folder of a call, its description, and whether an earlier start of the script has made it too."""
+        name, call, is_repeated = self.on_lead(lambda: self._claim(describe(), length))
+        self._claimed.append(name)
+        if self.agree(not (self.root / name / CALL).exists())[0]:
+            raise Incompatible(
+                f"The workers see different files in {self.root}. --recover needs a --run-dir on a file system that "
+                "all hosts share."
+            )
+        return self.root / name, msgspec.convert(call, Call), is_repeated
+
+    def _claim(self, call: Call, length: frozenset[str]) -> tuple[str, Call, bool]:
+        earlier = self._earlier_calls()
+        found = match(call, earlier, length)
+        in_order = self.root / f"call-{len(self._claimed) + 1}"
+        if found.folder is not None:
+            folder = Path(found.folder)
+            before = earlier[found.folder]
+            call.choices = before.choices
+            call.has_checkpoint = before.has_checkpoint
+            call.is_finished = before.is_finished and not found.changed
+            if found.changed:
+                self.recorder.warn(
+                    f"The script's {abbreviate_names(sorted(found.changed))} changed since its checkpoint. The "
+                    "optimizer and the scheduler continue from their saved state, including the learning rate."
+                )
+        elif not (in_order / CALL).exists() and in_order.name not in self._claimed:
+            folder = in_order  # format 1 has only this number
+            for path in list_checkpoints(folder):
+                if (path / FRAMEWORK_MANIFEST).exists():
+                    self._check_command(read_first_format(path).command)
+        else:
+            folder = self.root / f"call-{max(map(_number_of, self._folders())) + 1}"
+            if any(each.has_checkpoint and not each.is_finished for each in earlier.values()):
+                say("This call trains something else than the interrupted one, so it starts from the beginning.")
+        folder.mkdir(parents=True, exist_ok=True)
+        write_call(folder, call)
+        return folder.name, call, found.folder is not None
+
+    def _folders(self) -> list[Path]:
+        return sorted(filter(_number_of, self.root.glob("call-*")), key=_number_of)
+
+    def _earlier_calls(self) -> dict[str, Call]:
+        calls = {}
+        for folder in self._folders():
+            if folder.name in self._claimed or not (folder / CALL).exists():
+                continue
+            try:
+                call = decode_json((folder / CALL).read_bytes(), Call)
+            except (OSError, msgspec.MsgspecError) as error:
+                raise CheckpointError(
+                    f"Cannot read {folder / CALL}: {error}. Delete its folder to repeat that call from the start."
+                ) from None
+            call.has_checkpoint = bool(list_checkpoints(folder))
+            if call.has_checkpoint:
+                self._check_command(call.command)
+            if call.command == self.command:
+                calls[str(folder)] = call
+        return calls
+
+    def _check_command(self, command: list[str]) -> None:
+        if command != self.command:
+            raise ConfigError(
+                f"The run folder holds checkpoints of another command: {' '.join(command)}. Repeat that command to "
+                "continue it, or choose another --run-dir."
+            )
+
+    # -- signals
+
+    def hold_signals(self) -> None:
+        if not self._handlers:
+            self._handlers = handle_stop_signals(self._on_signal)
+
+    def _on_signal(self, number: int, frame: object) -> None:
+        self.signal = number
+
+    def release_signals(self) -> None:
+        """Give the script its handlers back, and deliver the signal that was held back."""
+        for number, handler in self._handlers.items():
+            if signal.getsignal(number) == self._on_signal:  # the framework may have reset it
+                signal.signal(number, handler)
+        self._handlers = {}
+        number, self.signal = self.signal, 0
+        if number:
+            self.recorder.flush()
+            signal.raise_signal(number)
+
+
+def write_call(folder: Path, call: Call) -> None:
+    write_atomically(folder / CALL, msgspec.json.encode(call))
+
+
+def _number_of(folder: Path) -> int:
+    number = folder.name.removeprefix("call-")
+    return int(number) if number.isdecimal() else 0
