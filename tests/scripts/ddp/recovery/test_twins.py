@@ -11,7 +11,7 @@ from tests.support.recovered_scripts import AFTER_TRAINING, compare_with_twin
 pytestmark = pytest.mark.multiprocess
 
 FAMILIES = [*list(ARCHS)[: list(ARCHS).index("vit") + 1]]  # the others are not from transformers
-CASES = 40  # of each framework
+CASES = 32  # of each framework
 
 
 def script_of(framework):

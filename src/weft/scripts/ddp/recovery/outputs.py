@@ -68,13 +68,10 @@ class Outputs:
                 _clone(path, self._folder / entry.backup, _link)
         self._add(entry)
 
-    def before_events(self, writers: Iterable[Any], is_saved: bool = True) -> None:
-        """Flush TensorBoard writers, and log their files' sizes. Without ``is_saved``, a restart repeats all events."""
-        for writer in writers:
-            writer.flush()
-            for file in Path(writer.get_logdir()).glob(f"events.out.tfevents.*.{os.getpid()}.*"):
-                if _absolute(file) not in self._entries:
-                    self._add(Entry(_absolute(file), size=file.stat().st_size if is_saved else 0))
+    def before_append(self, file: Path, size: int) -> None:
+        """Log that only the first ``size`` bytes of a file are saved."""
+        if _absolute(file) not in self._entries:
+            self._add(Entry(_absolute(file), size=size))
 
     def _add(self, entry: Entry) -> None:
         self._entries[entry.path] = entry
@@ -113,6 +110,15 @@ class Outputs:
                     if not os.path.lexists(target):
                         _clone(path, target, _link_or_copy)
         return changed
+
+
+def flush_events(writers: Iterable[Any]) -> list[Path]:
+    """Flush TensorBoard writers, and return the files that this process has written in their folders."""
+    files: list[Path] = []
+    for writer in writers:
+        writer.flush()
+        files += Path(writer.get_logdir()).glob(f"events.out.tfevents.*.{os.getpid()}.*")
+    return files
 
 
 def stamp(path: str | Path) -> str:

@@ -47,6 +47,7 @@ class Recovery:
         self.command = [os.path.basename(self.spec.command[0]), *self.spec.command[1:]]
         self.timer = SaveTimer(0, in_memory=False)
         self.signal = 0  # the one that is held back
+        self.finished_events: set[Path] = set()  # the TensorBoard files of the calls that have finished
         self._claimed: list[str] = []
         self._handlers: dict[int, Any] = {}  # the script's, while Weft catches the stop signals
         shield_children()

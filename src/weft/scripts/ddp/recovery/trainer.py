@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import inspect
+import json
 import os
 import re
 import sys
@@ -46,6 +47,7 @@ NOT_STATE = re.compile(
     r"|neftune_hook_handle"
 )
 PROGRESS_BARS = ("ProgressCallback", "NotebookProgressCallback", "RichProgressCallback")
+LOCAL = ("", "TensorBoardCallback")  # the results of ``_integration_of`` that are no remote tracker
 #: A subclass that overrides one of these may save more than Weft finds.
 LOADING_METHODS = ("_load_from_checkpoint", "_load_optimizer_and_scheduler", "_load_rng_state")
 
@@ -201,7 +203,7 @@ class HuggingFace(Framework):
 
     def roots(self) -> dict[str, Any]:
         trainer = self.trainer
-        callbacks = [each for each in trainer.callback_handler.callbacks if not _integration_of(each)]
+        callbacks = [each for each in trainer.callback_handler.callbacks if _integration_of(each) in LOCAL]
         return {
             "trainer": trainer,
             "args": trainer.args,
@@ -215,6 +217,8 @@ class HuggingFace(Framework):
         }
 
     def parts(self, value: Any) -> Mapping[Any, Any] | None:
+        if "TensorBoardCallback" in class_names(value):
+            return {"logging_dir": value.logging_dir} if "logging_dir" in vars(value) else {}
         if value is not self.trainer:
             return None
         return {name: part for name, part in vars(value).items() if not NOT_STATE.fullmatch(name)}
@@ -228,7 +232,7 @@ class HuggingFace(Framework):
 
     def remote_loggers(self) -> list[str]:
         names = map(_integration_of, self.trainer.callback_handler.callbacks)
-        return [name for name in names if name not in ("", "TensorBoardCallback")]
+        return [name for name in names if name not in LOCAL]
 
     def save(self, folder: Path, is_finished: bool, has_all_tensors: bool) -> dict[str, Any]:
         trainer = self.trainer
@@ -239,7 +243,8 @@ class HuggingFace(Framework):
             self._save_own_files(folder)
         if trainer.args.process_index == 0:
             trainer.state.save_to_json(folder / STATE)
-        return {"has_own_files": has_own_files, "result": self.result}
+        summary = json.dumps(trainer.state.log_history[-1:] if is_finished else [])  # it has this rank's mean loss
+        return {"has_own_files": has_own_files, "result": self.result, "summary": summary}
 
     def _save_own_files(self, folder: Path) -> None:
         trainer = self.trainer
@@ -268,6 +273,8 @@ class HuggingFace(Framework):
             kept |= {"max_steps", "num_train_epochs"}
         vars(state).update({name: value for name, value in vars(saved).items() if name not in kept})
         state.best_model_checkpoint = state.best_model_checkpoint and rename(state.best_model_checkpoint)
+        if restored.is_finished:
+            state.log_history[-1:] = json.loads(restored.own["framework"]["summary"])
         self.result = restored.own["framework"]["result"]
 
 

@@ -20,7 +20,7 @@ from weft.scripts.ddp.recovery.calls import MODEL, Call, code_checksums, current
 from weft.scripts.ddp.recovery.checkpoints import Checkpoints, Restored
 from weft.scripts.ddp.recovery.framework import Framework
 from weft.scripts.ddp.recovery.live_state import LiveState, is_storable
-from weft.scripts.ddp.recovery.outputs import Outputs
+from weft.scripts.ddp.recovery.outputs import Outputs, flush_events
 from weft.scripts.ddp.recovery.random_state import LoaderDraws, random_state, set_random_state
 from weft.scripts.ddp.recovery.recovery import Recovery, write_call
 from weft.scripts.patching import Patches
@@ -172,7 +172,9 @@ class TrainingCall:
         else:
             self._restore(self.resumed, step, batch)
         if self.is_lead:
-            self.outputs.before_events(self.framework.tensorboard_writers(), is_saved=False)
+            self._events = flush_events(self.framework.tensorboard_writers())
+            for file in self._events:  # a restart logs again what this start has logged so far
+                self.outputs.before_append(file, file.stat().st_size if file in self.recovery.finished_events else 0)
             if self.is_repeated and (names := self.framework.remote_loggers()):
                 self._differs(Check.OUTPUT_FILES, f"{abbreviate_names(names)} may start a new run or log steps twice")
 
@@ -234,8 +236,7 @@ class TrainingCall:
         if self.is_lead:
             state |= {"outputs": self.outputs.state(), "folders": self.framework.output_folders()}
             meta["settings"] = short_digest(self.call.settings)
-            for writer in self.framework.tensorboard_writers():
-                writer.flush()
+            self._events = flush_events(self.framework.tensorboard_writers()) or self._events
         self.recovery.agree(0)
         frozen = state["model"].keys() - set(state["trained"])
         report_deletions(self.verifier, self.checkpoints.save(step, state, meta, frozen))
@@ -249,11 +250,13 @@ class TrainingCall:
         for leftover in list(self.folder.glob("partial-*")):
             delete_checkpoint(leftover, Incomplete())
         if is_finished:
+            self.recovery.finished_events.update(self._events)
             self.call.is_finished = True
             write_call(self.folder, self.call)
         else:
             self._open_journal(self.checkpoints.latest)
-            self.outputs.before_events(self.framework.tensorboard_writers())
+            for file in self._events:
+                self.outputs.before_append(file, file.stat().st_size)
 
     def _restore(self, resumed: Restored, step: int, batch: Any) -> None:
         self.until_restored.close()
