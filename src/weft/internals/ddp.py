@@ -81,7 +81,8 @@ def lightning_recovery(package: str) -> Feature:
             "_current_fx _first_loop_iter _logged_metrics _progress_bar_metrics",
             f"{package}.trainer.connectors.logger_connector.result": "_Metadata _ResultCollection _ResultMetric _Sync",
             f"{package}.trainer.call": "_call_callback_hooks _call_lightning_module_hook",
-            f"{package}.trainer.connectors.checkpoint_connector:_CheckpointConnector": "dump_checkpoint",
+            f"{package}.trainer.connectors.checkpoint_connector:_CheckpointConnector": "dump_checkpoint "
+            "_restore_modules_and_callbacks",
         },
         library=package.partition(".")[0],
         alternative=WITHOUT_RECOVERY,

@@ -5,6 +5,7 @@ import torch
 import torchmetrics
 from lightning.pytorch import callbacks, loggers
 from torch import nn
+from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.utils.data import DataLoader, TensorDataset
 
 OPTIONS = {
@@ -69,6 +70,9 @@ class Net(lightning.LightningModule):
         self.lr = lr
         self.backbone = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8) if "batch_norm" in features else nn.Tanh())
         self.head = nn.Sequential(nn.Dropout(0.1), nn.Linear(8, 1))
+        if "spectral_norm" in features:
+            nn.utils.spectral_norm(self.head[1])
+        self.totals = {p: torch.zeros_like(p) for p in self.parameters() if "keyed" in features}
         self.error = torchmetrics.MeanAbsoluteError()
         self.losses = []
         self.means = []
@@ -80,6 +84,8 @@ class Net(lightning.LightningModule):
     def training_step(self, batch):
         predictions = self.head(self.backbone(batch[0]))
         loss = (predictions - batch[1]).square().mean()
+        for p, total in self.totals.items():
+            total += p.detach()
         self.losses.append(loss.detach())
         self.error(predictions.detach(), batch[1])
         self.log("train", loss, on_step=True, on_epoch=True, sync_dist=True)
@@ -94,6 +100,8 @@ class Net(lightning.LightningModule):
         self.log("val", (self.head(self.backbone(batch[0])) - batch[1]).square().mean(), sync_dist=True)
 
     def configure_optimizers(self):
+        if "zero" in self.features:
+            return ZeroRedundancyOptimizer(self.parameters(), torch.optim.Adam, lr=self.lr)
         optimizer = torch.optim.Adam([p for p in self.parameters() if p.requires_grad], lr=self.lr)
         schedulers = [build(optimizer) for name, build in SCHEDULERS.items() if name in self.features]
         return [optimizer], schedulers[:1]
@@ -129,7 +137,7 @@ def train(features):
     return {
         "weights": model.state_dict(),
         "metrics": dict(trainer.callback_metrics),
-        "attributes": [model.means, model.epochs],
+        "attributes": [model.means, model.epochs, list(model.totals.values())],
         "progress": [trainer.global_step, trainer.current_epoch],
         "rates": [group["lr"] for group in trainer.optimizers[0].param_groups],
         "callbacks": {each.state_key: each.state_dict() for each in trainer.callbacks},

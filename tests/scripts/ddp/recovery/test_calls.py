@@ -39,6 +39,9 @@ MATCHES = {
     "a skipped fold": (call(UNSEEDED | {"data": "b"}, may_repeat=True), [FINISHED, call({"data": "b"})], "1"),
     "a new fold": (call({"data": "b"}, may_repeat=True), [FINISHED], None),
     "an unfinished unseeded call": (call(UNSEEDED, may_repeat=True), [call()], "0"),
+    "other data after the end": (call({"data": "b"}), [FINISHED], None),
+    "another split in a loop": (call({"data": "b"}, loops=["1"]), [call(loops=["1"])], None),
+    "an added line": (call(UNSEEDED | {"line": "b"}, code={"__main__": 2}), [FINISHED], "0"),
     "more steps": (call({"max_steps": "b"}), [FINISHED], "0"),
     "an edited rate": (call({"rate": "b", "line": "b"}, code={"__main__": 2}), [call()], "0"),
     "a changed rate before any save": (call({"rate": "b"}), [call(has_checkpoint=False)], None),
@@ -73,7 +76,7 @@ def test_only_loops_with_plain_variables_identify_a_call(tmp_path):
 places = [place() for seed in (1, 2)]
 for seed in (1, 2):
     places.append(place())
-for model in (object(), object()):
+for number, model in enumerate([object(), object()]):
     places.append(place())
 while len(places) < 7:
     places.append(place())

@@ -29,6 +29,8 @@ def script_of(framework):
         ("lightning", "swa top_two tensorboard batch_norm", [14]),
         ("lightning", "finetuning ema every_3", [8, 6]),
         ("lightning", "pruning twice", [9, 17, AFTER_TRAINING]),
+        ("lightning", "tensorboard twice spectral_norm keyed", [8, 15]),
+        ("lightning", "zero", [8]),
     ],
 )
 def test_features(tmp_path, framework, features, kills):
@@ -54,7 +56,7 @@ def test_random_features(tmp_path, framework, seed):
         assert any("returns another batch" in text for text in warnings)
         return
     if "twice" in features:  # the second call may replace the first call's files
-        warnings = [text for text in warnings if "replaced or deleted" not in text]
+        warnings = [text for text in warnings if "changed or disappeared" not in text]
     if "swa" in features and any("scheduler 0 could not" in text for text in warnings):  # the call had finished
         differing = [path for path in differing if "scheduler_state" not in path]
         warnings = [text for text in warnings if "scheduler 0 could not" not in text]

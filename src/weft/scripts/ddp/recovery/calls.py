@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import ast
 import contextlib
+import dataclasses
 import linecache
 import sys
 import traceback
@@ -14,7 +15,7 @@ import zlib
 from collections.abc import Collection, Iterator, Mapping
 from functools import cache
 from itertools import islice
-from pathlib import Path
+from pathlib import Path, PurePath
 from types import FrameType
 from typing import Any, NamedTuple
 
@@ -62,6 +63,9 @@ class Call(msgspec.Struct, kw_only=True):
     has_checkpoint: bool = False
     is_finished: bool = False
 
+    def is_edited_since(self, other: Call) -> bool:
+        return any(other.code.get(name, checksum) != checksum for name, checksum in self.code.items())
+
 
 class Match(NamedTuple):
     """The folder of an earlier call or None, and the settings that the user has changed since."""
@@ -86,7 +90,7 @@ def match(call: Call, earlier: Mapping[str, Call], length: Collection[str]) -> M
 
     # The script makes one call from this line, so its settings have changed.
     for folder, other in peers.items():
-        is_edited = any(other.code.get(name, checksum) != checksum for name, checksum in call.code.items())
+        is_edited = call.is_edited_since(other)
         changed = _differing(call.settings, other.settings)
         is_same_line = other.hints["line"] == call.hints["line"]
         if not other.has_checkpoint or not (is_same_line or (is_edited and MODEL not in changed)):
@@ -108,10 +112,13 @@ def _match_by_hints(call: Call, alike: Mapping[str, Call]) -> Match:
     best = [folder for folder in alike if len(differences[folder]) == fewest]
     folder = best[0]
     differing = differences[folder]
-    if differing <= {"line"} or not (call.may_repeat or "line" in differing):
+    if call.is_edited_since(alike[folder]) and len(best) == 1 and not call.loops:
+        differing -= {"line"}
+    is_only_call = not call.may_repeat and "line" not in differing
+    if not differing <= UNSTABLE:  # other data or attributes, which only the script's one unfinished call may have
+        return Match(folder if is_only_call and not call.loops and not alike[folder].is_finished else None)
+    if is_only_call or differing <= {"line"}:
         return Match(folder)
-    if not differing <= UNSTABLE:
-        return Match()
 
     # A script does not skip an unfinished call. It may skip a finished one, for one that looks just like it.
     is_clear = len(best) == 1 and (len(alike) > 1 or not alike[folder].is_finished)
@@ -147,9 +154,9 @@ def current_place() -> Place:
         if is_script_file(file) and not is_own(file):
             lines.append((frame.f_code.co_name, number))
         for names in () if is_own(file) else _loops_around(frame):
-            digests = _plain_digests(frame, names)
-            loops += digests
-            may_repeat |= not digests
+            digests = [_plain_digest(frame.f_locals.get(name)) for name in names]
+            loops += filter(None, digests)
+            may_repeat |= not digests or not all(digests)
         if frame.f_code.co_name == "<module>" and frame.f_globals.get("__name__") == "__main__":
             break
     return Place(short_digest(lines), loops, may_repeat)
@@ -180,14 +187,20 @@ def _loops_in(file: str) -> list[Any]:
         return []
 
 
-def _plain_digests(frame: FrameType, names: list[str]) -> list[str]:
-    digests = []
-    for name in names:
-        value = frame.f_locals.get(name)
-        if value is not None and not isinstance(value, np.ndarray | Tensor):  # such as the indices of a random split
-            with contextlib.suppress(TypeError):
-                digests.append(fingerprint(value)[:8])
-    return digests
+def _plain_digest(value: Any) -> str:
+    """Return a digest of plain values, arrays, paths and dataclasses, and "" for any other object."""
+
+    def as_plain(other: Any) -> Any:
+        if dataclasses.is_dataclass(other):
+            return vars(other)
+        if isinstance(other, PurePath):
+            return str(other)
+        raise TypeError
+
+    try:
+        return fingerprint(value, default=as_plain)[:8]
+    except TypeError:
+        return ""
 
 
 def code_checksums() -> dict[str, int]:

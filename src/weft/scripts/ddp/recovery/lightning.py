@@ -60,8 +60,9 @@ def train(recovery: Recovery, original: Callable[..., Any], trainer: Any, /, *ar
     with TrainingCall(recovery, Lightning(trainer, bound.arguments, package)) as call:
         if call.is_repeated:
             reuse_folders(trainer, call.call.choices["versions"])
-            bound.arguments["ckpt_path"] = call.call.choices["checkpoint"]
-        if call.resumed is not None:
+        if call.resumed is None:
+            bound.arguments["ckpt_path"] = call.own_checkpoint(bound.arguments.get("ckpt_path"))
+        else:
             bound.arguments["ckpt_path"] = call.resumed.files / FILE
             prepare_resume(trainer, call, call.resumed)
         callback = observe(trainer, call, package)
@@ -91,6 +92,10 @@ def observe(trainer: Any, call: TrainingCall, package: ModuleType) -> Any:
             original()
         call.finish(trainer.global_step)
 
+    def after_setup(*args: Any, **kwargs: Any) -> None:
+        once.undo()
+        call.live.reset_baseline()  # setup() runs at every start, and may load data or choose this rank's shard
+
     def before_save(checkpoint: Any, filepath: Any, *args: Any, **kwargs: Any) -> None:
         call.outputs.before_write(filepath)
 
@@ -98,6 +103,9 @@ def observe(trainer: Any, call: TrainingCall, package: ModuleType) -> Any:
         call.outputs.before_write(linkpath)
 
     patches = call.patches
+    once = Patches()
+    call.until_restored.callback(once.undo)
+    once.before(trainer._checkpoint_connector, "_restore_modules_and_callbacks", after_setup)
     patches.around(trainer, "_run_stage", run)
     patches.before(trainer.fit_loop.epoch_loop, "advance", lambda fetcher: call.draws.begin())
     if call.is_lead:

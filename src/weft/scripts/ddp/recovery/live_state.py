@@ -9,7 +9,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from enum import Enum
-from functools import partial
+from functools import cached_property, partial
 from types import FunctionType, MethodType
 from typing import Any, NamedTuple
 
@@ -98,6 +98,8 @@ class Survey:
             return parts
         if isinstance(value, DistributedDataParallel):
             return {"_modules": value._modules}
+        if _is_sharded(value):
+            return {}
         if isinstance(value, Optimizer) and node.depth == 0:
             return {key: part for key, part in children_of(value).items() if key != "param_groups"}
         if is_opaque(value) or isinstance(value, (*SEARCHED_TYPES, nn.Module)) or has_state_dict(value):
@@ -123,12 +125,20 @@ class Survey:
         is_scripts = bool(file) and not is_library(file)
         return is_scripts or _package_of(value) in {"__main__", *self._packages} or kind.__name__.endswith("Config")
 
+    def _name_of_key(self, key: Any) -> Any:
+        """Replace a tensor, or its ``id``, with its name."""
+        if isinstance(key, Tensor):
+            return self.names.get(id(key), "tensor")
+        return self.names.get(key, key)
+
     def leaves(self, baseline: Survey) -> Iterator[Leaf]:
         """Yield the values that have no searched parts, each with its snapshot in ``baseline``."""
 
         def walk(holder: Any, keys: tuple[Any, ...], value: Any, was: Snapshot, now: Snapshot) -> Iterator[Leaf]:
             if now.parts is None and now.kind not in (NO_STATE, SAVED):
-                yield Leaf(_readable(tuple(self.names.get(key, key) for key in keys)), holder, keys[-1], was, now)
+                yield Leaf(_readable(tuple(map(self._name_of_key, keys))), holder, keys[-1], was, now)
+            if len(now.parts or ()) > MAX_ITEMS and was == now:  # data
+                return
             values = children_of(value) if now.parts else {}
             for key, part in (now.parts or {}).items():
                 before = (was.parts or {}).get(key, NOTHING)
@@ -148,6 +158,15 @@ class LateObjects(ChangeCodec):
         change = super().encode(value, was, now, path)
         return _without_numpy(change) if now.kind == STATE_DICT else change
 
+    def apply(self, value: Any, kind: str, saved: Any, *more: Any) -> Any:
+        if kind == "tensor" and isinstance(value, Tensor) and _address(value) in self._addresses:
+            value = None  # it aliases a parameter until the first forward pass, as with spectral_norm
+        return super().apply(value, kind, saved, *more)
+
+    @cached_property
+    def _addresses(self) -> set[int]:
+        return set(map(_address, self.tensors.values()))
+
     def _apply_to_parts(self, value: Any, type_name: str, changes: Any, removed: Any) -> Any:
         if type(value).__name__ != type_name and type_name not in CONTAINERS:
             raise NotSaved
@@ -159,7 +178,11 @@ class LiveState:
 
     def __init__(self, framework: Framework) -> None:
         self.framework = framework
-        self.baseline = Survey(framework)
+        self.reset_baseline()
+
+    def reset_baseline(self) -> None:
+        """Treat the current attributes as those that every start of the script creates."""
+        self.baseline = Survey(self.framework)
 
     def hints(self) -> dict[str, str]:
         """Return digests of the initial weights, and of the plain values that cannot be a time or a path."""
@@ -282,9 +305,17 @@ def is_storable(tensor: Tensor) -> bool:
     return is_plain and tensor.dtype in NAME_OF and not (tensor.is_meta or tensor.is_nested)
 
 
+def _address(tensor: Tensor) -> int:
+    return tensor.untyped_storage().data_ptr() if is_storable(tensor) else 0
+
+
+def _is_sharded(value: Any) -> bool:
+    return isinstance(value, Optimizer) and hasattr(value, "consolidate_state_dict")
+
+
 def _optimizer_state(optimizer: Optimizer, names: Mapping[int, str]) -> dict[str, Any] | None:
     """Return the state dict and the names of each group's parameters, or None if the framework must save it."""
-    if hasattr(optimizer, "consolidate_state_dict"):  # each rank holds a shard
+    if _is_sharded(optimizer):
         return None
     state: dict[str, Any] = _without_numpy(optimizer.state_dict())
     try:

@@ -86,11 +86,15 @@ class Outputs:
                 with contextlib.suppress(FileNotFoundError):
                     os.truncate(entry.path, min(entry.size, os.path.getsize(entry.path)))
             elif stamp(entry.path) != entry.stamp == stamp(backup):
-                if os.path.lexists(entry.path):
+                if os.path.lexists(entry.path) and not backup.is_dir():  # a folder may have gained users' files
                     shutil.move(entry.path, self._folder / f"undone-{secrets.token_hex(4)}")
                 if entry.stamp:
-                    _clone(backup, entry.path, _link)
+                    _clone(backup, entry.path, _link_or_copy)
         return [path for path in self._entries if "://" in path]
+
+    @property
+    def has_new_files(self) -> bool:
+        return any(entry.backup and not entry.stamp for entry in self._entries.values())
 
     def state(self) -> dict[str, str]:
         """Return the stamps of the call's checkpoints that exist."""
@@ -112,13 +116,13 @@ class Outputs:
         return changed
 
 
-def flush_events(writers: Iterable[Any]) -> list[Path]:
-    """Flush TensorBoard writers, and return the files that this process has written in their folders."""
+def flush_events(writers: Iterable[Any], since: int) -> list[Path]:
+    """Flush TensorBoard writers, and return the files that this process has created for them ``since`` that time."""
     files: list[Path] = []
     for writer in writers:
         writer.flush()
         files += Path(writer.get_logdir()).glob(f"events.out.tfevents.*.{os.getpid()}.*")
-    return files
+    return [file for file in files if int(file.name.split(".")[3]) >= since]  # a container may reuse the process ID
 
 
 def stamp(path: str | Path) -> str:
@@ -139,7 +143,7 @@ def _absolute(path: str | os.PathLike[str]) -> str:
 def _clone(source: str | Path, target: str | Path, copy: Callable[[Any, Any], None]) -> None:
     Path(target).parent.mkdir(parents=True, exist_ok=True)
     if os.path.isdir(source) and not os.path.islink(source):
-        shutil.copytree(source, target, symlinks=True, copy_function=copy)
+        shutil.copytree(source, target, symlinks=True, copy_function=copy, dirs_exist_ok=True)
     else:
         copy(source, target)
 
@@ -151,5 +155,7 @@ def _link(source: Any, target: Any) -> None:
 def _link_or_copy(source: Any, target: Any) -> None:
     try:
         _link(source, target)
+    except FileExistsError:
+        pass
     except OSError:
         shutil.copy2(source, target, follow_symlinks=False)

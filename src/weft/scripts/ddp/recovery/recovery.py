@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -47,6 +48,7 @@ class Recovery:
         self.command = [os.path.basename(self.spec.command[0]), *self.spec.command[1:]]
         self.timer = SaveTimer(0, in_memory=False)
         self.signal = 0  # the one that is held back
+        self.created_at = int(time.time())
         self.finished_events: set[Path] = set()  # the TensorBoard files of the calls that have finished
         self._claimed: list[str] = []
         self._handlers: dict[int, Any] = {}  # the script's, while Weft catches the stop signals
@@ -88,6 +90,13 @@ class Recovery:
             call.choices = before.choices
             call.has_checkpoint = before.has_checkpoint
             call.is_finished = before.is_finished and not found.changed
+            if call.is_finished and call.is_edited_since(before):
+                call.code = before.code
+                call.hints = before.hints
+                self.recorder.warn(
+                    f"The script has been edited since the call in {folder} finished, but that call returns its stored "
+                    "result. To train it again, delete the folder."
+                )
             if found.changed:
                 self.recorder.warn(
                     f"The script's {abbreviate_names(sorted(found.changed))} changed since its checkpoint. The "
@@ -100,8 +109,8 @@ class Recovery:
                     self._check_command(read_first_format(path).command)
         else:
             folder = self.root / f"call-{max(map(_number_of, self._folders())) + 1}"
-            if any(each.has_checkpoint and not each.is_finished for each in earlier.values()):
-                say("This call trains something else than the interrupted one, so it starts from the beginning.")
+            if any(each.has_checkpoint for each in earlier.values()):
+                say("This call differs from all saved ones in its settings or data, so it starts from the beginning.")
         folder.mkdir(parents=True, exist_ok=True)
         write_call(folder, call)
         return folder.name, call, found.folder is not None

@@ -65,8 +65,8 @@ def train(recovery: Recovery, original: Callable[..., Any], trainer: Any, /, *ar
         observe(trainer, call)
         resumed = call.resumed
         if resumed is None:
-            if call.is_repeated:  # the script may have chosen one of its checkpoints that has just been undone
-                bound.arguments["resume_from_checkpoint"] = call.call.choices["checkpoint"]
+            chosen = bound.arguments.get("resume_from_checkpoint")
+            bound.arguments["resume_from_checkpoint"] = call.own_checkpoint(chosen)
         else:
             bound.arguments["resume_from_checkpoint"] = None if resumed.is_finished else str(resumed.files)
             prepare_resume(trainer, call, resumed)
@@ -177,8 +177,8 @@ class HuggingFace(Framework):
 
     @property
     def model(self) -> nn.Module:
-        model: nn.Module = self.trainer.model
-        return model
+        model: nn.Module | None = self.trainer.model
+        return nn.Module() if model is None else model  # a search creates it for each trial
 
     @property
     def optimizers(self) -> list[Optimizer]:
@@ -194,8 +194,9 @@ class HuggingFace(Framework):
     def settings(self) -> dict[str, Any]:
         args = self.trainer.args
         names = [field.name for field in dataclasses.fields(args) if not INCIDENTAL.fullmatch(field.name)]
+        trial = self.arguments.get("trial")
         settings = {name: getattr(args, name, None) for name in names}
-        return settings | {"class": type(self.trainer).__name__}
+        return settings | {"class": type(self.trainer).__name__, "trial": getattr(trial, "params", trial)}
 
     def first_choices(self) -> dict[str, Any]:
         checkpoint = self.arguments.get("resume_from_checkpoint")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import re
 import time
 from pathlib import Path
@@ -88,7 +89,7 @@ class TrainingCall:
     def _describe(self) -> Call:
         place = current_place()
         settings = self.framework.settings()
-        paths = [settings.pop(name) for name, value in list(settings.items()) if _is_path(value)]
+        paths = [settings.pop(name) for name, value in list(settings.items()) if _is_label(name, value)]
         hints = {
             "line": place.line,
             "seed": short_digest([settings.pop(name, None) for name in SEEDS]),
@@ -134,10 +135,22 @@ class TrainingCall:
                 self._losses[int(count)] = float(loss)
         return name
 
+    def _flush_events(self) -> list[Path]:
+        return flush_events(self.framework.tensorboard_writers(), self.recovery.created_at)
+
     def _open_journal(self, checkpoint: str) -> None:
         self._journal = self.folder / f"partial-after-{checkpoint or 'start'}"
         self.outputs.open(self._journal)
         (self._journal / LOSSES).touch()
+
+    def own_checkpoint(self, chosen: Any) -> Any:
+        """Return the script's ``chosen`` checkpoint, or its first choice if it has found one that is now undone."""
+
+        def choose() -> bool:
+            exists = isinstance(chosen, str | os.PathLike) and os.path.exists(chosen)
+            return self.outputs.has_new_files and not exists
+
+        return self.call.choices["checkpoint"] if self.recovery.on_lead(choose) else chosen
 
     # -- training
 
@@ -172,7 +185,7 @@ class TrainingCall:
         else:
             self._restore(self.resumed, step, batch)
         if self.is_lead:
-            self._events = flush_events(self.framework.tensorboard_writers())
+            self._events = self._flush_events()
             for file in self._events:  # a restart logs again what this start has logged so far
                 self.outputs.before_append(file, file.stat().st_size if file in self.recovery.finished_events else 0)
             if self.is_repeated and (names := self.framework.remote_loggers()):
@@ -236,7 +249,7 @@ class TrainingCall:
         if self.is_lead:
             state |= {"outputs": self.outputs.state(), "folders": self.framework.output_folders()}
             meta["settings"] = short_digest(self.call.settings)
-            self._events = flush_events(self.framework.tensorboard_writers()) or self._events
+            self._events = self._flush_events() or self._events
         self.recovery.agree(0)
         frozen = state["model"].keys() - set(state["trained"])
         report_deletions(self.verifier, self.checkpoints.save(step, state, meta, frozen))
@@ -283,7 +296,7 @@ class TrainingCall:
             self._differs(
                 Check.NEXT_EXAMPLES,
                 "the data loader returns another batch. Its order or its augmentation depends on state that is not "
-                "saved, such as the random state of its worker processes",
+                "saved, such as a stream's epoch or the random state of loader processes",
             )
         if has_settings(self.recorder.config):
             self._differs(
@@ -308,7 +321,7 @@ class TrainingCall:
         if not self.is_lead:
             return
         if changed := self.outputs.restore(resumed.lead["outputs"], moved):
-            why = f"the script's {abbreviate_names(changed)} has been replaced or deleted since step {resumed.step}"
+            why = f"{abbreviate_names(changed)} changed or disappeared after step {resumed.step}"
             self._differs(Check.OUTPUT_FILES, why)
         else:
             self.verifier.passed(Check.OUTPUT_FILES)
@@ -320,5 +333,8 @@ class TrainingCall:
         self.recorder.warn(text, on_any_rank=True)  # a result keeps only the first text of each check
 
 
-def _is_path(value: Any) -> bool:
-    return isinstance(value, Path) or (isinstance(value, str) and "/" in value)
+def _is_label(name: str, value: Any) -> bool:
+    """Return True for a path or a run's name, which may contain the time."""
+    if not isinstance(value, str):
+        return isinstance(value, Path)
+    return name in ("run_name", "run_id") or bool(re.search(r"/|\d{4}", value))
