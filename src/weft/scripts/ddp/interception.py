@@ -130,11 +130,16 @@ class Interception:
         register_optimizer_step_post_hook(eager(self._after_step))
         capture_framework_logs(patches, self.process.log)
         if self.process.spec is not None and self.process.spec.recovers:
+            register_optimizer_step_pre_hook(eager(self._require_recovery))
             for module, (method, adapter) in TRAINERS.items():
                 when_imported(module, partial(patches.around, path=method, wrapper=partial(self._train, adapter)))
 
     def _train(self, adapter: str, /, *args: Any, **kwargs: Any) -> Any:
         return resolve(f"weft.scripts.ddp.recovery.{adapter}:train")(self.run.start_recovery(), *args, **kwargs)
+
+    def _require_recovery(self, optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> None:
+        if self.patches.is_active and self.process.is_main_thread:
+            self.run.require_recovery()
 
     def _wrap(self, construct: Callable[..., None], ddp: DistributedDataParallel, /, *args: Any, **kwargs: Any) -> None:
         self.run.before_wrapping()

@@ -276,6 +276,11 @@ class DDPRun:
         if self._deferral is not None:
             self._deferral.finish()
 
+    def require_recovery(self) -> None:
+        """Reject an optimizer step under ``--recover``, before it changes weights, unless a framework has started."""
+        if self.recovery is None and not (self.finished or self._may_attach_later()):
+            raise Incompatible(NEEDS_A_FRAMEWORK)
+
     def after_step(self, optimizer: Optimizer) -> None:
         if self.finished or (self.coordinator is not None and self.coordinator.is_busy):  # the outer optimizer
             return
@@ -320,8 +325,6 @@ class DDPRun:
     def _check(self, optimizer: Optimizer) -> None:
         """Raise an error or warn if Weft has no part in the communication of this step."""
         steps, why = self.recorder.step + 1, self.obstacle
-        if self.process.spec is not None and self.process.spec.recovers and self.recovery is None:
-            raise Incompatible(NEEDS_A_FRAMEWORK)
         if self._facts is not None:
             self.recorder.check_may_train()
         elif steps == 1:
