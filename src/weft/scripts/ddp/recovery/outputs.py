@@ -109,7 +109,7 @@ class Outputs:
             for path in stamps.keys() - changed:
                 if Path(path).is_relative_to(_absolute(old)):
                     target = Path(new, Path(path).relative_to(_absolute(old)))
-                    self.written.remove(path)
+                    self.written.discard(path)  # the folders may be nested
                     self.written.add(_absolute(target))
                     if not os.path.lexists(target):
                         _clone(path, target, _link_or_copy)

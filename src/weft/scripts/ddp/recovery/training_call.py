@@ -247,7 +247,7 @@ class TrainingCall:
         set_random_state(random)
         meta: dict[str, Any] = {"is_finished": is_finished, "first_step": self._first_step}
         if self.is_lead:
-            state |= {"outputs": self.outputs.state(), "folders": self.framework.output_folders()}
+            state |= {"outputs": self.outputs.state(), "folders": self.framework.output_folders(), "cwd": os.getcwd()}
             meta["settings"] = short_digest(self.call.settings)
             self._events = self._flush_events() or self._events
         self.recovery.agree(0)
@@ -304,7 +304,7 @@ class TrainingCall:
             )
 
     def _restore_objects(self, resumed: Restored) -> None:
-        folders = zip(resumed.lead["folders"], self.framework.output_folders(), strict=False)
+        folders = list(zip(resumed.lead["folders"], self.framework.output_folders(), strict=False))
         moved = {old: new for old, new in folders if old != new}
 
         def rename(text: str) -> str:
@@ -320,7 +320,9 @@ class TrainingCall:
             self.verifier.passed(Check.RESTORED_ATTRIBUTES)
         if not self.is_lead:
             return
-        if changed := self.outputs.restore(resumed.lead["outputs"], moved):
+        # A relative folder also moves if each start has its own working directory, as under Hydra.
+        places = {os.path.join(resumed.lead["cwd"], old): new for old, new in folders if old}
+        if changed := self.outputs.restore(resumed.lead["outputs"], places):
             why = f"{abbreviate_names(changed)} changed or disappeared after step {resumed.step}"
             self._differs(Check.OUTPUT_FILES, why)
         else:
