@@ -140,6 +140,7 @@ class Checkpoints:
         return Restored(loaded.step, loaded.world, self.scratch, loaded.parts[own], lead, loaded.meta)
 
     def clear_scratch(self) -> None:
+        self._wait()  # another worker may still be reading it
         if self.link.rank == 0:
             delete_checkpoint(self.scratch, Incomplete())
             self.scratch.mkdir(exist_ok=True)

@@ -149,6 +149,8 @@ def prepare_resume(trainer: Any, call: TrainingCall, resumed: Restored) -> None:
     patches.around(trainer.strategy, "load_checkpoint", load)
     if not resumed.is_first_format:
         patches.around(trainer.strategy, "load_model_state_dict", load_weights)
+    for logger in trainer.loggers:  # hooks that run again have logged before
+        patches.replace(logger, "log_metrics")
     for callback in trainer.callbacks:
         if "LearningRateFinder" in class_names(callback):  # the checkpoint has its result
             patches.replace(callback, "on_fit_start")

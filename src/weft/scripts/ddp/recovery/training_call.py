@@ -221,8 +221,11 @@ class TrainingCall:
 
     def finish(self, step: int) -> None:
         """Call this when training has ended, or in place of training if the call had finished before."""
+        self.patches.undo()  # a restart repeats what follows, such as Lightning's teardown hooks
         if self.resumed is not None and self.resumed.is_finished:
             self._restore(self.resumed, self.resumed.step, None)
+            self.recovery.agree(0)
+            self.checkpoints.clear_scratch()
         elif self._step is not None:
             # A restart could not load a model that has changed its structure, so it repeats the last steps instead.
             if not self.recovery.agree(self._shapes() != self._first_shapes)[0]:
