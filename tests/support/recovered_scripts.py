@@ -18,7 +18,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from weft.scripts.process import this_process
 
-TIMINGS = re.compile(r"runtime|per_second|time_elapsed|preparation_time|Timer")
+TIMINGS = re.compile(r"runtime|per_second|time_elapsed|preparation_time|step_time|Timer")
 AFTER_TRAINING = -1  # as a kill step, this ends the script after its last line
 
 

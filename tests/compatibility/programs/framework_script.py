@@ -3,6 +3,7 @@
 It fails after the number of steps in the variable FAIL_AFTER, and otherwise writes its weights to weights.json.
 """
 
+import itertools
 import json
 import os
 import sys
@@ -16,12 +17,11 @@ class Model(nn.Module):
     def __init__(self):
         super().__init__()
         self.layers = nn.Sequential(nn.Dropout(0.2), nn.Linear(4, 1))
-        self.steps = 0
+        self.steps = itertools.count()  # a resume does not restore it
 
     def forward(self, x):
-        if str(self.steps) == os.environ.get("FAIL_AFTER"):
+        if str(next(self.steps)) == os.environ.get("FAIL_AFTER"):
             raise RuntimeError("The script was asked to fail.")
-        self.steps += 1
         return {"loss": (self.layers(x) - 1).square().mean()}
 
 
@@ -67,4 +67,5 @@ model = Model()
 train = {"lightning": train_with_lightning, "trainer": train_with_trainer}[sys.argv[1]]
 train(model, [{"x": x} for x in torch.randn(64, 4)])
 if os.environ["RANK"] == "0":
-    Path("weights.json").write_text(json.dumps({"steps": model.steps, "weights": model.layers[1].weight[0].tolist()}))
+    result = {"steps": next(model.steps), "weights": model.layers[1].weight[0].tolist()}
+    Path("weights.json").write_text(json.dumps(result))

@@ -44,12 +44,13 @@ SCHEDULERS = {
     },
 }
 FEATURES = [*OPTIONS, *CALLBACKS, *SCHEDULERS, "tensorboard", "batch_norm", "noise", "loader_workers", "twice"]
-#: Features that Lightning itself does not combine.
+#: Features that Lightning itself does not combine, or cannot load from the checkpoint at the end.
 CONFLICTS = [
     {"accumulate", "accumulation_schedule"},
     {"finetuning", "plateau"},
     {"finetuning", "step_decay"},
     {"finetuning", "swa"},
+    {"finetuning", "pruning"},
     {"finetuning", "twice"},
     {"pruning", "swa"},
     {"pruning", "ema"},

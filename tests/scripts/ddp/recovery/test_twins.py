@@ -30,7 +30,8 @@ def script_of(framework):
         ("lightning", "finetuning ema every_3", [8, 6]),
         ("lightning", "pruning twice", [9, 17, AFTER_TRAINING]),
         ("lightning", "tensorboard twice spectral_norm keyed", [8, 15]),
-        ("lightning", "zero", [8]),
+        ("lightning", "zero noise loader_workers", [11]),
+        ("lightning", "finetuning pruning", [14]),
     ],
 )
 def test_features(tmp_path, framework, features, kills):
@@ -78,3 +79,39 @@ def test_transformers_families(tmp_path, family):
         return list(trainer.train()), trainer.evaluate(), trainer.model.state_dict(), trainer.state.log_history
 
     assert compare_with_twin(tmp_path, script, [7], save_every=4) == ([], [])
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("method", ["dpo", "grpo"])
+def test_trl(tmp_path, method):
+    trl = pytest.importorskip("trl")
+    import datasets
+    import tokenizers
+    import transformers as hf
+
+    kind = trl.DPOTrainer if method == "dpo" else trl.GRPOTrainer
+    words = tokenizers.Tokenizer(tokenizers.models.WordLevel({str(k): k for k in range(16)}, "2"))
+    words.pre_tokenizer = tokenizers.pre_tokenizers.WhitespaceSplit()
+    tokenizer = hf.PreTrainedTokenizerFast(tokenizer_object=words, pad_token="0", eos_token="1")
+    sizes = {"hidden_size": 8, "intermediate_size": 8, "num_attention_heads": 2, "num_hidden_layers": 1}
+    config = hf.LlamaConfig(vocab_size=16, pad_token_id=0, eos_token_id=1, **sizes)
+    options = {"use_cpu": True, "bf16": False, "report_to": [], "disable_tqdm": True, "save_strategy": "no"}
+    options |= {"max_steps": 10, "logging_steps": 4, "learning_rate": 0.01, "per_device_train_batch_size": 2}
+
+    def count_sevens(completions, **kwargs):
+        return [float(text.count("7")) for text in completions]
+
+    def script():
+        hf.set_seed(0)
+        rows = [{"prompt": f"{3 + k % 7} {3 + k // 7}", "chosen": " 7", "rejected": f" {8 + k % 5}"} for k in range(48)]
+        if method == "dpo":  # the reference model follows the policy
+            second = hf.LlamaForCausalLM(config)
+            args = trl.DPOConfig("out", sync_ref_model=True, ref_model_sync_steps=2, **options)
+        else:  # each generation serves two steps
+            second = count_sevens
+            args = trl.GRPOConfig("out", num_generations=2, num_iterations=2, max_completion_length=4, **options)
+        data = {"train_dataset": datasets.Dataset.from_list(rows), "processing_class": tokenizer}
+        trainer = kind(hf.LlamaForCausalLM(config), second, args=args, **data)
+        return trainer.train().training_loss, trainer.model.state_dict(), trainer.state.log_history
+
+    assert compare_with_twin(tmp_path, script, [8], save_every=5) == ([], [])

@@ -187,6 +187,7 @@ class LiveState:
     def hints(self) -> dict[str, str]:
         """Return digests of the initial weights, and of the plain values that cannot be a time or a path."""
         leaves = [leaf for leaf in self.baseline.leaves(self.baseline) if not leaf.path.startswith(GLOBALS)]
+        leaves = [leaf for leaf in leaves if not leaf.path.endswith(("_dir", "dirpath", "run_name"))]
         values = [_plain_value(leaf.now) for leaf in leaves if leaf.now.kind in PLAIN]
         numbers = [each for each in values if isinstance(each, int | float) and abs(each) < TIMESTAMP]
         words = [each for each in values if isinstance(each, str) and each.replace("_", "").isalpha()]

@@ -47,7 +47,8 @@ class LoaderDraws:
         self.planned_batches: deque[RandomState] = deque()
         self._starts = weakref.WeakKeyDictionary[Any, list[RandomState]]()
         self._ordered = weakref.WeakSet[Any]()
-        self._batches: list[tuple[list[RandomState], RandomState]] = []  # with the start of their iterator
+        self._step_starts: dict[int, list[RandomState]] = {}  # of the iterators that the current step uses
+        self._batches: list[RandomState] = []
         self._is_loading = False
         patches.before(dataloader._BaseDataLoaderIter, "__init__", self._create)
         patches.around(dataloader._BaseDataLoaderIter, "_next_index", self._sample)
@@ -55,6 +56,7 @@ class LoaderDraws:
     def begin(self, prefetched: int = 0) -> None:
         """Call this before a step's batches are loaded. The previous step has already loaded ``prefetched`` of them."""
         self._batches = self._batches[max(0, len(self._batches) - prefetched) :]
+        self._step_starts.clear()
         self._is_loading = True
 
     def end(self) -> None:
@@ -63,8 +65,7 @@ class LoaderDraws:
         self.planned_batches.clear()
 
     def state(self) -> dict[str, Any]:
-        starts = {id(start): start for start, _ in self._batches}
-        return {"starts": list(starts.values()), "batches": [state for _, state in self._batches]}
+        return {"starts": list(self._step_starts.values()), "batches": self._batches}
 
     def _create(self, iterator: Any, *args: Any, **kwargs: Any) -> None:
         if self._is_loading:  # a new epoch, of which nothing was prefetched
@@ -82,9 +83,11 @@ class LoaderDraws:
             if len(start) == 1:
                 start.append(random_state(with_gpu=False))
             set_random_state(start[1])
+        if not self._is_loading:
+            return next_index(iterator)
+        self._step_starts[id(iterator)] = start
         indices = next_index(iterator)
-        if self._is_loading:
-            if self.planned_batches:
-                set_random_state(self.planned_batches.popleft())
-            self._batches.append((start, random_state(with_gpu=False)))
+        if self.planned_batches:
+            set_random_state(self.planned_batches.popleft())
+        self._batches.append(random_state(with_gpu=False))
         return indices
