@@ -20,7 +20,20 @@ SOURCE = Path(weft.__file__).parent
 #: Names with an underscore that belong to Python itself, or that are not attributes.
 PYTHON = {"_asdict", "_fields", "_make", "_replace", "_current_frames", "_exit", "_getframe", "_value2member_map_"}
 PYTHON |= {"_actions", "_option_string_actions", "_default_context", "_run_module_as_main"}
-TEXT = {"_as", "_backward", "_hooks", "_implementation", "_s", "_step", "_sysconfigdata", "_timestamp", "_us"}
+TEXT = {
+    "_dir",
+    "_mask",
+    "_orig",
+    "_as",
+    "_backward",
+    "_hooks",
+    "_implementation",
+    "_s",
+    "_step",
+    "_sysconfigdata",
+    "_timestamp",
+    "_us",
+}
 TEXT |= {"_compile", "_scaled_dot_product_", "_reduced_precision_reduction"}
 #: Names of Weft that one module reads on the instances of another.
 OWN = {"_heard"}

@@ -62,6 +62,10 @@ TRAINER_RECOVERY = Feature(
 )
 
 
+#: This is never required, because a table without the name only looks like other tables.
+TABLE_IDENTITY = Feature("Telling calls apart by their data", {"datasets:Dataset": "_fingerprint"}, library="datasets")
+
+
 def lightning_recovery(package: str) -> Feature:
     """Return the names that --recover needs from ``package``, which is lightning.pytorch or pytorch_lightning."""
     return Feature(
@@ -80,6 +84,10 @@ def lightning_recovery(package: str) -> Feature:
             f"{package}.trainer.connectors.logger_connector.logger_connector:_LoggerConnector": "_callback_metrics "
             "_current_fx _first_loop_iter _logged_metrics _progress_bar_metrics",
             f"{package}.trainer.connectors.logger_connector.result": "_Metadata _ResultCollection _ResultMetric _Sync",
+            f"{package}.trainer.connectors.logger_connector.result:_Metadata": "_sync",
+            f"{package}.trainer.connectors.logger_connector.result:_ResultMetric": "_computed _forward_cache "
+            "_update_count",
+            f"{package}.trainer.connectors.logger_connector.result:_Sync": "_should",
             f"{package}.trainer.call": "_call_callback_hooks _call_lightning_module_hook",
             f"{package}.trainer.connectors.checkpoint_connector:_CheckpointConnector": "dump_checkpoint "
             "_restore_modules_and_callbacks",

@@ -44,7 +44,7 @@ SCHEDULERS = {
     },
 }
 FEATURES = [*OPTIONS, *CALLBACKS, *SCHEDULERS, "tensorboard", "batch_norm", "noise", "loader_workers", "twice"]
-#: Features that Lightning itself does not combine, or cannot load from the checkpoint at the end.
+#: Features that Lightning itself does not combine, or cannot resume.
 CONFLICTS = [
     {"accumulate", "accumulation_schedule"},
     {"finetuning", "plateau"},

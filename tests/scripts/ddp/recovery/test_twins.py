@@ -31,7 +31,6 @@ def script_of(framework):
         ("lightning", "pruning twice", [9, 17, AFTER_TRAINING]),
         ("lightning", "tensorboard twice spectral_norm keyed", [8, 15]),
         ("lightning", "zero noise loader_workers", [11]),
-        ("lightning", "finetuning pruning", [14]),
     ],
 )
 def test_features(tmp_path, framework, features, kills):

@@ -147,7 +147,7 @@ class Place(NamedTuple):
 def current_place() -> Place:
     """Describe the lines that lead to the current call, and the iterations of the loops around them."""
     lines = []
-    loops = []
+    loops: list[str] = []
     may_repeat = False
     for frame, number in traceback.walk_stack(sys._getframe()):
         file = frame.f_code.co_filename

@@ -145,7 +145,6 @@ def prepare_resume(trainer: Any, call: TrainingCall, resumed: Restored) -> None:
 
     def load_weights(original: Callable[..., None], checkpoint: Any, **kwargs: Any) -> None:
         original(checkpoint, strict=False)  # Weft checks the names, after it has added the masks of pruning
-        call.live.load_weights(resumed.own)
 
     patches.around(trainer.strategy, "load_checkpoint", load)
     if not resumed.is_first_format:
