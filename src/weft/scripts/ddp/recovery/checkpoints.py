@@ -14,10 +14,10 @@ from typing import Any
 import msgspec
 import torch
 from safetensors.torch import load_file
-from torch import Tensor
+from torch import Tensor, nn
 
 from weft.comm.link import Link, all_gather_object
-from weft.engine.training.fingerprints import fingerprint
+from weft.engine.training.fingerprints import fingerprint, sampled
 from weft.errors import CheckpointError
 from weft.resilience import checkpoint
 from weft.resilience.checkpoint.state import Slice, decode_with, encode
@@ -99,7 +99,7 @@ class Checkpoints:
     def _common_slices(self, tensors: dict[str, Tensor]) -> dict[str, Slice]:
         """Return the tensors that are equal on all workers, which are stored once."""
         candidates = {name: each for name, each in tensors.items() if each.numel() and each.is_contiguous()}
-        digests = {name: fingerprint(each) if self.link.world > 1 else "" for name, each in candidates.items()}
+        digests = {name: _digest(each) if self.link.world > 1 else "" for name, each in candidates.items()}
         first = all_gather_object(self.link, None if self.link.rank else digests)[0]
         differs = torch.tensor([0, *(digests.get(name) != first[name] for name in first)], device="cpu")
         self.link.all_reduce([differs], op="max")
@@ -157,6 +157,12 @@ def read_first_format(path: Path) -> FirstFormat:
         raise CheckpointError(
             f"Cannot read {path / FRAMEWORK_MANIFEST}: {error}. Delete its folder to resume from an earlier checkpoint."
         ) from None
+
+
+def _digest(tensor: Tensor) -> str:
+    """Return a fingerprint, of only a sample for a frozen parameter. These may be far larger than what is trained."""
+    is_frozen = isinstance(tensor, nn.Parameter) and not tensor.requires_grad
+    return fingerprint(sampled(tensor) if is_frozen else tensor)
 
 
 def _mapped(file: Path) -> Tensor:
