@@ -1,4 +1,4 @@
-"""What recovery needs to know about one call of a framework's training method."""
+"""The interface between recovery and one call of a framework's training method."""
 
 from __future__ import annotations
 

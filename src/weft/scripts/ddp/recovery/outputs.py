@@ -22,7 +22,7 @@ ENTRIES = "entries.jsonl"
 
 
 class Entry(msgspec.Struct, frozen=True):
-    """What ``path`` was before its first change. It has a ``size`` if it is only appended to."""
+    """The state of ``path`` before its first change. ``size`` is set for an append-only file."""
 
     path: str
     stamp: str = ""

@@ -1,4 +1,4 @@
-"""One worker's part in recovery, over all calls of a script: their folders, and the signals that stop it."""
+"""Assigns a checkpoint folder to each training call of a script, and defers stop signals until a save."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ CALL = "call.json"
 
 
 class Recovery:
-    """What the calls of one script share. All workers must call its methods together.
+    """The state that all training calls of a script share. All workers must call its methods together.
 
     Args:
         agree: Returns the maximum of each of its arguments over all workers. It must precede any other use of ``link``.
@@ -88,7 +88,6 @@ class Recovery:
             folder = Path(found.folder)
             before = earlier[found.folder]
             call.choices = before.choices
-            call.has_checkpoint = before.has_checkpoint
             call.is_finished = before.is_finished and not found.changed
             if call.is_finished and call.is_edited_since(before):
                 call.code = before.code

@@ -144,7 +144,7 @@ class TrainingCall:
         (self._journal / LOSSES).touch()
 
     def own_checkpoint(self, chosen: Any) -> Any:
-        """Return the script's ``chosen`` checkpoint, or its first choice if it has found one that is now undone."""
+        """Return ``chosen``, or the first attempt's checkpoint path if the rollback may have removed ``chosen``."""
 
         def choose() -> bool:
             exists = isinstance(chosen, str | os.PathLike) and os.path.exists(chosen)
