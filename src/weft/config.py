@@ -114,6 +114,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     gathers_bf16: bool = False
     # Whether the random numbers of loading are keyed by example. A run that started without it uses the worker's.
     keys_examples: bool = False
+    # Whether the task's optional hooks are called, and SyncBatchNorm synchronizes. A run keeps what it started with.
+    task_hooks: bool = False
 
     @property
     def pattern_name(self) -> str:
@@ -159,6 +161,7 @@ SETTING_NAMES = tuple(
         "grain_bytes",
         "gathers_bf16",
         "keys_examples",
+        "task_hooks",
     )
 )
 

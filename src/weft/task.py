@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 from weft.batch_size import first_length, recorded_examples
 from weft.errors import TaskError
+from weft.task_log import record
+from weft.task_members import fallback
 
 if TYPE_CHECKING:
     import torch
@@ -251,6 +253,41 @@ class Task(ABC):
                 return torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, total_steps)
         """
         return None
+
+    @fallback
+    def train_sampler(self, dataset: Any) -> Iterable[int] | Iterable[Sequence[int]] | None:
+        """Create the sampler that chooses the examples of each global batch.
+
+        Write it as for a single process. Weft divides each batch among the workers.
+
+        Args:
+            dataset: The training set, which must be map-style.
+
+        Returns:
+            A torch ``Sampler`` of indices, which Weft groups into batches of ``--batch``, or a batch sampler. None (the
+            default) shuffles the examples in each epoch.
+
+        Example:
+            def train_sampler(self, dataset):
+                return WeightedRandomSampler(self.weights, num_samples=len(dataset))
+        """
+        return None
+
+    @fallback
+    def log(self, name: str, value: float | torch.Tensor) -> None:
+        """Report a further training value from ``loss``. It has no effect in evaluation or outside a run.
+
+        Args:
+            name: The name under which the report and the trackers show the value.
+            value: A mean over the batch. Weft averages it over workers and micro-batches, like the loss.
+
+        Example:
+            def loss(self, model, batch):
+                reconstruction, kl = model(batch)
+                self.log("kl", kl)
+                return reconstruction + kl
+        """
+        record(name, value)
 
     def blocks(self, model: torch.nn.Module) -> Sequence[torch.nn.Module]:
         """List the blocks into which model-parallel patterns may split the model.

@@ -63,6 +63,7 @@ NOT_SETTINGS = {
     "grain_bytes",
     "gathers_bf16",
     "keys_examples",
+    "task_hooks",
 }
 
 # -- effects

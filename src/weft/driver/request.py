@@ -68,6 +68,7 @@ def make_config(
         grain_bytes=GRAIN_BYTES,
         gathers_bf16=True,
         keys_examples=True,
+        task_hooks=True,
         **settings,
     )
 

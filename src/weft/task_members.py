@@ -1,0 +1,121 @@
+"""The optional members of a task, which must not interfere with a task that uses their names for its own purposes."""
+
+from __future__ import annotations
+
+import dis
+import inspect
+from collections.abc import Callable, Iterator
+from functools import cache
+from itertools import pairwise
+from types import CodeType
+from typing import Any, TypeVar, cast
+
+from weft.utils.python_versions import signature
+
+T = TypeVar("T")
+
+#: The arguments that Weft passes to each hook.
+HOOKS = {
+    "train_sampler": ("dataset",),
+    "after_update": ("model",),
+    "state_dict": (),
+    "load_state_dict": ("state",),
+}
+STATE_HOOKS = ("state_dict", "load_state_dict")
+
+
+class _Fallback:
+    def __init__(self, member: Any) -> None:
+        self.member = member
+
+    def __set_name__(self, base: Any, name: str) -> None:
+        self.base = base
+        self.name = name
+
+    def __get__(self, task: Any, owner: Any = None) -> Any:
+        if owner is self.base:
+            return self.member
+        others = super(self.base, owner if task is None else task)
+        if hasattr(others, self.name):
+            return getattr(others, self.name)
+
+        # A dataclass would take the member as the default of its field, and a task may test for its own attribute.
+        if task is None or ("STORE", self.name) in _uses_of_self(owner):
+            raise AttributeError(f"{owner.__name__!r} object has no attribute {self.name!r}")
+        if hasattr(owner, "__getattr__"):
+            try:
+                return task.__getattr__(self.name)
+            except (AttributeError, KeyError):
+                pass
+        return self.member.__get__(task, owner)
+
+
+def fallback(member: T) -> T:
+    """Decorate a method or property of ``Task``, so that any attribute of a task or of its mixins takes precedence."""
+    return cast(T, _Fallback(member))
+
+
+def find_hook(task: Any, name: str) -> Callable[..., Any] | None:
+    """Return the task's method ``name`` if it is a hook. Callers must also check ``Config.task_hooks``."""
+    return None if why_no_hook(task, name) else _own_method(task, name)
+
+
+def why_no_hook(task: Any, name: str) -> str:
+    """Return why the task's method ``name`` is not a hook. Return "" if it is one, or if there is no such method."""
+    if _own_method(task, name) is None:
+        return ""
+    if name not in STATE_HOOKS and ("LOAD", name) in _uses_of_self(type(task)):  # type: ignore[arg-type]
+        return "the task calls it itself"
+    for required in STATE_HOOKS if name in STATE_HOOKS else (name,):
+        if not _takes(_own_method(task, required), HOOKS[required]):
+            return f"the task has no method {required}({', '.join(['self', *HOOKS[required]])})"
+    return ""
+
+
+def _own_method(task: Any, name: str) -> Callable[..., Any] | None:
+    """Return the method that one of the user's classes defines, unless an attribute hides it."""
+    if name in getattr(task, "__dict__", ()):
+        return None
+    for cls in _user_classes(type(task)):
+        if name in vars(cls):
+            member = vars(cls)[name]
+            is_method = inspect.isfunction(member) or isinstance(member, staticmethod | classmethod)
+            return member.__get__(task, type(task)) if is_method else None
+    return None
+
+
+def _takes(method: Callable[..., Any] | None, arguments: tuple[str, ...]) -> bool:
+    if method is None:
+        return False
+    try:
+        signature(method).bind(*arguments)
+    except TypeError:
+        return False
+    return True
+
+
+def _user_classes(cls: type) -> list[type]:
+    return [each for each in cls.__mro__ if each.__module__ != "weft.task" and not each.__module__.startswith("torch.")]
+
+
+@cache
+def _uses_of_self(cls: type) -> frozenset[tuple[str, str]]:
+    """Return ("LOAD", name) or ("STORE", name) for each ``self.name`` in the methods of a task class."""
+    uses: set[tuple[str, str]] = set()
+    for base in _user_classes(cls):
+        for member in vars(base).values():
+            function = member.fget if isinstance(member, property) else member
+            if inspect.isfunction(function):
+                uses.update(_uses_in(getattr(inspect.unwrap(function), "__code__", function.__code__)))
+    return frozenset(uses)
+
+
+def _uses_in(code: CodeType) -> Iterator[tuple[str, str]]:
+    for previous, instruction in pairwise(dis.get_instructions(code)):
+        if instruction.opname in ("LOAD_ATTR", "LOAD_METHOD", "STORE_ATTR"):
+            loaded = previous.argval if isinstance(previous.argval, tuple) else (previous.argval,)
+            if loaded[-1:] == ("self",):
+                yield instruction.opname.partition("_")[0], instruction.argval
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _uses_in(constant)
