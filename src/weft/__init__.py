@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from weft.driver import join as join
     from weft.driver import resume as resume
     from weft.driver import run as run
+    from weft.engine.training.global_batch.gather import gather as gather
     from weft.engine.training.optimizers.outer_optimizer import Outer as Outer
     from weft.errors import ConfigError as ConfigError
     from weft.errors import Interrupted as Interrupted
@@ -91,6 +92,7 @@ _HOMES = {
     "chaos": "weft.tools.chaos.api",
     "compare": "weft.tools.comparison.api",
     "export": "weft.finished_run.model_export",
+    "gather": "weft.engine.training.global_batch.gather",
     "history": "weft.job.result",
     "join": "weft.driver",
     "patch_ddp": "weft.scripts.api",

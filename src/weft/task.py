@@ -6,10 +6,11 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, ClassVar, Literal
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, cast
 
 from weft.batch_size import first_length, recorded_examples
 from weft.errors import TaskError
+from weft.progress import Progress, progress_of
 from weft.task_log import record
 from weft.task_members import fallback
 
@@ -108,6 +109,9 @@ class Task(ABC):
     Weft moves the model, the batches and any modules that the task keeps as attributes, such as a weighted loss, to
     ``self.device``. It does not move plain tensors.
 
+    A task that changes its own attributes during training should define ``state_dict(self)`` and
+    ``load_state_dict(self, state)``. Checkpoints then hold each worker's state.
+
     To make real sites compare label maps or other values, declare them with ``Shared``, as in
     ``shared_attributes = weft.Shared("labels")``.
 
@@ -146,6 +150,8 @@ class Task(ABC):
     #: The ``torch.device`` on which this process computes. Weft sets it before it calls ``data``, so it is the CPU in
     #: ``__init__`` and outside a run. If the task has its own attribute or option of this name, Weft leaves that alone.
     device: Any = _Device()
+    #: The run's ``step``, ``epoch`` and ``total_steps``. A task's own attribute of this name takes precedence.
+    progress = cast(Progress, fallback(property(progress_of)))
 
     @abstractmethod
     def model(self) -> torch.nn.Module:
@@ -270,6 +276,23 @@ class Task(ABC):
         Example:
             def train_sampler(self, dataset):
                 return WeightedRandomSampler(self.weights, num_samples=len(dataset))
+        """
+        return None
+
+    @fallback
+    def after_update(self, model: torch.nn.Module) -> None:
+        """Run after each update, on every worker, with gradients disabled.
+
+        ``self.progress`` already counts the update. Random numbers are the same on all workers.
+
+        Args:
+            model: The updated model. Under ``allreduce`` and the model-parallel patterns, its parameters and buffers
+                may be written in place.
+
+        Example:
+            def after_update(self, model):
+                for name, p in model.named_parameters():
+                    self.average.setdefault(name, p.clone()).lerp_(p, 0.01)
         """
         return None
 

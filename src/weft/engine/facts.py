@@ -242,6 +242,16 @@ class LoadingFacts(msgspec.Struct, frozen=True, kw_only=True):
     is_unrepeatable: bool = False  # each copy of the stream yields other examples
 
 
+class GlobalBatchFacts(msgspec.Struct, frozen=True, kw_only=True):
+    is_divided: bool = False  # a call of the loss may get only a part of the global batch
+    gathers: bool = False  # the task calls weft.gather
+    batch_norm: Literal["unchanged", "local", "global"] = "unchanged"  # the statistics that SyncBatchNorm uses
+
+    @property
+    def is_used(self) -> bool:
+        return self.gathers or self.batch_norm == "global"
+
+
 class Facts(msgspec.Struct, frozen=True, kw_only=True):
     """The results of the preflight, which inspects a task and its environment before any worker starts."""
 
@@ -287,6 +297,9 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     step_cost: StepCost | None = None  # step time as a function of batch size; None if not measured
     speed: LinkSpeed | None = None  # the slowest link between two workers, if measured
 
+    hooks: list[str] = []  # the task's optional methods that the run calls
+    initial_state: str = ""  # a digest of the task's state_dict before training
+    global_batch: GlobalBatchFacts = GlobalBatchFacts()
     loading: LoadingFacts = LoadingFacts()
     optimizer: OptimizerFacts = OptimizerFacts()
     side_effects: SideEffects = SideEffects()

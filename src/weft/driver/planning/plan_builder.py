@@ -52,6 +52,8 @@ def make_plan(
         choices["balance"] = BALANCE_AUTO
     if config.loaders or facts.loading.why_in_worker:
         choices["loaders"] = describe_loaders(config, facts)
+    if features := task_features(facts):
+        choices["hooks"] = ", ".join(features)
     if config.max_workers:
         choices["workers"] = describe_worker_limits(config)
     return Plan(
@@ -89,6 +91,15 @@ def make_plan(
         ],
         config={k: v for k, v in msgspec.to_builtins(config).items() if k != "task"},
     )
+
+
+def task_features(facts: Facts) -> list[str]:
+    features = list(facts.hooks)
+    if facts.global_batch.gathers:
+        features.append("weft.gather")
+    if facts.global_batch.batch_norm == "global":
+        features.append("SyncBatchNorm across workers")
+    return features
 
 
 def describe_loaders(config: Config, facts: Facts) -> str:

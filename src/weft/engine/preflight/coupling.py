@@ -50,6 +50,8 @@ def coupling_warning(about_loss: str, name: str, workload: Workload[Pattern], co
         return ""
     if workload.num_local_batches(config.workers) > 1:
         sentences.append("On several workers, --pattern tensor and --pattern pipeline keep a batch together.")
+        if workload.num_clients is None:
+            sentences.append("Under allreduce and sharded, weft.gather(tensor) gives the loss the rows of all workers.")
     if chooses_microbatches:
         sentences.append(
             "The pipeline does not divide batches into micro-batches, so its stages wait for each other. To confirm "

@@ -34,6 +34,7 @@ from weft.engine.training.rng_state import cpu_rng_state, preserve_cpu_rng, seed
 from weft.errors import CheckpointError, DataError
 from weft.internals.training import LOADERS
 from weft.internals.versions import installed_version
+from weft.progress import read_fields
 from weft.resilience.checkpoint.state import encode
 from weft.task import Task
 from weft.utils.name_lists import abbreviate_names
@@ -49,10 +50,15 @@ STREAM_CHUNKS = 4
 def probe_loading(task: Task, data: Data, pattern: Pattern, config: Config) -> LoadingFacts:
     if pattern.workload.has_private_data:
         return LoadingFacts()
+    read_by_training = set(read_fields(task))
+    read_fields(task).clear()
     try:
         found = probe_batches(task, data, config, can_save=pattern.capabilities.workers_run_optimizer)
     except Exception as error:  # the task need not accept batches that the run never produces
         found = {"why_in_worker": f"a trial batch could not be compared: {one_line(error)}"}
+    if read_fields(task):
+        found["why_in_worker"] = "loading reads the task's progress"
+    read_fields(task).update(read_by_training)
     if pattern.workload.num_clients is not None:  # clients have no loaders, and are seeded by round
         return LoadingFacts(**{name: found[name] for name in found.keys() & {"saves_state", "counters", "unsaved"}})
     if data.first is not None:

@@ -304,7 +304,7 @@ class StepSideEffects:
                 yield f"{name!r} of the model"
 
 
-def unsaved_state_warning(attributes: AttributeState, pattern: Pattern) -> str:
+def unsaved_state_warning(attributes: AttributeState, pattern: Pattern, has_declared_state: bool = False) -> str:
     """Return a warning if training changes plain attributes that the pattern's checkpoints do not save, or ""."""
     optimizer = attributes.optimizer
     state = optimizer.state_dict() if optimizer is not None else {}
@@ -312,4 +312,6 @@ def unsaved_state_warning(attributes: AttributeState, pattern: Pattern) -> str:
         lost = [*attributes.state()[1], *custom_entries(state)[1]]
         return unsavable_state_warning(lost) if lost else ""
     left_out = dict.fromkeys([*outside_configs(attributes.places()), *attributes.optimizer_tensors()])
+    if has_declared_state:
+        left_out.pop("self", None)
     return omitted_state_warning(list(left_out), pattern.name) if left_out else ""

@@ -28,6 +28,7 @@ from weft.engine.preflight.buffer_averaging import buffer_averaging_warning, mic
 from weft.engine.preflight.coupling import coupling_warning, single_example_warning
 from weft.engine.preflight.data import Data, describe_stream, drop_small_clients, load_data, probe_source
 from weft.engine.preflight.data_samples import samples_of
+from weft.engine.preflight.global_batch import GatherCalls, check_gather, gathered_loss_warning, plan_batch_norm
 from weft.engine.preflight.gradient_averaging import gradient_averaging_warning
 from weft.engine.preflight.loading import probe_loading
 from weft.engine.preflight.loss import COUPLED, MAX_PROBE, SINGLE_EXAMPLE_ERROR, loss_weighting_warning, min_batch_size
@@ -55,6 +56,7 @@ from weft.engine.preflight.optimizer import (
 )
 from weft.engine.preflight.private_data import ProbeLoader, carried_data
 from weft.engine.preflight.step_cost import is_light, measure_step_cost
+from weft.engine.preflight.task_hooks import find_hooks, initial_state, try_after_update
 from weft.engine.preflight.trial_optimizer import TrialOptimizer
 from weft.engine.preflight.trial_step import describe_moved_parameter, repeated_writes, trial_step
 from weft.engine.preflight.tried_task import TriedTask
@@ -64,6 +66,8 @@ from weft.engine.training.batches import BatchLoader, count_examples
 from weft.engine.training.config_changes import ConfigChanges
 from weft.engine.training.devices import choose_device
 from weft.engine.training.fingerprints import initial_fingerprints
+from weft.engine.training.global_batch.batch_norm import convert_batch_norms
+from weft.engine.training.global_batch.gather import gathering
 from weft.engine.training.optimizers.combined_optimizer import build_optimizer
 from weft.engine.training.optimizers.elementwise_optimizers import ELEMENTWISE
 from weft.engine.training.optimizers.hyperparameters import record_hyperparameters
@@ -72,7 +76,6 @@ from weft.engine.training.parameters import (
     gradient_hook_warning,
     hooked_parameter,
     max_norm_warning,
-    sync_batch_norm_warning,
 )
 from weft.engine.training.rng_state import seed_everything
 from weft.engine.training.running_buffers import BufferWriteDetector
@@ -81,6 +84,7 @@ from weft.engine.training.task_device import assign_device, explaining_device_er
 from weft.errors import Incompatible
 from weft.machine.linux import processor_name
 from weft.machine.resource_limits import memory_left, memory_limits, usable_cores
+from weft.progress import set_progress
 from weft.task import Parameters, Task
 from weft.utils.name_lists import abbreviate_names
 from weft.utils.run_record import plain_value
@@ -151,15 +155,19 @@ def collect_facts(
     target, why_device = choose_device(config, pattern, per_host, shares_gpus)
     device = torch.device("cpu") if builder.uses_cpu else target
     assign_device(task, device)
+    hooks, about_hooks = find_hooks(task, pattern, config)
     seed_everything(key_int(config.seed, "data"))
     data = load_data(task, pattern, config, known, is_spread=bool(config.hosts) or per_host < config.workers)
     samples = [] if data.indexes else samples_of(data.train, data.first)  # shards are checked by their index instead
+    total_steps = config.total_steps(data.num_train)
+    set_progress(task, step=0, total_steps=pattern.workload.fixed_updates or total_steps)
     seed_everything(key_int(config.seed, "init"))
     model, casting, precision_warning = make_model(builder, task, data, device, pattern, config, saved_model)
     abridgement = Abridgement.of(model)
     configs = ConfigChanges(model)
     initial_values = {} if pattern.workload.has_private_data else initial_fingerprints(model)
-    about_norm = sync_batch_norm_warning(model, name, config.workers, pattern.capabilities.splits_model)
+    global_batch, about_norm = plan_batch_norm(task, model, pattern, config)
+    convert_batch_norms(task, model, global_batch)
     sharding = builder.sharding_facts(task, model, casting)
     block_options = pattern.workload.block_options
     if block_options:
@@ -178,10 +186,10 @@ def collect_facts(
     moves = describe_moved_parameter(f"{name}.optimizer", params, pointers)
     check_optimizer(optimizer, params, name)
     copied_model = find_copied_model(task, model, held)
-    total_steps = config.total_steps(data.num_train)
     schedule = task.schedule(optimizer, max(total_steps, 100))  # a federated run may have more rounds than that total
     check_schedule(schedule, name)
     record = record_hyperparameters(optimizer, schedule)
+    state_digest = initial_state(task, hooks)
     lr = plain_value(optimizer.param_groups[0].get("lr"))
     unsettled = why_not_settled(task, params, optimizer, pattern, total_steps)
     rate_drops_at = find_lr_drop(task, Parameters(params), total_steps) if pattern.resolver.needs_lr_drop else None
@@ -201,11 +209,15 @@ def collect_facts(
     # With a single local batch, the optimizer may read whatever the loss has stored.
     is_single = workers == 1 and bool(pattern.capabilities.step_may_read)
     stepper = TrialOptimizer(optimizer, pattern.capabilities.splits_model)
+    gathered = GatherCalls()
     while True:
         batch = batch_of(microbatch)
         other = None if is_single else partial(batch_of, microbatch, from_end=True)
         try:
-            step = trial_step(task, pattern, model, params, stepper, buffers, batch, batches.missing, other)
+            with gathering(gathered):
+                step = trial_step(
+                    task, pattern, model, params, stepper, buffers, batch, batches.missing, other, "state_dict" in hooks
+                )
             break
         except ValueError as error:
             if not (microbatch == 1 < local_batch and SINGLE_EXAMPLE_ERROR in str(error)):
@@ -215,7 +227,13 @@ def collect_facts(
     recomputed = recomputed_bytes(task, model, batch) if "recompute" in block_options else 0
     test_batches = BatchLoader(data.test, task, device, casting)
     validation_batch = test_batches(np.arange(min(data.num_test, 2)))
-    evaluation = trial_evaluation(task, pattern, model, params, validation_batch)
+    has_global_loss = bool(gathered)
+    unsaved_by_hook = try_after_update(task, model, pattern, hooks)
+    with gathering(gathered):
+        evaluation = trial_evaluation(task, pattern, model, params, validation_batch)
+    if gathered:
+        check_gather(task, pattern, config)
+        global_batch = msgspec.structs.replace(global_batch, gathers=True)
     if not (pattern.capabilities.splits_model or task.private_data):  # such runs render no pictures
         check_picture(task, model)
     if not pattern.capabilities.workers_run_optimizer:
@@ -259,7 +277,10 @@ def collect_facts(
     # Clients are weighted by num_examples too.
     is_split = pattern.workload.splits_batches(config.workers) or pattern.workload.num_clients is not None
     chooses_sizes = pattern.workload.chooses_microbatches(config.workers) or config.balance == "auto"
-    if (checks or chooses_sizes) and is_split and not is_random:
+    if has_global_loss:
+        if checks and workers > 1:
+            about_loss = gathered_loss_warning(task, model, *source)
+    elif (checks or chooses_sizes) and is_split and not is_random:
         probed = source
         if chooses_sizes or loading.saves_state or loading.unsaved:  # random augmentations would mislead the probes
             probed = probe_source(data, ProbeLoader(data.train, task, device, casting))
@@ -273,9 +294,9 @@ def collect_facts(
         about_loss = coupling_warning(about_loss, name, pattern.workload, config)
     if checks:
         messages.append(about_loss)
-    if checks and not is_single and data.num_test > 1:
+    if checks and not is_single and data.num_test > 1 and not gathered:
         messages.append(metrics_warning(task, model, test_batches, data.num_test, evaluation, limit))
-    if workers > 1:
+    if workers > 1 and not has_global_loss:
         messages.append(batch_state_warning(task, model, *source, step.changed_attributes, limit))
         messages.append(buffer_averaging_warning(task, model, *source, running, limit))
     min_batch = min_batch or min_batch_size(task, model, source[0])
@@ -305,14 +326,17 @@ def collect_facts(
         train_examples=data.num_train,
         test_examples=data.num_test,
         indexes=data.indexes,
-        about_data=data.notes,
+        about_data=[*about_hooks, *data.notes],
+        hooks=hooks,
+        initial_state=state_digest,
+        global_batch=global_batch,
         owned=data.owned,
         least_examples=min_batch,
         samples=samples,
         initial_values=initial_values,
         activation_bytes=step.activation_bytes * local_batch // microbatch,
         recomputed_bytes=recomputed * local_batch // microbatch,
-        unsaved=" ".join(filter(None, [step.unsaved, loading.unsaved, iterator_warning(task)])),
+        unsaved=" ".join(filter(None, [step.unsaved, unsaved_by_hook, loading.unsaved, iterator_warning(task)])),
         loading=loading,
         sums=evaluation.shapes,
         metric_goals=evaluation.goals,
@@ -321,7 +345,7 @@ def collect_facts(
         notes=task.notes(),
         warnings=[text for text in messages if text],
         about_loss=about_loss,
-        couples_examples=couples_examples,
+        couples_examples=couples_examples or (global_batch.gathers and workers == 1),
         config_changes=config_changes,
         casting=casting,
         record=record,

@@ -65,6 +65,7 @@ def trial_step(
     batch: Any,
     describe_nan: Callable[[Any], str],
     other_batch: Callable[[], Any] | None = None,
+    has_declared_state: bool = False,
 ) -> StepFindings:
     """Run one update on a micro-batch, and return its activation memory and side effects.
 
@@ -163,7 +164,7 @@ def trial_step(
     is_random = random_state(used.values()) != rng_before
     if step_watcher is not None:
         step_watcher.check(pattern)
-    unsaved = unsaved_state_warning(attributes, pattern)
+    unsaved = unsaved_state_warning(attributes, pattern, has_declared_state)
     if pattern.capabilities.splits_model:
         check_state(optimizer)
     changed_attributes = [each for each in attributes.places() if each.path.startswith(("self.", "model."))]

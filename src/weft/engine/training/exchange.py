@@ -14,6 +14,7 @@ from weft.engine.context import Context, Resume, StepReport
 from weft.engine.training.attributes.saved_attributes import ATTRIBUTES, SavedAttributes
 from weft.engine.training.collected_gradients import dense
 from weft.engine.training.flat_buffers import all_finite, local_tensors
+from weft.engine.training.global_batch.group import BatchGroup
 from weft.engine.training.running_buffers import ModelBuffers
 from weft.engine.training.step_timer import StepTimer
 from weft.engine.update import Update
@@ -53,6 +54,7 @@ class WorkerModel:
 
     optimizer: torch.optim.Optimizer
     optimizer_state: Callable[[], dict[str, Any]]
+    batch_group: BatchGroup  # only for a task
     #: The groups that communicate in the background. Their time does not count toward the step's exchange time.
     background_groups: Collection[str] = ()
     #: Whether the gradients are means over the local batch, as in a script, and not terms of the global mean.

@@ -13,6 +13,8 @@ from torch import Tensor
 from weft.data.partition import Indices
 from weft.engine.training.batches import check_loss
 from weft.engine.training.exchange import WorkerModel, needs_exact_weights
+from weft.engine.training.global_batch.batch_norm import GlobalBatchNorm
+from weft.engine.training.global_batch.group import zero_nan_gradients
 from weft.engine.training.precision import without_compilation
 from weft.engine.training.rng_state import random_state, seed_everything
 from weft.engine.training.running_buffers import discard_writes
@@ -60,6 +62,7 @@ class ForwardBackward:
         """Scale each micro-batch's gradients by its fraction of the step's ``divisor``."""
         worker = self.worker
         timer = worker.timer
+        group = worker.batch_group
         microbatches = self.data.split(indices)
         last = max(0, sum(len(each) > 0 for each in microbatches) - 1)  # the empty ones come last
         loaded = self.load_all(microbatches) if self.needs_exact_weights else []
@@ -68,7 +71,8 @@ class ForwardBackward:
         # the passes compute the mean of the local batch, which the last one scales down.
         fraction = 1.0
         weights = [weight for _, weight in loaded]
-        if any(weights) and self.has_local_gradients and any(p.dtype == torch.float16 for p in worker.params.values()):
+        is_local = self.has_local_gradients and not group.communicates
+        if any(weights) and is_local and any(p.dtype == torch.float16 for p in worker.params.values()):
             fraction = sum(weights) / worker.divisor
             last = max(number for number, weight in enumerate(weights) if weight)
 
@@ -79,15 +83,25 @@ class ForwardBackward:
             if not weight and not self.data.needs_filler:
                 continue
 
-            with timer.phase("forward"):
-                loss = self._forward(batch, weight)
-                results.append((timer.fetch(loss), weight, microbatch))
+            has_rows = bool(len(microbatch) if group.communicates else weight)
 
-            with timer.phase("backward"):
-                if number == last and worker.before_last_backward is not None:
+            with timer.phase("forward"), group.computing(has_rows):
+                loss = self._forward(batch, has_rows)
+                if weight or not group.communicates:
+                    results.append((timer.fetch(loss), weight, microbatch))
+                else:
+                    zero_nan_gradients(loss)
+
+            with timer.phase("backward"), group.computing(has_rows):
+                # The gradient exchange cannot start while the backward pass needs the link.
+                if number == last and worker.before_last_backward is not None and not group.communicates:
                     worker.before_last_backward()
                 with scaling_gradients(worker.params.values(), fraction if number == last else 1.0):
                     backward_scaled(loss, weight / (worker.divisor * fraction))
+
+        # A filler's zeros would make the optimizer step the parameters that no example has used.
+        if self.has_local_gradients and not len(indices):
+            worker.model.zero_grad()
 
         # Read the losses only now, because that waits for a GPU.
         timer.wait()
@@ -138,9 +152,9 @@ class ForwardBackward:
     def _trial_forward(self, batch: Any, seed: int) -> Tensor | None:
         return self.loss(batch)
 
-    def _forward(self, batch: Any, weight: float) -> Tensor:
+    def _forward(self, batch: Any, has_rows: bool) -> Tensor:
         with self.precision():
-            loss = self.loss(batch) if weight else self.filler_loss(batch)
+            loss = self.loss(batch) if has_rows else self.filler_loss(batch)
         check_loss(loss, self.task)
         return loss
 
@@ -149,7 +163,9 @@ class ForwardBackward:
 
     def filler_loss(self, batch: Any) -> Tensor:
         """Compute the loss of a filler batch without changing running buffers such as BatchNorm statistics."""
-        with discard_writes(self.worker.buffers.running_places):
+        worker = self.worker
+        synchronized = {id(each._buffers) for each in worker.model.modules() if isinstance(each, GlobalBatchNorm)}
+        with discard_writes([slot for slot in worker.buffers.running_places if id(slot[0]) not in synchronized]):
             return self.loss(batch)
 
     def check_inputs(self, loss: float, batch: Any) -> None:

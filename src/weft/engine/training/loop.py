@@ -70,6 +70,7 @@ def run(ctx: Context, replica: Replica, exchange: Exchange) -> Iterator[SafePoin
             exchange.finite_check.verify()
         common = replica.state() | {"exchange": exchange.state()}
         result: dict[str, Any] = {SLICES: slices_in(common)} if replica.saves_slices else {}
+        result |= replica.hooks.parts(common)
         if ctx.rank in exchange.writers:
             result[part_of(ctx.rank)] = exchange.own_state()
         if ctx.rank == 0:
@@ -99,7 +100,7 @@ def run(ctx: Context, replica: Replica, exchange: Exchange) -> Iterator[SafePoin
             why_ended=replica.why_ended,
             report=report,
             parts=checkpoint_parts,
-            joint=replica.saves_slices or bool(exchange.writers),
+            joint=replica.saves_slices or bool(exchange.writers) or replica.hooks.saves_per_worker,
             meta=replica.meta,
             evaluate=evaluate,
             scored=step_schedule,
@@ -129,8 +130,7 @@ def run(ctx: Context, replica: Replica, exchange: Exchange) -> Iterator[SafePoin
                 memory.begin()
 
             if ctx.config.skip_bad_steps and replica.step + 1 in ctx.config.skipped_steps:
-                replica.data.feed.next()
-                replica.advance()
+                replica.skip_step()
             else:
                 # Run forward and backward on the local batch, and exchange the gradients.
                 update = exchange.gradients(replica.gradients())
@@ -142,6 +142,7 @@ def run(ctx: Context, replica: Replica, exchange: Exchange) -> Iterator[SafePoin
                 replica.apply(update)
                 del update  # free these gradients before the next step allocates its own
                 exchange.after_step(replica.step)
+                replica.hooks.after_update()
             ended = has_ended()
             if ended or exchange.stop:
                 exchange.flush()

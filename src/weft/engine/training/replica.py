@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
 
+from weft.comm.link import Link
 from weft.data.seeding import key_int
 from weft.engine.context import Context
 from weft.engine.training.attributes.attribute_state import AttributeState
@@ -22,6 +23,9 @@ from weft.engine.training.collected_gradients import assign_gradients, collect_g
 from weft.engine.training.data_feed import read_validation_stream
 from weft.engine.training.exchange import WorkerModel
 from weft.engine.training.forward_backward import ForwardBackward, Precision
+from weft.engine.training.global_batch.batch_norm import convert_batch_norms
+from weft.engine.training.global_batch.group import BatchGroup
+from weft.engine.training.global_batch.training_data import JointTrainingData
 from weft.engine.training.loading.dataset_state import DatasetState
 from weft.engine.training.model_state import ModelState, first_names
 from weft.engine.training.optimizers.combined_optimizer import build_optimizer
@@ -33,12 +37,14 @@ from weft.engine.training.rng_state import optimizer_step_rng, seed_everything, 
 from weft.engine.training.split_check import SplitCheck
 from weft.engine.training.step_timer import GpuStepTimer
 from weft.engine.training.task_device import assign_device, place_modules
+from weft.engine.training.task_hooks import TaskHooks
 from weft.engine.training.training_data import TrainingData
 from weft.engine.training.training_state import TrainingState
 from weft.engine.training.validation import Validation
 from weft.engine.update import Transform, Update, apply_all
 from weft.errors import TaskError
 from weft.machine.resource_usage import PeakMemory
+from weft.progress import set_progress
 from weft.task import Parameters, Task
 
 
@@ -55,6 +61,7 @@ class Replica(WorkerModel):
         data: Samples and loads the training examples.
         passes: Runs the forward and backward passes.
         validation: Computes the validation metrics.
+        hooks: Calls the task's ``after_update``, ``state_dict`` and ``load_state_dict``.
         training_state: Saves and restores all of the above.
     """
 
@@ -81,12 +88,15 @@ class Replica(WorkerModel):
         task_name = type(task).__name__
         self.task = task
         self.chain = list(chain)
+        self.batch_group = BatchGroup(ctx.facts.global_batch, self._batch_links())
+        self.epoch = 0  # the number of completed epochs
         self._local_update = Update()  # its entries alias the parameters' gradients
         if ctx.device.type == "cuda":
             self.timer = GpuStepTimer(ctx.spans, ctx.device, ctx.link)
 
         # Open the datasets.
         assign_device(task, ctx.device)
+        set_progress(task, step=0, epoch=0, total_steps=ctx.total_steps)
         seed_everything(key_int(self.seed, "data"))
         training_set, validation_set = ctx.data or task.data()
         validation_set = read_validation_stream(validation_set, self.seed)
@@ -110,15 +120,18 @@ class Replica(WorkerModel):
         self.schedule = self._make_schedule()
         self.optimizer_state = partial(optimizer_state_by_name, self.optimizer, self.params)
         self._stepped: Mapping[str, nn.Parameter] = self.params
+        self.hooks = self._make_hooks()
         if ctx.pattern.capabilities.saves_attributes:
-            attributes = AttributeState(task, self.model, self.optimizer, self.schedule)
+            attributes = AttributeState(task, self.model, self.optimizer, self.schedule, self.hooks.has_state)
             self.attributes = SavedAttributes(ctx, attributes)
 
         # Connect the model with its data.
         if relabel is None:
             attackers = ByzantineWorkers.among_workers(ctx.config)
             relabel = partial(attackers.training_set, member=ctx.rank)
-        self.data = TrainingData(self, training_set, relabel, accumulate, self.computes_jointly)
+        is_joint = self.batch_group.communicates
+        data_class = JointTrainingData if is_joint else TrainingData
+        self.data = data_class(self, training_set, relabel, accumulate, self.computes_jointly or is_joint)
         self.passes.data = self.data
         self.validation = self._make_validation(validation_set, precision)
         self.training_state = TrainingState(
@@ -126,6 +139,7 @@ class Replica(WorkerModel):
             model=model_state,
             schedule=self.schedule,
             chain=self.chain,
+            hooks=self.hooks,
             data=self.data,
             datasets=DatasetState.of(task, self.data.dataset, self.validation.dataset),
         )
@@ -136,8 +150,10 @@ class Replica(WorkerModel):
         if ctx.resume is None:
             model_state.broadcast()
         else:
-            self.training_state.restore(ctx.resume)
             self.step = int(ctx.resume.meta["step"])
+            self.epoch = ctx.resume.meta["sampler"]["epoch"]
+            self.publish_progress()
+            self.training_state.restore(ctx.resume)
         self.buffers.begin()
 
     # The parts that a pattern may replace
@@ -145,9 +161,17 @@ class Replica(WorkerModel):
     def _make_model(self) -> ModelState:
         """Build the model and call ``set_model``."""
         model = place_model(self.task.model(), self.ctx.device, self.ctx.facts.casting)
+        convert_batch_norms(self.task, model, self.ctx.facts.global_batch)
         self.split_check.measure_reference(model)
         self.set_model(model, type(self.task).__name__)
         return ModelState(self, first_names(model))
+
+    def _batch_links(self) -> list[Link]:
+        """Return a link for each axis along which the global batch is divided, innermost first."""
+        return [self.link]
+
+    def _make_hooks(self) -> TaskHooks:
+        return TaskHooks(self)
 
     def _make_optimizer(self) -> torch.optim.Optimizer:
         return build_optimizer(self.task, Parameters(self.params))
@@ -181,6 +205,8 @@ class Replica(WorkerModel):
         # Sample the local batch, and count the examples that the gradients are averaged over.
         draw = self.data.next()
         self.epoch_ended = draw.last
+        self.epoch = draw.epoch + draw.last
+        set_progress(self.task, step=self.step, epoch=draw.epoch)
         if self.averaged_over == 1:
             self.total_examples = float(len(draw.indices))
         else:
@@ -240,6 +266,16 @@ class Replica(WorkerModel):
         if self.schedule is not None:
             self.schedule.step()
         self.step += 1
+        self.publish_progress()
+
+    def skip_step(self) -> None:
+        draw = self.data.feed.next()
+        self.epoch = draw.epoch + draw.last
+        self.advance()
+
+    def publish_progress(self) -> None:
+        has_rounds = self.ctx.pattern.workload.num_clients is not None  # clients have no common epoch
+        set_progress(self.task, step=self.step, epoch=self.step if has_rounds else self.epoch)
 
     def rebalance(self, seconds: Sequence[float]) -> None:
         if self.total_examples >= self.ctx.config.batch:  # a short batch's times are not comparable

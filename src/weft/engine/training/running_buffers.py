@@ -110,6 +110,11 @@ class ModelBuffers:
         self.follow(names := [each.name for each in late])
         return names
 
+    def accept_writes(self) -> None:
+        """Keep what all workers have just written alike, which therefore needs no synchronization."""
+        self._restore_tensors([*self.running, *self.static])
+        self.begin()
+
     def begin(self) -> None:
         """Record the current buffer versions as the baseline for detecting writes."""
         self._versions = [each.tensor._version for each in self.static]

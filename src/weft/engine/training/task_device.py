@@ -57,9 +57,12 @@ def place_modules(task: Task, model: nn.Module, device: torch.device) -> None:
         elif any(tensor.is_cpu for tensor in (*module.parameters(), *module.buffers())):
             _return_to_cpu_if_called_there(module.to(device))
 
-    for _, value in _attributes(task):
-        if isinstance(value, nn.Module):
-            move(value)
+    for module in modules_of(task):
+        move(module)
+
+
+def modules_of(task: Task) -> list[nn.Module]:
+    return [value for _, value in _attributes(task) if isinstance(value, nn.Module)]
 
 
 def _return_to_cpu_if_called_there(module: nn.Module) -> None:

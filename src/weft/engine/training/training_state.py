@@ -19,6 +19,7 @@ from weft.engine.training.optimizers.optimizer_state import options_of
 from weft.engine.training.restored_state import verify_optimizer, verify_weights
 from weft.engine.training.rng_state import host_rng_state, set_host_rng_state
 from weft.engine.training.saved_tensors import place_like
+from weft.engine.training.task_hooks import TASK_STATE, TaskHooks
 from weft.engine.training.training_data import TrainingData
 from weft.engine.update import Transform
 from weft.errors import CheckpointError
@@ -34,6 +35,7 @@ class TrainingState:
     model: ModelState
     schedule: Any
     chain: Sequence[Transform]
+    hooks: TaskHooks
     data: TrainingData
     datasets: DatasetState
 
@@ -68,6 +70,8 @@ class TrainingState:
             "chain": chain_state(self.chain),
             "stream": self.data.feed.stream_state(),
         }
+        if self.hooks.has_state:
+            state[TASK_STATE] = self.hooks.state()
         return state | self.worker.own_state()
 
     def meta(self) -> dict[str, Any]:
@@ -131,10 +135,10 @@ class TrainingState:
 
     def _load_attributes(self, resume: Resume) -> None:
         worker = self.worker
-        if worker.attributes is None:
-            return
         options = options_of(worker.optimizer)
-        worker.attributes.load(resume)
+        if worker.attributes is not None:
+            worker.attributes.load(resume)
+        self.hooks.load(resume)
 
         # An attribute may refer to a parameter group or to a nested scheduler, and so undo the user's changes.
         if resume.changed:

@@ -25,6 +25,7 @@ from weft.engine.training.data_feed import Feed, IndexedFeed
 from weft.engine.training.fingerprints import fingerprint, sample_of
 from weft.engine.training.replica import Replica
 from weft.engine.training.rng_state import seed_cpu
+from weft.progress import read_fields
 from weft.task import Task
 from weft.utils.run_origin import Sample
 from weft.utils.tracebacks import one_line
@@ -43,6 +44,7 @@ class Witness(msgspec.Struct, kw_only=True):
         numerics: The settings that decide how the loss is rounded.
         draws: The settings that decide which random numbers the loss gets, or "" if it uses none.
         dtype: The least precise dtype of the computation.
+        total_steps: The run's length if the task has read it, or 0.
         why_no_loss: Why ``loss`` is missing.
     """
 
@@ -54,6 +56,7 @@ class Witness(msgspec.Struct, kw_only=True):
     batch: Sample = Sample()
     loss: float | None = None
     draws: str = ""
+    total_steps: int = 0
     why_no_loss: str = ""
 
 
@@ -76,6 +79,8 @@ def recording_witness(replica: Replica, feed: Feed) -> Iterator[None]:
             is_reporter = add_loss(replica, witness, batch)
     except Exception as error:  # the other workers of a split model notice that this one exits
         witness.why_no_loss = describe_failure(error)
+    if "total_steps" in read_fields(ctx.task):
+        witness.total_steps = ctx.total_steps
     if is_reporter:
         ctx.emit("witness", **msgspec.to_builtins(witness))
 
@@ -90,6 +95,8 @@ def verify_witness(replica: Replica, feed: Feed, resume: Resume) -> bool:
         why = "No witness was recorded with this checkpoint."
     elif resume.is_task_changed:
         why = "The task's code or options have changed."
+    elif before.total_steps not in (0, ctx.total_steps):
+        why = "The task reads the run's length, which has changed."
     else:
         return compare(replica, feed, before)
     ctx.verifier.skipped(Check.WITNESS_LOSS, why)
@@ -154,7 +161,7 @@ def compare_losses(verifier: Verifier, before: Witness, now: Witness) -> None:
         f"The loss of a fixed batch was {before.loss:.8g} when step {now.step} was saved, but is "
         f"{now.loss:.8g} after restoring it, so the result may differ from an undisturbed run. The loss depends on "
         "something that the checkpoint does not hold, such as a global variable, a file, a non-persistent buffer or "
-        "the run's length. Keep what training changes in a buffer of the model.",
+        "the run's length. Keep what training changes in a buffer of the model or in the task's state_dict.",
     )
 
 

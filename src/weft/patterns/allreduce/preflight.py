@@ -14,4 +14,6 @@ def learn(pattern: AllReduce, tried: TriedTask, facts: Facts) -> Facts:
     reason = tried.writes or why_not_shared_step(
         tried.model, tried.optimizer, tried.schedule, tried.has_sparse_gradients
     )
+    if "after_update" in facts.hooks:
+        reason = "after_update may write to the parameters"
     return replace(facts, allreduce=AllReduceFacts(why_not_shared_step=reason))

@@ -34,7 +34,7 @@ from weft.storage.bucket import Location
 from weft.storage.stores import Store
 
 #: The keys of a part whose size grows with the model.
-LARGE_STATE = ("model", "optimizer", "optimizers", "exchange", "local", "compress")
+LARGE_STATE = ("model", "optimizer", "optimizers", "exchange", "local", "compress", "task_state")
 
 
 @dataclass(frozen=True)

@@ -15,6 +15,7 @@ from weft.clusters.base import ProcessHandle
 from weft.engine.preflight.batch_state import preserve_attributes
 from weft.engine.training.precision import full_precision
 from weft.engine.training.rounding import rounding_tolerance
+from weft.errors import Incompatible
 from weft.job.equivalence_plan import GRADIENTS, PARAMETERS, EquivalenceRequest
 from weft.job.equivalence_result import Equivalence, StepComparison
 from weft.runtime.equivalence.recorded_steps import Record, load_in_full_precision, load_record
@@ -36,12 +37,18 @@ def compare(handle: ProcessHandle) -> None:
     folder = Path(request.folder)
     tolerance = request.initial_tolerance
     by_shares = agrees_by_shares = False
+    is_joint = reference.world > 1 and request.facts.global_batch.is_used
     steps: list[StepComparison] = []
     for step in range(1, request.steps + 1):
         # Compare the gradients.
         reference.draw()
         if not by_shares:
             loss, by_shares = reference.run_global_batch()
+        if by_shares and is_joint:
+            raise Incompatible(
+                "--check-equivalence cannot reproduce each worker's random numbers in a step that uses weft.gather or "
+                "SyncBatchNorm. Turn off dropout and random collation for the check."
+            )
         if by_shares:
             loss = reference.run_local_batches()
         recorded = load_record(folder, GRADIENTS, step)
@@ -50,7 +57,7 @@ def compare(handle: ProcessHandle) -> None:
             rerun = reference.run_local_batches if by_shares else reference.run_global_batch
             tolerance = max(tolerance, measure_tolerance(request, reference, rerun))
         if not steps[-1].difference <= tolerance:
-            if not by_shares:
+            if not (by_shares or is_joint):
                 loss = reference.run_local_batches()
                 by_local_batches = compare_gradients(step, reference.gradients(), loss, recorded)
                 agrees_by_shares = by_local_batches.difference <= tolerance

@@ -21,6 +21,7 @@ from weft.engine.training.attributes.attribute_state import AttributeState
 from weft.engine.training.data_feed import make_feed, weighted_batch
 from weft.engine.training.devices import worker_device
 from weft.engine.training.exchange import trainable
+from weft.engine.training.global_batch.batch_norm import convert_batch_norms
 from weft.engine.training.optimizers.combined_optimizer import build_optimizer
 from weft.engine.training.optimizers.metric_schedule import make_schedule
 from weft.engine.training.rng_state import (
@@ -37,7 +38,9 @@ from weft.engine.training.training_data import split_microbatches
 from weft.job.equivalence_plan import EquivalenceRequest
 from weft.patterns import registry
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel
+from weft.progress import set_progress
 from weft.task import Parameters, Task
+from weft.task_members import find_hook
 
 
 class ReferenceLoop:
@@ -47,10 +50,13 @@ class ReferenceLoop:
         config, self.loop, self.task = request.config, request.loop, task
         self.device = worker_device(request.facts, 0)
         assign_device(task, self.device)
+        set_progress(task, total_steps=request.total_steps)
+        self.after_update = find_hook(task, "after_update") if "after_update" in request.facts.hooks else None
         seed_everything(key_int(config.seed, "data"))
         train, _ = task.data()
         seed_everything(key_int(config.seed, "init"))
         self.model = build_model(task, self.device, request.facts.casting)
+        convert_batch_norms(task, self.model, request.facts.global_batch)
         self.params = trainable(self.model)
         self.optimizer = build_optimizer(task, Parameters(self.params))
         self.schedule = make_schedule(task, self.optimizer, request.total_steps, request.facts.schedule_metric)
@@ -92,7 +98,10 @@ class ReferenceLoop:
 
     def draw(self) -> None:
         """Sample the next global batch, and split it as the workers do."""
-        drawn = [feed.next().indices for feed in self.feeds]
+        draws = [feed.next() for feed in self.feeds]
+        set_progress(self.task, epoch=draws[0].epoch)
+        self.completed_epochs = draws[0].epoch + draws[0].last
+        drawn = [draw.indices for draw in draws]
         if len(drawn) < self.world:
             (joined,), bounds = drawn, range(self.world + 1)
             drawn = [joined[slice(*part_of(len(joined), bounds, rank))] for rank in range(self.world)]
@@ -204,6 +213,10 @@ class ReferenceLoop:
         if self.schedule is not None:
             self.schedule.step()
         self.step += 1
+        set_progress(self.task, step=self.step, epoch=self.completed_epochs)
+        if self.after_update is not None:
+            with torch.no_grad(), optimizer_step_rng(self.seed, self.step, "hook"):
+                self.after_update(self.model)
 
 
 def squared_norm(tensor: Tensor) -> float:

@@ -21,7 +21,7 @@ from weft.engine.training.fingerprints import fingerprint, short_digest
 from weft.engine.training.object_parts import children_of, hooks_of
 from weft.engine.training.optimizers.optimizer_state import inner_optimizers
 from weft.engine.training.running_buffers import saved_buffers
-from weft.engine.training.traversal import is_opaque, path_of
+from weft.engine.training.traversal import Node, is_opaque, path_of
 from weft.task import Task
 
 FROZEN = "frozen parameters"
@@ -41,7 +41,8 @@ class Location(NamedTuple):
 class AttributeState:
     """Tracks changes to the plain attributes of a task, model and optimizer, so that checkpoints can include them.
 
-    Create the tracker after the model and optimizer, but before loading a checkpoint.
+    Create the tracker after the model and optimizer, but before loading a checkpoint. With ``has_declared_state``,
+    the task's ``state_dict`` is saved elsewhere, and replaces the search of the task.
     """
 
     def __init__(
@@ -50,6 +51,7 @@ class AttributeState:
         model: nn.Module,
         optimizer: Optimizer | None = None,
         schedule: LRScheduler | None = None,
+        has_declared_state: bool = False,
     ) -> None:
         self.optimizer = optimizer
         self.schedule = schedule
@@ -59,10 +61,14 @@ class AttributeState:
         device = next((p.device for p in model.parameters()), torch.device("cpu"))
         self.codec = ChangeCodec(self.params | buffers, device)
         self.roots = _roots(task, model, optimizer)
+        self._declared = task if has_declared_state and not isinstance(task, nn.Module) else object()
         self.baseline = self._snapshots()
 
     def _snapshots(self) -> dict[str, Snapshot]:
-        snapshots = take_snapshots(self.roots, self.codec.tensor_names, self.optimizer, self.schedule)
+        def skip_declared(node: Node) -> Snapshot | None:
+            return Snapshot(NO_STATE) if node.value is self._declared else None
+
+        snapshots = take_snapshots(self.roots, self.codec.tensor_names, self.optimizer, self.schedule, skip_declared)
         frozen = [name for name, p in self.params.items() if not p.requires_grad]
         return snapshots | {FROZEN: Snapshot(list, frozen)}
 

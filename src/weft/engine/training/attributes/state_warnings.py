@@ -22,8 +22,8 @@ def omitted_state_warning(names: Sequence[str], pattern: str) -> str:
     """Return a warning about state that this pattern's checkpoints omit, although other patterns save it."""
     return (
         f"Training changes {abbreviate_names(names)}, which pattern {pattern!r} does not save, so a resumed run "
-        "resets it. Keep per-parameter state in optimizer.state[parameter] and model state in a buffer "
-        "(register_buffer). Or use --pattern allreduce, which saves it."
+        "resets it. Give the task state_dict() and load_state_dict() methods for it, or keep it in "
+        "optimizer.state[parameter] or a buffer (register_buffer). Or use --pattern allreduce, which saves it."
     )
 
 

@@ -28,6 +28,7 @@ from weft.engine.training.loading.rewrites import Rewrites
 from weft.engine.training.object_parts import assign, has_state_dict
 from weft.engine.training.rng_state import GENERATORS, generator_state, preserve_cpu_rng, set_generator_state
 from weft.engine.training.traversal import ATOMS, DATASET_LIMITS, Child, Node, Traversal, children, is_opaque
+from weft.progress import Progress
 from weft.task import Task
 from weft.utils.tracebacks import is_library
 
@@ -236,7 +237,7 @@ def task_attributes(task: Task, function: FunctionType) -> Iterator[Child]:
             member = member.fget
         if isinstance(member, FunctionType):
             yield task, name, MethodType(member, task)
-        elif hasattr(task, name) and name != "device":
+        elif hasattr(task, name) and name != "device" and not isinstance(getattr(task, name), Progress):
             yield task, name, getattr(task, name)
 
 

@@ -19,7 +19,17 @@ from weft.task import Task
 from weft.utils.tracebacks import is_library
 
 MAX_VALUES = 2000  # a search stops after this many
-TRAINING = ("loss", "evaluate", "summarise", "optimizer", "schedule", "__call__", "forward", "__setitem__")
+TRAINING = (
+    "loss",
+    "evaluate",
+    "summarise",
+    "optimizer",
+    "schedule",
+    "after_update",
+    "__call__",
+    "forward",
+    "__setitem__",
+)
 LOADING = ("__getitem__", "__getitems__", "__call__", "forward")
 #: The task's methods that do not run during training, although its code may use the same names.
 SETUP = ("data", "model", "collate")

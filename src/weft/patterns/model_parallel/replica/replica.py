@@ -10,20 +10,22 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import nn
 
-from weft.comm.link import all_gather_object
+from weft.comm.link import Link, all_gather_object
 from weft.engine.training.batch_placement import place_model
 from weft.engine.training.blocks import find_blocks
 from weft.engine.training.forward_backward import ForwardBackward, Precision
+from weft.engine.training.global_batch.batch_norm import convert_batch_norms
 from weft.engine.training.model_state import ModelState, first_names
 from weft.engine.training.parameter_replacement import keeping_attributes
 from weft.engine.training.replica import Replica
 from weft.engine.training.shared_batches import SharedBatches
+from weft.engine.training.task_hooks import TaskHooks
 from weft.engine.training.validation import Validation
 from weft.engine.update import Update
 from weft.errors import TaskError
 from weft.machine.resource_usage import release_large_blocks, retain_freed_memory
 from weft.patterns.model_parallel.base import SplitPattern
-from weft.patterns.model_parallel.device_mesh import PIPELINE, TENSOR
+from weft.patterns.model_parallel.device_mesh import DATA, PIPELINE, SHARDED, TENSOR
 from weft.patterns.model_parallel.pipeline.executor import PipelineExecutor
 from weft.patterns.model_parallel.pipeline.schedule.schedules import find
 from weft.patterns.model_parallel.pipeline.schedule_choice import AUTO, CHANNEL, ChosenPipeline
@@ -36,6 +38,7 @@ from weft.patterns.model_parallel.replica.optimizer_step import OptimizerShards,
 from weft.patterns.model_parallel.replica.passes import PipelinePasses, SplitPasses, tensor_parallel
 from weft.patterns.model_parallel.replica.replaced_modules import forbid_replacement
 from weft.patterns.model_parallel.replica.sliced_state import SlicedState, SplitModelState
+from weft.patterns.model_parallel.replica.task_hooks import SplitTaskHooks
 from weft.patterns.model_parallel.replica.unsplit_pass import block_by_block
 from weft.patterns.model_parallel.replica.validation import SplitValidation
 from weft.patterns.model_parallel.tensor.compiled_blocks import accepting_unused_outputs
@@ -119,6 +122,7 @@ class SplitReplica(Replica):
         # Defer the initialization if possible, so that no worker ever holds the full model.
         with nullcontext() if ctx.facts.sharding.why_not_deferred else DeferredInit() as deferred:
             model = place_model(self.task.model(), None, ctx.facts.casting)
+        convert_batch_norms(self.task, model, ctx.facts.global_batch)
         names = first_names(model)
         release_large_blocks(128 << 10)  # or the freed full tensors would leave holes between the shards in the heap
 
@@ -184,6 +188,12 @@ class SplitReplica(Replica):
             )
         elif find(chosen.program.schedule).splits_backward and not facts.flow.has_side_gradients:
             self.ctx.verifier.passed(Check.SPLIT_BACKWARD)
+
+    def _batch_links(self) -> list[Link]:
+        return [self.mesh_position.link_on(SHARDED), self.mesh_position.link_on(DATA)]
+
+    def _make_hooks(self) -> TaskHooks:
+        return SplitTaskHooks(self, self.sliced_state, self.has_own_optimizer)
 
     def _make_optimizer(self) -> torch.optim.Optimizer:
         return make_optimizer(self.task, self.model, self.ctx.device)
@@ -261,6 +271,6 @@ class SplitReplica(Replica):
         """Return the names of the parameters that received a gradient from this worker's local batch."""
         if self.layout.sharded > 1:
             return [n for n in update.entries if id(self.params[n]) in self.gather_log.used]
-        if not self.local_weight:
+        if not (len(self.data.indices) if self.batch_group.communicates else self.local_weight):
             return ()
         return update.entries

@@ -99,6 +99,12 @@ class SlicedState:
         ]
         return {"state": states, "param_groups": groups}
 
+    def of_task_tensor(self, path: str, tensor: Tensor, per_replica: bool) -> Slice | Tensor:
+        """Return a sharded tensor of the task's state, which all stages hold."""
+        prefix = f"task-{self.position.place[DATA]}" if per_replica else "task"
+        stages = range(self.position.layout.pipeline)
+        return _slice_of(f"{prefix}{path}", tensor, self._replicas(tensor, stages, per_replica))
+
     def _replicas(self, tensor: Tensor, stages: Sequence[int], per_replica: bool = False) -> tuple[int, ...]:
         """Return the ranks at the pipeline ranks ``stages`` that hold the same shard of ``tensor`` as this one."""
         axes = [DATA] if per_replica else []

@@ -1,0 +1,71 @@
+"""Finds a task's optional hooks, and tries ``after_update``."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import nn
+
+from weft.config import Config
+from weft.engine.pattern import Pattern
+from weft.engine.preflight.loss import discard_buffer_writes
+from weft.engine.preflight.optimizer import unsaved_state_warning
+from weft.engine.training.attributes.attribute_state import AttributeState
+from weft.engine.training.fingerprints import checksum
+from weft.engine.training.task_hooks import check_unwritten, digest_of, is_synchronous, versions_of
+from weft.errors import Incompatible
+from weft.progress import set_progress
+from weft.task import Task
+from weft.task_members import HOOKS, STATE_HOOKS, find_hook, why_no_hook
+
+
+def find_hooks(task: Task, pattern: Pattern, config: Config) -> tuple[list[str], list[str]]:
+    """Return the names of the hooks that the run calls, and notes on the methods of such names that it does not."""
+    name = type(task).__name__
+    hooks = []
+    notes = []
+    for hook in HOOKS:
+        why_not = why_no_hook(task, hook)
+        if find_hook(task, hook) is not None:
+            why_not = _why_not_called(hook, pattern, config)
+            if not why_not:
+                hooks.append(hook)
+        if why_not and hook != "load_state_dict":
+            notes.append(f"{name}.{hook} is not used as a hook, because {why_not}.")
+    if "after_update" in hooks and (pattern.workload.has_private_data or pattern.workload.has_remote_data):
+        raise Incompatible(
+            f"{name}.after_update is not supported at real sites or under differential privacy, because it could carry "
+            "data from one round to the next without noise. Compute schedules from self.progress instead."
+        )
+    return hooks, notes
+
+
+def _why_not_called(hook: str, pattern: Pattern, config: Config) -> str:
+    if not config.task_hooks:
+        return "an earlier version of Weft started this run"
+    if hook in STATE_HOOKS and (pattern.workload.has_private_data or pattern.workload.has_remote_data):
+        return "checkpoints must not hold private data"
+    return ""
+
+
+def initial_state(task: Task, hooks: list[str]) -> str:
+    """Return a digest of the task's declared state before training."""
+    state_dict: Any = find_hook(task, "state_dict")
+    return digest_of(state_dict()) if "state_dict" in hooks else ""
+
+
+def try_after_update(task: Task, model: nn.Module, pattern: Pattern, hooks: list[str]) -> str:
+    """Call the hook once. Return a warning if it changes state that checkpoints omit, or ""."""
+    if "after_update" not in hooks:
+        return ""
+    hook: Any = find_hook(task, "after_update")
+    attributes = AttributeState(task, model, has_declared_state="state_dict" in hooks)
+    set_progress(task, step=1)
+    with discard_buffer_writes(model), torch.no_grad():
+        before = {} if is_synchronous(pattern) else versions_of(model, checksum)
+        hook(model)
+        if before:
+            check_unwritten(task, pattern, before, versions_of(model, checksum))
+    set_progress(task, step=0)
+    return unsaved_state_warning(attributes, pattern)

@@ -1,0 +1,1 @@
+"""Computations across the local batches of one step: ``weft.gather`` and ``SyncBatchNorm``."""

@@ -1,0 +1,144 @@
+"""A task's ``after_update`` hook and its declared state, on one worker."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.utils._pytree import tree_map_only
+
+from weft.comm.link import all_gather_object
+from weft.config import COMMON_PART
+from weft.engine.context import Resume
+from weft.engine.pattern import Pattern
+from weft.engine.training.attributes.state_warnings import overridden_state_warning
+from weft.engine.training.exchange import WorkerModel
+from weft.engine.training.fingerprints import fingerprint
+from weft.engine.training.rng_state import optimizer_step_rng
+from weft.engine.training.saved_tensors import place_like
+from weft.errors import CheckpointError, Incompatible
+from weft.resilience.checkpoint import Slice, materialize
+from weft.resilience.checkpoint.state import encode
+from weft.task import Task
+from weft.task_members import find_hook
+
+#: The checkpoint key of a worker's declared state. Rank 0's is in the common part, and any other in ``state_part``.
+TASK_STATE = "task_state"
+#: In the common part: for each rank, the first rank that has the same state.
+OWNERS = "task_state_owners"
+PART_PREFIX = "task-"
+
+
+def state_part(rank: int) -> str:
+    return f"{PART_PREFIX}{rank}" if rank else COMMON_PART
+
+
+def is_synchronous(pattern: Pattern) -> bool:
+    return pattern.name in ("allreduce", "sharded", "tensor", "pipeline", "mesh")
+
+
+class TaskHooks:
+    """Calls the hooks that the preflight has found. Create it before a checkpoint is loaded.
+
+    Attributes:
+        has_state: Whether checkpoints hold the task's ``state_dict``.
+        saves_per_worker: False if only rank 0 can write to the run folder.
+    """
+
+    def __init__(self, worker: WorkerModel) -> None:
+        ctx = worker.ctx
+        self.worker = worker
+        self.ctx = ctx
+        self.hooks: dict[str, Any] = {name: find_hook(ctx.task, name) for name in ctx.facts.hooks}
+        self.has_state = "state_dict" in self.hooks
+        self.saves_per_worker = self.has_state
+
+    def after_update(self) -> None:
+        """Call the hook with random numbers that are the same on all workers."""
+        if "after_update" not in self.hooks:
+            return
+        worker = self.worker
+        may_write = is_synchronous(self.ctx.pattern)
+        before = {} if may_write else versions_of(worker.model)
+        with torch.no_grad(), optimizer_step_rng(worker.seed, worker.step, "hook"), self.accessing_model():
+            self.hooks["after_update"](worker.model)
+        if may_write:
+            worker.buffers.accept_writes()
+        else:
+            check_unwritten(self.ctx.task, self.ctx.pattern, before, versions_of(worker.model))
+
+    def accessing_model(self) -> AbstractContextManager[Any]:
+        return nullcontext()
+
+    # Checkpoints
+
+    def state(self) -> dict[str, Any] | None:
+        """Return this worker's entry for ``TASK_STATE``, or None if there is nothing that can be saved."""
+        if not self.has_state:
+            return None
+        entry = self.saved_form() | {"initial": self.ctx.facts.initial_state}
+        try:
+            encode(f"{type(self.ctx.task).__name__}.state_dict()", entry["state"])
+        except CheckpointError as error:
+            self.ctx.emit("warning", text=f"{error.message} Until then, a resumed run resets this state.", once=True)
+            return None
+        return entry
+
+    def parts(self, common: dict[str, Any]) -> dict[str, Any]:
+        """Return the part for this rank's state if no lower rank has the same, and note the owners in ``common``.
+
+        All ranks must call this together.
+        """
+        if not self.saves_per_worker:
+            return {}
+        link = self.worker.link
+        digests = all_gather_object(link, digest_of(common[TASK_STATE]))
+        first: dict[str, int] = {}
+        common[OWNERS] = [first.setdefault(digest, rank) for rank, digest in enumerate(digests)]
+        if 0 < link.rank == common[OWNERS][link.rank]:
+            return {state_part(link.rank): {TASK_STATE: common[TASK_STATE]}}
+        return {}
+
+    def load(self, resume: Resume) -> None:
+        entry = resume.parts[COMMON_PART].get(TASK_STATE)
+        if entry is None or not self.has_state:
+            return
+        state = self.live_form(entry)
+
+        # A changed task may start with another state. That applies unless training has changed the state too.
+        if resume.is_task_changed and entry["initial"] != self.ctx.facts.initial_state:
+            if digest_of(materialize(entry["state"])) == entry["initial"]:
+                return
+            self.ctx.emit("warning", text=overridden_state_warning(["self.state_dict()"]), once=True)
+        with torch.no_grad(), self.accessing_model():
+            self.hooks["load_state_dict"](state)
+
+    def saved_form(self) -> dict[str, Any]:
+        return {"state": self.hooks["state_dict"]()}
+
+    def live_form(self, entry: Mapping[str, Any]) -> Any:
+        """Return a copy of the saved state on this worker's device."""
+        state = materialize(tree_map_only(Tensor, lambda tensor: tensor.detach().clone(), entry["state"]))
+        return place_like(state, self.hooks["state_dict"](), self.ctx.device)
+
+
+def digest_of(state: Any) -> str:
+    return fingerprint(state, default=lambda other: other.key if isinstance(other, Slice) else type(other).__name__)
+
+
+def versions_of(model: nn.Module, contents: Callable[[Tensor], int] = lambda tensor: 0) -> dict[str, Any]:
+    tensors = (*model.named_parameters(), *model.named_buffers())
+    return {name: (id(tensor), tensor._version, contents(tensor)) for name, tensor in tensors}
+
+
+def check_unwritten(task: Task, pattern: Pattern, before: Mapping[str, Any], after: Mapping[str, Any]) -> None:
+    for name, version in before.items():
+        if after.get(name) != version:
+            raise Incompatible(
+                f"{type(task).__name__}.after_update writes to {name!r} of the model, but pattern {pattern.name!r} has "
+                "already exchanged the model by then. Keep the value in the task's state_dict, or use --pattern "
+                "allreduce or a model-parallel pattern."
+            )

@@ -1,0 +1,75 @@
+"""The position of a run, as ``Task.progress`` shows it."""
+
+from __future__ import annotations
+
+import os
+from typing import Any
+
+from weft.errors import TaskError
+
+PROGRESS_ATTR = "_weft_progress"
+
+
+class Progress:
+    """A read-only view of how far training has come. A model or dataset that keeps it sees the current values.
+
+    Under ``federated``, all three values count rounds.
+
+    Example:
+        def loss(self, model, batch):
+            reconstruction, kl = model(batch)
+            return reconstruction + self.progress.step / self.progress.total_steps * kl
+    """
+
+    def __init__(self) -> None:
+        self._values = {"step": 0, "epoch": 0, "total_steps": 1}
+        self._read_fields: set[str] = set()
+        self._pid = 0  # of the process that trains
+
+    @property
+    def step(self) -> int:
+        """The number of completed updates."""
+        return self._read("step")
+
+    @property
+    def epoch(self) -> int:
+        """The number of completed epochs."""
+        return self._read("epoch")
+
+    @property
+    def total_steps(self) -> int:
+        """The number of updates in the run. It is known once ``data`` has returned, and is 1 outside a run."""
+        return self._read("total_steps")
+
+    def _read(self, name: str) -> int:
+        if self._pid not in (0, os.getpid()):
+            raise TaskError(f"progress.{name} is not known in a loader process, which reads ahead. Use --loaders 0.")
+        self._read_fields.add(name)
+        return self._values[name]
+
+    def __deepcopy__(self, memo: Any) -> Progress:
+        return self
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Progress, ()
+
+    def __repr__(self) -> str:
+        return f"Progress({', '.join(f'{name}={value}' for name, value in self._values.items())})"
+
+
+def progress_of(task: Any) -> Progress:
+    if PROGRESS_ATTR not in vars(task):
+        vars(task)[PROGRESS_ATTR] = Progress()  # the task may be a frozen dataclass
+    progress: Progress = vars(task)[PROGRESS_ATTR]
+    return progress
+
+
+def set_progress(task: Any, **values: int) -> None:
+    progress = progress_of(task)
+    progress._values.update(values)
+    progress._pid = os.getpid()
+
+
+def read_fields(task: Any) -> set[str]:
+    """Return the live set of the fields that the task's code has read."""
+    return progress_of(task)._read_fields

@@ -1,0 +1,308 @@
+"""A task's ``progress``, ``after_update`` and declared state, under every pattern."""
+
+import copy
+import json
+
+import numpy as np
+import pytest
+import torch
+import torch.nn.functional as F
+from tests.support.recipes import STEPS, Recipe, assert_bit_equal, assert_equals_plain_loop, layout, resume, run
+from torch import nn
+from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
+
+import weft
+from weft.errors import Incompatible
+from weft.testing import kill
+
+pytestmark = [
+    pytest.mark.multiprocess,
+    pytest.mark.usefixtures("warm"),
+    pytest.mark.filterwarnings("ignore::UserWarning"),
+]
+
+SPLIT = ["sharded", "tensor", "pipeline", "sharded_tensor", "pipeline_tensor"]
+
+
+class Averaged(Recipe):
+    """The loss depends on the progress and on an average of the weights, so the result shows any error in them."""
+
+    def __init__(self):
+        self.average = {}
+        self.scale = 1.0
+
+    def loss(self, model, batch):
+        return super().loss(model, batch) * (self.scale + 0.1 * self.progress.step + 0.3 * self.progress.epoch)
+
+    def after_update(self, model):
+        lag = 0.0
+        for name, p in model.named_parameters():
+            self.average.setdefault(name, p.clone()).lerp_(p, 1 / (self.progress.step + self.progress.epoch))
+            lag += float((self.average[name] - p).norm())
+        self.scale = 1 / (1 + lag)
+
+    def state_dict(self):
+        return {"average": self.average, "scale": self.scale}
+
+    def load_state_dict(self, state):
+        self.average = state["average"]
+        self.scale = state["scale"]
+
+
+class WithTeacher(nn.Module):
+    def __init__(self, student):
+        super().__init__()
+        self.student = student
+        self.teacher = AveragedModel(student, multi_avg_fn=get_ema_multi_avg_fn(0.5)).requires_grad_(False)
+
+    def forward(self, x):
+        return self.student(x) if self.training else self.teacher(x)
+
+
+class AverageInModel(Recipe):
+    def model(self):
+        return WithTeacher(super().model())
+
+    def after_update(self, model):
+        model.teacher.update_parameters(model.student)
+
+
+class Constrained(Recipe):
+    def model(self):
+        model = super().model()
+        model.register_buffer("gain", torch.ones((), dtype=torch.float64))
+        return model
+
+    def loss(self, model, batch):
+        return super().loss(model, batch) * model.gain
+
+    def after_update(self, model):
+        model[0].up.weight.data.mul_(0.9).clamp_(-0.3, 0.3)
+        model[1].up.weight.data = F.normalize(model[1].up.weight, dim=0)
+        first, second = model[2].down.weight[0], model[2].down.weight[:, -1]
+        first.zero_()
+        second.fill_(0.5)
+        if self.progress.step > 2:
+            model.gain = model.gain * self.progress.step / self.progress.total_steps
+
+
+class Curriculum(Recipe):
+    def collate(self, examples):
+        batch = torch.utils.data.default_collate(examples)
+        return batch | {"x": batch["x"] * (1 + self.progress.step / self.progress.total_steps)}
+
+
+@pytest.mark.parametrize(
+    ("task", "name"),
+    [
+        *((task, name) for task in (AverageInModel, Constrained) for name in ["allreduce", *SPLIT]),
+        (Curriculum, "ps"),
+    ],
+)
+def test_hook_equals_a_plain_loop(tmp_path, task, name):
+    result, _ = run(task, name, tmp_path)
+    assert_equals_plain_loop(result, task())
+
+
+@pytest.mark.parametrize(
+    "name", [pytest.param("allreduce", marks=pytest.mark.ci), *SPLIT, "accumulate", "localsgd", "gossip", "ps"]
+)
+def test_resumed_run_equals_a_plain_loop(tmp_path, name):
+    _, first = run(Averaged, name, tmp_path, steps=4)
+    result, second = resume(tmp_path)
+    assert_equals_plain_loop(result, Averaged())
+    assert first.plan.choices["hooks"] == "after_update, state_dict, load_state_dict"
+    assert not any("resets" in note for note in first.plan.notes)
+    assert not first.warnings + second.warnings
+
+
+@pytest.mark.parametrize(
+    ("before", "after"), [("sharded", "single"), ("single", "sharded"), ("tensor", "pipeline"), ("sharded", "ps")]
+)
+def test_state_survives_a_change_of_pattern(tmp_path, before, after):
+    run(Averaged, before, tmp_path, steps=4)
+    result, _ = resume(tmp_path, **layout(after))
+    assert_equals_plain_loop(result, Averaged())
+
+
+@pytest.mark.gpus(3)
+@pytest.mark.parametrize("name", ["allreduce", "sharded"])
+def test_state_returns_to_the_gpu(tmp_path, name):
+    run(Averaged, name, tmp_path, steps=4, device="cuda")
+    assert_equals_plain_loop(resume(tmp_path)[0], Averaged())
+
+
+class PerWorker(Averaged):
+    """Its state also depends on the examples of its worker."""
+
+    seen = 0
+
+    def loss(self, model, batch):
+        if model.training:
+            self.seen += int(batch["id"].sum())
+        return super().loss(model, batch) / (1 + self.seen / 100)
+
+    def state_dict(self):
+        return super().state_dict() | {"seen": self.seen}
+
+    def load_state_dict(self, state):
+        super().load_state_dict(state)
+        self.seen = state["seen"]
+
+
+@pytest.mark.parametrize("name", ["allreduce", "sharded", "data_tensor", "localsgd", "islands"])
+def test_kill_restores_the_state_of_each_worker(tmp_path, name):
+    expected, _ = run(PerWorker, name, tmp_path / "twin", save_every=4)
+    result, messages = run(PerWorker, name, tmp_path / "run", faults=[kill(rank=1, step=6)], restarts=1, save_every=4)
+    assert "failed" in messages.kinds
+    assert_bit_equal(result, expected)
+
+
+@pytest.mark.parametrize("name", ["gossip", "ps", "federated"])
+def test_resume_restores_the_state_of_each_worker(tmp_path, name):
+    expected, _ = run(PerWorker, name, tmp_path / "twin", save_every=4)
+    run(PerWorker, name, tmp_path / "run", steps=4)
+    assert_bit_equal(resume(tmp_path / "run")[0], expected)
+
+
+def test_resize_reports_that_it_takes_the_state_of_worker_0(tmp_path):
+    run(PerWorker, "allreduce", tmp_path, steps=4)
+    _, messages = resume(tmp_path, workers=2)
+    assert any("state of worker 0" in text for text in messages.warnings)
+    assert any("state of worker 0" in text for text in messages.plan.notes)
+
+
+class LateCurriculum(Recipe):
+    """Only one example reads the progress, so the preflight does not notice it."""
+
+    def collate(self, examples):
+        scaled = [row | {"x": row["x"] * self.progress.step} if row["id"] == 11 else row for row in examples]
+        return torch.utils.data.default_collate(scaled)
+
+
+@pytest.mark.parametrize("task", [Curriculum, LateCurriculum])
+def test_loaders_never_use_an_outdated_progress(tmp_path, task):
+    result, messages = run(task, "single", tmp_path, loaders=2)
+    assert_equals_plain_loop(result, task())
+    assert any("progress" in text for text in messages.warnings)
+
+
+def test_equivalence_check_calls_the_hook(tmp_path):
+    result, _ = run(Constrained, "sharded", tmp_path, check_equivalence=STEPS)
+    assert_equals_plain_loop(result, Constrained())
+
+
+class Rounds(Recipe):
+    def data(self):
+        columns = [torch.utils.data.default_collate(rows) for rows in super().data()]
+        return [torch.utils.data.TensorDataset(each["x"], each["y"]) for each in columns]
+
+    def loss(self, model, batch):
+        return F.mse_loss(model(batch[0]), batch[1]) / (1 + self.progress.step)
+
+
+def test_clients_see_the_current_round(tmp_path):
+    options = {"clients": 4, "local_steps": 1, "rounds": 600}
+    result, _ = run(Rounds, "federated", tmp_path, pattern_options=options, steps=None, workers=1)
+    task = Rounds()
+    model = task.model()
+    optimizer = task.optimizer(model.parameters())
+    for number in range(options["rounds"]):
+        optimizer.zero_grad()
+        (task.loss(model, task.data()[0].tensors) / (1 + number)).backward()
+        optimizer.step()
+    torch.testing.assert_close(result.model().state_dict(), model.state_dict(), rtol=0, atol=1e-9)
+
+
+class LateWrite(Recipe):
+    def after_update(self, model):
+        if self.progress.step == 3:
+            model[0].up.bias.zero_()
+
+
+class CopiedInOptimizer(Averaged):
+    def optimizer(self, params):
+        self.average = {name: p.detach().clone() for name, p in params.named_parameters()}
+        return super().optimizer(params)
+
+
+class CopiedInModel(Averaged):
+    def model(self):
+        model = super().model()
+        self.average = copy.deepcopy(model.state_dict())
+        return model
+
+
+@pytest.mark.parametrize("name", ["sharded", "pipeline"])
+def test_average_may_start_from_the_initial_weights(tmp_path, name):
+    run(CopiedInModel, name, tmp_path, steps=4)
+    assert_equals_plain_loop(resume(tmp_path)[0], CopiedInModel())
+
+
+class LengthInData(Recipe):
+    def data(self):
+        self.length = self.progress.total_steps
+        return super().data()
+
+
+@pytest.mark.parametrize(
+    ("task", "name", "message"),
+    [
+        (Constrained, "localsgd", "after_update writes to '0.up.weight'"),
+        (LateWrite, "gossip", "after_update writes to '0.up.bias'"),
+        (CopiedInOptimizer, "pipeline", "copies the model into self.average"),
+        (LengthInData, "single", "total_steps"),
+    ],
+)
+def test_unsupported_use_is_rejected(tmp_path, task, name, message):
+    with pytest.raises(weft.WeftError, match=message):
+        run(task, name, tmp_path)
+
+
+class Setting(Recipe):
+    def __init__(self, scale: float = 1.0):
+        self.scale = scale
+
+    def loss(self, model, batch):
+        return self.scale * super().loss(model, batch)
+
+    def state_dict(self):
+        return {"secret scale": self.scale}
+
+    def load_state_dict(self, state):
+        self.scale = state["secret scale"]
+
+
+def test_changed_option_applies_unless_training_has_changed_the_state(tmp_path):
+    run(Setting, "sharded", tmp_path, steps=4)
+    assert resume(tmp_path, task_options={"scale": 0.0})[0].metrics["loss"] == 0
+
+
+def test_differential_privacy_rejects_the_hook_and_stores_no_state(tmp_path):
+    private = {"clients": 3, "local_steps": 1, "privacy": {"level": "client", "epsilon": 8.0}}
+    with pytest.raises(Incompatible, match="differential privacy"):
+        run(Averaged, "federated", tmp_path / "hook", pattern_options=private)
+    _, messages = run(Setting, "federated", tmp_path / "state", pattern_options=private)
+    assert any("state_dict is not used" in note for note in messages.plan.notes)
+    assert not any(b"secret scale" in path.read_bytes() for path in tmp_path.glob("state/checkpoints/*/*"))
+
+
+class Unsavable(Setting):
+    def state_dict(self):
+        return {"counts": np.zeros(3)}
+
+
+def test_state_that_cannot_be_saved_warns(tmp_path):
+    _, messages = run(Unsavable, "sharded", tmp_path)
+    assert any("counts is a ndarray" in text for text in messages.warnings)
+
+
+def test_run_of_an_earlier_version_calls_no_hook(tmp_path):
+    run(LateWrite, "single", tmp_path, steps=2)
+    config = json.loads((tmp_path / "config.json").read_text())
+    del config["task_hooks"]
+    (tmp_path / "config.json").write_text(json.dumps(config))
+
+    result, messages = resume(tmp_path)
+    assert_equals_plain_loop(result, Recipe())
+    assert any("after_update is not used" in note for note in messages.plan.notes)
