@@ -79,6 +79,7 @@ nav:
       - Recovering scripts: script_recovery.md
   - Models and data:
       - Pretrained models: pretrained.md
+      - Recipes: recipes.md
       - Data: data.md
       - Loaders: loaders.md
       - Streams: streams.md

@@ -303,6 +303,58 @@ class WithAdapter(Plain):
         )
 
 
+class Contrastive(Plain):
+    """Matches each example's first position with its last one, against those of the whole global batch."""
+
+    def loss(self, model, batch):
+        outputs = weft.gather(model(tokens_of(batch["id"])).tanh())
+        return F.cross_entropy(outputs[:, 0] @ outputs[:, -1].T, torch.arange(len(outputs)))
+
+
+class ContrastiveOwnRows(Plain):
+    def loss(self, model, batch):
+        queries, _, keys = model(tokens_of(batch["id"])).tanh().unbind(1)
+        return ((queries @ weft.gather(keys).T).logsumexp(1) - (queries * keys).sum(1)).mean()
+
+
+class NormalizedBlock(Block):
+    def __init__(self) -> None:
+        super().__init__()
+        self.norm = nn.SyncBatchNorm(WIDTH)
+
+    def branch(self, x):
+        return super().branch(self.norm(x.mT).mT)
+
+
+class Normalized(Plain):
+    def build(self):
+        return Net(NormalizedBlock)
+
+
+class WithAverage(Plain):
+    """Its loss depends on the step, and on how far an average of the weights lags behind them."""
+
+    def model(self):
+        self.state = {"average": {}, "lag": 0.0}
+        return super().model()
+
+    def logits(self, model, tokens):
+        return model(tokens) * (1 + self.state["lag"] + 0.01 * self.progress.step)
+
+    def after_update(self, model):
+        self.state["lag"] = 0.0
+        for name, parameter in model.named_parameters():
+            average = self.state["average"].setdefault(name, parameter.clone())
+            average.lerp_(parameter, 1 / self.progress.step)
+            self.state["lag"] += float((average - parameter).square().sum())
+
+    def state_dict(self):
+        return self.state
+
+    def load_state_dict(self, state):
+        self.state = state
+
+
 class TallyBlock(nn.Module):
     def __init__(self) -> None:
         super().__init__()
@@ -368,6 +420,9 @@ class Model(Entry):
 PIPELINES = ("pipeline", "mesh_pipeline")
 BERT = ("transformers.models.bert.modeling_bert",)
 PEFT = ("transformers.models.gpt2.modeling_gpt2", "peft")
+#: Where no call of the loss can see the global batch (docs/recipes.md).
+NO_GLOBAL_BATCH = ("accumulate3", "mesh_pipeline", "ps", "localsgd", "gossip", "federated", "custom")
+NO_GATHER = dict.fromkeys(NO_GLOBAL_BATCH, "calls weft.gather")
 
 MODELS = [
     Model("plain", Plain),
@@ -401,4 +456,8 @@ MODELS = [
         },
     ),
     Model("tally", Tally),
+    Model("gather", Contrastive, rejected=NO_GATHER),
+    Model("gather_own_rows", ContrastiveOwnRows, rejected=NO_GATHER),
+    Model("sync_batch_norm", Normalized, never=(*NO_GLOBAL_BATCH, "pipeline")),
+    Model("hooks", WithAverage),
 ]

@@ -6,6 +6,7 @@ import random
 from collections import Counter
 from collections.abc import Sequence
 from itertools import islice
+from types import SimpleNamespace
 
 import torch
 from tests.generated.models import IDS, STEPS, Plain
@@ -26,6 +27,7 @@ def train_plainly(legs: Sequence[tuple[Plain, Sequence[Batch]]], first_weights: 
     """Train one process on the global batches. Each leg has its own task, whose options may differ."""
     trained = first_weights
     optimizer_state = {}
+    task_state = None
     done = 0
     for task, batches in legs:
         # What the task derives from its options or from the first weights is built again.
@@ -38,12 +40,20 @@ def train_plainly(legs: Sequence[tuple[Plain, Sequence[Batch]]], first_weights: 
             schedule.step()
         model.load_state_dict(trained)
         optimizer.load_state_dict(optimizer.state_dict() | {"state": optimizer_state})
+        task.progress = SimpleNamespace(step=done)
+        if task_state is not None:
+            task.load_state_dict(task_state)
 
         for ids in batches:
             optimizer.zero_grad()
             task.loss(model, {"id": torch.tensor(ids)}).backward()
             optimizer.step()
             schedule.step()
+            task.progress.step += 1
+            with torch.no_grad():
+                task.after_update(model)
+        if hasattr(task, "state_dict"):
+            task_state = task.state_dict()
         trained = model.state_dict()
         optimizer_state = optimizer.state_dict()["state"]
         done += len(batches)

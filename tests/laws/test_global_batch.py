@@ -14,7 +14,6 @@ from weft.testing import kill
 
 pytestmark = [
     pytest.mark.multiprocess,
-    pytest.mark.usefixtures("warm"),
     pytest.mark.filterwarnings("ignore::UserWarning"),
 ]
 

@@ -17,7 +17,6 @@ from weft.testing import kill
 
 pytestmark = [
     pytest.mark.multiprocess,
-    pytest.mark.usefixtures("warm"),
     pytest.mark.filterwarnings("ignore::UserWarning"),
 ]
 
@@ -275,7 +274,7 @@ class Setting(Recipe):
 
 def test_changed_option_applies_unless_training_has_changed_the_state(tmp_path):
     run(Setting, "sharded", tmp_path, steps=4)
-    assert resume(tmp_path, task_options={"scale": 0.0})[0].metrics["loss"] == 0
+    assert resume(tmp_path, task_options={"scale": 0.0})[0].loss == 0
 
 
 def test_differential_privacy_rejects_the_hook_and_stores_no_state(tmp_path):

@@ -134,7 +134,7 @@ def resume(folder, **settings):
 def assert_equals_plain_loop(result, task):
     weights, loss = train_plainly(task)
     assert distance(result.model().state_dict(), weights) < 1e-9
-    assert abs(result.metrics["loss"] - loss) < 1e-9
+    assert abs(result.loss - loss) < 1e-9
 
 
 def assert_bit_equal(first, second):

@@ -27,6 +27,7 @@ from weft.engine.training.parameters import describe_foreign_parameter
 from weft.engine.training.traversal import ATOMS, ATTRIBUTE_LIMITS, Traversal, children, is_opaque
 from weft.errors import Incompatible, TaskError
 from weft.task import Parameters, Task
+from weft.task_members import find_hook
 
 
 def check_optimizer(optimizer: Any, params: dict[str, nn.Parameter], name: str) -> None:
@@ -136,19 +137,25 @@ def check_without_optimizer(task: Task, model: nn.Module, batch: Any, before: Ma
         own |= made
 
 
-def held_parameters(task: Task) -> dict[nn.Parameter, str]:
-    """Return the parameters of all modules in the task's attributes, each with the path of its module."""
-    paths: dict[nn.Parameter, str] = {}
+def held_parameters(task: Task) -> dict[torch.Tensor, str]:
+    """Return the parameters of all modules in the task's attributes, each with the path of its module.
+
+    If the task has an ``after_update`` hook, plain tensors count too, because a weight average may consist of them.
+    """
+    paths: dict[torch.Tensor, str] = {}
+    has_hook = find_hook(task, "after_update") is not None
     traversal = Traversal(vars(task), ATTRIBUTE_LIMITS)
     for node in traversal:
         if isinstance(node.value, nn.Module):
             paths = dict.fromkeys(node.value.parameters(), node.path) | paths
+        elif has_hook and isinstance(node.value, torch.Tensor) and node.value.layout is torch.strided:
+            paths.setdefault(node.value, node.path)
         elif not isinstance(node.value, ATOMS) and not is_opaque(node.value):
             traversal.enter(node, children(node.value))
     return paths
 
 
-def find_copied_model(task: Task, model: nn.Module, before: Mapping[nn.Parameter, str]) -> str:
+def find_copied_model(task: Task, model: nn.Module, before: Mapping[torch.Tensor, str]) -> str:
     """Return the path of a copy of some of the model that ``Task.optimizer`` has stored in the task, or "".
 
     ``before`` is the result of ``held_parameters`` before that call.
@@ -158,7 +165,7 @@ def find_copied_model(task: Task, model: nn.Module, before: Mapping[nn.Parameter
     if not made:
         return ""
 
-    def digest(p: nn.Parameter) -> str | None:
+    def digest(p: torch.Tensor) -> str | None:
         if p.is_meta or not p.numel():
             return None
         sample = sampled(p.detach())
