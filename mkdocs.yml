@@ -81,6 +81,7 @@ nav:
       - Pretrained models: pretrained.md
       - Recipes: recipes.md
       - Data: data.md
+      - Samplers: samplers.md
       - Loaders: loaders.md
       - Streams: streams.md
       - Memory: memory.md

@@ -56,6 +56,31 @@ class Measurements(
     pipeline: PipelineChoice | None = None
 
 
+class Sampling(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """What the preflight has measured of the sampler that ``Task.train_sampler`` returns."""
+
+    batch: int  # the mean size of a full batch
+    epoch_steps: list[int]  # the length of the first epochs, which later ones are assumed to repeat; empty if unknown
+
+    def steps_in(self, epochs: float) -> float:
+        cycles, rest = divmod(epochs, len(self.epoch_steps))
+        whole = int(rest)
+        return cycles * sum(self.epoch_steps) + sum(self.epoch_steps[:whole]) + rest % 1 * self.epoch_steps[whole]
+
+    def epochs_in(self, steps: float) -> float | None:
+        if not self.epoch_steps:
+            return None
+        cycles, rest = divmod(steps, sum(self.epoch_steps))
+        epochs = cycles * len(self.epoch_steps)
+        for length in self.epoch_steps:
+            epochs += min(rest, length) / length
+            rest = max(0, rest - length)
+        return epochs
+
+
+TASK_SAMPLER = "train_sampler"  # the "partition" in the saved position of such a sampler
+
+
 class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The complete settings of a run."""
 
@@ -107,6 +132,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     cluster: str = "local"
     faults: list[dict[str, Any]] = []
     measured: Measurements | None = None  # filled in by Weft, not by the user
+    sampling: Sampling | None = None  # filled in by Weft if the task has a sampler
     # The smallest size for which model parallelism makes another micro-batch, or gathers a model block by block. It is
     # stored because it changes the order of summation. 0 splits regardless of size.
     grain_bytes: int = 0
@@ -134,12 +160,16 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
     def steps_per_epoch(self, num_examples: int) -> int:
         """Return the number of global batches in an epoch, including a short last batch."""
+        if self.sampling is not None and self.sampling.epoch_steps:
+            return self.sampling.epoch_steps[0]
         return -(-num_examples // self.batch)
 
     def total_steps(self, num_examples: int | None) -> int:
         """Return the length of the run in steps. ``num_examples`` may be None only if ``steps`` is set."""
         if self.steps is not None:
             return self.steps
+        if self.sampling is not None and self.sampling.epoch_steps:
+            return max(1, round(self.sampling.steps_in(self.epochs or 1)))
         assert num_examples is not None
         return max(1, round((self.epochs or 1) * self.steps_per_epoch(num_examples)))
 
@@ -156,6 +186,7 @@ SETTING_NAMES = tuple(
         "cluster",
         "faults",
         "measured",
+        "sampling",
         "skipped_steps",
         "pinned_options",
         "grain_bytes",

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from weft.errors import TaskError
@@ -68,6 +70,18 @@ def set_progress(task: Any, **values: int) -> None:
     progress = progress_of(task)
     progress._values.update(values)
     progress._pid = os.getpid()
+
+
+@contextmanager
+def progress_at(task: Any, **values: int) -> Iterator[None]:
+    """Show other values for a while, in any process. Reading them does not count for ``read_fields``."""
+    progress = progress_of(task)
+    before = dict(vars(progress))
+    vars(progress).update(_values=values, _read_fields=set(), _pid=0)
+    try:
+        yield
+    finally:
+        vars(progress).update(before)
 
 
 def read_fields(task: Any) -> set[str]:

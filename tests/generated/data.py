@@ -6,6 +6,7 @@ An example is a dict with an ``id``. Each source is a mixin that gives a model's
 from __future__ import annotations
 
 import io
+import itertools
 import json
 import random
 import socket
@@ -17,7 +18,9 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import torch
 from tests.generated.entries import Entry, Setting
+from torch.utils.data import BatchSampler, WeightedRandomSampler
 
 from weft.data import Shards
 
@@ -139,6 +142,46 @@ class WithConnection(MapStyle):
     examples = RemoteExamples
 
 
+class WithWeightedSampler(WithSetEpoch):
+    """Repeats examples, and has a generator that advances over the epochs."""
+
+    def make_sampler(self) -> Any:
+        return WeightedRandomSampler(1.0 + torch.arange(SMALL) % 5, SMALL, generator=torch.Generator().manual_seed(0))
+
+    def train_sampler(self, dataset):
+        return self.make_sampler()
+
+    def plain_batches(self) -> Iterable[list[list[int]]]:
+        """Yield the batches of each epoch."""
+        sampler = self.make_sampler()
+        if isinstance(sampler, WeightedRandomSampler):
+            sampler = BatchSampler(sampler, SMALL_BATCH, drop_last=False)
+        train = self.source()
+        for epoch in itertools.count():
+            examples = self.plain_epoch(train, epoch)
+            yield [[examples[index]["id"] for index in batch] for batch in sampler]
+
+
+class VaryingBatches:
+    """Has no length, and shuffles its list in place. Its full batches have ``SMALL_BATCH`` examples on average."""
+
+    def __init__(self) -> None:
+        self.generator = random.Random(0)
+        self.order = list(range(SMALL))
+
+    def __iter__(self):
+        self.generator.shuffle(self.order)
+        for start, end in itertools.pairwise([0, 13, 15, 26, 43, 50, 59, 70, SMALL]):
+            yield self.order[start:end]
+
+
+class WithBatchSampler(WithWeightedSampler):
+    examples = Examples
+
+    def make_sampler(self):
+        return VaryingBatches()
+
+
 class FromShards(MapStyle):
     def source(self):
         return Shards(f"{self.folder}/*.npy", transform=lambda record: {"id": int(record)})
@@ -215,6 +258,7 @@ HF = {
     "is_repeatable": True,
 }
 WDS = {"batch": SAMPLES_BATCH, "tags": ("stream", "wds"), "imports": ("webdataset",)}
+SAMPLED = {"tags": ("sampler",), "rejected": {"federated": "each client samples"}}  # docs/samplers.md
 
 SOURCES = [
     Source("map_style", MapStyle),
@@ -227,6 +271,8 @@ SOURCES = [
         flagged={"loaders2": "starts no processes"},  # docs/loaders.md#datasets-with-their-own-state
     ),
     Source("lazy_connection", WithConnection),
+    Source("weighted_sampler", WithWeightedSampler, **SAMPLED),
+    Source("batch_sampler", WithBatchSampler, **SAMPLED),
     Source("shards", FromShards, depends_on_readers=True),
     Source("hf_table", FromTable, **HF),
     Source("hf_generator", FromJson, **HF),

@@ -128,6 +128,8 @@ class Judge:
         Where Weft chooses the order of the examples, the tally model records it in the simplest run that must have the
         same order. That record is first checked against a plain pass over the data.
         """
+        if "sampler" in setup.source.tags:
+            return oracles.sample_plainly(setup)
         if setup.source.is_repeatable and setup.partition != "shards":
             return oracles.in_batches(oracles.read_plainly(setup, seed=0), setup.batch)
 

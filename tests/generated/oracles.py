@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from collections import Counter
 from collections.abc import Sequence
-from itertools import islice
+from itertools import chain, islice
 from types import SimpleNamespace
 
 import torch
@@ -94,8 +94,15 @@ def read_plainly(setup: Setup, seed: int) -> list[list[int]]:
     return epochs
 
 
+def sample_plainly(setup: Setup) -> list[Batch]:
+    return list(islice(chain.from_iterable(setup.task().plain_batches()), STEPS))
+
+
 def check_examples(batches: Sequence[Batch], setup: Setup) -> None:
     """Fail unless ``batches`` use the examples as a plain loop does, as far as two plain loops agree on that."""
+    if "sampler" in setup.source.tags:
+        assert batches == list(map(sorted, sample_plainly(setup))), "The batches are not those of the sampler."
+        return
     epochs = read_plainly(setup, seed=1)
     is_stream = "stream" in setup.source.tags
     again = read_plainly(setup, seed=2) if is_stream and not setup.source.is_repeatable else epochs

@@ -60,6 +60,7 @@ NOT_SETTINGS = {
     "measured",
     "skipped_steps",
     "pinned_options",
+    "sampling",
     "grain_bytes",
     "gathers_bf16",
     "keys_examples",

@@ -18,6 +18,8 @@ from weft.data.partition import Indices, Partitioner, Shuffle, check_shards, pos
 from weft.data.seeding import keyed
 from weft.errors import ConfigError, DataError
 
+SLOT_SHIFT = 40  # the bits of an example's index
+
 
 class Draw(NamedTuple):
     """One rank's part of a global batch."""
@@ -86,13 +88,7 @@ class ResumableSampler:
         The world size and batch size may differ from the saved ones. With a fixed partition, the rest of the epoch is
         repartitioned for the new world size. Raises ConfigError if the dataset size, seed or partition has changed.
         """
-        current = self.state_dict()
-        for what in ("num_examples", "seed", "partition"):
-            if state.get(what) != current[what]:
-                raise ConfigError(
-                    f"Cannot resume with {what}={current[what]!r}, because the checkpoint was saved with "
-                    f"{what}={state.get(what)!r}. Resume with {self._resume_with}, or start a new run."
-                )
+        check_same_sampling(state, self.state_dict(), self._resume_with)
         self._begin(state["epoch"], [(world, drawn) for world, drawn in state["segments"]])
 
     def _begin(self, epoch: int, segments: list[tuple[int, int]]) -> None:
@@ -206,6 +202,34 @@ class Sampler(ResumableSampler):
             unseen[_merge(left, self._owners(world))[:drawn]] = False
             left = left[unseen[left]]
         return _merge(left, self._owner)
+
+
+def check_same_sampling(
+    saved: Mapping[str, Any], current: Mapping[str, Any], remedy: str = "the original value"
+) -> None:
+    for what in ("num_examples", "seed", "partition"):
+        if saved.get(what) != current[what]:
+            raise ConfigError(
+                f"Cannot resume with {what}={current[what]!r}, because the checkpoint was saved with "
+                f"{what}={saved.get(what)!r}. Resume with {remedy}, or start a new run."
+            )
+
+
+def with_slots(global_batch: Indices) -> Indices:
+    """Store each example's position in the batch in the high bits of its index.
+
+    A task's sampler may repeat an example. The slots give the copies different random numbers, however the batch is
+    divided among workers and micro-batches.
+    """
+    return global_batch | np.arange(len(global_batch), dtype=np.int64) << SLOT_SHIFT
+
+
+def without_slots(indices: Indices) -> Indices:
+    return indices & ((1 << SLOT_SHIFT) - 1)
+
+
+def slot_of(index: int) -> int:
+    return index >> SLOT_SHIFT
 
 
 def bounds_of(shares: Sequence[int], world: int, batch: int) -> list[int]:

@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from weft.config import Config
+from weft.config import TASK_SAMPLER, Config
 from weft.driver.finished_runs import check_longer
 from weft.driver.newest_checkpoint import NewestCheckpoint
 from weft.engine.facts import Facts
@@ -166,7 +166,15 @@ def check_resumable(found: NewestCheckpoint, facts: Facts) -> None:
     if facts.optimizer.has_all_params and found.trained_tensors not in (0, trained):
         raise changed_optimizer_error(f"trained tensors {found.trained_tensors} -> {trained}")
     position = found.sampler or {}
-    if "segments" in position and facts.train_examples not in (None, position["num_examples"]):  # a stream has none
+    had_sampler = position.get("partition") == TASK_SAMPLER
+    if position and had_sampler != (facts.sampling is not None):
+        raise Incompatible(
+            f"The run was saved {'with' if had_sampler else 'without'} a train_sampler, so its position in the data "
+            "does not apply to the changed task. Undo the change, or start a new run from these weights with "
+            "`weft run TASK --init-from RUN`."
+        )
+    is_indexed = had_sampler or "segments" in position
+    if is_indexed and facts.train_examples not in (None, position["num_examples"]):
         raise Incompatible(
             f"The training set has {facts.train_examples:,} examples instead of {position['num_examples']:,}, so the "
             "saved position in the data does not apply. Restore the data, or start a new run from these weights with "

@@ -295,9 +295,11 @@ class Workload(Aspect[P_co]):
         batches = config.total_steps(facts.train_examples)
         return max(1, round(batches * config.batch / self.examples_per_update(facts, config)))
 
-    def epochs_in(self, updates: int, examples: int, facts: Facts, config: Config) -> float:
-        """Return the number of epochs that ``updates`` updates make over a training set of size ``examples``."""
+    def epochs_in(self, updates: int, examples: int, facts: Facts, config: Config) -> float | None:
+        """Return the epochs that ``updates`` updates make over ``examples`` examples, or None if that is unknown."""
         batches = updates * self.examples_per_update(facts, config) / config.batch
+        if config.sampling is not None:
+            return config.sampling.epochs_in(batches)
         return batches / config.steps_per_epoch(examples)
 
 

@@ -8,7 +8,7 @@ from typing import Any, Literal, NamedTuple
 
 import msgspec
 
-from weft.config import PipelineChoice
+from weft.config import PipelineChoice, Sampling
 from weft.cost import LinkSpeed, StepCost
 from weft.data.shards import Index
 from weft.machine.resource_limits import MemoryLimits
@@ -276,6 +276,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     about_loss: str = ""  # the warning, if any, that a batch's loss is not the mean of its parts' losses
     couples_examples: bool = False  # the reason is that an example's loss depends on the others in its batch
     config_changes: dict[str, dict[str, Any]] = {}  # what the trial step set in Hugging Face configurations
+    sampling: Sampling | None = None  # set if the task has a sampler
     owned: list[int] = []  # training examples per worker, if shards make the counts unequal
     least_examples: int = 1  # the minimum training batch size; 2 if BatchNorm fails on a single example
     casting: Casting = Casting()

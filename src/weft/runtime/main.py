@@ -18,6 +18,7 @@ from weft.data.shards import Index
 from weft.engine.context import Context, ElasticContext, Resume
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.data_samples import require_same_data
+from weft.engine.preflight.sampling import adopt_sampling
 from weft.engine.preflight.trial import preflight
 from weft.engine.training.devices import joiner_device, worker_device
 from weft.engine.training.global_batch.group import rejecting_late_gathers
@@ -72,6 +73,7 @@ def learn_facts(handle: ProcessHandle) -> None:
             "Stop other programs on that GPU, or use -o accumulate=, a smaller --batch, more workers, or a smaller "
             f"model. torch reports: {error}"
         ) from error
+    config = adopt_sampling(config, facts, job.config.batch)
     if facts.device == "cuda":  # what this process has reserved is free again before the workers start
         facts = msgspec.structs.replace(
             facts, gpu_memory_left=torch.cuda.mem_get_info()[0] + torch.cuda.memory_reserved()

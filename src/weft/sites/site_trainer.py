@@ -16,6 +16,7 @@ from weft.data.seeding import key_int
 from weft.engine.facts import Facts
 from weft.engine.preflight.data import INFERRED_TYPES
 from weft.engine.preflight.data_samples import samples_of
+from weft.engine.preflight.sampling import check_no_sampler
 from weft.engine.preflight.trial import preflight
 from weft.engine.training.batches import BatchLoader, count_examples
 from weft.engine.training.exchange import trainable
@@ -140,6 +141,7 @@ class SiteTrainer:
         config = Config(
             task=ref, pattern="federated", batch=batch, seed=offer.seed, dtype=offer.dtype, device=file.device
         )
+        check_no_sampler(task)
         facts = preflight(task, Federated(clients=1, stack="off", **own), config)
         for metric in file.share_metrics:
             if metric not in (known := [*facts.metric_goals, TRAIN_LOSS]):

@@ -43,6 +43,8 @@ class DistinctBatches:
     def on_event(self, event: Event) -> None:
         if "position" in event.values:
             self._compare_streams(event.values)
+        elif "sampled" in event.values:
+            self._compare_samplers(event.values)
         else:
             self._compare_sequences(event.member, event.values)
 
@@ -64,6 +66,21 @@ class DistinctBatches:
             f"The workers' copies of the training stream differ at example {offset:,} of epoch {epoch + 1}. Each "
             "worker takes its part of a batch from its own copy, so some examples may be repeated and others missed. "
             "Seed the stream, as in shuffle(seed=0), sort its files, and do not split it by rank."
+        )
+
+    def _compare_samplers(self, report: dict[str, Any]) -> None:
+        """Compare the checksums of all global batches that two copies of the task's sampler have chosen so far."""
+        other = self._other_with(report["sampled"], report)
+        if other is None:
+            return
+        if other["digest"] == report["digest"]:
+            self._decide("")
+            return
+        self._decide(
+            f"The processes' copies of train_sampler chose different batches by step {report['sampled']:,}. Each "
+            "worker takes its part of a batch from its own copy, so some examples may be repeated and others missed. "
+            "Seed the sampler's generator or use a global one, and do not let it read values that differ between "
+            "processes, such as a worker's own losses."
         )
 
     def _compare_sequences(self, member: int, report: dict[str, Any]) -> None:

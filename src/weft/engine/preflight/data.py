@@ -88,11 +88,6 @@ def load_data(task: Task, pattern: Pattern, config: Config, known: Mapping[str, 
             f"The training set has fewer examples ({at_least}) than there are workers ({config.workers}). Use at most "
             f"--workers {at_least}, or add examples."
         )
-    if at_least < config.batch:
-        raise ConfigError(
-            f"Batch size {config.batch} is larger than the training set of {at_least} examples. Use at most --batch "
-            f"{at_least}."
-        )
     partitioner = parse_partitioner(config.partition)
     streams = "a Shards dataset" if "training" in indexes else "a stream" if first is not None else ""
     if "training" in indexes and pattern.workload.num_clients is not None:

@@ -55,6 +55,7 @@ from weft.engine.preflight.optimizer import (
     monitored_metric,
 )
 from weft.engine.preflight.private_data import ProbeLoader, carried_data
+from weft.engine.preflight.sampling import check_sampler_allowed, probe_sampler
 from weft.engine.preflight.step_cost import is_light, measure_step_cost
 from weft.engine.preflight.task_hooks import find_hooks, initial_state, try_after_update
 from weft.engine.preflight.trial_optimizer import TrialOptimizer
@@ -111,6 +112,7 @@ def preflight(
         is_checked: Whether to skip the slow checks that only lead to warnings, because an earlier run has made them.
         resume_step: The step of the checkpoint to resume from.
     """
+    check_sampler_allowed(task, pattern, config)
     if pattern.workload.has_remote_data:
         return cast(Facts, importlib.import_module(pattern.preflight).facts_without_data(task, pattern, config))
     make_builder = pattern_hook(pattern, "model_builder")
@@ -159,6 +161,7 @@ def collect_facts(
     seed_everything(key_int(config.seed, "data"))
     data = load_data(task, pattern, config, known, is_spread=bool(config.hosts) or per_host < config.workers)
     samples = [] if data.indexes else samples_of(data.train, data.first)  # shards are checked by their index instead
+    config = probe_sampler(task, data, pattern, config)
     total_steps = config.total_steps(data.num_train)
     set_progress(task, step=0, total_steps=pattern.workload.fixed_updates or total_steps)
     seed_everything(key_int(config.seed, "init"))
@@ -331,6 +334,7 @@ def collect_facts(
         initial_state=state_digest,
         global_batch=global_batch,
         owned=data.owned,
+        sampling=config.sampling,
         least_examples=min_batch,
         samples=samples,
         initial_values=initial_values,

@@ -6,6 +6,7 @@ all or some of them.
 
 from __future__ import annotations
 
+import copy
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
@@ -15,16 +16,18 @@ import numpy as np
 import psutil
 from torch.utils.data import IterableDataset
 
+from weft.config import COMMON_PART
 from weft.data.mirrors import Warn
 from weft.data.partition import DIVIDED, Indices, Random
 from weft.data.partition import parse as parse_partitioner
 from weft.data.sampler import Draw, Sampler
 from weft.data.shard_sampler import ShardSampler
 from weft.data.shards import Index, Reader, Shards
-from weft.engine.context import Context
+from weft.engine.context import Context, Resume
 from weft.engine.training.batches import SPARE_BATCH_SIZE, BatchLoader, count_examples, groups_of
 from weft.engine.training.loading.epochs import Epochs
-from weft.engine.training.loading.keyed_batches import make_batch_loader
+from weft.engine.training.loading.global_batches import GlobalBatches
+from weft.engine.training.loading.keyed_batches import SampledBatchLoader, make_batch_loader
 from weft.engine.training.loading.loaders import Loaders
 from weft.engine.training.loading.stream_feed import DividedStreamFeed, StreamFeed
 from weft.engine.training.loading.stream_libraries import indivisible_stage, name_of
@@ -36,6 +39,7 @@ from weft.task import Task
 #: Limits for a validation stream, which is read into memory.
 MAX_VALIDATION_EXAMPLES = 200_000
 MAX_VALIDATION_BYTES = 2 << 30
+SERVER = -1  # in place of a rank, for the parameter server that follows the sampler to save its position
 
 Split = Callable[[Indices], list[Indices]]
 
@@ -82,7 +86,7 @@ class Feed(Protocol):
         """
 
     def stream_state(self) -> Any:
-        """Return the state_dict of the training stream, or None if the dataset has no such state to save."""
+        """Return the state of the training stream or of the task's sampler, or None if there is none to save."""
 
     def load_stream_state(self, state: Any) -> None: ...
 
@@ -96,7 +100,7 @@ class IndexedFeed:
     def __init__(
         self,
         ctx: Context,
-        sampler: Sampler | ShardSampler,
+        sampler: Sampler | ShardSampler | GlobalBatches,
         batches: BatchLoader,
         loaders: Loaders,
         split: Split,
@@ -149,13 +153,27 @@ class IndexedFeed:
         self.sampler.load_state_dict(state)
 
     def next(self) -> Draw:
-        self.begin_epoch(self.sampler.epoch)
-        draw = self.sampler.next()
-        self.batches.epoch = draw.epoch
+        draw = self._draw()
         if self._has_loaders:
             self.loaders.step()
             self._expect(draw)
         return draw
+
+    def _draw(self) -> Draw:
+        self.begin_epoch(self.sampler.epoch)
+        draw = self.sampler.next()
+        self.batches.epoch = draw.epoch
+        return draw
+
+    def _draw_ahead(self) -> Draw | None:
+        """Return the next draw in a loader, or None if the worker has to begin a new epoch first."""
+        if self.epochs.targets and self.sampler.epoch != self._epoch:
+            return None
+        return self._draw()
+
+    def peek(self) -> Draw:
+        """Return the examples for the witness of a checkpoint, without advancing."""
+        return copy.deepcopy(self.sampler).next()
 
     def _expect(self, draw: Draw) -> None:
         self._number += len(self._expected)
@@ -178,10 +196,9 @@ class IndexedFeed:
             for number, indices in enumerate(self._expected, self._number):
                 if is_own(number):
                     yield self._request(indices)
-            if self.epochs.targets and self.sampler.epoch != self._epoch:
+            draw = self._draw_ahead()
+            if draw is None:
                 return
-            draw = self.sampler.next()
-            self.batches.epoch = draw.epoch
             self._expect(draw)
 
     def spares(self) -> Iterator[Any]:
@@ -193,11 +210,64 @@ class IndexedFeed:
         self.sampler.cut(shares)
         self.loaders.close()
 
-    def stream_state(self) -> None:
+    def stream_state(self) -> Any:
         return None
 
     def load_stream_state(self, state: Any) -> None:
         pass
+
+
+class SampledFeed(IndexedFeed):
+    """A feed whose global batches come from ``Task.train_sampler``."""
+
+    sampler: GlobalBatches
+
+    def _draw(self) -> Draw:
+        draw = self.sampler.next()
+        self.epochs.move_to(draw.epoch)
+        if draw.epoch != self._epoch:
+            self._epoch = draw.epoch
+            self.loaders.accept_changes()
+        self.batches.epoch = self.sampler.step
+        return draw
+
+    def _draw_ahead(self) -> Draw | None:
+        self.sampler.reporter = None
+        return None if self.sampler.latest.last else self._draw()  # training may influence the next epoch
+
+    def draw_at(self, step: int, local_batch: int) -> Draw:
+        """Return any local batch of any step. Loaders prepare only this rank's own."""
+        sampler = self.sampler
+        own = sampler.rank
+        sampler.step = step
+        if local_batch == own:
+            return self.next()
+        self._number += len(self._expected)
+        self._expected = []
+        sampler.rank = local_batch
+        draw = self._draw()
+        sampler.rank = own
+        return draw
+
+    def peek(self) -> Draw:
+        """Return fixed examples, because the sampler cannot be copied. It checks its own position."""
+        size = min(SPARE_BATCH_SIZE, len(self.batches.dataset))
+        return Draw(np.arange(size), size, epoch=0, last=False)
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self.sampler.load_state_dict(state)
+
+    def stream_state(self) -> Any:
+        return self.sampler.sampler_state()
+
+    def load_stream_state(self, state: Any) -> None:
+        self.sampler.restore(state)
+
+    def resume(self, resume: Resume) -> None:
+        """Continue from a checkpoint that the feed's context did not have."""
+        self.sampler.is_task_changed = resume.is_task_changed
+        self.load_state_dict(resume.meta["sampler"])
+        self.load_stream_state(resume.parts[COMMON_PART].get("stream"))
 
 
 def weighted_batch(feed: Feed, indices: Indices, task: Task, least: int) -> tuple[Any, float]:
@@ -286,7 +356,7 @@ def make_feed(
     workload = ctx.pattern.workload
     where = (config.batch, workload.local_batch_of(ctx.rank, ctx.world), workload.num_local_batches(ctx.world))
     dataset = as_indexable(train if relabeled is None else relabeled, index, partial(report_once, ctx))
-    batches = make_batch_loader(dataset, ctx, "training")
+    batches = (SampledBatchLoader if config.sampling else make_batch_loader)(dataset, ctx, "training")
 
     if isinstance(train, IterableDataset):
         loaders = Loaders(ctx if split else None, train=train)
@@ -298,15 +368,17 @@ def make_feed(
         tie_to_task(feed.reader, ctx)
         return feed
 
-    sampler: Sampler | ShardSampler
-    if isinstance(train, Shards):
+    loaders = Loaders(ctx if split else None, train=dataset, collate=ctx.task.collate)
+    epochs = epochs or epochs_of(dataset, ctx)
+    sampler: Sampler | ShardSampler | GlobalBatches
+    if config.sampling:
+        sampler = GlobalBatches(ctx, train, epochs, *where[1:], reporter=ctx.rank if split else SERVER)
+    elif isinstance(train, Shards):
         assert index is not None
         sampler = ShardSampler(index, *where, config.seed)
     else:
         # With clients, the partition has already been applied to them.
         partitioner = parse_partitioner(config.partition) if workload.num_clients is None else Random()
         sampler = Sampler(len(train), *where, config.seed, partitioner, *groups_of(train, ctx.task, partitioner))
-    loaders = Loaders(ctx if split else None, train=dataset, collate=ctx.task.collate)
-    return IndexedFeed(
-        ctx, sampler, batches, loaders, split or (lambda indices: [indices]), epochs or epochs_of(dataset, ctx)
-    )
+    kind = SampledFeed if config.sampling else IndexedFeed
+    return kind(ctx, sampler, batches, loaders, split or (lambda indices: [indices]), epochs)

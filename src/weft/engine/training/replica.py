@@ -121,9 +121,6 @@ class Replica(WorkerModel):
         self.optimizer_state = partial(optimizer_state_by_name, self.optimizer, self.params)
         self._stepped: Mapping[str, nn.Parameter] = self.params
         self.hooks = self._make_hooks()
-        if ctx.pattern.capabilities.saves_attributes:
-            attributes = AttributeState(task, self.model, self.optimizer, self.schedule, self.hooks.has_state)
-            self.attributes = SavedAttributes(ctx, attributes)
 
         # Connect the model with its data.
         if relabel is None:
@@ -133,6 +130,9 @@ class Replica(WorkerModel):
         data_class = JointTrainingData if is_joint else TrainingData
         self.data = data_class(self, training_set, relabel, accumulate, self.computes_jointly or is_joint)
         self.passes.data = self.data
+        if ctx.pattern.capabilities.saves_attributes:  # after train_sampler, which may set attributes
+            attributes = AttributeState(task, self.model, self.optimizer, self.schedule, self.hooks.has_state)
+            self.attributes = SavedAttributes(ctx, attributes)
         self.validation = self._make_validation(validation_set, precision)
         self.training_state = TrainingState(
             worker=self,

@@ -10,11 +10,11 @@ import numpy as np
 
 from weft.data.load_balancing import Balancer, Rebalancing
 from weft.data.partition import Indices
-from weft.data.sampler import Draw
+from weft.data.sampler import Draw, without_slots
 from weft.data.seeding import key_int
 from weft.data.shards import Shards
 from weft.engine.training.batches import count_examples
-from weft.engine.training.data_feed import Feed, as_indexable, make_feed, report_once, weighted_batch
+from weft.engine.training.data_feed import Feed, SampledFeed, as_indexable, make_feed, report_once, weighted_batch
 from weft.engine.training.exchange import WorkerModel
 from weft.engine.training.loading.stream_feed import StreamFeed
 from weft.engine.training.shared_batches import SharedBatches, digest_of
@@ -63,12 +63,12 @@ class TrainingData:
         self.assign(make_feed(dataset, ctx, relabel(dataset), self.split), self.local_batch)
         self._balancer = self._make_balancer()
 
-        # An undivided stream reports its global batches instead, and clients report nothing about their data.
+        # An undivided stream and a task's sampler report their global batches instead, and clients report nothing.
         self.shared = SharedBatches(ctx)
         self._schedule = BatchSchedule()
         self._is_due = False
         self._reported_count = 0
-        is_divided = self.num_local_batches > 1 and type(self.feed) is not StreamFeed
+        is_divided = self.num_local_batches > 1 and type(self.feed) not in (StreamFeed, SampledFeed)
         self._reports_batches = is_divided and workload.num_clients is None and not workload.has_private_data
 
     def _make_balancer(self) -> Balancer | None:
@@ -97,7 +97,7 @@ class TrainingData:
         """Sample the next local batch."""
         draw = self.shared.draw(self.feed.next())
         self._is_due = self._schedule.advance(draw.epoch)
-        self.indices = draw.indices
+        self.indices = without_slots(draw.indices)
         return draw
 
     def split(self, indices: Indices) -> list[Indices]:

@@ -215,7 +215,7 @@ def load_examples(replica: Replica, feed: Feed) -> tuple[Witness, Any]:
 
 def peek(replica: Replica, feed: IndexedFeed) -> tuple[Sample, Any]:
     """Return a fingerprint of this rank's next examples, which is empty if they are random, and a batch of them."""
-    draw = copy.deepcopy(feed.sampler).next()
+    draw = feed.peek()
     indices = draw.indices[:NEXT_EXAMPLES]
     if not len(indices):
         indices = np.arange(1)

@@ -330,10 +330,11 @@ class AllReduce(Pattern):
                     f"({facts.optimizer.why_no_momentum})."
                 )
             )
-        if self.combine.robust and (facts.train_examples or 0) % config.batch:
+        if self.combine.robust and (config.sampling or (facts.train_examples or 0) % config.batch):
+            batch = "a batch of train_sampler" if config.sampling else "the last batch of an epoch"
             result.append(
-                f"combine={self.combine.rule}: if the last batch of an epoch has examples for too few workers, that "
-                "step uses a zero gradient."
+                f"combine={self.combine.rule}: if {batch} has examples for too few workers, that step uses a zero "
+                "gradient."
             )
         for option in ("shared_step", "overlap"):
             if getattr(self, option) == "on" and config.workers == 1:

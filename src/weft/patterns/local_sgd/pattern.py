@@ -176,6 +176,11 @@ class LocalSGD(LocalSGDOptions):
                 "every=epoch needs a training set of known length, but this stream has no length. Set every to a "
                 "number of steps."
             )
+        if self.every == "epoch" and config.sampling and len(config.sampling.epoch_steps) != 1:
+            raise ConfigError(
+                "every=epoch needs epochs of one known length, which the task's train_sampler does not have. Set every "
+                "to a number of steps."
+            )
         if self.resolver.needs_lr_drop and facts.optimizer.lr_drop_step is None:
             raise ConfigError(
                 "start=lr_drop would never start local training, because the task's schedule does not halve the "

@@ -14,7 +14,7 @@ from weft.data.sampler import Draw
 from weft.data.seeding import key_int
 from weft.engine.context import Context
 from weft.engine.training.attributes.extra_state import load_extra_state, place_extra_state
-from weft.engine.training.data_feed import Feed, Split, make_feed
+from weft.engine.training.data_feed import Feed, SampledFeed, Split, make_feed
 from weft.engine.training.forward_backward import ForwardBackward, Precision
 from weft.engine.training.loading.epochs import Epochs
 from weft.engine.training.replica import Replica
@@ -31,7 +31,7 @@ class LocalBatchFeeds:
     Only the feed of the worker's own index has loaders, because the coordinator prefers to assign that one.
     """
 
-    def __init__(self, ctx: Context, train: Any, split: Split) -> None:
+    def __init__(self, ctx: Context, train: Any, split: Split, own: Feed) -> None:
         self.ctx, self.train = ctx, train
         self.split = split
         self.begin = ctx.resume.step if ctx.resume else 0
@@ -39,6 +39,10 @@ class LocalBatchFeeds:
         self._next: dict[int, int] = {}  # the next global batch of each feed
         self._epochs: Epochs | None = None  # shared, because all feeds read the same map-style dataset
         self._first: dict[str, Any] = {}  # the initial state of all feeds
+        # One feed serves all local batches, because a task's samplers may share a generator.
+        self._sampled = own if isinstance(own, SampledFeed) else None
+        if self._sampled is not None and ctx.resume is not None:
+            self._sampled.resume(ctx.resume)
         if ctx.elastic.is_joiner and ctx.resume is not None and isinstance(train, IterableDataset):
             raise Incompatible(
                 "Workers cannot join a resumed run with streamed data, because a joining worker cannot read the "
@@ -46,6 +50,8 @@ class LocalBatchFeeds:
             )
 
     def at(self, batch: int, share: int) -> tuple[Feed, Draw]:
+        if self._sampled is not None:
+            return self._sampled, self._sampled.draw_at(batch, share)
         feed = self._feeds.get(share)
         if feed is None:
             feed = self._feeds[share] = self._make(share)
@@ -106,7 +112,7 @@ class WorkerReplica(Replica):
         if ctx.resume is not None:  # servers only send tensors
             saved = ctx.resume.parts[COMMON_PART].get("model", {})
             load_extra_state(self.model, place_extra_state(self.model, saved, ctx.device))
-        self.feeds = LocalBatchFeeds(ctx, self.data.dataset, self.data.split)
+        self.feeds = LocalBatchFeeds(ctx, self.data.dataset, self.data.split, self.data.feed)
         self.global_batch_size = 0
         self._first_feed = self.data.feed  # it stays at its start
         self._resume = ctx.resume

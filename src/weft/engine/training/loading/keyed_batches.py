@@ -12,6 +12,7 @@ import numpy as np
 import torch
 
 from weft.data.partition import Indices
+from weft.data.sampler import without_slots
 from weft.data.seeding import key_int
 from weft.engine.context import Context
 from weft.engine.training.batches import BatchLoader
@@ -62,6 +63,20 @@ class KeyedBatchLoader(BatchLoader):
 
     def _seed_batch(self, indices: Indices) -> None:
         seed_cpu(key_int(self.seed, self.name, self.epoch, indices[0], len(indices)))
+
+
+class SlotBatchLoader(BatchLoader):
+    """A loader whose indices have slots (see ``with_slots``)."""
+
+    def __call__(self, indices: Indices, loaded: Any = None) -> Any:
+        return super().__call__(indices if self.tensors is None else without_slots(indices), loaded)
+
+    def fetch(self, indices: Indices) -> list[Any]:
+        return super().fetch(without_slots(indices))
+
+
+class SampledBatchLoader(KeyedBatchLoader, SlotBatchLoader):
+    """The loader for a task's sampler. Examples may recur, so the keys include the slot, and ``epoch`` is the step."""
 
 
 class PrivateBatchLoader(BatchLoader):
