@@ -104,6 +104,27 @@ def test_unsupported_settings_are_rejected(folder, options, settings, error):
         server_app(task_in(folder), weft.Federated(**{"rounds": 1} | options), **{"sites": SITES} | settings)
 
 
+LOGGING = """
+
+class SiteDigits(SiteDigits):
+    def loss(self, model, batch):
+        loss = super().loss(model, batch)
+        self.log("double", 2 * loss)
+        return loss
+"""
+
+
+@pytest.mark.full
+def test_the_server_shows_the_logged_values_that_sites_share(folder, caplog):
+    with (folder / "digits_task.py").open("a") as source:
+        source.write(LOGGING)
+    for file in grid_in(folder).files.values():
+        file.write_text(file.read_text().replace("share_metrics = [", 'share_metrics = ["train_double", '))
+    pattern = weft.Federated(rounds=1)
+    serve(folder, pattern, dtype="float64")
+    assert f"train_double {2 * assert_matches_simulation(folder, pattern).train_loss:.4g}" in caplog.text
+
+
 @pytest.mark.parametrize("options", [{}, {"compress": "topk:0.1", "prox": 0.1}], ids=["plain", "error feedback"])
 def test_the_apps_match_the_simulation(folder, options, caplog):
     pattern = weft.Federated(rounds=3, **options)

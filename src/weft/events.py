@@ -120,6 +120,7 @@ class TicksPayload(TypedDict):
     loss_steps: NotRequired[list[int]]  # the steps of those losses, if the log has merged events (also "loss" events)
     own_loss: NotRequired[Losses]
     own_weight: NotRequired[list[float]]
+    own_logged: NotRequired[list[Any]]  # (step, sums of ``Task.log``), which the launcher moves to a "logged" event
     #: The first parameter group's learning rate in the last n steps, as (n, rates). A constant rate is listed once, and
     #: an unknown one is None. Only the leading process sends it.
     lr: NotRequired[tuple[int, list[float | None]]]
@@ -145,6 +146,12 @@ class LossPayload(TypedDict):
     first: int
     last: int
     loss: Losses
+
+
+class LoggedPayload(TypedDict):
+    """The values of ``Task.log``, which the launcher averages over each global batch."""
+
+    series: dict[str, list[tuple[int, float | None]]]  # (step, mean) by name, with None for a non-finite mean
 
 
 class TotalsPayload(TypedDict):
@@ -556,6 +563,14 @@ def losses_of(event: Event) -> Iterator[tuple[int, float]]:
         steps = event.values.get("loss_steps") or itertools.count(event.values["first"])
         for step, loss in zip(steps, event.values.get("loss", ())):
             yield step, number(loss)
+
+
+def logged_values_of(event: Event) -> Iterator[tuple[str, int, float]]:
+    """Yield (name, step, mean) for each value of ``Task.log`` in ``event``."""
+    if event.kind == "logged" and event.role == "driver":
+        for name, points in event.values["series"].items():
+            for step, mean in points:
+                yield name, step, number(mean)
 
 
 def learning_rates_of(event: Event) -> Iterator[tuple[int, float]]:

@@ -31,6 +31,7 @@ from weft.sites.server import MAX_FAILED_ROUNDS, START_S
 from weft.sites.site import TASK_FAILED, Site
 from weft.sites.site_file import SiteFile
 from weft.task import Task
+from weft.task_log import PREFIX
 from weft.utils.safe_text import sanitize
 
 __all__ = ["client_app", "server_app"]
@@ -225,7 +226,8 @@ class _Server:
                     raise WeftError(f"{text} That is {failed} failures in a row.") from None
                 continue
             failed = 0
-            self._log({} if loss is None else {messages.TRAIN_LOSS: loss})
+            logged = {PREFIX + name: mean for name, mean in federation.logged.means().items()}
+            self._log(logged if loss is None else {messages.TRAIN_LOSS: loss, **logged})
             if eval_every and federation.round % eval_every == 0 and federation.round < rounds:
                 self._log(federation.evaluate(self._ask, sorted(self.nodes)))
 

@@ -174,7 +174,7 @@ class Task(ABC):
         """
 
     @abstractmethod
-    def data(self) -> tuple[Dataset[Any] | Shards, Dataset[Any] | Shards]:
+    def data(self) -> tuple[Dataset[Any] | Shards, Dataset[Any] | Shards | Mapping[str, Dataset[Any] | Shards] | None]:
         """Load the training and validation sets.
 
         Open files and database connections here, so that each worker has its own. For a pandas DataFrame, return its
@@ -183,6 +183,8 @@ class Task(ABC):
         Returns:
             A (training, validation) pair. Each is a map-style dataset, which supports ``len`` and ``dataset[i]``, a
             ``weft.data.Shards``, or an ``IterableDataset`` (see docs/streams.md for its requirements).
+            The second may also be None, or a dict of named sets. Each set is evaluated and summarized separately, with
+            metrics such as "name/loss". The plain "loss" is then the first set's.
 
         Example:
             def data(self):
@@ -301,7 +303,7 @@ class Task(ABC):
         """Report a further training value from ``loss``. It has no effect in evaluation or outside a run.
 
         Args:
-            name: The name under which the report and the trackers show the value.
+            name: The report shows the value as ``train_NAME``, and trackers as ``train/NAME``.
             value: A mean over the batch. Weft averages it over workers and micro-batches, like the loss.
 
         Example:

@@ -12,6 +12,7 @@ from tests.generated.data import OPERATIONS, PARTITIONS, SOURCES
 from tests.generated.entries import Entry
 from tests.generated.histories import HISTORIES, MOMENTS
 from tests.generated.layouts import ACCUMULATION, LOADERS, PATTERNS, WORKERS
+from tests.generated.metrics import METRICS
 from tests.generated.models import MODELS
 
 #: A case has one entry of each. If its name mentions none, it has the first, so old names survive a new list.
@@ -25,6 +26,7 @@ LISTS: dict[str, Sequence[Entry]] = {
     "loaders": LOADERS,
     "history": HISTORIES,
     "moment": MOMENTS,
+    "metrics": METRICS,
 }
 #: A case has up to ``LONGEST_CHAIN`` entries of this list, in any order.
 CHAIN = "chain"

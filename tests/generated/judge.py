@@ -14,6 +14,7 @@ from unittest import mock
 from tests.generated import oracles
 from tests.generated.cases import BY_NAME, Case
 from tests.generated.data import write_files
+from tests.generated.metrics import PlainMetrics
 from tests.generated.models import STEPS
 from tests.generated.runs import Run, Setup, Weights
 
@@ -75,9 +76,11 @@ class Judge:
         if is_exact and not setup.model.is_random:
             batches = self._global_batches(setup, later, step, folder)
             legs = [(setup.task(), batches[:step]), (later.task(), batches[step:])]
+            metrics = PlainMetrics([task for task, _ in legs])
             expected = oracles.train_plainly(legs, run.first_weights())
             oracles.check_equal("a plain loop", weights, expected, oracles.EQUAL)
             passed.append("plain loop")
+            passed += metrics.check(run.result.history())
         is_disturbed = case["history"].name != "none" or setup.loaders != 0
         if not passed or (is_disturbed and later == setup):
             oracles.check_equal("the twin", weights, self._twin(run, step), tolerance=0.0)
@@ -101,6 +104,7 @@ class Judge:
             workers=case["workers"].value,
             microbatches=case["accumulation"].value,
             loaders=case["loaders"].value,
+            metrics=case["metrics"],
         )
 
     def _parent(self, setup: Setup) -> weft.RunResult | None:

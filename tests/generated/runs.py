@@ -12,6 +12,7 @@ from unittest import mock
 
 import torch
 from tests.generated.data import Source
+from tests.generated.entries import Setting
 from tests.generated.layouts import Pattern
 from tests.generated.models import IDS, STEPS, Model, Plain
 from tests.generated.task import task_class
@@ -38,6 +39,7 @@ class Setup:
     workers: int
     microbatches: int
     loaders: int | None
+    metrics: Setting
 
     @property
     def batch(self) -> int:
@@ -49,7 +51,7 @@ class Setup:
         return self.pattern.readers(self.workers)
 
     def task(self) -> Plain:
-        return task_class(self.model, self.source)(**self.options)
+        return task_class(self.model, self.source, self.metrics)(**self.options)
 
     def length(self, steps: int) -> dict[str, Any]:
         if self.pattern.has_rounds:
@@ -89,7 +91,7 @@ class Run(weft.Observer):
 
     def start(self, steps: int = STEPS, stop_at: int = 0, **settings: Any) -> weft.RunResult | None:
         setup = self.setup
-        task = task_class(setup.model, setup.source)
+        task = task_class(setup.model, setup.source, setup.metrics)
         settings |= setup.layout(steps)
         if self.parent:
             settings["init_from"] = self.parent.run_dir

@@ -148,12 +148,20 @@ class CountingNormalized(Counting, Normalized): ...
 class CountingWide(Counting, Wide): ...
 
 
+class CountingLogged(CountingNormalized):
+    def loss(self, model, batch):
+        loss = super().loss(model, batch)
+        weft.Task.log(self, "double", 2 * loss)  # self.log is the task's own attribute
+        return loss
+
+
 @pytest.mark.parametrize(
     ("task", "pattern"),
     [
         pytest.param(CountingNormalized("adamw"), AllReduce(), marks=pytest.mark.ci, id="batchnorm"),
         pytest.param(CountingNormalized(), AllReduce(accumulate=2, clip_norm=1.0), id="accumulate-clip"),
         pytest.param(CountingWide(), AllReduce(), id="buckets"),
+        pytest.param(CountingLogged(), AllReduce(accumulate=2), id="logged"),
     ],
 )
 def test_a_step_synchronizes_once(tmp_path, task, pattern):

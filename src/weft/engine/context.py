@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from weft.engine.facts import Facts
 from weft.engine.pattern import Pattern
 from weft.resilience.scoreboard import Scoreboard, Scores
+from weft.task_log import TaskLog
 from weft.verification import Verifier
 
 if TYPE_CHECKING:
@@ -135,6 +136,7 @@ class StepReport:
     memory: tuple[int, int] | None = None  # (peak bytes in the first steps, bytes held between steps)
     staleness: list[int] = field(default_factory=list)  # the age in updates of each aggregated gradient
     learning_rates: list[float] = field(default_factory=list)  # by parameter group; empty if unknown
+    logged: TaskLog = field(default_factory=TaskLog)  # this process's part of the values of ``Task.log``
 
     def record_rates(self, *optimizers: torch.optim.Optimizer) -> None:
         """Record the step's learning rates, unless that is already done. Call this before the scheduler steps."""

@@ -28,7 +28,7 @@ class RunResult:
     ``bytes_sent`` and ``bottleneck`` cover only the steps after ``resumed_at``.
 
     Attributes:
-        loss: The final validation loss.
+        loss: The final validation loss. It is that of the first of several validation sets, and NaN without any.
         train_loss: The mean training loss over the last 50 steps.
         metrics: The task's final validation metrics.
         steps: The number of completed steps.
@@ -177,6 +177,7 @@ def history(run_dir: str | Path) -> list[dict[str, float]]:
 
     Returns:
         One dict per step, in order, with ``step`` and that step's ``train_loss``, unless the run withholds it.
+        A value of ``self.log("kl", ...)`` appears as ``train_kl``.
         A step with an evaluation also has the validation ``loss`` and the task's metrics.
 
     Example:

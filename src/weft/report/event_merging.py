@@ -10,7 +10,7 @@ import msgspec
 from weft.events import Event, losses_of
 from weft.report.totals import TRAIN_LOSS_STEPS
 
-FREQUENT = ("ticks", "loss", "usage", "log", "saved", "privacy", "sites", "mixed", "agreed")
+FREQUENT = ("ticks", "loss", "usage", "log", "logged", "saved", "privacy", "sites", "mixed", "agreed")
 #: Readers rely on the order of these events relative to the frequent ones.
 ORDERED = ("plan", "started", "restarted", "resumed", "resized", "view", "failed", "stopped", "finished", "totals")
 
@@ -31,6 +31,10 @@ def merge(earlier: Event, later: Event) -> Event:
             elif key != "last" and not isinstance(value, list):
                 values[key] += before.get(key, 0)
         values["first"] = before["first"]
+    if later.kind == "logged" and later.role == "driver":
+        series = values["series"] = dict(before["series"])
+        for name, points in later.values["series"].items():
+            series[name] = [*series.get(name, ()), *points][-TRAIN_LOSS_STEPS:]
     if later.kind == "mixed":
         taken = {row[0]: row for row in before["taken"]}
         for peer, exchanges, weight in values["taken"]:

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from weft.events import Event, number
+from weft.events import Event, logged_values_of, number
 from weft.report.formatting import (
     format_bytes,
     format_members,
@@ -22,6 +22,7 @@ from weft.report.formatting import (
     format_view,
 )
 from weft.report.run_state import MemberKey, MemberTotals, RunState, activity_seconds
+from weft.task_log import PREFIX
 
 
 @dataclass
@@ -101,7 +102,7 @@ class History(RunState):
         self.loss = StepSeries()  # training loss by step
         self.undone: list[StepSeries] = []  # the losses of steps that a restart or resume rolled back
         self.evals: dict[str, StepSeries] = {}  # by metric
-        self.logged: dict[str, StepSeries] = {}  # the values that a script passed to run.log, by name
+        self.logged: dict[str, StepSeries] = {}  # the values of a script's run.log or of Task.log, by name
         self.members = defaultdict[MemberKey, Member](Member)
         self.marks: list[Mark] = []
         self.started_at: float | None = None  # wall-clock time
@@ -136,6 +137,9 @@ class History(RunState):
             case "log":
                 for name, value in values.items():
                     self.logged.setdefault(name, StepSeries()).put(event.step, number(value))
+            case "logged":
+                for name, step, mean in logged_values_of(event):
+                    self.logged.setdefault(PREFIX + name, StepSeries()).put(step, mean)
 
         # Add a row to the event table.
         text = describe(event)

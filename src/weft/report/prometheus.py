@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from weft.errors import AddressInUse, ConfigError
-from weft.events import Event, losses_of, number
+from weft.events import Event, logged_values_of, losses_of, number
 from weft.plan import Plan
 from weft.report.run_state import RunState, activity_seconds
 
@@ -42,6 +42,7 @@ class MetricsServer:
         self._step = Gauge("weft_step", "Updates applied so far", registry=registry)
         self._steps = Gauge("weft_steps", "Total updates planned", registry=registry)
         self._loss = Gauge("weft_train_loss", "Mean loss over the latest global batch", registry=registry)
+        self._logged = Gauge("weft_train", "Latest values that the task has logged", ["metric"], registry=registry)
         self._eval = Gauge("weft_eval", "Latest validation metrics", ["metric"], registry=registry)
         self._examples = Counter("weft_examples", "Training examples processed by all workers", registry=registry)
         self._sent = Counter("weft_sent_bytes", "Bytes sent to other processes", MEMBER, registry=registry)
@@ -63,6 +64,8 @@ class MetricsServer:
         self._events.labels(event.kind).inc()
         for _, loss in losses_of(event):
             self._loss.set(loss)
+        for name, _, mean in logged_values_of(event):
+            self._logged.labels(name).set(mean)
         match event.kind:
             case "ticks":
                 self._sent.labels(*sender).inc(values.get("bytes_sent", 0))

@@ -15,6 +15,7 @@ from weft.events import Event, EventLog, LossAggregator, read_recent_events
 from weft.plan import Plan
 from weft.report.event_merging import FREQUENT, ORDERED, merge
 from weft.report.exporters import Observer
+from weft.report.logged_values import LoggedValues
 from weft.report.totals import RunTotals
 from weft.storage.run_folder import RunFolder
 
@@ -37,6 +38,7 @@ class RunLog:
         self.listeners: list[Callable[[Event], None]] = []
         self._outputs: dict[int, FileIO] = {}
         self._losses = LossAggregator(0)
+        self._logged = LoggedValues()
         self._has_write_failed = False
         self._warnings: set[str] = set()
         self._unwritten = deque[Event](maxlen=MAX_UNWRITTEN)  # kept until the disk has room again
@@ -57,6 +59,7 @@ class RunLog:
     def begin_attempt(self, processes: int, lead: int) -> None:
         """Prepare for a new attempt with ``processes`` processes. The run's progress is read from process ``lead``."""
         self._losses = LossAggregator(processes)
+        self._logged = LoggedValues(range(processes))
         self.totals.lead = lead
 
     def restore_history(self, step: int) -> None:
@@ -74,6 +77,7 @@ class RunLog:
             self._warnings.add(event.values["text"])
         if event.kind == "verified" and self.totals.findings.has(event.values["check"], event.values["outcome"]):
             return
+        logged = self._logged.take(event) if event.kind == "ticks" else None
         self._record(event)
         self.totals.add(event)
         if event.kind == "ticks" and self._events.nbytes > self._totals_offset + TOTALS_BYTES:
@@ -92,8 +96,11 @@ class RunLog:
             self.emit("warning", text=event.values["text"])
         if event.kind == "view" and "members" in event.values:
             self._losses = LossAggregator(len(event.values["members"]))
+            self._logged.regroup(event.values["members"])
         if "own_loss" in event.values and (global_loss := self._losses.add(event)):
             self.on_event(global_loss)
+        if logged is not None:
+            self.on_event(logged)
 
     def _record(self, event: Event) -> None:
         """Write ``event``, or merge it into the next event of its kind that is written."""

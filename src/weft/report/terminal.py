@@ -435,7 +435,9 @@ def closing_summary(result: Mapping[str, Any], summary: Summary, plan: Plan) -> 
     metrics = {"loss": loss} | {k: v for k, v in result.items() if k not in RESULT_KEYS and isinstance(v, int | float)}
     if privacy := summary.latest(PrivacyPayload):
         metrics.pop("epsilon", None)
-    rows: Rows = [("validation", Text(format_metrics(metrics), "bold"))]
+    if math.isnan(loss) and not (plan.test_examples or plan.metric_goals):  # the task has no validation set
+        del metrics["loss"]
+    rows: Rows = [("validation", Text(format_metrics(metrics) or "none", "bold"))]
     if notes:
         rows.append(("", "; ".join(_note(name, value, loss) for name, value in notes.items())))
     if result.get("best_step"):

@@ -15,6 +15,7 @@ from weft.clusters.base import ProcessHandle
 from weft.engine.context import SafePoint, StepReport
 from weft.events import Event
 from weft.machine.resource_usage import Usage
+from weft.task_log import LoggedSums
 
 TICK_S = 0.2
 SUMS = (
@@ -67,6 +68,7 @@ class Reporter:
     def _clear(self) -> None:
         self._first = self.step + 1
         self._reports: list[StepReport] = []
+        self._logged: list[tuple[int, LoggedSums]] = []
 
     def send(self, kind: str, **values: Any) -> None:
         event = Event(kind=kind, role=self.handle.spec.role, member=self.rank, step=self.step, values=values)
@@ -90,6 +92,8 @@ class Reporter:
             self._first = point.version
         self.step = max(self.step, point.version)
         self._reports.append(r)
+        if sums := r.logged.sums():
+            self._logged.append((point.version, sums))
         if r.balance is not None and self.rank == 0:
             self.send("balance", shares=r.balance.shares, reason=r.balance.reason)
         if r.memory is not None:
@@ -111,6 +115,8 @@ class Reporter:
                 ]
                 if not self._has_global_loss:
                     values["own_weight"] = weights
+            if self._logged:
+                values["own_logged"] = self._logged
             if staleness := Counter(tau for r in reports for tau in r.staleness):
                 values["staleness"] = {str(tau): count for tau, count in sorted(staleness.items())}
             sent = Counter[str]()

@@ -80,7 +80,7 @@ def save_and_evaluate(
             reporter.flush()
             with span("evaluate"):
                 metrics = point.evaluate()
-            if reporter.leads:
+            if reporter.leads and metrics:
                 reporter.send("eval", **metrics)
 
 

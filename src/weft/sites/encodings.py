@@ -13,7 +13,7 @@ import os
 import re
 import sys
 from argparse import Namespace
-from collections.abc import Collection, Iterable, Mapping, Set
+from collections.abc import Collection, Iterable, Mapping, Sequence, Set
 from numbers import Integral
 from types import ModuleType, SimpleNamespace
 from typing import Any
@@ -26,6 +26,9 @@ from weft.batch_size import is_tensor
 from weft.comm.identity import Identity, Party
 from weft.data.schema import Schema
 from weft.engine.training.traversal import ENCODING_LIMITS, Node, Traversal, children
+from weft.engine.training.validation_sets import (
+    sets_of,
+)
 from weft.task import Shared, Task
 
 Digests = dict[str, bytes]  # by attribute path
@@ -62,7 +65,7 @@ class Search:
         passed_over: The maps and lists that were not recognized as encodings, by path.
     """
 
-    def __init__(self, task: Task, model: nn.Module, datasets: Collection[Any] = ()) -> None:
+    def __init__(self, task: Task, model: nn.Module, datasets: Sequence[Any] = ()) -> None:
         self.digests: Digests = {}
         self.passed_over: dict[str, Any] = {}
         self._module = type(task).__module__
@@ -74,10 +77,13 @@ class Search:
             names += task.client_of.__code__.co_names  # type: ignore[attr-defined]
         self._prefixes = tuple(f"{prefix}{name}." for name in names for prefix in ("", "self."))
 
-        sizes = [len(dataset) for dataset in datasets]
+        by_path = dict(zip(DATASETS, datasets))
+        for name, dataset in sets_of(by_path.pop("validation_set", None)).items():
+            by_path[f"validation_set.{name}" if name else "validation_set"] = dataset
+        sizes = [len(dataset) for dataset in by_path.values()]
         roots = {f"self.{name}": value for name, value in attributes_of(task).items()}
         roots |= globals_of(task)
-        roots |= zip(DATASETS, datasets)
+        roots |= by_path
         self._search(roots, [*sizes, sum(sizes)], is_model=False)
         for path, module in model.named_modules(prefix="model"):
             settings = {
@@ -157,7 +163,8 @@ def is_tokenizer(value: object) -> bool:
 def _is_worth_naming(node: Node, sizes: Collection[int]) -> bool:
     """Return True for a map, list or vector of the user's that might be an encoding."""
     value = node.value
-    if node.path in SETTINGS or (node.depth and _is_library_part(node)):
+    is_named_set = not node.depth and node.path.startswith("validation_set.")
+    if node.path in SETTINGS or is_named_set or (node.depth and _is_library_part(node)):
         return False
     if hasattr(type(value), "tolist"):
         return getattr(value, "ndim", 0) == 1 and len(value) not in (0, *sizes)

@@ -53,6 +53,8 @@ from weft.sites.metrics import SharedMetrics, from_ring
 from weft.sites.server_model import describe_layers, describe_model, describe_task, make_model
 from weft.sites.tensors import BadTensors, pack, read_update
 from weft.task import Parameters, Task
+from weft.task_log import RESERVED as RESERVED_LOGGED
+from weft.task_log import TaskLog
 
 MAX_REASON = 1000  # the characters of a site's refusal that are shown
 RESERVED = {*RESULT_KEYS, "epsilon", "privacy", "kind"} - {"loss"}  # names that a site must not use for a metric
@@ -125,6 +127,7 @@ class Federation:
         self.round = 0  # the number of completed rounds
         self.updates = Counter(dict.fromkeys(names, 0))  # the number that were used, by site
         self.used: list[str] = []  # the senders of the latest round's updates
+        self.logged = TaskLog()  # that round's values of ``Task.log`` that all of them share
         self.epsilon = 0.0  # the most example-level privacy that any site has spent
         self.out_of_budget = set[str]()
         self.receipts = dict.fromkeys(names, Receipt())
@@ -215,11 +218,21 @@ class Federation:
         else:
             self.updates.update(used)
         self.used = used
+        sums = server.sum.logged.sums()
+        self.logged = TaskLog()
+        self.logged.add({name: sums[name] for name in self._logged_by_all(used) if name in sums})
         server.end_round()
         server.apply()
         self.advance()
         is_shared = not self.pattern.privacy and all(self.sites[name].shares_loss for name in used)
         return server.sum.loss / server.sum.weight if is_shared else None
+
+    def _logged_by_all(self, names: Sequence[str]) -> list[str]:
+        """Return the values of ``Task.log`` that all of these sites share."""
+        if self.pattern.privacy:
+            return []
+        shared = set.intersection(*({*self.sites[name].logged} for name in names))
+        return sorted(shared - {*RESERVED_LOGGED})
 
     def _ask_for_updates(self, ask: Transport, requests: Mapping[str, Request], needed: int) -> Mapping[str, Answer]:
         """Ask the sites, and prepare the receipts that stand unless the round uses their updates."""
@@ -297,8 +310,9 @@ class Federation:
         keys = self._keys(invited)
         unit = sum(self.sites[name].weight_per_example for name in asked) / len(asked)
         withheld = sorted({tensor for name in asked for tensor in self.sites[name].withheld})
-        first = self._requests(asked, Cohort(list(keys), total, unit, withheld))
-        updates = SecureUpdates(self.pattern, self.server.model, len(self.names), unit)
+        logged = self._logged_by_all(asked)
+        first = self._requests(asked, Cohort(list(keys), total, unit, withheld, logged))
+        updates = SecureUpdates(self.pattern, self.server.model, len(self.names), unit, logged)
         terms = updates.terms(keys, agreed_in(self.offer, first[asked[0]]))
         vector, survivors = self._secure_sum(ask, first, terms, self.quorum)
         updates.decode(vector, self.server.sum)

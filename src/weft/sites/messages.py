@@ -1,6 +1,7 @@
 """The messages between the server and a site. The site answers each request with exactly one ``Answer``.
 
 A session begins with ``Offer`` and ``Ready``, and ends with ``Finish`` and ``Done``. Messages hold data, never code.
+Fields for optional features are omitted while they are empty, because earlier releases reject unknown ones.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from typing import Annotated, Any
 import msgspec
 
 from weft.privacy.secure_sum.messages import Message, SecureReply, SecureRequest
+from weft.task_log import LoggedSums
 
 VERSION = 2  # Offer, Answer and Declined must stay readable by every version, which can then report a mismatch
 SMALL_BYTES = 16 << 20  # the limit for a message without tensors
@@ -42,7 +44,7 @@ class Offer(Message, frozen=True, forbid_unknown_fields=False):
     encodings: dict[str, bytes] = {}  # digests of label maps, vocabularies and settings, by attribute
 
 
-class Ready(Message, frozen=True):
+class Ready(Message, frozen=True, omit_defaults=True):
     """A site's acceptance of the offer."""
 
     examples: int  # 0 under client-level privacy, where it is not needed
@@ -55,6 +57,7 @@ class Ready(Message, frozen=True):
     encodings: dict[str, dict[str, bytes]] = {}  # those that the server lacks, keyed for each other site
     is_verified: bool = False  # whether the site follows a schema or a tokenizer that equals the server's
     saves_model: bool = False
+    logged: list[str] = []  # the values of ``Task.log`` that the site shares
 
 
 class Receipt(msgspec.Struct, frozen=True):
@@ -64,13 +67,14 @@ class Receipt(msgspec.Struct, frozen=True):
     reason: str = "the server asks for it again after a restart"  # why a later update was not used
 
 
-class Cohort(msgspec.Struct, frozen=True):
+class Cohort(msgspec.Struct, frozen=True, omit_defaults=True):
     """The sites that are invited to a round of secure aggregation."""
 
     sites: list[str]  # fingerprints
     total: int  # the sum of the connected sites' weights, which are their numbers of examples or 1 each
     unit: float  # a typical weight per example
     withheld: list[str]  # what any site withholds is left out by all, or else a sum could contain only one update
+    logged: list[str] = []  # the values of ``Task.log`` that all of them share
 
 
 class Train(Message, frozen=True):
@@ -85,13 +89,14 @@ class Train(Message, frozen=True):
     receipt: Receipt = Receipt()
 
 
-class Update(Message, frozen=True):
+class Update(Message, frozen=True, omit_defaults=True):
     """A site's result of one round. ``tensors`` is empty if it has nothing to contribute."""
 
     round: int
     tensors: bytes = b""
     loss: float = 0.0
     weight: float = 0.0
+    logged: LoggedSums = {}
 
 
 class Evaluate(Message, frozen=True):

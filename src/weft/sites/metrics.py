@@ -11,6 +11,7 @@ import numpy as np
 import torch
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from weft.engine.metric_goals import by_set
 from weft.engine.preflight.metrics import is_same
 from weft.engine.training.evaluation import MetricTotals
 from weft.errors import TaskError
@@ -45,7 +46,9 @@ class SharedMetrics:
     def probe(cls, task: Task, task_with_data: Task, shapes: Shapes, metrics: Collection[str]) -> SharedMetrics:
         """Find the inputs of each metric by changing one sum at a time, in random totals that reveal no data."""
         if not metrics or type(task).summarise is Task.summarise:
-            return cls(task, dict.fromkeys(["loss", *metrics], ()), {metric: [metric] for metric in metrics})
+            loss = next((f"{name}/loss" for name in by_set(shapes) if name), "loss")
+            sums = {metric: loss if metric == "loss" else metric for metric in metrics}
+            return cls(task, dict.fromkeys([loss, *sums.values()], ()), {metric: [sums[metric]] for metric in metrics})
         totals = _random_totals(task, shapes)
         before = _try_summary(totals)
         with_data = _try_summary(_random_totals(task_with_data, shapes))

@@ -27,12 +27,12 @@ def run_digests(trainer: SiteTrainer) -> Iterator[str]:
 def request_digests(trainer: SiteTrainer, request: Train) -> Iterator[bytes]:
     asked = (request.round, request.options, request.tensors)
     data = (trainer.examples, trainer.samples)
-    yield hashlib.sha256(encode((*asked, trainer.shares_loss, *data))).digest()
+    yield hashlib.sha256(encode((*asked, trainer.shares_loss, *data, *trainer.logged))).digest()
 
     # Protocol 1 also included the offer and the site's answer to it.
     ready = msgspec.to_builtins(trainer.ready({}))
     ready_v1 = {name: ready[name] for name in READY_FIELDS_V1}
-    ready_v1["metrics"] = sorted(ready["metrics"])
+    ready_v1["metrics"] = sorted(ready.get("metrics", ()))
     for offer in _offers_v1(trainer.offer):
         yield hashlib.sha256(encode((offer, *asked, ready_v1, *data))).digest()
 

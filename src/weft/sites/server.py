@@ -145,6 +145,7 @@ class ServedRun:
             else:
                 self.failed = 0
                 report.losses, report.weights = ([], []) if loss is None else ([loss], [1.0])
+                report.logged = federation.logged
             self._check_budget()
         report.wait_s, report.bytes_sent = time.perf_counter() - begun, hub.bytes_sent - sent
         report.examples = sum(

@@ -26,6 +26,7 @@ from weft.errors import ConfigError, TaskError
 from weft.job.task_digest import MAIN
 from weft.job.validation import join_address
 from weft.patterns.federated.deployed import DeployedFederated, quorum_of
+from weft.resilience.scoreboard import KEEP_BEST, STOP_EARLY, parse_criterion
 from weft.sites.messages import TensorInfo
 from weft.task import Parameters, Task
 from weft.tasks.identity import identity_of
@@ -82,6 +83,14 @@ def describe_layers(model: nn.Module, optimizer: torch.optim.Optimizer) -> str:
     return hashlib.sha256(repr([layers, type(optimizer).__name__, len(optimizer.param_groups)]).encode()).hexdigest()
 
 
+def expected_goals(task: Task, config: Config) -> dict[str, str]:
+    """Return the goals of the declared metrics. The server knows only the validation sets that the run monitors."""
+    criteria = [parse_criterion(KEEP_BEST, config.keep_best), parse_criterion(STOP_EARLY, config.stop_early)]
+    monitored = [task.schedule_metric, *(criterion.metric for criterion in criteria if criterion)]
+    sets = {metric: metric.partition("/")[0] for metric in monitored if "/" in metric}
+    return goals_of(task, [*task.metric_goals, *KNOWN_GOALS, *sets], sets.values())
+
+
 def facts_without_data(task: Task, pattern: DeployedFederated, config: Config) -> Facts:
     """Check the server's keys and the task's model, optimizer and scheduler. Each site checks the rest on its data."""
     join_address(pattern.sites.listen)
@@ -92,7 +101,7 @@ def facts_without_data(task: Task, pattern: DeployedFederated, config: Config) -
     optimizer = build_optimizer(task, Parameters(params))
     check_optimizer(optimizer, params, name)
     check_schedule(schedule := task.schedule(optimizer, pattern.rounds), name)
-    goals = goals_of(task, [*task.metric_goals, *KNOWN_GOALS])
+    goals = expected_goals(task, config)
     mode = schedule.mode if isinstance(schedule, torch.optim.lr_scheduler.ReduceLROnPlateau) else ""
     noise = []
     if pattern.privacy.level == "client":

@@ -9,10 +9,13 @@ from weft.data.schema import Schema
 from weft.data.seeding import key_int
 from weft.data.shards import Reader, Shards, scanned_schemas
 from weft.engine.training.batches import check_map_style
-from weft.engine.training.data_feed import read_validation_stream
 from weft.engine.training.devices import choose_device
 from weft.engine.training.rng_state import seed_everything
 from weft.engine.training.task_device import assign_device
+from weft.engine.training.validation_sets import (
+    map_sets,
+    read_streams,
+)
 from weft.errors import DataError
 from weft.job.task_loading import load_task, mark_private
 from weft.sites.site_file import SiteFile
@@ -22,7 +25,7 @@ from weft.task import Task
 class SiteData(NamedTuple):
     task: Task
     train: Any
-    test: Any
+    test: Any  # one dataset, a dict of named ones, or None
     schemas: list[Schema | None]  # of the tables that were read
 
 
@@ -41,11 +44,10 @@ def load_site_data(ref: TaskRef, seed: int, file: SiteFile) -> SiteData:
             raise DataError(f"{ref.name}.data cannot read the site's data: {error}. Check task_options.") from error
         if isinstance(train, Shards):
             train = Reader(train, train.scan()).for_random_access()
-        if isinstance(test, Shards):
-            test = Reader(test, test.scan())
+        test = map_sets(lambda _, each: Reader(each, each.scan()) if isinstance(each, Shards) else each, test)
     examples = check_map_style(train, "training", task)
     if examples < file.min_examples:
         raise DataError(
             f"The site has {examples} training examples, but its file sets min_examples={file.min_examples}."
         )
-    return SiteData(task, train, read_validation_stream(test, seed), schemas)
+    return SiteData(task, train, read_streams(test, seed), schemas)

@@ -59,7 +59,9 @@ class SiteMasking:
             is_complete and cohort.total >= weight and cohort.unit > 0 and {*trainer.withheld} <= {*cohort.withheld}
         ):
             raise Refused(MISMATCH)
-        updates = SecureUpdates(pattern, trainer.global_model, trainer.offer.sites, cohort.unit)
+        if not {*cohort.logged} <= {*trainer.logged}:
+            raise ProtocolViolation("The server asked for a logged value that the site does not share.")
+        updates = SecureUpdates(pattern, trainer.global_model, trainer.offer.sites, cohort.unit, cohort.logged)
 
         def reply() -> ClientUpdates:
             model = trainer.global_model
@@ -76,7 +78,7 @@ class SiteMasking:
                 self.log(error.message)
                 raise ProtocolViolation("The update would overflow secure aggregation. Raise secure.range.") from error
 
-        self.details = {}
+        self.details = {"logged": cohort.logged} if cohort.logged else {}
         return self._start(request.round + 1, updates.terms(roster, agreed_in(trainer.offer, request)), vector)
 
     def start_evaluation(self, trainer: SiteTrainer, request: Evaluate) -> Any:

@@ -23,6 +23,7 @@ from weft.sites.site import Site
 from weft.sites.site_file import SiteFile
 from weft.sites.site_trainer import Refused
 from weft.sites.tensors import pack
+from weft.task_log import PREFIX
 from weft.utils.tracebacks import for_user
 
 Say = Callable[[str], None]
@@ -181,10 +182,9 @@ def check_site(path: Path, log: Say) -> None:
             raise TaskError(trainer.why_diverged)
         log(f"local round ok: {time.monotonic() - begun:.2g} s, an update of {len(update.tensors):,} bytes")
         log(f"withheld    {', '.join(ready.withheld) or 'no tensors'}")
-        log(
-            "shared      "
-            f"{', '.join([*trainer.evaluate().values, *[messages.TRAIN_LOSS] * ready.shares_loss]) or 'no metrics'}"
-        )
+        shared = [*trainer.evaluate().values, *[messages.TRAIN_LOSS] * ready.shares_loss]
+        shared += [PREFIX + name for name in ready.logged]
+        log(f"shared      {', '.join(shared) or 'no metrics'}")
         if problem:
             raise problem
 

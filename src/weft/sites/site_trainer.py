@@ -19,6 +19,7 @@ from weft.engine.preflight.data_samples import samples_of
 from weft.engine.preflight.sampling import check_no_sampler
 from weft.engine.preflight.trial import preflight
 from weft.engine.training.batches import BatchLoader, count_examples
+from weft.engine.training.evaluation import MetricTotals
 from weft.engine.training.exchange import trainable
 from weft.engine.training.loading.epochs import Epochs
 from weft.engine.training.loading.keyed_batches import PrivateBatchLoader
@@ -30,6 +31,9 @@ from weft.engine.training.replica import late_buffer_error
 from weft.engine.training.rng_state import seed_everything
 from weft.engine.training.running_buffers import ModelBuffers
 from weft.engine.training.task_device import build_model
+from weft.engine.training.validation_sets import (
+    sets_of,
+)
 from weft.errors import UnknownName, WeftError
 from weft.job.task_loading import load_task
 from weft.patterns.federated.client.client import Client
@@ -55,6 +59,7 @@ from weft.sites.site_data import SiteData, load_site_data
 from weft.sites.site_file import SiteFile
 from weft.sites.tensors import pack, unpack
 from weft.task import Parameters
+from weft.task_log import PREFIX, TaskLog
 
 CHECKSUM_TOLERANCE = 1e-5  # the same seed can give slightly different values on another processor
 
@@ -84,7 +89,7 @@ class SiteTrainer:
         self.batches = (PrivateBatchLoader if pattern.privacy else BatchLoader)(train, task, device, facts.casting)
         self._epoch_warnings: list[str] = []
         self.epochs = Epochs(train, task, offer.seed, self._epoch_warnings.append, bool(pattern.privacy))
-        self.test_batches = BatchLoader(test, task, device, facts.casting)
+        self.test_batches = {key: BatchLoader(each, task, device, facts.casting) for key, each in sets_of(test).items()}
         self.examples, self.first = len(train), 0
         self.steps = pattern.steps_of(self.examples, offer.batch)
         if min(self.examples, pattern.examples_of(self.examples, offer.batch)) < file.min_update_examples:
@@ -92,7 +97,10 @@ class SiteTrainer:
                 f"The site demands at least {file.min_update_examples} different examples behind each update. Start "
                 "the server with a larger --batch or more local steps, or lower the site's min_update_examples."
             )
-        shared = sorted({*file.share_metrics} - {TRAIN_LOSS}) if len(test) >= file.min_examples else []
+        names = sorted({*file.share_metrics} - {TRAIN_LOSS})
+        logged = [each.removeprefix(PREFIX) for each in names if each not in facts.metric_goals]
+        self.logged = [] if pattern.privacy else logged
+        shared = [each for each in names if each in facts.metric_goals and self._examples_of(each) >= file.min_examples]
         self.metrics = SharedMetrics.probe(load_task(ref), task, facts.sums, shared)
         self.buffers, self.watcher = (
             ModelBuffers(self.model, running, name),
@@ -142,11 +150,21 @@ class SiteTrainer:
             task=ref, pattern="federated", batch=batch, seed=offer.seed, dtype=offer.dtype, device=file.device
         )
         check_no_sampler(task)
-        facts = preflight(task, Federated(clients=1, stack="off", **own), config)
+        with TaskLog().recording(0.0 if self.pattern.privacy else 1.0) as log:
+            facts = preflight(task, Federated(clients=1, stack="off", **own), config)
+        self._logged_in_trial = {name for name, _, _ in log.entries}
+        known = [*facts.metric_goals, TRAIN_LOSS, *(PREFIX + name for name in sorted(self._logged_in_trial))]
         for metric in file.share_metrics:
-            if metric not in (known := [*facts.metric_goals, TRAIN_LOSS]):
+            if metric not in known and not metric.startswith(PREFIX):  # a later step may log further names
                 raise UnknownName.of("metric in share_metrics:", metric, known)
         return facts
+
+    def _examples_of(self, metric: str) -> int:
+        """Return the size of the validation set on which ``metric`` is computed."""
+        first = next(iter(self.test_batches.values()))
+        set_name, slash, _ = metric.partition("/")
+        batches = self.test_batches.get(set_name, first) if slash else first
+        return len(batches.dataset)
 
     def _check_model(self, running: Collection[str]) -> None:
         own, theirs = describe_model(self.model), self.offer.model or describe_model(self.model)
@@ -196,6 +214,7 @@ class SiteTrainer:
             encodings=keyed_encodings | self.agreement.confirmation(),
             is_verified=self.agreement.is_verified,
             saves_model=bool(self.file.model_dir),
+            logged=self.logged,
         )
 
     def warnings(self) -> Iterator[str]:
@@ -203,6 +222,8 @@ class SiteTrainer:
         yield from self.facts.warnings
         yield from self.agreement.warnings()
         yield from self._epoch_warnings
+        for name in sorted({*self.logged} - self._logged_in_trial):
+            yield f"share_metrics has {PREFIX}{name}, but the trial step did not log {name!r}. Check the spelling."
         if None in self.schemas and self.pattern.privacy:
             yield INFERRED_TYPES
         if self.file.budget is not None and self.metrics.inputs:
@@ -244,16 +265,20 @@ class SiteTrainer:
             return Update(request.round), residuals
         named = {name: update[0] for name, update in zip(self.params, sent.updates, strict=True)}
         tensors = pack({**named, **self.global_model.running}, compression, self.withheld)
-        update = Update(request.round, tensors, sent.losses[0] if self.shares_loss else 0.0, sent.weights[0])
+        logged = {name: sums for name, sums in sent.logged.get(number, {}).items() if name in self.logged}
+        update = Update(request.round, tensors, sent.losses[0] if self.shares_loss else 0.0, sent.weights[0], logged)
         return update, b"" if unsent is None else pack(unsent.state()[str(number)])
 
     def evaluate(self) -> Metrics:
         """Return the validation metrics of the received model that the site shares."""
         if not self.metrics.inputs:
             return Metrics({})
-        examples = len(self.test_batches.dataset)
-        totals = evaluate_examples(self.training, self.facts, self.buffers, self.test_batches, np.arange(examples))
-        return Metrics({metric: self.metrics.pack(metric, totals, examples) for metric in self.metrics.inputs})
+        totals = MetricTotals(self.task, self.facts.sums)
+        for set_name, batches in self.test_batches.items():
+            examples = np.arange(len(batches.dataset))
+            for sums in evaluate_examples(self.training, self.facts, self.buffers, batches, examples):
+                totals.add(sums, set_name)
+        return Metrics({name: self.metrics.pack(name, totals, self._examples_of(name)) for name in self.metrics.inputs})
 
     @functools.cached_property
     def why_diverged(self) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Mapping
 
 import safetensors
@@ -88,4 +89,7 @@ def read_update(
     statistics = torch.tensor([update.loss, update.weight], dtype=torch.float64)
     if not all_finite([*changes.values(), *model.buffers, statistics]) or update.weight <= 0:
         raise BadTensors("non-finite values or a weight that is not positive")
-    return ClientUpdates([client], [update.loss], [change[None] for change in changes.values()], [update.weight])
+    if not all(0 < weight < math.inf for _, weight in update.logged.values()):
+        raise BadTensors("a logged value with an invalid weight")
+    stacked = [change[None] for change in changes.values()]
+    return ClientUpdates([client], [update.loss], stacked, [update.weight], logged={client: update.logged})

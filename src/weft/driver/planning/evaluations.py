@@ -8,7 +8,9 @@ import msgspec
 
 from weft.config import Config
 from weft.engine.facts import Facts
+from weft.engine.metric_goals import NO_VALIDATION
 from weft.engine.pattern import Pattern
+from weft.errors import ConfigError
 from weft.resilience.scoreboard import KEEP_BEST, STOP_EARLY, Criterion, criteria_of, parse_criterion
 
 EVALUATIONS = 20  # the target number of evaluations for a run with fewer epochs than this
@@ -19,6 +21,11 @@ def with_evaluations(config: Config, facts: Facts, pattern: Pattern, total: int)
 
     Returns the updated config and notes for the plan. Raises ConfigError if the metric cannot be monitored.
     """
+    asked = {KEEP_BEST: config.keep_best, STOP_EARLY: config.stop_early, "--eval-every": config.eval_every}
+    for flag, value in asked.items():
+        if value and not (facts.test_examples or pattern.workload.has_remote_data):
+            raise ConfigError(f"{flag} needs validation metrics, but {NO_VALIDATION}. Return one, or remove {flag}.")
+
     keep, stop = criteria_of(config, pattern.metric_goals(facts))
     if not (keep or stop or facts.schedule_metric):
         return config, []

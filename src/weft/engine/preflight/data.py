@@ -18,7 +18,7 @@ from weft.engine.facts import LoadingFacts
 from weft.engine.pattern import Pattern
 from weft.engine.training.batches import BatchLoader, check_map_style, groups_of
 from weft.engine.training.client_data import clients_of, small_clients_warning, validation_indices
-from weft.engine.training.data_feed import as_indexable, read_validation_stream
+from weft.engine.training.data_feed import as_indexable
 from weft.engine.training.loading.stream_libraries import (
     HUGGING_FACE_SLICES,
     count_shards,
@@ -29,6 +29,15 @@ from weft.engine.training.loading.stream_libraries import (
     stream_of,
 )
 from weft.engine.training.object_parts import has_state_dict
+from weft.engine.training.validation_sets import (
+    check_sets,
+    first_set,
+    has_names,
+    index_key,
+    open_shards,
+    read_streams,
+    sets_of,
+)
 from weft.errors import ConfigError, DataError, Incompatible, TaskError
 from weft.task import Task
 
@@ -40,9 +49,9 @@ INFERRED_TYPES = (
 
 class Data(NamedTuple):
     train: Any
-    test: Any
+    test: Any  # one dataset, a dict of named ones, or None
     num_train: int | None
-    num_test: int
+    num_test: int  # in all validation sets
     first: list[Any] | None  # for a stream, the examples of the first global batch
     indexes: dict[str, Index]
     notes: list[str]
@@ -51,15 +60,23 @@ class Data(NamedTuple):
     evaluated_clients: int
     warnings: list[str] = []
 
+    @property
+    def validation_sets(self) -> dict[str, Any]:
+        return sets_of(self.test)
+
 
 def load_data(task: Task, pattern: Pattern, config: Config, known: Mapping[str, Index], is_spread: bool) -> Data:
     name = type(task).__name__
     with scanned_schemas() as read:
         pair = task.data()
     if not (isinstance(pair, tuple | list) and len(pair) == 2):
-        raise TaskError(f"{name}.data returned {type(pair).__name__}. Return two datasets, (training, validation).")
+        raise TaskError(
+            f"{name}.data returned {type(pair).__name__}. Return two datasets, (training, validation). "
+            "The second may also be a dict of named datasets, or None."
+        )
     train, test = pair
-    shards = {which: dataset for which, dataset in zip(("training", "held-out"), pair) if isinstance(dataset, Shards)}
+    datasets = {"training": train} | {index_key(key): dataset for key, dataset in sets_of(test).items()}
+    shards = {which: dataset for which, dataset in datasets.items() if isinstance(dataset, Shards)}
     warnings: list[str] = []  # the readers add to it during the trial step
     warn = warnings.append
     with scanned_schemas() as returned:
@@ -69,7 +86,8 @@ def load_data(task: Task, pattern: Pattern, config: Config, known: Mapping[str, 
         }
     if pattern.workload.has_private_data and None in (*read, *returned):
         warn(INFERRED_TYPES)
-    train, test = as_indexable(train, indexes.get("training"), warn), as_indexable(test, indexes.get("held-out"), warn)
+    train = as_indexable(train, indexes.get("training"), warn)
+    test = open_shards(test, indexes, warn)
     first: list[Any] | None = None
     if isinstance(train, IterableDataset):
         if pattern.workload.num_clients is not None:
@@ -80,8 +98,9 @@ def load_data(task: Task, pattern: Pattern, config: Config, known: Mapping[str, 
         num_train, first = check_stream(train, task, config)
     else:
         num_train = check_map_style(train, "training", task)
-    test = read_validation_stream(test, config.seed)
-    num_test = check_map_style(test, "validation", task)
+    test = read_streams(test, config.seed)
+    sizes = check_sets(test, train, task)
+    num_test = sum(sizes.values())
     at_least = num_train if num_train is not None else len(first or ())
     if at_least < config.workers:
         raise DataError(
@@ -117,7 +136,10 @@ def load_data(task: Task, pattern: Pattern, config: Config, known: Mapping[str, 
     elif partitioner.fixed and not is_divided:
         partitioner.owners(num_train or 0, config.workers, config.seed, *groups_of(train, task, partitioner))
     notes = [describe_shards(which, shards[which], index) for which, index in indexes.items()]
-    if again := count_leaked(train, test):
+    if has_names(test):
+        listed = ", ".join(f"{key} ({size:,})" for key, size in sizes.items())
+        notes.append(f"Validation sets: {listed}. The metric loss is {next(iter(sizes))}/loss.")
+    if again := sum(count_leaked(train, dataset) for dataset in sets_of(test).values()):
         count = "Some" if pattern.workload.has_private_data else again
         notes.append(
             f"{count} of {num_test} validation examples are also in the training set, so the metrics partly measure "
@@ -134,7 +156,7 @@ def count_clients(
     Clients with fewer than ``least`` training examples are excluded.
     """
     dealt = clients_of(train, task, config, number, least)
-    judged = sum(len(own) > 0 for own in validation_indices(train, test, task, config, number, dealt))
+    judged = sum(len(own) > 0 for own in validation_indices(train, first_set(test), task, config, number, dealt))
     return [len(own) for own in dealt], judged
 
 
@@ -184,9 +206,9 @@ def check_stream(dataset: Any, task: Task, config: Config) -> tuple[int | None, 
 
 
 def describe_shards(which: str, shards: Shards, index: Index) -> str:
-    name = "Training" if which == "training" else "Validation"
+    name = "Training set" if which == "training" else f"Validation set {which.partition('/')[2]}".rstrip()
     return (
-        f"{name} set: {len(index.files)} file(s), {len(index.shards())} shard(s). Each worker opens only those it "
+        f"{name}: {len(index.files)} file(s), {len(index.shards())} shard(s). Each worker opens only those it "
         f"reads, and buffers and shuffles up to {shards.buffer_bytes / MB:.3g} MB at a time."
     )
 

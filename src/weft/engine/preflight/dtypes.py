@@ -43,16 +43,17 @@ class Loss(nn.Module):
         super().__init__()
         self.task, self.model = task, model
 
-    def forward(self, train: Any, held_out: Any) -> None:
+    def forward(self, train: Any, held_out: list[Any]) -> None:
         self.task.loss(self.model, train).backward()
-        first_evaluation(self.task, self.model, held_out)
+        for batch in held_out:
+            first_evaluation(self.task, self.model, batch)
 
 
 def choose(
     task: Task,
     model: nn.Module,
     asked: str,
-    batches: Callable[[int], tuple[Any, Any]],
+    batches: Callable[[int], tuple[Any, ...]],
     microbatch: int = PROBE_EXAMPLES,
 ) -> tuple[Casting, str]:
     """Decide which tensors to cast. Return the Casting and a precision warning, which is "" if there is none.
@@ -60,7 +61,7 @@ def choose(
     Args:
         model: The model on its device, with the dtypes that the task gave it.
         asked: A dtype name, or "auto".
-        batches: Returns a freshly collated training batch and validation batch of up to the given size.
+        batches: Returns a freshly collated training batch and one of each validation set, of up to the given size.
         microbatch: The size of the run's micro-batches.
     """
     if asked != AUTO:
@@ -114,7 +115,7 @@ class CastingSearch:
     """Finds the tensors that can keep their dtype, by casting different subsets and checking that the task runs."""
 
     def __init__(
-        self, task: Task, model: nn.Module, batches: Callable[[int], tuple[Any, Any]], dtype: torch.dtype, size: int
+        self, task: Task, model: nn.Module, batches: Callable[[int], tuple[Any, ...]], dtype: torch.dtype, size: int
     ) -> None:
         self.task, self.model, self.batches, self.dtype = task, model, batches, dtype
         self.size = size
@@ -147,7 +148,7 @@ class CastingSearch:
         self.left -= 1
         casting = casting_of(str(self.dtype).removeprefix("torch."), kept)
         place = BatchPlacer(self.device, casting)
-        train, held_out = (place(batch, self.size) for batch in self.batches(self.size))
+        train, *held_out = (place(batch, self.size) for batch in self.batches(self.size))
         numbers = (*self.model.named_parameters(), *self.model.named_buffers())
         cut = {
             f"model.{n}": t.detach().to(dtype_of(casting)).requires_grad_(t.requires_grad)

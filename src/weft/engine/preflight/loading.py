@@ -70,7 +70,8 @@ def probe_loading(task: Task, data: Data, pattern: Pattern, config: Config) -> L
 
 def probe_batches(task: Task, data: Data, config: Config, can_save: bool) -> dict[str, Any]:
     """Load the same batches repeatedly with the same seed, to find state and random numbers."""
-    sets = [data.train, data.test] if data.first is None else [data.test]
+    sets = [data.train] if data.first is None else []
+    sets += data.validation_sets.values()
     collators = [BatchCollator(dataset, task) for dataset in sets]
     trials = [(each, np.arange(min(PROBE_EXAMPLES, config.batch, len(each.dataset)))) for each in collators]
 
@@ -107,12 +108,14 @@ def probe_batches(task: Task, data: Data, config: Config, can_save: bool) -> dic
 
     # Find where the global generators are used.
     seedings = [seeding_of(collator, indices, has_state) for collator, indices in trials]
-    found["seeding"] = min(seedings, key=get_args(Seeding).index)
-    collator, indices = trials[0]
-    if collator.whole and data.first is None:
-        build = partial(collator.load, indices)
+    found["seeding"] = min(seedings, key=get_args(Seeding).index, default="when needed")
+    if data.first is not None:
+        build = partial(BatchCollator(data.train, task).collate, data.first[:PROBE_EXAMPLES])
     else:
-        build = partial(collator.collate, data.first[:PROBE_EXAMPLES] if data.first else collator.fetch(indices))
+        collator, indices = trials[0]
+        build = (
+            partial(collator.load, indices) if collator.whole else partial(collator.collate, collator.fetch(indices))
+        )
     found["is_batch_random"] = found["seeding"] == "batch" or is_random(build)
     return found
 

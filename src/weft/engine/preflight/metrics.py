@@ -10,9 +10,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
-from torch import nn
+from torch import Tensor, nn
 
-from weft.engine.metric_goals import goals_of
+from weft.engine.metric_goals import by_set, goals_of, qualified
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.loss import MAX_PROBE, preserve_model_state
 from weft.engine.preflight.trial_step import snapshot, written
@@ -38,14 +38,22 @@ class EvaluationFindings(NamedTuple):
     goals: dict[str, str]  # the direction in which each metric improves (see ``goals_of``)
     changed_attributes: list[str]  # the task's attributes that the evaluation changes
     has_state: bool  # it changes attributes of the task or of the model
+    batches: list[Any]  # a small one from each validation set
 
 
 def trial_evaluation(
-    task: Task, pattern: Pattern, model: nn.Module, params: dict[str, nn.Parameter], held_out: Any
+    task: Task, pattern: Pattern, model: nn.Module, params: dict[str, nn.Parameter], loaders: Mapping[str, BatchLoader]
 ) -> EvaluationFindings:
+    """Evaluate one small batch of each validation set, given their ``loaders`` by name."""
+    batches = [loader(np.arange(min(len(loader.dataset), 2))) for loader in loaders.values()]
     name, before = type(task).__name__, snapshot(params)
     attributes = AttributeState(task, model)
-    sums, with_gradients = first_evaluation(task, model, held_out)
+    sums: dict[str, tuple[Tensor, float]] = {}
+    with_gradients = False
+    for set_name, batch in zip(loaders, batches, strict=True):
+        own, needs_gradients = first_evaluation(task, model, batch)
+        sums |= qualified(set_name, own)
+        with_gradients |= needs_gradients
     changed = [path.split(".") for path in attributes.changed()]
     keeps = list(dict.fromkeys(f"self.{path[1]}" for path in changed if path[0] == "self"))
     if with_gradients and pattern.capabilities.splits_model:
@@ -57,8 +65,8 @@ def trial_evaluation(
     shapes = {metric: tuple(total.shape) for metric, (total, _) in sums.items()}
     totals = MetricTotals(task, shapes)
     totals.add(sums)
-    goals = goals_of(task, totals.summary())
-    return EvaluationFindings(shapes, with_gradients, writes, goals, keeps, has_state=bool(changed))
+    goals = goals_of(task, totals.summary(), loaders)
+    return EvaluationFindings(shapes, with_gradients, writes, goals, keeps, has_state=bool(changed), batches=batches)
 
 
 def check_picture(task: Task, model: nn.Module) -> None:
@@ -70,18 +78,25 @@ def check_picture(task: Task, model: nn.Module) -> None:
 
 @full_precision()
 def metrics_warning(
-    task: Task, model: nn.Module, batches: BatchLoader, examples: int, found: EvaluationFindings, microbatch: int
+    task: Task, model: nn.Module, loaders: Mapping[str, BatchLoader], found: EvaluationFindings, microbatch: int
 ) -> str:
     """Return a warning about a metric that cannot be combined across workers, or ""."""
-    if set(found.goals) <= {"loss"} and not found.changed_attributes:
-        return ""
-    judged = np.arange(min(examples, MAX_PROBE, EVAL_BATCH_FACTOR * microbatch))
-    first, second, _ = parts = [batches(part) for part in (*np.array_split(judged, 2), judged)]
-    if found.changed_attributes:
-        return stateful_metric_warning(
-            task, model, first, second, found.shapes, found.with_gradients, found.changed_attributes
-        )
-    return batch_dependent_metric_warning(task, model, parts, found.shapes, found.with_gradients)
+    for set_name, shapes in by_set(found.shapes).items():
+        loader = loaders[set_name]
+        has_only_loss = found.goals.keys() <= {"loss", *(f"{each}/loss" for each in loaders)}
+        if len(loader.dataset) < 2 or (has_only_loss and not found.changed_attributes):
+            continue
+        judged = np.arange(min(len(loader.dataset), MAX_PROBE, EVAL_BATCH_FACTOR * microbatch))
+        first, second, _ = parts = [loader(part) for part in (*np.array_split(judged, 2), judged)]
+        if found.changed_attributes:
+            text = stateful_metric_warning(
+                task, model, first, second, shapes, found.with_gradients, found.changed_attributes
+            )
+        else:
+            text = batch_dependent_metric_warning(task, model, parts, shapes, found.with_gradients)
+        if text:
+            return text
+    return ""
 
 
 def stateful_metric_warning(

@@ -157,11 +157,12 @@ def check_lazy(model: nn.Module, name: str) -> None:
 
 def choose_casting(task: Task, model: nn.Module, data: Data, asked: str, microbatch: int) -> tuple[Casting, str]:
     """Decide which tensors to cast, using the first few training and validation examples. See ``dtypes.choose``."""
-    train, test = BatchCollator(data.train, task), BatchCollator(data.test, task)
+    train = BatchCollator(data.train, task)
+    tests = [BatchCollator(dataset, task) for dataset in data.validation_sets.values()]
 
-    def batches(size: int) -> tuple[Any, Any]:
+    def batches(size: int) -> tuple[Any, ...]:
         some = np.arange(min(data.num_train or size, size))
         first = train.load(some) if data.first is None else train.collate(data.first[:size])
-        return first, test.load(np.arange(min(data.num_test, size)))
+        return first, *(test.load(np.arange(min(len(test.dataset), size))) for test in tests)
 
     return choose(task, model, asked, batches, microbatch)

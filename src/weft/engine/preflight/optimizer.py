@@ -11,6 +11,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from weft.engine.metric_goals import NO_VALIDATION
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.loss import preserve_model_state
 from weft.engine.training.attributes.attribute_state import AttributeState
@@ -68,6 +69,11 @@ def monitored_metric(task: Task, mode: str, goals: Mapping[str, str]) -> str:
     if not mode:
         return ""
     name, possible = type(task).__name__, ", ".join(goals)
+    if not goals:
+        raise TaskError(
+            f"{name}.schedule returned ReduceLROnPlateau, which monitors a validation metric, but {NO_VALIDATION}. "
+            "Return one, or use another scheduler."
+        )
     metric = task.schedule_metric or ("loss" if mode == "min" else next((n for n in goals if goals[n] == mode), ""))
     if not metric:
         raise TaskError(

@@ -228,12 +228,11 @@ def collect_facts(
             microbatch = 2  # workers enlarge their micro-batches for BatchNorm too
     config_changes = {} if pattern.workload.has_private_data else configs.changes()
     recomputed = recomputed_bytes(task, model, batch) if "recompute" in block_options else 0
-    test_batches = BatchLoader(data.test, task, device, casting)
-    validation_batch = test_batches(np.arange(min(data.num_test, 2)))
+    test_batches = {key: BatchLoader(each, task, device, casting) for key, each in data.validation_sets.items()}
     has_global_loss = bool(gathered)
     unsaved_by_hook = try_after_update(task, model, pattern, hooks)
     with gathering(gathered):
-        evaluation = trial_evaluation(task, pattern, model, params, validation_batch)
+        evaluation = trial_evaluation(task, pattern, model, params, test_batches)
     if gathered:
         check_gather(task, pattern, config)
         global_batch = msgspec.structs.replace(global_batch, gathers=True)
@@ -297,8 +296,8 @@ def collect_facts(
         about_loss = coupling_warning(about_loss, name, pattern.workload, config)
     if checks:
         messages.append(about_loss)
-    if checks and not is_single and data.num_test > 1 and not gathered:
-        messages.append(metrics_warning(task, model, test_batches, data.num_test, evaluation, limit))
+    if checks and not is_single and not gathered:
+        messages.append(metrics_warning(task, model, test_batches, evaluation, limit))
     if workers > 1 and not has_global_loss:
         messages.append(batch_state_warning(task, model, *source, step.changed_attributes, limit))
         messages.append(buffer_averaging_warning(task, model, *source, running, limit))
@@ -396,7 +395,7 @@ def collect_facts(
             schedule=schedule,
             batch=batch_of,
             load=source[0],
-            held_out=validation_batch,
+            held_out=evaluation.batches,
             beside=beside,
             has_sparse_gradients=bool(step.sparse),
             writes=writes,

@@ -24,7 +24,7 @@ class TriedTask(NamedTuple):
     schedule: LRScheduler | None
     batch: Callable[[int], Any]  # builds a training batch of the given size
     load: Callable[[Indices], Any]  # builds the training batch with the given indices
-    held_out: Any  # a small validation batch
+    held_out: list[Any]  # a small batch of each validation set
     beside: int  # the number of other workers that will compute on this host at the same time
     has_sparse_gradients: bool
     writes: str  # describes a write to a parameter by the task, or is empty

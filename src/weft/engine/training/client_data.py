@@ -68,6 +68,8 @@ def validation_indices(
     the same way. If the task defines the clients, its ``held_out_client_of`` assigns the validation examples. ``owned``
     holds each client's training indices.
     """
+    if not len(test):
+        return []
     owner = np.full(len(train), -1)  # -1 marks the examples of excluded clients
     for client, own in enumerate(owned):
         owner[own] = client

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from weft.comm.link import Link
+from weft.engine.metric_goals import by_set, qualified
 from weft.engine.training.batch_placement import set_modes
 from weft.errors import TaskError
 from weft.task import Task
@@ -122,7 +123,7 @@ def validate_sums(task: Task, batch: Any, parts: Any, loss: Callable[[], Any]) -
 
 
 class MetricTotals:
-    """Accumulates the results of ``evaluate_batch`` over a validation set.
+    """Accumulates the results of ``evaluate_batch`` over the validation sets.
 
     All sums and counts are stored in one flat tensor, so that a single collective can combine them across ranks.
     """
@@ -135,7 +136,8 @@ class MetricTotals:
         self.sums = {name: flat.view(shape) for (name, shape), flat in zip(shapes.items(), sums, strict=True)}
         self.counts = dict(zip(shapes, counts, strict=True))
 
-    def add(self, parts: Mapping[str, tuple[Tensor, float]]) -> None:
+    def add(self, parts: Mapping[str, tuple[Tensor, float]], set_name: str = "") -> None:
+        parts = qualified(set_name, parts)
         if unexpected := parts.keys() - self.sums.keys():
             raise TaskError(
                 f"{self.who}.evaluate returned the metric {min(unexpected)!r} for some batches only. Return the same "
@@ -154,11 +156,22 @@ class MetricTotals:
 
     def join(self, link: Link, device: torch.device) -> None:
         """Sum the totals over all ranks, in rank order, so that every rank gets the same result."""
-        self.flat.copy_(torch.stack(link.all_gather(self.flat.to(device))).sum(0))
+        if self.sums:
+            self.flat.copy_(torch.stack(link.all_gather(self.flat.to(device))).sum(0))
 
     def summary(self) -> dict[str, float]:
-        """Return the final metrics from ``Task.summarise``, and add the mean loss if they do not include "loss"."""
+        """Return the final metrics of all validation sets."""
         totals = {name: (total.clone(), float(self.counts[name])) for name, total in self.sums.items()}
+        metrics: dict[str, float] = {}
+        for set_name, own in by_set(totals).items():
+            summary = self._summarize_set(own)
+            if set_name:
+                metrics.setdefault("loss", summary["loss"])
+            metrics |= qualified(set_name, summary)
+        return metrics
+
+    def _summarize_set(self, totals: dict[str, tuple[Tensor, float]]) -> dict[str, float]:
+        """Return the metrics from ``Task.summarise``, and add the mean loss if they do not include "loss"."""
         loss, count = totals["loss"]
         metrics = self.task.summarise(totals)
         if not isinstance(metrics, Mapping):

@@ -86,7 +86,7 @@ class ForwardBackward:
             has_rows = bool(len(microbatch) if group.communicates else weight)
 
             with timer.phase("forward"), group.computing(has_rows):
-                loss = self._forward(batch, has_rows)
+                loss = self._forward(batch, weight, has_rows)
                 if weight or not group.communicates:
                     results.append((timer.fetch(loss), weight, microbatch))
                 else:
@@ -152,8 +152,8 @@ class ForwardBackward:
     def _trial_forward(self, batch: Any, seed: int) -> Tensor | None:
         return self.loss(batch)
 
-    def _forward(self, batch: Any, has_rows: bool) -> Tensor:
-        with self.precision():
+    def _forward(self, batch: Any, weight: float, has_rows: bool) -> Tensor:
+        with self.precision(), self.worker.report.logged.recording(weight):
             loss = self.loss(batch) if has_rows else self.filler_loss(batch)
         check_loss(loss, self.task)
         return loss

@@ -20,7 +20,6 @@ from weft.engine.training.batch_placement import place_model
 from weft.engine.training.block_forward import wrap_blocks
 from weft.engine.training.byzantine import ByzantineWorkers
 from weft.engine.training.collected_gradients import assign_gradients, collect_gradients
-from weft.engine.training.data_feed import read_validation_stream
 from weft.engine.training.exchange import WorkerModel
 from weft.engine.training.forward_backward import ForwardBackward, Precision
 from weft.engine.training.global_batch.batch_norm import convert_batch_norms
@@ -41,6 +40,9 @@ from weft.engine.training.task_hooks import TaskHooks
 from weft.engine.training.training_data import TrainingData
 from weft.engine.training.training_state import TrainingState
 from weft.engine.training.validation import Validation
+from weft.engine.training.validation_sets import (
+    read_streams,
+)
 from weft.engine.update import Transform, Update, apply_all
 from weft.errors import TaskError
 from weft.machine.resource_usage import PeakMemory
@@ -99,7 +101,7 @@ class Replica(WorkerModel):
         set_progress(task, step=0, epoch=0, total_steps=ctx.total_steps)
         seed_everything(key_int(self.seed, "data"))
         training_set, validation_set = ctx.data or task.data()
-        validation_set = read_validation_stream(validation_set, self.seed)
+        validation_set = read_streams(validation_set, self.seed)
         self.memory = measure_memory(ctx)
 
         # Build the model. The optimizer may copy the initial weights, so even a resume loads them first.

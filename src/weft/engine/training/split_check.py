@@ -28,7 +28,7 @@ from weft.engine.context import Context
 from weft.engine.tolerances import TOLERANCES, base_tolerance
 from weft.engine.training.activation_memory import discarding_activations
 from weft.engine.training.batch_placement import tensors_in
-from weft.engine.training.data_feed import as_indexable, report_once
+from weft.engine.training.data_feed import report_once
 from weft.engine.training.fingerprints import fingerprint
 from weft.engine.training.forward_backward import ForwardBackward, Precision
 from weft.engine.training.loading.dataset_state import DatasetState
@@ -40,6 +40,10 @@ from weft.engine.training.running_buffers import buffer_slots, discard_writes
 from weft.engine.training.side_effects import own_generators, undoing_side_effects, writable_part
 from weft.engine.training.task_device import place_modules
 from weft.engine.training.training_data import MIN_BATCH_WITH_STATISTICS
+from weft.engine.training.validation_sets import (
+    first_set,
+    open_shards,
+)
 from weft.errors import CommError
 from weft.utils.tracebacks import one_line
 from weft.verification import Check
@@ -135,7 +139,9 @@ class SplitCheck:
         name = "training"
         # Each rank must read only what it trains on, and a generator that is created on first use cannot be rewound.
         if isinstance(dataset, IterableDataset | Shards) or ctx.facts.loading.why_in_worker:
-            dataset = as_indexable(validation_set, ctx.facts.indexes.get("held-out"), partial(report_once, ctx))
+            if validation_set is None:
+                return "It cannot take examples from this training set, and the task has no validation set."
+            dataset = first_set(open_shards(validation_set, ctx.facts.indexes, partial(report_once, ctx)))
             name = "validation"
 
         # With the size of a real micro-batch, training reuses what is compiled for this one.

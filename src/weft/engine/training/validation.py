@@ -1,4 +1,4 @@
-"""Evaluation of a worker's model on its part of the validation set."""
+"""Evaluation of a worker's model on its part of the validation sets."""
 
 from __future__ import annotations
 
@@ -13,8 +13,10 @@ from torch import Tensor
 
 from weft.data.partition import Indices
 from weft.data.seeding import key_int
+from weft.engine.context import Context
+from weft.engine.metric_goals import by_set
 from weft.engine.training.batches import SPARE_BATCH_SIZE
-from weft.engine.training.data_feed import as_indexable, report_once
+from weft.engine.training.data_feed import report_once
 from weft.engine.training.evaluation import MetricTotals, evaluate_batch, evaluating
 from weft.engine.training.exchange import WorkerModel
 from weft.engine.training.forward_backward import Precision
@@ -23,6 +25,12 @@ from weft.engine.training.loading.loaders import Loaders
 from weft.engine.training.pictures import emit_picture
 from weft.engine.training.rng_state import preserve_host_rng, seed_torch
 from weft.engine.training.running_buffers import discard_writes
+from weft.engine.training.validation_sets import (
+    index_key,
+    open_shards,
+    sets_of,
+)
+from weft.errors import TaskError
 
 EVAL_BATCH_FACTOR = 4  # evaluation batches are this many times larger, because they store no activations
 
@@ -30,11 +38,48 @@ EVAL_BATCH_FACTOR = 4  # evaluation batches are this many times larger, because 
 MetricSums = Mapping[str, tuple[Tensor, float]]
 
 
+class ValidationSet:
+    """One validation set and its loaders. ``name`` is empty if the task returns a single dataset."""
+
+    def __init__(self, ctx: Context, name: str, dataset: Any) -> None:
+        self.name = name
+        self.size = len(dataset)
+        self.is_in_files = index_key(name) in ctx.facts.indexes
+        self.batches = make_batch_loader(dataset, ctx, "validation")
+        self.loaders = Loaders(ctx, "validation", validation=dataset, collate=ctx.task.collate)
+
+    def filler_indices(self) -> Indices:
+        return np.arange(min(SPARE_BATCH_SIZE, self.size))
+
+    def load(self, index_batches: list[Indices]) -> Iterator[Any]:
+        """Yield the batches, which loader processes prepare if that is faster."""
+        batches = self.batches
+        if batches.tensors is not None or len(index_batches) == 1:
+            yield from map(batches, index_batches)
+            return
+        loads = [partial(batches.load, indices) for indices in index_batches]
+
+        def upcoming(is_own: Callable[[int], bool]) -> Iterator[tuple[int, Callable[[], Any]]]:
+            return ((later, loads[later]) for later in range(number, len(loads)) if is_own(later))
+
+        loaders = self.loaders
+        loaders.lanes = len(loads)
+        loaders.begin_measurement()
+        for number, indices in enumerate(index_batches):
+            loaders.step()
+            loaded = loaders.take(number, number, loads[number], upcoming)
+            yield batches(indices, loaded)
+
+
 class Validation:
-    """Computes the validation metrics. The workers divide the validation set as they divide a global batch.
+    """Computes the validation metrics. The workers divide each validation set as they divide a global batch.
 
     Args:
+        dataset: One dataset, a dict of named ones, or None.
         num_microbatches: The number of micro-batches in a local batch, from which the batch size follows.
+
+    Attributes:
+        batches: Loads from the first set, or from an empty one if there is none.
     """
 
     #: Whether all ranks must evaluate the same number of batches.
@@ -45,10 +90,16 @@ class Validation:
         self.worker = worker
         self.ctx = ctx
         self.precision = precision
-        self.dataset = as_indexable(dataset, ctx.facts.indexes.get("held-out"), partial(report_once, ctx))
-        self.batches = make_batch_loader(self.dataset, ctx, "validation")
-        self._loaders = Loaders(ctx, "validation", validation=self.dataset, collate=ctx.task.collate)
-        self._size = len(self.dataset)
+        self.dataset = open_shards(dataset, ctx.facts.indexes, partial(report_once, ctx))
+        datasets = sets_of(self.dataset)
+        names = by_set(ctx.facts.sums)  # in the same order on all ranks
+        if names.keys() != datasets.keys():
+            raise TaskError(
+                f"{type(ctx.task).__name__}.data returned the validation sets {list(datasets)} on rank {ctx.rank}, but "
+                f"{list(names)} before training. Return the same sets in every process."
+            )
+        self.sets = [ValidationSet(ctx, name, datasets[name]) for name in names]
+        self.batches = self.sets[0].batches if self.sets else make_batch_loader((), ctx, "validation")
 
         self._part, self._num_parts = self.own_part()
         microbatch_size = math.ceil(ctx.config.batch / self._num_parts / num_microbatches)
@@ -79,24 +130,22 @@ class Validation:
             emit_picture(self.ctx, self.ctx.task, self.worker.model)
 
     def evaluate_part(self, part: int, num_parts: int) -> MetricTotals:
-        """Split the validation set into ``num_parts`` parts, and return the metric totals of one of them."""
+        """Split each validation set into ``num_parts`` parts, and return the metric totals of one of them."""
         totals = MetricTotals(self.ctx.task, self.ctx.facts.sums)
-        index_batches = self._divide(part, num_parts)
-        filler = self.filler_indices()
-        batches = self._load([indices if len(indices) else filler for indices in index_batches])
-        with self.evaluation_mode(), contextlib.closing(self._loaders):
-            for indices, batch in zip(index_batches, batches, strict=True):
-                with self.precision():
-                    sums = self.evaluate_batch(batch)
-                if len(indices):
-                    totals.add(sums)
+        for data in self.sets:
+            index_batches = self._divide(data, part, num_parts)
+            filler = data.filler_indices()
+            batches = data.load([indices if len(indices) else filler for indices in index_batches])
+            with self.evaluation_mode(), contextlib.closing(data.loaders):
+                for indices, batch in zip(index_batches, batches, strict=True):
+                    with self.precision():
+                        sums = self.evaluate_batch(batch)
+                    if len(indices):
+                        totals.add(sums, data.name)
         return totals
 
     def evaluate_batch(self, batch: Any) -> MetricSums:
         return evaluate_batch(self.ctx.task, self.worker.model, batch)
-
-    def filler_indices(self) -> Indices:
-        return np.arange(min(SPARE_BATCH_SIZE, self._size))
 
     @contextlib.contextmanager
     def evaluation_mode(self) -> Iterator[None]:
@@ -113,16 +162,16 @@ class Validation:
         ):
             yield
 
-    def _divide(self, part: int, num_parts: int) -> list[Indices]:
+    def _divide(self, data: ValidationSet, part: int, num_parts: int) -> list[Indices]:
         """Return the indices of each batch of one part. An empty batch stands for a filler."""
-        size = self._size
+        size = data.size
         min_batch = self.ctx.facts.least_examples  # BatchNorm without running statistics needs them in eval mode too
         num_parts = min(num_parts, max(1, size // min_batch))
 
         # Select the part's examples. Files are read in order, so their parts are contiguous.
         if part >= num_parts:
             indices = np.arange(0)
-        elif "held-out" in self.ctx.facts.indexes:
+        elif data.is_in_files:
             indices = np.arange(size * part // num_parts, size * (part + 1) // num_parts)
         else:
             indices = np.arange(part, size, num_parts)
@@ -135,22 +184,3 @@ class Validation:
         longest_part = math.ceil(size / num_parts)
         num_fillers = math.ceil(longest_part / self._batch_size) - len(batches)
         return batches + [indices[:0]] * num_fillers
-
-    def _load(self, index_batches: list[Indices]) -> Iterator[Any]:
-        """Yield the batches, which loader processes prepare if that is faster."""
-        batches = self.batches
-        if batches.tensors is not None or len(index_batches) == 1:
-            yield from map(batches, index_batches)
-            return
-        loads = [partial(batches.load, indices) for indices in index_batches]
-
-        def upcoming(is_own: Callable[[int], bool]) -> Iterator[tuple[int, Callable[[], Any]]]:
-            return ((later, loads[later]) for later in range(number, len(loads)) if is_own(later))
-
-        loaders = self._loaders
-        loaders.lanes = len(loads)
-        loaders.begin_measurement()
-        for number, indices in enumerate(index_batches):
-            loaders.step()
-            loaded = loaders.take(number, number, loads[number], upcoming)
-            yield batches(indices, loaded)

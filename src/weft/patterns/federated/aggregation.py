@@ -19,6 +19,7 @@ from weft.patterns.federated.global_model import GlobalModel
 from weft.patterns.federated.pattern import Federated, update_weights
 from weft.patterns.federated.rounds import RoundRequest
 from weft.patterns.federated.server_optimizer import effective_steps
+from weft.task_log import TaskLog
 
 
 class ClientWeights(NamedTuple):
@@ -66,6 +67,7 @@ class UpdateSum:
         #: One row per client of the round: a flag that is 1 once the client has reported, followed by its update.
         self.per_client = params[0].new_zeros(num_kept, 1 + sum(p.numel() for p in params)).detach()
         self.loss, self.weight = 0.0, 0.0  # the weighted sum of losses, and the sum of their weights
+        self.logged = TaskLog()
         self.has_float16 = any(p.dtype == torch.float16 for p in params)
         self.divisor = 1.0  # ``sums`` are divided by it, so that they stay in the range of float16
 
@@ -73,6 +75,7 @@ class UpdateSum:
         """Reset all sums to zero."""
         self.clients, self.weights = selected.clients, weights
         self.loss, self.weight = 0.0, 0.0
+        self.logged = TaskLog()
         self.divisor = 1.0
         torch._foreach_zero_(self.flat_sums)
         self.per_client.zero_()
@@ -101,6 +104,8 @@ class UpdateSum:
         for row, (client, loss, weight) in enumerate(zip(sent.clients, sent.losses, weights, strict=True)):
             share = self.weights.loss[client] * weight
             self.loss, self.weight = self.loss + share * loss, self.weight + share
+            if client in sent.logged:
+                self.logged.add(sent.logged[client], share)
             self.buffers.add(share)
             if self.corrections is not None:
                 self.corrections.end_client(client, [update[row] for update in sent.updates])

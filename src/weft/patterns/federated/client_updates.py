@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
 from weft.engine.training.flat_buffers import all_finite
+from weft.task_log import LoggedSums
 
 ALIGNED = 16  # in elements, so that parameters in a shared buffer start at a cache line
 
@@ -22,6 +23,7 @@ class ClientUpdates(NamedTuple):
     updates: Sequence[Tensor]  # per parameter, the trained minus the received value: (clients, *shape)
     weights: Sequence[float]  # each client's mean weight per example, according to num_examples
     flat: Sequence[Tensor] = ()  # optional buffers behind ``updates``, one per dtype: (clients, elements)
+    logged: Mapping[int, LoggedSums] = {}  # by client, as in ``LocalResult``
 
     def finite_only(self) -> ClientUpdates:
         """Return the updates without the clients whose loss or update is non-finite."""
@@ -37,7 +39,7 @@ class ClientUpdates(NamedTuple):
             return self
         clients, losses = [self.clients[row] for row in rows], [self.losses[row] for row in rows]
         weights = [self.weights[row] for row in rows]
-        return ClientUpdates(clients, losses, [update[rows] for update in self.updates], weights)
+        return ClientUpdates(clients, losses, [update[rows] for update in self.updates], weights, logged=self.logged)
 
 
 def rows_of(update: Tensor) -> Tensor:

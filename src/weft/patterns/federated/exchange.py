@@ -35,6 +35,8 @@ class ClientMean(GradientAllReduce):
         replica = self.federated
         if replica.pattern.privacy or replica.is_abandoned:  # there is no loss to report
             replica.report.losses, replica.report.weights = [], []
+        else:
+            replica.report.logged = (replica.secure or replica.server.sum).logged
         if replica.corrections is not None:
             replica.corrections.update_server(len(replica.selection.num_examples), list(update.tensors()))
         if len(replica.server.sum.per_client):

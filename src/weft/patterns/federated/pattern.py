@@ -47,6 +47,7 @@ from weft.engine.aspects import (
     tail_numel,
 )
 from weft.engine.facts import Facts
+from weft.engine.metric_goals import by_set, of_first_set
 from weft.engine.option_checks import USE_SCHEDULE
 from weft.engine.pattern import CommGroup, Role
 from weft.engine.report_sections import Section
@@ -128,10 +129,11 @@ class Federated(FederatedOptions):
         return (self.worker_role(workers, does),)
 
     def metric_goals(self, facts: Facts) -> dict[str, str]:
-        prefixes = ["", "worst_"] if facts.federated.evaluated_clients else [""]
+        prefixes = ["worst_"] if facts.federated.evaluated_clients else []
         if facts.federated.evaluated_clients and self.personal.rule != "none" and not self.personal.parts:
             prefixes += ["personal_", "personal_worst_"]
-        return {prefix + name: goal for prefix in prefixes for name, goal in facts.metric_goals.items()}
+        of_clients = of_first_set(facts.metric_goals, facts.sums)
+        return facts.metric_goals | {prefix + name: goal for prefix in prefixes for name, goal in of_clients.items()}
 
     def check(self, facts: Facts, config: Config) -> None:
         num = len(facts.federated.client_examples)
@@ -176,6 +178,12 @@ class Federated(FederatedOptions):
             raise Incompatible(
                 f"Parameter {sparse[0]!r} has sparse gradients, but federated training supports only dense gradients. "
                 "Create its layer with sparse=False."
+            )
+        num_sets = len(by_set(facts.sums))
+        if (self.personal.rule != "none" and not facts.test_examples) or (self.personal.parts and num_sets > 1):
+            raise Incompatible(
+                f"personal={self.personal.rule} is evaluated on each client's part of one validation set, but the "
+                f"task has {num_sets} such sets. Return one from data(), or remove the option."
             )
         if self.personal.rule != "none" and not facts.federated.evaluated_clients:
             raise TaskError(
@@ -238,7 +246,7 @@ class Federated(FederatedOptions):
             if by != NONE and not CompressionPlan(by, facts).large:
                 result.append(f"{name}={by}: {TOO_SMALL}.")
         result[:0] = privacy_plan.notes(self, facts.federated.noise, len(facts.federated.client_examples))
-        if not facts.federated.evaluated_clients and not self.privacy:
+        if facts.test_examples and not facts.federated.evaluated_clients and not self.privacy:
             result.append("Per-client metrics are not reported, because the task has no held_out_client_of.")
         if facts.running and self.personal.rule != "norms":
             result.append(

@@ -20,15 +20,22 @@ from weft.privacy.secure_sum.client import SecureClient
 from weft.privacy.secure_sum.messages import SecureReply, SecureRequest
 from weft.privacy.secure_sum.primitives import RingVector
 from weft.privacy.secure_sum.server import secure_sum
+from weft.task_log import TaskLog
 
 CURVE = ec.SECP256R1()
 
 
 class SecureSimulation:
-    """Runs the protocol. Each worker answers for its own clients, and every worker's server sees all replies."""
+    """Runs the protocol. Each worker answers for its own clients, and every worker's server sees all replies.
+
+    Attributes:
+        logged: What this worker's clients have logged in the latest round. Unlike sites, they declare no names that
+            could be masked, so the launcher adds up these sums and reports only their total.
+    """
 
     def __init__(self, updates: SecureUpdates, link: Link, clients: SequentialClients) -> None:
         self.updates, self.link, self.clients = updates, link, clients
+        self.logged = TaskLog()
         self._key_of = functools.cache(lambda client: ec.generate_private_key(CURVE))
 
     def run(self, number: int, selected: Round, shares: Mapping[int, float]) -> RingVector:
@@ -47,12 +54,13 @@ class SecureSimulation:
             for name, point in of_rank.items()
         }
         terms = self.updates.terms(roster, [number, sorted(shares.items())])
+        self.logged = TaskLog()
 
         def input_of(client: int) -> RingVector | None:
             if client in selected.missing:
                 return None
             with self.clients.activate(client) as reply:
-                return self.updates.encode(reply, shares[client])
+                return self.updates.encode(reply, shares[client], self.logged)
 
         clients = {n: SecureClient(n, key, terms, functools.partial(input_of, int(n))) for n, key in own.items()}
         return secure_sum(terms, functools.partial(self._ask, clients))[0]

@@ -211,7 +211,7 @@ class Membership:
         loaded = previous or self.untrained
         data = None
         if loaded is not None:
-            data = loaded.data.dataset, loaded.validation.batches.dataset
+            data = loaded.data.dataset, loaded.validation.dataset
         resume = Resume(
             step=step,
             world=link.world,

@@ -40,7 +40,8 @@ def with_bf16_gathers(tried: TriedTask, facts: Facts, loss: Callable[[], Tensor]
     def run() -> Tensor:
         with preserve_model_state(model), torch.autocast(next(model.parameters()).device.type, torch.bfloat16):
             result = loss().detach()
-            first_evaluation(tried.task, model, tried.held_out)
+            for batch in tried.held_out:
+                first_evaluation(tried.task, model, batch)
         return result
 
     try:

@@ -79,7 +79,8 @@ def learn(pattern: SplitPattern, tried: TriedTask, facts: Facts) -> Facts:
         else:
             check_uses(task, model, loss, stays=True)
         try:
-            check_uses(task, model, partial(first_evaluation, task, model, held_out), stays=False, has_root=True)
+            for each in held_out:
+                check_uses(task, model, partial(first_evaluation, task, model, each), stays=False, has_root=True)
         except TaskError:
             learned["sharding"] = replace(sharding, evaluates_outside_blocks=not is_small)
         if pattern.workload.uses_autocast and config.gathers_bf16:
@@ -149,7 +150,7 @@ def plan_pipeline(
         task,
         model,
         tried.batch(examples),
-        tried.held_out,
+        *tried.held_out,
         workers=layout.pipeline,
         written=[buffer.name for buffer in facts.running],
         tensor=tensor,

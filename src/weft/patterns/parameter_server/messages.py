@@ -28,6 +28,7 @@ import msgspec
 from weft.errors import CommError
 from weft.patterns.parameter_server.membership import ServerStatus, View
 from weft.resilience.scoreboard import Scores
+from weft.task_log import LoggedSums
 
 
 class ProtocolMessage(
@@ -59,6 +60,7 @@ class Done(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
         weight: The number of examples in the local batch, as counted by the task.
         global_batch_size: The size of the global batch.
         has_parameters: Whether the worker still has the parameters of shard 0.
+        logged: The sums of the values of ``Task.log``.
     """
 
     batch: int
@@ -68,6 +70,7 @@ class Done(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
     weight: float
     global_batch_size: int
     has_parameters: bool = True
+    logged: LoggedSums = {}
 
 
 class Ask(ProtocolMessage, frozen=True):

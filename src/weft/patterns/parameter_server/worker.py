@@ -27,6 +27,7 @@ from weft.patterns.parameter_server.server_connection import EvaluationResult, R
 from weft.patterns.parameter_server.shard import describe, untrained
 from weft.patterns.parameter_server.tensor_layout import bytes_of, copy_all, shard_layouts, tensor_view
 from weft.patterns.parameter_server.worker_model import WorkerReplica
+from weft.task_log import TaskLog
 
 
 class ParameterTransfer:
@@ -219,6 +220,7 @@ def work(ctx: Context) -> Iterator[SafePoint]:
                     weight=update.weight,
                     global_batch_size=replica.global_batch_size,
                     has_parameters=0 not in connection.lent,
+                    logged=report.logged.sums(),
                 )
                 del update  # it is as large as the model, so free it before the next step
                 transfer.release()
@@ -246,6 +248,7 @@ def work(ctx: Context) -> Iterator[SafePoint]:
             # The coordinator reports these for all workers.
             report.losses = []
             report.weights = []
+            report.logged = TaskLog()
             report.examples = 0
             step = max(step, order.batch + 1)
             yield SafePoint(

@@ -1,4 +1,4 @@
-"""The "Learning curves" section: training loss, validation metrics and a script's logged values, by step."""
+"""The "Learning curves" section: training loss, validation metrics and logged values, by step."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def learning_curves(history: History) -> Markup:
 
 
 def _logged(history: History) -> Markup:
-    """Plot each metric that a script passed to ``run.log``. Metrics that were logged only once go in a table."""
+    """Plot each metric from ``run.log`` or ``Task.log``. Metrics that were logged only once go in a table."""
     charts, once = Markup(""), []
     for number, (name, logged) in enumerate(history.logged.items()):
         if len(logged.steps) > 1:

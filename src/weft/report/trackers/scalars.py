@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from weft.events import Event, learning_rates_of, number
+from weft.events import Event, learning_rates_of, logged_values_of, number
 from weft.report.run_state import RunState, activity_seconds
 
 
@@ -40,6 +40,8 @@ class Scalars(RunState):
         if "train/lr" not in self.script_metrics:  # a script may log this name itself
             for step, rate in learning_rates_of(event):
                 by_step.setdefault(step, {})["train/lr"] = rate
+        for name, step, mean in logged_values_of(event):
+            by_step.setdefault(step, {})[f"train/{name}"] = mean
         rows = [ScalarRow(step, event.time, by_step[step]) for step in sorted(by_step)]
         values = _values(event)
         if event.kind == "ticks" and event.step > self._speed_step and self.speed.examples_per_s:

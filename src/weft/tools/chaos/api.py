@@ -156,6 +156,8 @@ def chaos(
     from weft.finished_run.difference import diff_runs  # it imports torch
 
     metric = "accuracy" if "accuracy" in twin.metrics else next(filter(clock.metric_goals.get, twin.metrics), "loss")
+    if not clock.metric_goals:  # the task has no validation set
+        metric = "train_loss"
     guarantee = after_resize if run and injector.is_resized else guarantee
     result = injector.result(count, twin.steps, failure, guarantee, metric, twin.as_json()[metric], twin.run_dir)
     if run is None:

@@ -17,6 +17,7 @@ MIN_NOISE = 0.05  # as a fraction of the time to the goal
 SINGLE_RUN_NOISE, NOISE_S = 0.15, 0.4  # noise assumed for a single run: a fraction of its time, plus seconds
 MIN_NOTABLE_RATIO = 1.15  # a smaller ratio is not reported as a reason for winning
 NO_QUALITY = "Model quality was not compared, because the script reports no metric. Add --metric to compare it."
+NOT_VALIDATED = "Model quality was not compared, because the task has no validation set."
 
 
 class Contender(NamedTuple):
@@ -86,8 +87,8 @@ def advise(rows: Sequence[Row], goal: Goal | None) -> Advice:
     return msgspec.structs.replace(advice, text=f"{advice.text} {caveat}")
 
 
-def advise_by_throughput(rows: Sequence[Row]) -> Advice:
-    """Recommend the pattern with the highest throughput, for a script that reports no metric."""
+def advise_by_throughput(rows: Sequence[Row], is_script: bool = True) -> Advice:
+    """Recommend the pattern with the highest throughput, for a script or a task that reports no metric."""
     if not (measured := sorted((row for row in rows if row.trials), key=lambda row: -throughput(row))):
         return advise(rows, None)
     first, *others = measured
@@ -98,14 +99,17 @@ def advise_by_throughput(rows: Sequence[Row]) -> Advice:
     if is_close:
         text += ", a difference that may be noise"
     runner_up = others[0].entry if others else ""
-    return Advice(winner=first.entry, text=f"{text}. {NO_QUALITY}", runner_up=runner_up, is_close=is_close)
+    why = NO_QUALITY if is_script else NOT_VALIDATED
+    return Advice(winner=first.entry, text=f"{text}. {why}", runner_up=runner_up, is_close=is_close)
 
 
 def throughput(row: Row) -> float:
     return row.spread("examples_per_s").middle
 
 
-def against_baseline(advice: Advice, rows: Sequence[Row], baseline: Row | None, goal: Goal | None) -> Advice:
+def against_baseline(
+    advice: Advice, rows: Sequence[Row], baseline: Row | None, goal: Goal | None, is_script: bool = True
+) -> Advice:
     """Add the winner's speedup to ``advice``, or recommend one process if distributing does not pay."""
     winner = next((row for row in rows if row.entry == advice.winner), None)
     if baseline is None or not baseline.trials or (goal is not None and is_meaningless(rows, goal)):
@@ -115,7 +119,8 @@ def against_baseline(advice: Advice, rows: Sequence[Row], baseline: Row | None, 
             return advice
         speedup, noise = throughput(winner) / max(throughput(baseline), 1e-9), SINGLE_RUN_NOISE
         own, other = (f"trains on {format_count(throughput(row))} examples/s" for row in (baseline, winner))
-        facts, caveat = f"it {own}, and the fastest pattern, {winner.entry}, {other}", f" {NO_QUALITY}"
+        facts = f"it {own}, and the fastest pattern, {winner.entry}, {other}"
+        caveat = f" {NO_QUALITY if is_script else NOT_VALIDATED}"
     else:
         alone, caveat = contender(baseline, goal), ""
         if not math.isfinite(alone.seconds.high):

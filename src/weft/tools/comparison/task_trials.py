@@ -10,8 +10,10 @@ from typing import Any
 
 from weft.clusters.interrupts import Interrupts
 from weft.driver.planning.prepare import Prepared
+from weft.engine.metric_goals import NO_VALIDATION
 from weft.engine.pattern import describe_failure
 from weft.engine.training.compression_plan import TOO_SMALL
+from weft.errors import ConfigError
 from weft.patterns import registry
 from weft.plan import Plan
 from weft.report.formatting import format_seconds
@@ -50,6 +52,12 @@ class TaskTrials(Trials):
         super().make_plans()
         for text, prepared in self.prepared.items():
             self.warnings += [f"{text}: {TOO_SMALL}." for note in prepared.plan.notes if TOO_SMALL in note][:1]
+        for flag, value in {"--target": self.asked.target, "--max-slowdown": self.asked.max_slowdown}.items():
+            if value and self.prepared and not self.metrics:
+                raise ConfigError(
+                    f"{flag} needs validation metrics, but {NO_VALIDATION}. Return one, or remove {flag} to compare "
+                    "the throughput."
+                )
         if self.asked.target is not None:
             goal_from_target(self.asked.target, self.metrics)
 
@@ -188,9 +196,11 @@ def eval_every(plan: Plan) -> int:
     Unless the config already sets the interval, it is a multiple of the pattern's synchronization period. The replicas
     are in sync at those steps, so evaluating needs no extra communication.
     """
+    if not plan.test_examples:
+        return 0
     if every := plan.config.get("eval_every"):  # a schedule that monitors a metric depends on this interval
         return int(every)
-    paid = MAX_EVAL_FRACTION * plan.steps * plan.batch / (FORWARD * max(1, plan.test_examples))
+    paid = MAX_EVAL_FRACTION * plan.steps * plan.batch / (FORWARD * plan.test_examples)
     number = min(EVALUATIONS, max(MIN_EVALUATIONS, paid))
     return max(1, (round if number > MIN_EVALUATIONS else math.ceil)(plan.steps / number / plan.period)) * plan.period
 

@@ -288,8 +288,8 @@ class Trials(ABC):
         """Return the comparison of the trials finished so far."""
         rows = self._rows()
         goal, baseline = self._goal(rows), next((self._row(e) for e in self.entries if e.text == BASELINE), None)
-        advice = advise(rows, goal) if self.metrics else advise_by_throughput(rows)
-        advice = against_baseline(advice, rows, baseline, goal)
+        advice = advise(rows, goal) if self.metrics else advise_by_throughput(rows, self.is_script)
+        advice = against_baseline(advice, rows, baseline, goal, self.is_script)
         if advice.leaders:
             advice = msgspec.structs.replace(advice, command=self.command(self.entry(advice.leaders[0])))
         every = [*rows, *filter(None, [baseline])]

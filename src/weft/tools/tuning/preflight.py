@@ -12,6 +12,7 @@ from weft.clusters.base import ProcessHandle, Session
 from weft.clusters.temporary_workers import call
 from weft.config import TaskRef, is_reference
 from weft.driver.planning.prepare import prepare
+from weft.engine.metric_goals import NO_VALIDATION
 from weft.errors import ConfigError, DataError, Incompatible, TaskError, UnknownName, WeftError
 from weft.job.references import make_task_ref
 from weft.job.task_loading import load_class, load_task
@@ -51,7 +52,10 @@ def define(request: StudyRequest, space: Sequence[Dimension], task_class: type |
     )
     definition = Definition(request=request, space=space, cwd=os.getcwd())
     _check_values(definition, task_class, session)
-    goals = parse_goals(request.goal, _metrics(definition, task_class, session))
+    metrics = _metrics(definition, task_class, session)
+    if not metrics:
+        raise ConfigError(f"A study ranks its trials by their evaluations, but {NO_VALIDATION}. Return one.")
+    goals = parse_goals(request.goal, metrics)
     request = msgspec.structs.replace(request, goal=request.goal or [goal.metric for goal in goals])
     return msgspec.structs.replace(definition, request=request, goals=goals)
 

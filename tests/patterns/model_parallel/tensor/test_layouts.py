@@ -167,7 +167,7 @@ class Tokens(weft.Task):
 
 
 def plan_of(task):
-    return learn(task, task.model(), TOKENS, 2, held_out=TOKENS)
+    return learn(task, task.model(), TOKENS, 2, held_out=[TOKENS])
 
 
 def results(task, model):

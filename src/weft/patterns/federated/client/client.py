@@ -35,6 +35,10 @@ class Client(NamedTuple):
         trained, model = self.train(request, corrections), self.training.global_model
         torch._foreach_sub_(model.params, model.start)
         updates = ClientUpdates(
-            [self.number], [trained.loss], [p.detach()[None] for p in model.params], [trained.weight]
+            [self.number],
+            [trained.loss],
+            [p.detach()[None] for p in model.params],
+            [trained.weight],
+            logged={self.number: trained.logged},
         )
         return self.upload.send(updates, request.round) if trained.weight else updates.select([])

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import numpy as np
@@ -13,12 +13,13 @@ from torch import Tensor
 from weft.data.partition import Indices
 from weft.data.seeding import keyed
 from weft.engine.facts import Facts
+from weft.engine.metric_goals import of_first_set
 from weft.engine.training.evaluation import MetricTotals, evaluate_batch, evaluating
 from weft.engine.training.optimizers.optimizer_state import options_of
 from weft.engine.training.replica import Replica
 from weft.engine.training.rng_state import preserve_host_rng
 from weft.engine.training.running_buffers import ModelBuffers, discard_writes
-from weft.engine.training.validation import EVAL_BATCH_FACTOR
+from weft.engine.training.validation import EVAL_BATCH_FACTOR, MetricSums
 from weft.patterns.federated.client.client import Client
 from weft.patterns.federated.client.local_training import ClientTrainer
 from weft.patterns.federated.client.personalization import PersonalModels
@@ -32,6 +33,7 @@ class ClientEvaluation:
     """Per-client evaluation of the global model and of the personalized models.
 
     ``validation`` lists each client's validation examples. It is empty if the task does not assign them to clients.
+    Of several validation sets, only the first is assigned.
     """
 
     def __init__(
@@ -45,6 +47,7 @@ class ClientEvaluation:
         self.replica, self.rule, self.validation = replica, pattern.personal, validation
         self.clients, self.personal = clients, personal
         self.training = clients[0].training
+        self.shapes = of_first_set(replica.ctx.facts.sums, replica.ctx.facts.sums)
 
     @preserve_host_rng()
     @torch.no_grad()
@@ -56,6 +59,7 @@ class ClientEvaluation:
         the result also has the metrics of the personalized models. If some layers stay on the clients, only the
         personalized models are evaluated.
         """
+        names = list(of_first_set(dict.fromkeys(names), self.replica.ctx.facts.sums))
         clients = self._chosen()
         of_global, of_personal, personal_totals = self._evaluate_clients(clients, len(names))
         prefix = "" if self.rule.parts else "personal_"
@@ -93,7 +97,7 @@ class ClientEvaluation:
         """
         replica, global_model = self.replica, self.training.global_model
         found = torch.zeros(2, len(clients), 1 + num_metrics, dtype=torch.float64)
-        personal_totals = MetricTotals(replica.task, replica.ctx.facts.sums)
+        personal_totals = MetricTotals(replica.task, self.shapes)
         global_model.set_start()
         for row, client in enumerate(clients):
             if client % replica.ctx.world != replica.ctx.rank:
@@ -111,10 +115,14 @@ class ClientEvaluation:
 
     def _evaluate_model(self, client: int) -> MetricTotals:
         """Evaluate the worker's current model on the client's validation examples."""
-        replica, examples = self.replica, self.validation[client]
-        return evaluate_examples(
-            self.training, replica.ctx.facts, replica.buffers, replica.validation.batches, examples
-        )
+        replica = self.replica
+        data = replica.validation.sets[0]
+        totals = MetricTotals(replica.task, self.shapes)
+        for sums in evaluate_examples(
+            self.training, replica.ctx.facts, replica.buffers, data.batches, self.validation[client]
+        ):
+            totals.add(sums, data.name)
+        return totals
 
     def _personalize_model(self, client: int) -> bool:
         """Personalize the worker's model for ``client``. Return False if the client has no personal parameters yet."""
@@ -134,11 +142,10 @@ class ClientEvaluation:
 
 def evaluate_examples(
     training: ClientTrainer, facts: Facts, buffers: ModelBuffers, load: Callable[[Indices], Any], examples: Indices
-) -> MetricTotals:
-    """Evaluate a client's model on some validation ``examples``, without changing its ``buffers``."""
-    totals, size = MetricTotals(training.task, facts.sums), EVAL_BATCH_FACTOR * training.batch
+) -> Iterator[MetricSums]:
+    """Yield the sums of each batch of some validation ``examples``, without changing the model's ``buffers``."""
+    size = EVAL_BATCH_FACTOR * training.batch
     batches = np.split(examples, range(size, len(examples) - facts.least_examples + 1, size))
     with discard_writes(buffers.running_places), evaluating(training.model, facts.evaluates_with_gradients):
         for indices in batches:
-            totals.add(evaluate_batch(training.task, training.model, load(indices)))
-    return totals
+            yield evaluate_batch(training.task, training.model, load(indices))

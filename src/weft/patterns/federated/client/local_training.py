@@ -22,6 +22,7 @@ from weft.patterns.federated.global_model import GlobalModel
 from weft.patterns.federated.rounds import RoundRequest
 from weft.patterns.federated.server_optimizer import set_options
 from weft.task import Parameters, Task
+from weft.task_log import LoggedSums, TaskLog
 
 ROUND_BITS = 32  # the round number is shifted by this much, so that it shares one key with the client number
 
@@ -29,6 +30,7 @@ ROUND_BITS = 32  # the round number is shifted by this much, so that it shares o
 class LocalResult(NamedTuple):
     loss: float  # the mean over all examples that the client trained on
     weight: float  # the mean weight per example according to num_examples, or 0 if no example counts
+    logged: LoggedSums = {}  # a name that every step has logged has the weight 1
 
 
 @dataclass(kw_only=True)
@@ -86,6 +88,7 @@ class ClientTrainer:
         """Compute the gradients of each batch, and call ``step`` to apply them."""
         seed_everything(key_int(self.seed, "client", request.round, client))
         loss_sum, weight, seen = 0.0, 0.0, 0
+        log = TaskLog()
         for indices in self._batches(client, examples, request):
             batch = self.load(indices)
             seen += len(indices)
@@ -93,12 +96,13 @@ class ClientTrainer:
                 continue
             for p in self.global_model.params:
                 p.grad = None
-            loss = self.task.loss(self.model, batch)
+            with log.recording(n):
+                loss = self.task.loss(self.model, batch)
             check_loss(loss, self.task)
             loss.backward()
             step()
             loss_sum, weight = loss_sum + loss.item() * n, weight + n
-        return LocalResult(loss_sum / weight if weight else 0.0, weight / seen)
+        return LocalResult(loss_sum / weight if weight else 0.0, weight / seen, log.sums(weight))
 
     def _step(self, optimizer: torch.optim.Optimizer, pull: float, corrections: DriftCorrection | None) -> None:
         if pull or corrections is not None:

@@ -54,9 +54,9 @@ class UploadChain:
 
 
 def clip_updates(updates: ClientUpdates, clip: float) -> ClientUpdates:
-    """Scale each client's finite update in place to a norm of at most ``clip``, and withhold its loss and weight."""
+    """Scale each client's finite update in place to a norm of at most ``clip``, and withhold its statistics."""
     norms = [torch.linalg.vector_norm(rows_of(each), dim=1, dtype=torch.float64) for each in updates.updates]
     scale = (clip * ROUNDING_MARGIN / torch.linalg.vector_norm(torch.stack(norms), dim=0)).clamp_(max=1.0)
     for each in updates.updates:
         each.mul_(scale.view(-1, *[1] * (each.dim() - 1)))
-    return updates._replace(losses=[0.0] * len(scale), weights=[1.0] * len(scale))
+    return updates._replace(losses=[0.0] * len(scale), weights=[1.0] * len(scale), logged={})

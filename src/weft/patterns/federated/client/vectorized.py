@@ -7,8 +7,9 @@ examples, so clients with different batch sizes can be stacked.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 import torch
@@ -20,6 +21,7 @@ from torch.utils._pytree import tree_flatten, tree_unflatten
 from weft.data.partition import Indices
 from weft.engine.training.attributes.attribute_state import AttributeState
 from weft.engine.training.batches import count_examples
+from weft.engine.training.data_feed import report_once
 from weft.engine.training.memory_layout import in_layout_of
 from weft.engine.training.optimizers.elementwise_optimizers import is_per_element, unwrapped_step
 from weft.engine.training.precision import full_precision
@@ -33,8 +35,39 @@ from weft.patterns.federated.client.vectorized_batches import ClientGroup, Group
 from weft.patterns.federated.client_selection import ClientSelection
 from weft.patterns.federated.client_updates import ClientUpdates, stacked_zeros
 from weft.task import Task
+from weft.task_log import LoggedSums, TaskLog
 
 PROBE_BATCH_SIZE = 32  # the batch size of the preflight check
+
+
+class TracedLog(TaskLog):
+    """A log whose values become outputs of a traced function."""
+
+    def keep(self, value: Tensor) -> Tensor:
+        return value.clone()
+
+    def outputs(self, loss: Tensor) -> list[Tensor]:
+        zero = torch.zeros_like(loss, dtype=torch.float64)
+        return [zero + value for _, value, _ in self.entries]
+
+
+class StackedValues(NamedTuple):
+    """What the task has logged in a vectorized step."""
+
+    names: list[str]
+    values: Sequence[Tensor]  # for each name, the clients' means: (clients,)
+
+    def differing(self, row: int, expected: TaskLog, tolerance: float) -> str:
+        """Return a name whose value for one client is not the ``expected`` one, or ""."""
+        log = TaskLog()
+        for name, values in zip(self.names, self.values, strict=True):
+            log.add({name: (float(values[row]), 1.0)})
+        found = log.means()
+        wanted = expected.means()
+        names = found.keys() ^ wanted.keys()
+        if not names:
+            names = {n for n in found if not np.isclose(found[n], wanted[n], tolerance, tolerance, equal_nan=True)}
+        return min(names, default="")
 
 
 class VectorizedStep:
@@ -42,12 +75,12 @@ class VectorizedStep:
 
     def __init__(self, task: Task, model: nn.Module, params: Iterable[nn.Parameter]) -> None:
         self.task, self.model, self.params = task, model, list(params)
-        self._traced: dict[tuple[torch.Size, ...], Traced] = {}
+        self._traced: dict[tuple[torch.Size, ...], tuple[Traced, list[str]]] = {}
 
     def __call__(
         self, params: Sequence[Tensor], leaves: Sequence[Tensor], spec: Any, weights: Tensor
-    ) -> tuple[Sequence[Tensor], Tensor]:
-        """Return the gradients, shaped like ``params``, and the weighted loss of each client, (clients,).
+    ) -> tuple[Sequence[Tensor], Tensor, StackedValues]:
+        """Return the gradients, shaped like ``params``, each client's weighted loss, (clients,), and logged values.
 
         Args:
             params: The stacked parameters, each (clients, *shape).
@@ -58,24 +91,31 @@ class VectorizedStep:
         key = tuple(t.shape for t in (*params, *leaves))
         if key not in self._traced:
             self._traced[key] = self._trace(spec, [*params, *leaves, weights])
-        *gradients, losses = self._traced[key](*params, *leaves, weights)
-        return gradients, losses
+        traced, names = self._traced[key]
+        outputs = traced(*params, *leaves, weights)
+        losses, *values = outputs[len(params) :]
+        return outputs[: len(params)], losses, StackedValues(names, values)
 
-    def _trace(self, spec: Any, given: Sequence[Tensor]) -> Traced:
-        def one(params: Sequence[Tensor], leaves: Sequence[Tensor], weights: Tensor) -> Tensor:
-            def of_example(*parts: Tensor) -> Tensor:
+    def _trace(self, spec: Any, given: Sequence[Tensor]) -> tuple[Traced, list[str]]:
+        log = TracedLog()
+
+        def one(params: Sequence[Tensor], leaves: Sequence[Tensor], weights: Tensor) -> tuple[Tensor, list[Tensor]]:
+            def of_example(*parts: Tensor) -> list[Tensor]:
                 batch = tree_unflatten([part[None] for part in parts], spec)
-                with substituted(self.model, dict(zip(self.params, params, strict=True))):
-                    return self.task.loss(self.model, batch)
+                with substituted(self.model, dict(zip(self.params, params, strict=True))), log.recording(1.0):
+                    loss = self.task.loss(self.model, batch)
+                return [loss, *log.outputs(loss)]
 
-            return (vmap(of_example)(*leaves) * weights).sum()
+            loss, *values = ((each * weights).sum() for each in vmap(of_example)(*leaves))
+            return loss, values
 
         def flat(*tensors: Tensor) -> tuple[Tensor, ...]:
             params, (*leaves, weights) = tensors[: len(self.params)], tensors[len(self.params) :]
-            gradients, losses = vmap(grad_and_value(one))(params, leaves, weights)
-            return *gradients, losses
+            gradients, (losses, values) = vmap(grad_and_value(one, has_aux=True))(params, leaves, weights)
+            return *gradients, losses, *values
 
-        return compiled(simplified(make_fx(flat)(*given), given), given)
+        traced = compiled(simplified(make_fx(flat)(*given), given), given)
+        return traced, [name for name, _, _ in log.entries]
 
 
 @full_precision()
@@ -99,19 +139,23 @@ def why_not_vectorizable(task: Task, model: nn.Module, batch: Callable[[int], An
         for first in (0, PROBE_BATCH_SIZE):
             own = [leaf[first : first + PROBE_BATCH_SIZE] for leaf in leaves]
             before = AttributeState(task, model)
-            given: Sequence[Tensor | None] = torch.autograd.grad(
-                task.loss(model, tree_unflatten(own, spec)), list(params.values()), allow_unused=True
-            )
+            with TaskLog().recording(1.0) as log:
+                loss = task.loss(model, tree_unflatten(own, spec))
+            given: Sequence[Tensor | None] = torch.autograd.grad(loss, list(params.values()), allow_unused=True)
             if changed := before.changed():
                 return f"the task's loss modifies state ({changed[0]})"
             with torch.no_grad():
                 both = [torch.stack([leaf] * 2) for leaf in own]
-                found, _ = step(twice, both, spec, twice[0].new_full((2, PROBE_BATCH_SIZE), 1 / PROBE_BATCH_SIZE))
+                found, _, logged = step(
+                    twice, both, spec, twice[0].new_full((2, PROBE_BATCH_SIZE), 1 / PROBE_BATCH_SIZE)
+                )
             for gradient, alone in zip(found, given, strict=True):
                 if alone is None:  # vmap would give it a zero gradient, so weight decay or momentum would change it
                     return "a parameter is not used by the task's loss"
                 if float((gradient - alone).abs().max()) > TOLERANCE.get(alone.dtype, 1e-2) * float(alone.abs().max()):
                     return "the task's loss is not the mean of per-example losses"
+            if name := logged.differing(0, log, TOLERANCE.get(loss.dtype, 1e-2)):
+                return f"the logged value {name!r} is not a mean over the examples"
     except Exception as error:  # the task's code can raise anything under vmap
         cause = f"{type(error).__name__}: {''.join(str(error).splitlines()[:1])[:200]}"
         return f"the task's loss cannot be computed per example ({cause})"
@@ -163,6 +207,7 @@ class VectorizedClients:
             corrections.start_clients(clients)
         active, computed, stepped = 0, 0, list[nn.Parameter]()
         step_losses = list[Tensor]()  # the per-client losses of each step
+        step_values = list[StackedValues]()
         left = np.searchsorted(-np.asarray(cohort.steps), -np.arange(cohort.steps[0])).tolist()
         for number, now in enumerate(left):
             if now != active:
@@ -171,7 +216,7 @@ class VectorizedClients:
                 if computed not in self.inputs:
                     self.inputs[computed] = [value[:computed] for value in self.values]
             batch, spec, weights = batches.batch(cohort.begin + number, computed)
-            gradients, losses = self.step(self.inputs[computed], batch, spec, weights)
+            gradients, losses, logged = self.step(self.inputs[computed], batch, spec, weights)
             for p, gradient, start in zip(stepped, gradients, start_values, strict=True):
                 p.grad = gradient if computed == active else gradient[:active]
                 if self.global_model.separate:  # the optimizer is fused, and the traced graph may transpose a gradient
@@ -183,9 +228,10 @@ class VectorizedClients:
             if number == 0 and request.round & (request.round + 1) == 0:
                 counts = batches.counts[cohort.begin].tolist()
                 rows = {k: batches.indices[cohort.begin, k, : counts[k]] for k in range(active) if k not in others}
-                self._check(rows, losses)
+                self._check(rows, losses, logged)
             self.step_optimizer()
             step_losses.append(losses[:active])
+            step_values.append(logged)
         self.training.reset_optimizer(request)
         self._detach_optimizer(stepped)
         counts = batches.counts[cohort.begin : cohort.begin + len(left), : len(clients)]
@@ -197,7 +243,28 @@ class VectorizedClients:
         flat, updates = self.rows, self.values
         if len(clients) < len(updates[0]):
             flat, updates = ([t[: len(clients)] for t in each] for each in (flat, updates))
-        return ClientUpdates(clients, (sums / counts.sum(0)).tolist(), updates, [1.0] * len(clients), flat)
+        means = (sums / counts.sum(0)).tolist()
+        by_client = self._logged_by_client(clients, step_values, left, counts)
+        return ClientUpdates(clients, means, updates, [1.0] * len(clients), flat, by_client)
+
+    def _logged_by_client(
+        self,
+        clients: Sequence[int],
+        steps: Sequence[StackedValues],
+        active: Sequence[int],
+        counts: np.ndarray[Any, Any],
+    ) -> dict[int, LoggedSums]:
+        """Add up the steps' values, given each step's ``active`` clients and its batch sizes, (steps, clients)."""
+        tensors = [values[:now] for step, now in zip(steps, active, strict=True) for values in step.values]
+        if not tensors:
+            return {}
+        fetched = iter(torch.cat(tensors).cpu().split([len(tensor) for tensor in tensors]))
+        sums = defaultdict[str, Any](lambda: np.zeros((len(clients), 2)))
+        for step, now, shares in zip(steps, active, counts / counts.sum(0), strict=True):
+            for name in step.names:
+                sums[name][:now, 0] += shares[:now] * next(fetched).numpy()
+                sums[name][:now, 1] += shares[:now]
+        return {client: {name: tuple(sums[name][row].tolist()) for name in sums} for row, client in enumerate(clients)}
 
     def _own_start(self, client: int) -> list[Tensor] | None:
         """Return the client's starting parameters, or None if it starts from this round's global model."""
@@ -221,7 +288,7 @@ class VectorizedClients:
             torch._foreach_copy_([t[row] for t in values], list(start))
         return rows, values
 
-    def _check(self, drawn: Mapping[int, Indices], losses: Tensor) -> None:
+    def _check(self, drawn: Mapping[int, Indices], losses: Tensor, logged: StackedValues) -> None:
         """Raise TaskError if a client's vectorized loss differs from ``task.loss`` on the same batch.
 
         ``drawn`` maps each row of ``losses`` to the example indices of that client's batch. The check is repeated in
@@ -232,11 +299,19 @@ class VectorizedClients:
         tolerance = TOLERANCE.get(torch.float16 if losses.is_cuda and dtype is torch.float32 else dtype, 1e-2)
         for row, indices in drawn.items():
             loss = float(losses[row])
-            alone = float(task.loss(self.training.model, self.training.load(indices)))
+            with TaskLog().recording(1.0) as log:
+                alone = float(task.loss(self.training.model, self.training.load(indices)))
             if abs(alone - loss) > tolerance * (abs(alone) + 1):
                 raise TaskError(
                     f"{type(task).__name__}.loss is {alone:.6g} on a client's batch, but the mean of its per-example "
                     f"losses is {loss:.6g}. Vectorized training requires them to be equal. Use -o stack=off."
+                )
+            name = logged.differing(row, log, tolerance)
+            if name and not self.selection.pattern.privacy:
+                report_once(
+                    self.selection.ctx,
+                    f"The logged value {name!r} may be wrong. Vectorized clients trace the loss once, for single "
+                    "examples, but a client's whole batch gave another result. Use -o stack=off.",
                 )
 
     def _padded_size(self, active: int) -> int:

@@ -32,6 +32,7 @@ from weft.patterns.model_parallel.pipeline.stage_dry_run import meta_parameters
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel, ignore
 from weft.patterns.model_parallel.pipeline.tape import Boundary
 from weft.patterns.model_parallel.pipeline.time_chunks import Wave
+from weft.task_log import TaskLog
 
 
 class ForwardResult(NamedTuple):
@@ -111,13 +112,15 @@ class PipelineExecutor:
         shares: Sequence[float],
         seed: int,
         precision: Callable[[], AbstractContextManager[Any]],
+        log: TaskLog | None = None,
     ) -> list[float]:
         """Run the forward and backward passes of all micro-batches, and return the loss of each.
 
         ``shares`` holds each micro-batch's weight in the mean loss over the global batch. Only the worker with the last
-        stage computes the losses. The other workers return zeros.
+        stage computes the losses. The other workers return zeros. Each stage adds the values that its own part of the
+        code logs to ``log``.
         """
-        run = PipelineStep(self, batches, shares, seed, precision)
+        run = PipelineStep(self, batches, shares, seed, precision, log or TaskLog())
         for at, channel in self.incoming.items():
             channel.expect(self.num_incoming[at])
         with self._seeded(run.seed_item):
@@ -183,7 +186,9 @@ class PipelineStep:
         shares: Sequence[float],
         seed: int,
         precision: Callable[[], AbstractContextManager[Any]],
+        log: TaskLog,
     ) -> None:
+        self.log = log
         self.executor, self.batches, self.shares, self.seed, self.precision = executor, batches, shares, seed, precision
         self.losses: list[Tensor | float] = [0.0] * len(batches)
         self.piece = 0  # the current piece: micro-batch * chunks + chunk
@@ -238,7 +243,8 @@ class PipelineStep:
         self.piece = piece
 
         def loss() -> Tensor:
-            return executor.task.loss(executor.model, self.batches[microbatch])
+            with self.log.recording(self.shares[microbatch], self._is_computing):
+                return executor.task.loss(executor.model, self.batches[microbatch])
 
         # A placeholder batch has zero weight and must not change running buffers.
         written = [] if self.shares[microbatch] else [slot for slot, _ in executor.staged.running]
@@ -252,6 +258,11 @@ class PipelineStep:
             check_loss(output, executor.task)
             self.losses[microbatch] = output.detach()
         return output.to_message() if isinstance(output, Boundary) else []
+
+    def _is_computing(self) -> bool:
+        """Return False while the task's code only replays an earlier stage or time chunk."""
+        tape = self.executor.staged.tape
+        return tape is not None and tape.item in tape.items and not tape.is_replaying
 
     def seed_item(self, item: int) -> None:
         """Seed the random generators before the model part with index ``item`` runs.

@@ -24,8 +24,7 @@ def learn(
     task: Task,
     model: nn.Module,
     batch: Any,
-    held_out: Any,
-    *,
+    *held_out: Any,
     workers: int = 2,
     written: Collection[str] = (),
     tensor: TensorFacts | None = None,
@@ -35,17 +34,19 @@ def learn(
     """Find the blocks after which a stage can end, and profile the items between them on the micro-batch ``batch``.
 
     Args:
-        held_out: A validation batch.
+        held_out: A batch of each validation set.
         written: The names of the buffers that a training step writes to.
         split: Whether to also time and check a backward pass that computes input and weight gradients separately.
         beside: The number of other workers that compute on this host at the same time.
     """
     training = TaskCall(task.loss, batch, is_training=True)
-    evaluations = [TaskCall(task.evaluate, held_out)]
-    with evaluations[0].on(model) as evaluate:
-        loss_aside = "loss" not in evaluate()
+    evaluations = [TaskCall(task.evaluate, each) for each in held_out]
+    loss_aside = False
+    for call in evaluations:
+        with call.on(model) as evaluate:
+            loss_aside |= "loss" not in evaluate()
     if loss_aside:
-        evaluations.append(TaskCall(task.loss, held_out))
+        evaluations += [TaskCall(task.loss, each) for each in held_out]
 
     runs = count_runs(task, model, training)
     invalid = {name: f"the block runs {count} times in one call of loss" for name, count in runs.items() if count != 1}

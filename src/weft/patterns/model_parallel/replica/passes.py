@@ -109,6 +109,7 @@ class PipelinePasses(SplitPasses):
                 shares=[weight / worker.divisor for weight in weights],
                 seed=key_int(worker.seed, "step", self.data.local_batch, worker.step) >> 1,
                 precision=self.precision,
+                log=worker.report.logged,
             )
         self._check_frozen()
         for loss, batch in zip(losses, batches, strict=True):

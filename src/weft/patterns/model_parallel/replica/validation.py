@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
 from weft.engine.training.evaluation import validate_sums
 from weft.engine.training.rng_state import preserve_host_rng
-from weft.engine.training.validation import MetricSums, Validation
+from weft.engine.training.validation import MetricSums, Validation, ValidationSet
 from weft.errors import Incompatible, WeftError
 from weft.patterns.model_parallel.device_mesh import SHARDED
 from weft.patterns.model_parallel.dtensors import full_tensor
@@ -18,9 +18,6 @@ from weft.patterns.model_parallel.replica.fsdp_evaluation import GatherOnDemand
 from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
 from weft.patterns.model_parallel.replica.passes import tensor_parallel
 from weft.utils.tracebacks import one_line
-
-if TYPE_CHECKING:
-    pass
 
 
 class SplitValidation(Validation):
@@ -40,11 +37,15 @@ class SplitValidation(Validation):
 
     @preserve_host_rng()
     def check(self) -> None:
-        """Evaluate one batch on the split model, so that a failure does not wait for the end of training."""
+        """Evaluate one batch of each set on the split model, so that a failure does not wait for the last step."""
         if self.ctx.facts.evaluates_with_state:  # the batch would remain in a running metric
             return
+        for data in self.sets:
+            self._check_set(data)
+
+    def _check_set(self, data: ValidationSet) -> None:
         with tensor_parallel(self.position, self.ctx), self.evaluation_mode():
-            batch = self.batches(self.filler_indices())
+            batch = data.batches(data.filler_indices())
             try:
                 with self.precision():
                     self.evaluate_batch(batch)

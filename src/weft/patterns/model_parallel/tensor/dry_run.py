@@ -70,7 +70,7 @@ def dry_run(
     timed: bool = False,
     running: Sequence[str] = (),
     rank: int = 0,
-    held_out: Any = None,
+    held_out: Sequence[Any] = (),
 ) -> TensorFacts:
     """Run one training step on a split copy of ``model``, and return the plan with its measured traffic and memory.
 
@@ -80,7 +80,7 @@ def dry_run(
         asked: The tensor-parallel plan to test.
         timed: Whether to also time the step and count the gradient collectives that follow the backward pass.
         running: The buffers that a step must update. ``BufferLost`` is raised if one stays unchanged.
-        held_out: A validation batch to evaluate after the step.
+        held_out: The validation batches to evaluate after the step.
     """
     peers = SimulatedPeers(asked.degree, rank)
     with process_groups(peers), silence_op_errors():
@@ -113,8 +113,8 @@ def dry_run(
         if timed:
             step_s = min(trial.timed_step(batch) for _ in range(REPEATS))
             found = replace(found, compute_s=abridgement.time_ratio * step_s)
-        if held_out is not None:
-            trial.evaluate(held_out)
+        for each in held_out:
+            trial.evaluate(each)
     return replace(found, parted=abridgement.extend(trial.parted))
 
 

@@ -85,11 +85,11 @@ def learn(
     batch: Any,
     degree: int,
     by_sequence: SequenceParallelRequest | None = None,
-    held_out: Any = None,
+    held_out: Sequence[Any] = (),
 ) -> TensorFacts:
     """Return the tensor-parallel plan for ``degree`` workers, with the traffic of one step.
 
-    The split model must also be able to evaluate the batch ``held_out``. Raise Incompatible if no layer can be split.
+    The split model must also be able to evaluate the ``held_out`` batches. Raise Incompatible if no layer can be split.
     """
     planner = Planner(task, model, batch, degree, held_out)
     asked = task.tensor_plan(model)
@@ -100,7 +100,7 @@ def learn(
 class Planner:
     """Proposes splits from a trace of the model, and tests them in dry runs."""
 
-    def __init__(self, task: Task, model: nn.Module, batch: Any, degree: int, held_out: Any) -> None:
+    def __init__(self, task: Task, model: nn.Module, batch: Any, degree: int, held_out: Sequence[Any]) -> None:
         before = {n: b.clone() for n, b in model.named_buffers()}
         self.trace = WeightTrace(model, partial(task.loss, model, batch))
         running = [n for n, b in model.named_buffers() if not b.equal(before[n])]
@@ -309,14 +309,14 @@ class Planner:
             for split in pair:
                 module = self.trace.modules[split.module]
                 hooks.enter_context(module.register_forward_pre_hook(lambda *_: calls.append(None)))
-            measured = self.run(self.plan_of(pair), held_out=None)
+            measured = self.run(self.plan_of(pair), held_out=())
         repeats = max(self.abridgement.count(split.module) for split in pair)
         if measured.gathered or measured.exchanges > len(calls) * repeats:
             raise CannotSplit("the code between its pair of layers needs the full tensor")
 
     def check_head(self, splits: list[Split]) -> None:
         """Raise CannotSplit if sharded logits turn other gradients into DTensors, as an auxiliary loss does."""
-        if self.run(self.plan_of(splits), held_out=None).within:
+        if self.run(self.plan_of(splits), held_out=()).within:
             raise CannotSplit("the loss combines its output with other results")
 
     # Sequence parallelism
@@ -335,7 +335,7 @@ class Planner:
         try:
             with as_another_rank():  # the last rank has the smallest shard
                 self.run(plan, rank=self.degree - 1)
-            return self.run(plan, timed=True, held_out=None)
+            return self.run(plan, timed=True, held_out=())
         except CannotSplit as error:
             raise Incompatible(
                 f"sequence=true is not supported for {who}, because on a sharded sequence {error}. Remove "

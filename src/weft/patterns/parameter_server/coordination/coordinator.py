@@ -24,6 +24,7 @@ from weft.patterns.parameter_server.serving.state_transfer import decode_state
 from weft.patterns.parameter_server.shard import describe, untrained
 from weft.patterns.parameter_server.tensor_layout import bytes_of
 from weft.patterns.parameter_server.work_queue import Patience, Share, WorkQueue
+from weft.task_log import TaskLog
 
 SMALL_SHARD_BYTES = 64 << 10  # up to this size, saving two messages matters more than transferring shards in parallel
 
@@ -249,6 +250,9 @@ class Coordinator:
         while self.leads and (closed := self.closing.next()) is not None:
             report = self.server.report
             report.losses, report.weights = [d.loss for d in closed.done], [d.weight for d in closed.done]
+            report.logged = TaskLog()
+            for done in closed.done:
+                report.logged.add(done.logged)
             report.examples = closed.done[0].global_batch_size
             report.staleness = [closed.version - 1 - done.version for done in closed.done]
             waits = self.pattern.waits
@@ -297,6 +301,8 @@ class Coordinator:
 
     def evaluate(self) -> dict[str, float]:
         """Distribute the validation set among the workers, and return the metrics."""
+        if not self.ctx.facts.sums:  # the task has no validation set
+            return {}
         self.evaluation.begin(self.pattern.workload.num_local_batches(self.ctx.world))
         self.assign_work()
         while not self.evaluation.is_done:

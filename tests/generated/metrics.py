@@ -1,0 +1,84 @@
+"""The list of what a task reports: logged values and validation sets. Each entry is a mixin of the task."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from tests.generated.entries import Setting
+from tests.generated.models import Plain
+
+from weft.data import Shards
+
+
+class Logging:
+    def loss(self, model, batch):
+        self.log("id", batch["id"].double().mean())
+        if (batch["id"] % 16 == 0).any():  # only some steps and ranks have such an example
+            self.log("rare", 7)
+        loss = super().loss(model, batch)
+        self.log("half", loss / 2)
+        return loss
+
+
+class WithoutValidation(Logging):
+    def data(self):
+        return super().data()[0], None
+
+    def validation_ids(self) -> dict[str, list[int]]:
+        return {}
+
+
+class WithNamedSets(Logging):
+    def data(self):
+        files = Shards(f"{self.folder}/0.npy", transform=lambda record: {"id": int(record)})
+        return super().data()[0], {"listed": [{"id": i} for i in range(20, 25)], "files": files}
+
+    def validation_ids(self) -> dict[str, list[int]]:
+        return {"listed": list(range(20, 25)), "files": np.load(Path(self.folder, "0.npy")).tolist()}
+
+
+class PlainMetrics:
+    """An oracle that watches the ``tasks`` of a plain loop, which calls ``loss`` once per step."""
+
+    def __init__(self, tasks: Sequence[Plain]) -> None:
+        self.rows: list[dict[str, float]] = []
+        for task in tasks:
+            if isinstance(task, Logging):
+                task.log = self._log
+                task.loss = partial(self._loss, task, task.loss)
+
+    def _loss(self, task, loss, model, batch):
+        self.task = task
+        self.model = model
+        self.rows.append({})
+        return loss(model, batch)
+
+    def _log(self, name, value) -> None:
+        self.rows[-1][f"train_{name}"] = torch.as_tensor(value).item()
+
+    def check(self, history: Sequence[dict[str, float]]) -> list[str]:
+        """Fail unless a run's ``history`` has the loop's values. Return this oracle's name if it applies."""
+        if not self.rows:
+            return []
+        for row, expected in zip(history, self.rows, strict=True):
+            logged = {name: row[name] for name in row if name.startswith("train_") and name != "train_loss"}
+            assert logged == pytest.approx(expected, rel=1e-9), f"Step {row['step']} logged {logged}, not {expected}."
+
+        sets = self.task.validation_ids()
+        assert ("loss" in history[-1]) == bool(sets), "Only a task with validation sets has a validation loss."
+        for name, ids in sets.items():
+            loss = self.task.loss(self.model.eval(), {"id": torch.tensor(ids)}).item()
+            assert history[-1][f"{name}/loss"] == pytest.approx(loss, rel=1e-9), f"{name}/loss is not {loss}."
+        return ["metrics"]
+
+
+METRICS = [
+    Setting("only_loss", ()),
+    Setting("named_sets", (WithNamedSets,)),
+    Setting("no_validation", (WithoutValidation,)),
+]
