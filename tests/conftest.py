@@ -30,6 +30,7 @@ IMPORTS = (
     "hypothesis",
     "dp_accounting",
     "networkx",
+    "tests.support.recipes",
     "tests.support.parameter_server",
     "tests.support.probed_runs",
     "tests.support.split",

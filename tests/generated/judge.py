@@ -80,7 +80,7 @@ class Judge:
             expected = oracles.train_plainly(legs, run.first_weights())
             oracles.check_equal("a plain loop", weights, expected, oracles.EQUAL)
             passed.append("plain loop")
-            passed += metrics.check(run.result.history())
+            passed += metrics.check(run.result.history(), setup.batch)
         is_disturbed = case["history"].name != "none" or setup.loaders != 0
         if not passed or (is_disturbed and later == setup):
             oracles.check_equal("the twin", weights, self._twin(run, step), tolerance=0.0)

@@ -61,7 +61,7 @@ class PlainMetrics:
     def _log(self, name, value) -> None:
         self.rows[-1][f"train_{name}"] = torch.as_tensor(value).item()
 
-    def check(self, history: Sequence[dict[str, float]]) -> list[str]:
+    def check(self, history: Sequence[dict[str, float]], batch_size: int) -> list[str]:
         """Fail unless a run's ``history`` has the loop's values. Return this oracle's name if it applies."""
         if not self.rows:
             return []
@@ -72,7 +72,10 @@ class PlainMetrics:
         sets = self.task.validation_ids()
         assert ("loss" in history[-1]) == bool(sets), "Only a task with validation sets has a validation loss."
         for name, ids in sets.items():
-            loss = self.task.loss(self.model.eval(), {"id": torch.tensor(ids)}).item()
+            batches = torch.tensor(ids).split(batch_size)  # a loss that gathers depends on them
+            loss = sum(len(each) * self.task.loss(self.model.eval(), {"id": each}).item() for each in batches) / len(
+                ids
+            )
             assert history[-1][f"{name}/loss"] == pytest.approx(loss, rel=1e-9), f"{name}/loss is not {loss}."
         return ["metrics"]
 

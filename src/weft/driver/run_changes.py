@@ -94,6 +94,8 @@ def review_changes(
         changes = find_changes(old, new, facts, has_options=config.task.options != previous.task.options)
     adopted = changed_since(changes.applied_to(origin).revisions, found.revision)
     changes.notes += schedule_notes(adopted, new, facts, found)
+    if "state_dict" in facts.hooks and found.world != config.workers:
+        changes.notes.append("All workers continue with the task state of worker 0.")
     if origin.record.task_version != new.task_version:
         add_overridden_values(changes, origin.initial_values, facts)
     return changes

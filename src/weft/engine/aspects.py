@@ -92,6 +92,8 @@ class Capabilities:
 
     #: Workers hold parts of one model, and need a process each.
     splits_model: bool = False
+    #: All workers run each step together, and end it with the same model.
+    is_synchronous: bool = False
     supports_gpus: bool = True
     #: Workers on GPUs send copies of their tensors from host memory, so they use the links for CPUs instead of NCCL.
     sends_from_host: bool = False

@@ -14,10 +14,11 @@ from weft.clusters.agents.routes import Route, RoutedStore
 from weft.clusters.gateway import shared_client
 from weft.config import COMMON_PART, part_of
 from weft.engine.aspects import HELD_BACK, INNER
-from weft.engine.checkpoint_conversion import drop_extra_state
+from weft.engine.checkpoint_conversion import Parts, drop_extra_state
 from weft.engine.context import Resume
 from weft.engine.pattern import Pattern, dropped_state
 from weft.engine.training.compressed_buffers import STATE
+from weft.engine.training.task_hooks import OWNERS, PART_PREFIX, TASK_STATE, state_part
 from weft.errors import BucketError, CheckpointError, PeerLost
 from weft.job.spec import LOST_PARENT, SNAPSHOT, AttemptStart, Job
 from weft.patterns import registry
@@ -87,8 +88,23 @@ def load_checkpoint(job: Job, pattern: Pattern, rank: int) -> Resume:
         was_split = saved.capabilities.splits_model
         only = (COMMON_PART, part_of(own)) if alike or (was_split and INNER not in lost) else None
         is_lazy = pattern.capabilities.splits_model or (was_split and INNER in lost)
-        found = load(only=only, lazy=checkpoint.LARGE_STATE if is_lazy else ())
-        parts = drop_extra_state(found.parts, lost) if lost else found.parts
+        found = load(only=only, lazy=checkpoint.LARGE_STATE if is_lazy else (TASK_STATE,))
+        parts: Parts = {name: part for name, part in found.parts.items() if not name.startswith(PART_PREFIX)}
+
+        # A worker continues with its own task state if it has the same place in the run.
+        common = found.parts[COMMON_PART]
+        owners = common.get(OWNERS, ())
+        if any(owners) and rank < workers:
+            if local_batches(saved, len(owners)) == local_batches(pattern, workers):
+                name = state_part(owners[rank])
+                common[TASK_STATE] = load(only=(name,), lazy=checkpoint.LARGE_STATE).parts[name][TASK_STATE]
+            elif common[TASK_STATE]:
+                common[TASK_STATE]["replaces_others"] = True
+        if TASK_STATE in common and not is_lazy:
+            common[TASK_STATE] = checkpoint.materialize(common[TASK_STATE])
+
+        if lost:
+            parts = drop_extra_state(parts, lost)
         if is_lazy and not pattern.capabilities.splits_model:
             parts = checkpoint.materialize(parts)
     return Resume(
@@ -101,6 +117,10 @@ def load_checkpoint(job: Job, pattern: Pattern, rank: int) -> Resume:
         is_stored=True,
         witness=job.witness,
     )
+
+
+def local_batches(pattern: Pattern, workers: int) -> list[int]:
+    return [pattern.workload.local_batch_of(rank, workers) for rank in range(workers)]
 
 
 def initial_weights(job: Job, rank: int, emit: Callable[..., None]) -> Mapping[str, Any] | None:

@@ -33,6 +33,7 @@ from weft.privacy.accounting import Mechanism
 from weft.privacy.secure_sum.messages import Advertise, SecureRequest
 from weft.privacy.secure_sum.primitives import RingVector, Terms
 from weft.privacy.secure_sum.server import RoundAbandoned, secure_sum
+from weft.progress import set_progress
 from weft.report.summary import RESULT_KEYS
 from weft.sites import encodings, messages, shared_attributes
 from weft.sites.messages import (
@@ -101,6 +102,7 @@ class Federation:
         self.task = task
         self.warn_once = functools.cache(warn)
         self.quorum = quorum_of(pattern, len(names), quorum)
+        set_progress(task, total_steps=pattern.rounds)
         self.model = make_model(task, seed, dtype)
         self.params = trainable(self.model)
         # This optimizer never steps, but holds the sites' hyperparameters.

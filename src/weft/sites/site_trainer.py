@@ -17,6 +17,7 @@ from weft.engine.facts import Facts
 from weft.engine.preflight.data import INFERRED_TYPES
 from weft.engine.preflight.data_samples import samples_of
 from weft.engine.preflight.sampling import check_no_sampler
+from weft.engine.preflight.task_hooks import check_no_after_update
 from weft.engine.preflight.trial import preflight
 from weft.engine.training.batches import BatchLoader, count_examples
 from weft.engine.training.evaluation import MetricTotals
@@ -49,6 +50,7 @@ from weft.patterns.federated.privacy_options import MIN_SECURE_CLIENTS
 from weft.patterns.federated.privacy_plan import example_rate
 from weft.patterns.federated.rounds import RoundRequest
 from weft.privacy.accounting import Mechanism
+from weft.progress import set_progress
 from weft.sites import encodings
 from weft.sites.agreement import Agreement
 from weft.sites.messages import TRAIN_LOSS, Metrics, Offer, Ready, TensorInfo, Train, Update
@@ -60,6 +62,7 @@ from weft.sites.site_file import SiteFile
 from weft.sites.tensors import pack, unpack
 from weft.task import Parameters
 from weft.task_log import PREFIX, TaskLog
+from weft.task_members import find_hook
 
 CHECKSUM_TOLERANCE = 1e-5  # the same seed can give slightly different values on another processor
 
@@ -79,6 +82,7 @@ class SiteTrainer:
         data = load_site_data(ref, data_seed, file)
         task, train, test, self.schemas = data
         self.task = task
+        set_progress(task, total_steps=pattern.rounds)
         seed_everything(key_int(offer.seed, "init"))
         device, name = torch.device(facts.device), type(task).__name__
         self.model = build_model(task, device, facts.casting)
@@ -150,6 +154,7 @@ class SiteTrainer:
             task=ref, pattern="federated", batch=batch, seed=offer.seed, dtype=offer.dtype, device=file.device
         )
         check_no_sampler(task)
+        check_no_after_update(task)
         with TaskLog().recording(0.0 if self.pattern.privacy else 1.0) as log:
             facts = preflight(task, Federated(clients=1, stack="off", **own), config)
         self._logged_in_trial = {name for name, _, _ in log.entries}
@@ -222,6 +227,8 @@ class SiteTrainer:
         yield from self.facts.warnings
         yield from self.agreement.warnings()
         yield from self._epoch_warnings
+        if find_hook(self.task, "state_dict") is not None:
+            yield "A site does not save the task's state_dict, so a restart of the site resets that state."
         for name in sorted({*self.logged} - self._logged_in_trial):
             yield f"share_metrics has {PREFIX}{name}, but the trial step did not log {name!r}. Check the spelling."
         if None in self.schemas and self.pattern.privacy:
@@ -256,11 +263,13 @@ class SiteTrainer:
         if unsent is not None and residuals:
             unsent.load([{str(number): safetensors.torch.load(residuals)}], [number])
         self.first = request.first_example
+        set_progress(self.task, step=request.round, epoch=request.round)
         self.epochs.move_to(request.round)
         client = Client(number, self.first + np.arange(self.examples), self.training, self.upload)
         own = options_of(self.training.optimizer)
         options = [_merged(mine, theirs) for mine, theirs in zip(own, request.options, strict=True)]
         sent = client.reply(RoundRequest(request.round, self.steps, options, self.pattern.prox))
+        set_progress(self.task, step=request.round + 1, epoch=request.round + 1)
         if not sent.clients:
             return Update(request.round), residuals
         named = {name: update[0] for name, update in zip(self.params, sent.updates, strict=True)}

@@ -39,6 +39,7 @@ from weft.engine.training.validation_sets import (
     sets_of,
 )
 from weft.errors import ConfigError, DataError, Incompatible, TaskError
+from weft.progress import read_fields
 from weft.task import Task
 
 INFERRED_TYPES = (
@@ -69,6 +70,11 @@ def load_data(task: Task, pattern: Pattern, config: Config, known: Mapping[str, 
     name = type(task).__name__
     with scanned_schemas() as read:
         pair = task.data()
+    if "total_steps" in read_fields(task):
+        raise TaskError(
+            f"{name} reads progress.total_steps before data() has returned, but the run's length depends on the data. "
+            "Keep self.progress itself, and read total_steps where you use it."
+        )
     if not (isinstance(pair, tuple | list) and len(pair) == 2):
         raise TaskError(
             f"{name}.data returned {type(pair).__name__}. Return two datasets, (training, validation). "

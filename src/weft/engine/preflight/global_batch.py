@@ -21,7 +21,6 @@ from weft.engine.training.global_batch.gather import gathering
 from weft.engine.training.parameters import sync_batch_norm_warning
 from weft.engine.training.precision import full_precision, without_compilation
 from weft.engine.training.side_effects import undoing_side_effects
-from weft.engine.training.task_hooks import is_synchronous
 from weft.errors import Incompatible
 from weft.task import Task
 
@@ -58,7 +57,7 @@ def why_no_global_batch(pattern: Pattern, config: Config) -> str:
         return "each client keeps its examples to itself"
     if workload.num_local_batches(max(config.workers, config.max_workers * pattern.capabilities.is_elastic)) == 1:
         return ""
-    if not is_synchronous(pattern):
+    if not pattern.capabilities.is_synchronous:
         return f"the workers of pattern {pattern.name!r} compute independently"
     if getattr(pattern, "pipeline", 1) > 1:
         return "the replicas of a pipeline compute independently"

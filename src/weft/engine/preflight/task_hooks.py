@@ -13,7 +13,7 @@ from weft.engine.preflight.loss import discard_buffer_writes
 from weft.engine.preflight.optimizer import unsaved_state_warning
 from weft.engine.training.attributes.attribute_state import AttributeState
 from weft.engine.training.fingerprints import checksum
-from weft.engine.training.task_hooks import check_unwritten, digest_of, is_synchronous, versions_of
+from weft.engine.training.task_hooks import check_unwritten, digest_of, versions_of
 from weft.errors import Incompatible
 from weft.progress import set_progress
 from weft.task import Task
@@ -34,17 +34,23 @@ def find_hooks(task: Task, pattern: Pattern, config: Config) -> tuple[list[str],
         if why_not and hook != "load_state_dict":
             notes.append(f"{name}.{hook} is not used as a hook, because {why_not}.")
     if "after_update" in hooks and (pattern.workload.has_private_data or pattern.workload.has_remote_data):
-        raise Incompatible(
-            f"{name}.after_update is not supported at real sites or under differential privacy, because it could carry "
-            "data from one round to the next without noise. Compute schedules from self.progress instead."
-        )
+        check_no_after_update(task)
     return hooks, notes
+
+
+def check_no_after_update(task: Task) -> None:
+    if find_hook(task, "after_update") is not None:
+        raise Incompatible(
+            f"{type(task).__name__}.after_update is not supported at real sites, which do not see every update, or "
+            "under differential privacy, where it could carry data between rounds without noise. Compute schedules "
+            "from self.progress instead."
+        )
 
 
 def _why_not_called(hook: str, pattern: Pattern, config: Config) -> str:
     if not config.task_hooks:
         return "an earlier version of Weft started this run"
-    if hook in STATE_HOOKS and (pattern.workload.has_private_data or pattern.workload.has_remote_data):
+    if hook in STATE_HOOKS and pattern.workload.has_private_data:
         return "checkpoints must not hold private data"
     return ""
 
@@ -63,7 +69,7 @@ def try_after_update(task: Task, model: nn.Module, pattern: Pattern, hooks: list
     attributes = AttributeState(task, model, has_declared_state="state_dict" in hooks)
     set_progress(task, step=1)
     with discard_buffer_writes(model), torch.no_grad():
-        before = {} if is_synchronous(pattern) else versions_of(model, checksum)
+        before = {} if pattern.capabilities.is_synchronous else versions_of(model, checksum)
         hook(model)
         if before:
             check_unwritten(task, pattern, before, versions_of(model, checksum))

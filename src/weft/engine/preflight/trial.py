@@ -85,7 +85,7 @@ from weft.engine.training.task_device import assign_device, explaining_device_er
 from weft.errors import Incompatible
 from weft.machine.linux import processor_name
 from weft.machine.resource_limits import memory_left, memory_limits, usable_cores
-from weft.progress import set_progress
+from weft.progress import read_fields, set_progress
 from weft.task import Parameters, Task
 from weft.utils.name_lists import abbreviate_names
 from weft.utils.run_record import plain_value
@@ -114,6 +114,7 @@ def preflight(
     """
     check_sampler_allowed(task, pattern, config)
     if pattern.workload.has_remote_data:
+        find_hooks(task, pattern, config)  # rejects those that sites cannot call
         return cast(Facts, importlib.import_module(pattern.preflight).facts_without_data(task, pattern, config))
     make_builder = pattern_hook(pattern, "model_builder")
     builder = make_builder(pattern, config) if make_builder else ModelBuilder()
@@ -137,6 +138,7 @@ def preflight(
             if not builder.fall_back(error):
                 raise
         builder.clean_up()
+        read_fields(task).clear()
 
 
 def collect_facts(

@@ -93,8 +93,7 @@ class ForwardBackward:
                     zero_nan_gradients(loss)
 
             with timer.phase("backward"), group.computing(has_rows):
-                # The gradient exchange cannot start while the backward pass needs the link.
-                if number == last and worker.before_last_backward is not None and not group.communicates:
+                if number == last and worker.before_last_backward is not None:
                     worker.before_last_backward()
                 with scaling_gradients(worker.params.values(), fraction if number == last else 1.0):
                     backward_scaled(loss, weight / (worker.divisor * fraction))

@@ -24,7 +24,7 @@ from weft.engine.training.exchange import WorkerModel
 from weft.engine.training.forward_backward import ForwardBackward, Precision
 from weft.engine.training.global_batch.batch_norm import convert_batch_norms
 from weft.engine.training.global_batch.group import BatchGroup
-from weft.engine.training.global_batch.training_data import JointTrainingData
+from weft.engine.training.joint_training_data import JointTrainingData
 from weft.engine.training.loading.dataset_state import DatasetState
 from weft.engine.training.model_state import ModelState, first_names
 from weft.engine.training.optimizers.combined_optimizer import build_optimizer

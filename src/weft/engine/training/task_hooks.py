@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
@@ -36,8 +36,9 @@ def state_part(rank: int) -> str:
     return f"{PART_PREFIX}{rank}" if rank else COMMON_PART
 
 
-def is_synchronous(pattern: Pattern) -> bool:
-    return pattern.name in ("allreduce", "sharded", "tensor", "pipeline", "mesh")
+def owners_of(digests: Sequence[str]) -> list[int]:
+    first: dict[str, int] = {}
+    return [first.setdefault(digest, rank) for rank, digest in enumerate(digests)]
 
 
 class TaskHooks:
@@ -61,7 +62,7 @@ class TaskHooks:
         if "after_update" not in self.hooks:
             return
         worker = self.worker
-        may_write = is_synchronous(self.ctx.pattern)
+        may_write = self.ctx.pattern.capabilities.is_synchronous
         before = {} if may_write else versions_of(worker.model)
         with torch.no_grad(), optimizer_step_rng(worker.seed, worker.step, "hook"), self.accessing_model():
             self.hooks["after_update"](worker.model)
@@ -95,9 +96,7 @@ class TaskHooks:
         if not self.saves_per_worker:
             return {}
         link = self.worker.link
-        digests = all_gather_object(link, digest_of(common[TASK_STATE]))
-        first: dict[str, int] = {}
-        common[OWNERS] = [first.setdefault(digest, rank) for rank, digest in enumerate(digests)]
+        common[OWNERS] = owners_of(all_gather_object(link, digest_of(common[TASK_STATE])))
         if 0 < link.rank == common[OWNERS][link.rank]:
             return {state_part(link.rank): {TASK_STATE: common[TASK_STATE]}}
         return {}
@@ -106,6 +105,9 @@ class TaskHooks:
         entry = resume.parts[COMMON_PART].get(TASK_STATE)
         if entry is None or not self.has_state:
             return
+        if entry.get("replaces_others"):
+            text = "The workers saved different task states, but now all continue with the state of worker 0."
+            self.ctx.emit("warning", text=text, once=True)
         state = self.live_form(entry)
 
         # A changed task may start with another state. That applies unless training has changed the state too.

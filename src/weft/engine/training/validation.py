@@ -12,6 +12,7 @@ import numpy as np
 from torch import Tensor
 
 from weft.data.partition import Indices
+from weft.data.sampler import part_of
 from weft.data.seeding import key_int
 from weft.engine.context import Context
 from weft.engine.metric_goals import by_set
@@ -132,13 +133,20 @@ class Validation:
     def evaluate_part(self, part: int, num_parts: int) -> MetricTotals:
         """Split each validation set into ``num_parts`` parts, and return the metric totals of one of them."""
         totals = MetricTotals(self.ctx.task, self.ctx.facts.sums)
+        group = self.worker.batch_group
         for data in self.sets:
-            index_batches = self._divide(data, part, num_parts)
-            filler = data.filler_indices()
-            batches = data.load([indices if len(indices) else filler for indices in index_batches])
+            if self.ctx.facts.global_batch.gathers:
+                index_batches, to_load = self._divide_global_batches(data, part, num_parts)
+            else:
+                index_batches = self._divide(data, part, num_parts)
+                to_load = [indices if len(indices) else data.filler_indices() for indices in index_batches]
+            batches = data.load(to_load)
             with self.evaluation_mode(), contextlib.closing(data.loaders):
                 for indices, batch in zip(index_batches, batches, strict=True):
-                    with self.precision():
+                    with (
+                        self.precision(),
+                        group.computing(len(indices) > 0) if group.gathers else contextlib.nullcontext(),
+                    ):
                         sums = self.evaluate_batch(batch)
                     if len(indices):
                         totals.add(sums, data.name)
@@ -161,6 +169,22 @@ class Validation:
             evaluating(worker.model, ctx.facts.evaluates_with_gradients, optimizer),
         ):
             yield
+
+    def _divide_global_batches(
+        self, data: ValidationSet, part: int, num_parts: int
+    ) -> tuple[list[Indices], list[Indices]]:
+        """Return one part of each global batch, and what to load for it, which is a filler if the part is empty.
+
+        With ``weft.gather``, the metrics depend on these batches, so they are the same for any number of workers.
+        """
+        size = self.ctx.config.batch
+        parts = []
+        to_load = []
+        for batch in np.split(np.arange(data.size), range(size, data.size, size)):
+            begin, end = part_of(len(batch), range(num_parts + 1), part)
+            parts.append(batch[begin:end])
+            to_load.append(batch[begin:end] if end > begin else batch[:SPARE_BATCH_SIZE])
+        return parts, to_load
 
     def _divide(self, data: ValidationSet, part: int, num_parts: int) -> list[Indices]:
         """Return the indices of each batch of one part. An empty batch stands for a filler."""

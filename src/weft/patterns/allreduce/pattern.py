@@ -97,6 +97,7 @@ class AllReduce(Pattern):
     preflight: ClassVar[str] = "weft.patterns.allreduce.preflight"
     tier: ClassVar[Literal["stable"]] = "stable"
     capabilities: ClassVar[Capabilities] = Capabilities(
+        is_synchronous=True,
         supports_balancing=True,
         supports_robust_aggregation=True,
         step_may_write=("task", "model", "frozen"),
@@ -219,6 +220,8 @@ class AllReduce(Pattern):
             return f"link {transport!r} cannot be used during the backward pass"
         if self.combine.robust:
             return f"combine={self.combine.rule} needs complete gradients"
+        if facts.global_batch.is_used:
+            return "weft.gather and SyncBatchNorm use the link during the backward pass"
         if self.overlap == "on" or (transport == "nccl" and self.compress == NONE):
             return ""
         if not facts.between_hosts:
@@ -440,6 +443,11 @@ class AllReduceResolver(OptionResolver[AllReduce]):
         """Return the pattern to run, with ``shared_step`` and ``overlap`` turned off if the run simulates attackers."""
         return self.pattern.alone() if config.attackers else self.pattern
 
+    def warnings(self, facts: Facts, config: Config) -> list[str]:
+        if self.pattern.overlap == "on" and facts.global_batch.batch_norm == "global":
+            return ["overlap=on has no effect, because SyncBatchNorm uses the link during the backward pass."]
+        return []
+
     def choices(self, facts: Facts, config: Config, transport: str) -> dict[str, str]:
         pattern = self.pattern
         if config.workers == 1:
@@ -448,7 +456,8 @@ class AllReduceResolver(OptionResolver[AllReduce]):
         why_not_overlapped = pattern.why_not_overlapped(facts, config, transport)
         if why_not_shared and pattern.shared_step == "on":
             raise unsupported_option_error("shared_step", why_not_shared, config, transport, SHARED_MEMORY_TRANSPORTS)
-        if why_not_overlapped and pattern.overlap == "on":
+        # Earlier versions accept overlap=on with SyncBatchNorm, so that pair only gets a warning.
+        if why_not_overlapped and pattern.overlap == "on" and facts.global_batch.batch_norm != "global":
             raise unsupported_option_error("overlap", why_not_overlapped, config, transport, OVERLAP_TRANSPORTS)
         shared = (
             f"on ({'requested; ' * (pattern.shared_step == 'on')}parameters are in shared memory, and each worker "

@@ -19,6 +19,7 @@ from weft.patterns.federated.client.clipped_gradients import PROBE_EXAMPLES, Cli
 from weft.patterns.federated.client.personalization import personal_parameter_names
 from weft.patterns.federated.pattern import MIN_VECTORIZED_CLIENTS, Federated
 from weft.patterns.federated.privacy_plan import plan_noise
+from weft.progress import read_fields
 from weft.task import Task
 
 UNEQUAL_WEIGHTS = (
@@ -65,7 +66,11 @@ def learn(pattern: Federated, tried: TriedTask, facts: Facts) -> Facts:
         found = replace(found, per_example_method=method)
     played = pattern.rounds * pattern.clients_per_round(pattern.clients)
     wanted = pattern.stack == "on" or (pattern.stack == "auto" and not 0 < played < MIN_VECTORIZED_CLIENTS)
-    if wanted and not pattern.secure and pattern.privacy.level != "example":
+    if "after_update" in facts.hooks or read_fields(task):
+        found = replace(
+            found, why_not_vectorized="the loss is traced only once, but may change with the task's progress or state"
+        )
+    elif wanted and not pattern.secure and pattern.privacy.level != "example":
         from weft.patterns.federated.client.vectorized import (
             why_not_vectorizable,  # imported lazily because it takes a second
         )

@@ -228,6 +228,7 @@ class Membership:
         mixing = cast(Mixing, exchange)
         if not self.is_primary or any(status.joined for status in statuses):
             mixing.writers = ()  # joined peers may lack access to the run folder, so rank 0 saves for all
+            peer.hooks.saves_per_worker = False
 
         # Average the models. If no peer has trained yet, all take that of the source.
         total = sum(status.weight for status in statuses)

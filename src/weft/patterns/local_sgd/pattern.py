@@ -114,7 +114,7 @@ class LocalSGD(LocalSGDOptions):
         if isinstance(self.within, Sharded):
             _check_sharded(self, self.within)
             vars(self).update(  # these replace the class's values
-                capabilities=self.within.capabilities,
+                capabilities=replace(self.within.capabilities, is_synchronous=False),
                 tier=self.within.tier,
                 worker="weft.patterns.local_sgd.sharded_worker",
                 preflight="weft.patterns.local_sgd.sharded_preflight",

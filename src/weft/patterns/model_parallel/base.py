@@ -67,7 +67,7 @@ class SplitPattern(Pattern):
     worker: ClassVar[str] = "weft.patterns.model_parallel.worker"
     preflight: ClassVar[str] = "weft.patterns.model_parallel.preflight"
     tier: ClassVar[Literal["beta"]] = "beta"
-    capabilities: ClassVar[Capabilities] = Capabilities(splits_model=True)
+    capabilities: ClassVar[Capabilities] = Capabilities(splits_model=True, is_synchronous=True)
 
     accumulate: int = field(
         default=1,

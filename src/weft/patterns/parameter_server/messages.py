@@ -3,7 +3,7 @@
 A frame's metadata holds the message as msgpack with a fixed schema, and its payload holds tensors as raw bytes.
 
     Sender       Receiver      Messages                              Replies
-    worker       coordinator   Join, Ask                             Welcome, Moved, an order (such as TrainOrder)
+    worker       coordinator   Join, Ask, TaskState                  Welcome, Moved, an order (such as TrainOrder)
     worker       server        Pull, PullRows, Push                  Values, RowValues, Ack, Rejection
     coordinator  server        Close, Apply, Collect, Scored, Leave  UpdateReplicated, State
     server       next replica  ForwardUpdate
@@ -109,6 +109,21 @@ class EvaluateOrder(ProtocolMessage, frozen=True, tag="evaluate"):
     part: int
     parts: int
     version: int
+
+
+class StateOrder(ProtocolMessage, frozen=True):
+    """An order for a worker to send its task's declared state after ``version`` updates."""
+
+    epoch: int
+    version: int
+
+
+class TaskState(ProtocolMessage, frozen=True):
+    """The reply to a ``StateOrder``. The payload holds the state."""
+
+    epoch: int
+    version: int
+    nbytes: int
 
 
 class FinishOrder(ProtocolMessage, frozen=True, tag="finish"):
@@ -351,12 +366,15 @@ class Moved(ProtocolMessage, frozen=True):
     view: View
 
 
+Order = TrainOrder | EvaluateOrder | StateOrder | FinishOrder
 Any = (
     Join
     | Welcome
     | Ask
     | TrainOrder
     | EvaluateOrder
+    | StateOrder
+    | TaskState
     | FinishOrder
     | Pull
     | Values

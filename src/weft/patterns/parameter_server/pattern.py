@@ -153,6 +153,16 @@ class ParameterServer(ParameterServerOptions):
         ):
             if asked:
                 raise Incompatible(f"Pattern 'ps' does not support {what}. {remedy}.")
+        for asked, why in (
+            (bool(sparse), "workers do not hold the sparse parameters"),
+            (config.max_workers > 0, "a worker that joins has missed the earlier updates"),
+            (facts.sampling is not None, "the server's copy of train_sampler would not see its changes"),
+        ):
+            if asked and "after_update" in facts.hooks:
+                raise Incompatible(
+                    f"Pattern 'ps' cannot call after_update in this run, because {why}. Compute schedules from "
+                    "self.progress, or use --pattern allreduce."
+                )
         if facts.side_effects.moves_parameter:
             raise Incompatible(
                 f"{facts.side_effects.moves_parameter}, but the server keeps using the parameter's original storage: "

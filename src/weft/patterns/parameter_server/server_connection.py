@@ -260,7 +260,7 @@ class ServerConnection:
             self.has_joined = True
             return self.welcome
 
-    def ask(self, result: m.Done | EvaluationResult | None) -> m.TrainOrder | m.EvaluateOrder | m.FinishOrder:
+    def ask(self, result: m.Done | EvaluationResult | None) -> m.Order:
         """Report the ``result`` of the previous order to the coordinator, and wait for the next order."""
         if isinstance(result, EvaluationResult):
             self.send(self.view.lead, m.Ask(self.epoch, None, result.part, result.number), [result.sums])
@@ -268,9 +268,7 @@ class ServerConnection:
             self.send(self.view.lead, m.Ask(self.epoch, result))
         if self.is_leaving():  # the finished work is reported, and other workers take over the rest
             raise RunEnded
-        return cast(
-            m.TrainOrder | m.EvaluateOrder | m.FinishOrder, self.expect((m.TrainOrder, m.EvaluateOrder, m.FinishOrder))
-        )
+        return cast(m.Order, self.expect((m.TrainOrder, m.EvaluateOrder, m.StateOrder, m.FinishOrder)))
 
     def pull(self, version: int, included_version: int = -1, exact: bool = False) -> list[int]:
         """Fetch the parameters into ``values``, and return the indices of the shards that were received.

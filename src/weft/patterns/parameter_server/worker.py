@@ -25,6 +25,7 @@ from weft.patterns.parameter_server.embedding_lookup import EmbeddingLookup
 from weft.patterns.parameter_server.pattern import ParameterServer
 from weft.patterns.parameter_server.server_connection import EvaluationResult, RunEnded, ServerConnection, ViewChanged
 from weft.patterns.parameter_server.shard import describe, untrained
+from weft.patterns.parameter_server.task_states import pack_state
 from weft.patterns.parameter_server.tensor_layout import bytes_of, copy_all, shard_layouts, tensor_view
 from weft.patterns.parameter_server.worker_model import WorkerReplica
 from weft.task_log import TaskLog
@@ -179,6 +180,13 @@ def work(ctx: Context) -> Iterator[SafePoint]:
                 transfer.load_parameters(shards)
                 if pattern.runs_ahead:  # release the read buffers before other workers' gradients are applied
                     connection.endpoint.poll((), "a check for messages")
+                replica.catch_up(max(order.version, min(connection.versions)))
+                if isinstance(order, m.StateOrder):
+                    state = pack_state(ctx, replica.hooks.state())
+                    reply = m.TaskState(connection.epoch, order.version, len(state))
+                    connection.send(connection.view.lead, reply, [memoryview(state)])
+                    result = None
+                    continue
                 if (order.share if isinstance(order, m.TrainOrder) else order.part) == 0:
                     replica.on_parameters(min(connection.versions), has_exact_parameters)
                 pulled_at = time.perf_counter()

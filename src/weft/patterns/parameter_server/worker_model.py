@@ -116,6 +116,20 @@ class WorkerReplica(Replica):
         self.global_batch_size = 0
         self._first_feed = self.data.feed  # it stays at its start
         self._resume = ctx.resume
+        if ctx.resume is not None:
+            self.step = ctx.resume.step
+            self.epoch = ctx.resume.meta["sampler"]["epoch"]
+            self.publish_progress()
+            self.hooks.load(ctx.resume)
+        self._updates = self.step  # that the task knows about
+
+    def catch_up(self, version: int) -> None:
+        """Call ``after_update`` once for each update up to ``version``, even if this worker sees only the last."""
+        while self._updates < version:
+            self._updates += 1
+            self.step = self._updates
+            self.publish_progress()
+            self.hooks.after_update()
 
     def on_parameters(self, version: int, is_exact: bool) -> None:
         """Record the witness of the run's final parameters, or verify that of the restored ones.

@@ -88,7 +88,7 @@ def convert_batch_norms(task: Task, model: nn.Module, facts: GlobalBatchFacts) -
     base = GlobalBatchNorm if facts.batch_norm == "global" else LocalBatchNorm
     for layer in sync_batch_norms(task, model):
         if not isinstance(layer, LocalBatchNorm):
-            layer.__class__ = _derive(type(layer), base)
+            layer.__class__ = _derive(type(layer), base)  # type: ignore[arg-type]
 
 
 @cache

@@ -22,6 +22,7 @@ from weft.patterns.parameter_server.serving.message_validation import problem_of
 from weft.patterns.parameter_server.serving.server import Handlers, ShardServer
 from weft.patterns.parameter_server.serving.state_transfer import decode_state
 from weft.patterns.parameter_server.shard import describe, untrained
+from weft.patterns.parameter_server.task_states import TaskStates
 from weft.patterns.parameter_server.tensor_layout import bytes_of
 from weft.patterns.parameter_server.work_queue import Patience, Share, WorkQueue
 from weft.task_log import TaskLog
@@ -49,12 +50,18 @@ class Coordinator:
         self.applied: deque[tuple[int, StepReport]] = deque()  # updates that have not been reported yet
         self.evaluation = DistributedEvaluation(MetricTotals(ctx.task, ctx.facts.sums))
         self.states: dict[int, dict[str, Any]] = {}  # by shard, for a checkpoint
+        self.task_states = TaskStates()
         self.stopping = False
         self.announced = server.version  # the last update that was reported
         self.description = describe(server.full_model.model)
         self.untrained = [bytes_of(t) for t in untrained(server.full_model.model, ctx.facts)]
         self.checkpoint = CheckpointBuilder(ctx, server.full_model, server.layouts)
-        self.handlers: Handlers = {m.Ask: self.on_ask, m.UpdateReplicated: self.on_replicated, m.State: self.on_state}
+        self.handlers: Handlers = {
+            m.Ask: self.on_ask,
+            m.UpdateReplicated: self.on_replicated,
+            m.State: self.on_state,
+            m.TaskState: self.task_states.on_state,
+        }
         self.reset_queue()
 
     def reset_queue(self) -> None:
@@ -64,6 +71,7 @@ class Coordinator:
             shares, self.server.open_from, pattern.bound, pattern.backup_workers, pattern.start, self.server.closed
         )
         self.presence.idle = []
+        self.task_states.begin(None)
         self.snapshot_at = 0  # the version at which training pauses for an adaptive save
         self.closing = BatchClosing(
             self.server.version, len(self.server.layouts), pattern.bound is not None, pattern.waits
@@ -208,7 +216,7 @@ class Coordinator:
                     self.presence.patience.record_start(worker, time.monotonic())
                 self.send_order(worker, order)
 
-    def send_order(self, worker: int, order: m.TrainOrder | m.EvaluateOrder) -> None:
+    def send_order(self, worker: int, order: m.Order) -> None:
         """Send a training or evaluation order to a worker.
 
         If this server serves shard 0 and has the required version, a training order includes the shard's parameters,
@@ -218,14 +226,16 @@ class Coordinator:
         first = self.server.shards[0] if self.voter.view.chains[0][0] == self.rank else None
         layouts = self.server.layouts
         delays_pulls = len(layouts) > 1 and layouts[0].nbytes > SMALL_SHARD_BYTES
-        if first is None or delays_pulls or isinstance(order, m.EvaluateOrder) or order.version > first.store.version:
+        if first is None or delays_pulls or not isinstance(order, m.TrainOrder) or order.version > first.store.version:
             self.outbox.send(worker, order)
             return
         included_version = msgspec.structs.replace(order, included_version=first.store.version)
         self.server.reads.send_values(worker, first, included_version, first.read_versions.get(worker, -1))
 
-    def work_for(self, worker: int, reachable: Collection[int]) -> m.TrainOrder | m.EvaluateOrder | None:
+    def work_for(self, worker: int, reachable: Collection[int]) -> m.Order | None:
         server, evaluation = self.server, self.evaluation
+        if self.task_states.take(worker):
+            return m.StateOrder(server.epoch, server.version)
         if (part := evaluation.take(worker)) is not None:
             return m.EvaluateOrder(server.epoch, evaluation.number, part, evaluation.parts, server.version)
         share = self.queue.take(worker, not self.presence.patience.remaining_s(worker, time.monotonic()), reachable)
@@ -329,4 +339,15 @@ class Coordinator:
                 self.outbox.send(chain[0], m.Collect(server.epoch, shard, server.version))
         while len(self.states) < len(server.layouts):
             self.serve_as_coordinator()
-        return self.checkpoint.parts([self.states[shard] for shard in sorted(self.states)], server.version)
+        parts = self.checkpoint.parts([self.states[shard] for shard in sorted(self.states)], server.version)
+        if "state_dict" in self.ctx.facts.hooks:
+            self.add_task_states(parts)
+        return parts
+
+    def add_task_states(self, parts: dict[str, Any]) -> None:
+        states = self.task_states
+        states.begin(self.server.version)
+        self.assign_work()
+        while not states.received or self.presence.workers - self.endpoint.silent - states.received.keys():
+            self.serve_as_coordinator()
+        states.add_to(parts, self.ctx.world)

@@ -13,10 +13,11 @@ from weft.patterns.parameter_server.compression import ShardCompressor
 from weft.patterns.parameter_server.membership import View
 from weft.patterns.parameter_server.pattern import ParameterServer
 from weft.patterns.parameter_server.serving.state_transfer import dtype_named
+from weft.patterns.parameter_server.task_states import max_state_bytes
 from weft.patterns.parameter_server.tensor_layout import INDEX_BYTES, ShardLayout, rows_bytes
 
 # These are tuples, because an inline union would be rebuilt on every isinstance() call.
-FROM_WORKERS = (m.Join, m.Ask, m.Pull, m.PullRows, m.Push)
+FROM_WORKERS = (m.Join, m.Ask, m.TaskState, m.Pull, m.PullRows, m.Push)
 FROM_SERVERS = (
     *(m.Close, m.ForwardUpdate, m.UpdateReplicated, m.Apply, m.Scored, m.Collect, m.State, m.Leave),
     *(m.Busy, m.Unreachable, m.Propose, m.Install, m.ViewInstalled),
@@ -47,6 +48,7 @@ class MessageValidator:
         self.shares = cast(ParameterServer, ctx.pattern).workload.num_local_batches(ctx.world)
         held = ctx.facts.param_bytes + ctx.facts.optimizer.state_bytes + ctx.facts.running_bytes
         self.most_state_bytes = 2 * held + (1 << 20)
+        self.max_task_bytes = max_state_bytes(ctx.facts) if "state_dict" in ctx.facts.hooks else 0
         self.metrics_bytes = MetricTotals(ctx.task, ctx.facts.sums).flat.nbytes
 
     def problem(self, message: m.Any, sender: int, payload_bytes: int) -> str:
@@ -87,6 +89,8 @@ class MessageValidator:
             return nbytes + rows_bytes(layout.tables, counts)
         if isinstance(message, m.State):
             return sum(math.prod(shape) * dtype_named(name).itemsize for _, shape, name in message.tensors)
+        if isinstance(message, m.TaskState):
+            return min(message.nbytes, self.max_task_bytes)
         if isinstance(message, m.Ask) and message.part is not None:
             return self.metrics_bytes
         return 0

@@ -1,0 +1,72 @@
+"""The workers' declared task states, which the coordinator collects for a checkpoint."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import msgspec
+import safetensors.torch
+
+from weft.config import COMMON_PART
+from weft.engine.context import Context
+from weft.engine.facts import Facts
+from weft.engine.training.task_hooks import OWNERS, TASK_STATE, digest_of, owners_of, state_part
+from weft.errors import CommError
+from weft.patterns.parameter_server import messages as m
+from weft.resilience.checkpoint.state import decode, encode
+
+
+def max_state_bytes(facts: Facts) -> int:
+    return 4 * facts.param_bytes + (1 << 30)
+
+
+def pack_state(ctx: Context, entry: Any) -> bytes:
+    tree, tensors = encode(TASK_STATE, entry)
+    data = safetensors.torch.save({name: each.detach().cpu().contiguous().clone() for name, each in tensors.items()})
+    packed = msgspec.msgpack.encode([msgspec.json.encode(tree), data])
+    limit = max_state_bytes(ctx.facts)
+    if len(packed) <= limit:
+        return packed
+    text = f"The task's state_dict exceeds the {limit:,} bytes that a server accepts, so a resumed run resets it."
+    ctx.emit("warning", text=f"{text} Make it smaller, or use --pattern allreduce.", once=True)
+    return pack_state(ctx, None)
+
+
+class TaskStates:
+    """Asks each worker for its state once per checkpoint."""
+
+    def __init__(self) -> None:
+        self.begin(None)
+
+    def begin(self, version: int | None) -> None:
+        """Start collecting the states after ``version`` updates. None stops it."""
+        self.version = version
+        self.asked: set[int] = set()
+        self.received: dict[int, Any] = {}
+
+    def take(self, worker: int) -> bool:
+        """Return True if ``worker`` must be asked now."""
+        if self.version is None or worker in self.asked:
+            return False
+        self.asked.add(worker)
+        return True
+
+    def on_state(self, peer: int, message: m.TaskState, payload: Sequence[memoryview]) -> None:
+        if message.version != self.version:
+            return
+        try:
+            tree, data = msgspec.msgpack.decode(payload[0], type=tuple[bytes, bytes])
+            self.received[peer] = decode(msgspec.json.decode(tree), safetensors.torch.load(data))
+        except Exception as error:
+            raise CommError(f"Worker {peer} sent a task state that cannot be decoded: {error}", (peer,)) from error
+
+    def add_to(self, parts: dict[str, Any], workers: int) -> None:
+        """Complete a checkpoint. A worker that is gone gets the state of the first one that is not."""
+        first = self.received[min(self.received)]
+        entries = [self.received.get(rank, first) for rank in range(workers)]
+        owners = owners_of(list(map(digest_of, entries)))
+        for owner in set(owners):
+            parts.setdefault(state_part(owner), {})[TASK_STATE] = entries[owner]
+        parts[COMMON_PART][OWNERS] = owners
+        self.begin(None)
