@@ -301,7 +301,7 @@ class Fragments(weft.Task):
 
 def python_blocks() -> list[Any]:
     """Return the Python blocks to run. Other tests cover the pages with files, partial scripts or special data."""
-    elsewhere = ("add_a_pattern.md", "attach.md", "scripts.md", "streams.md")
+    elsewhere = ("add_a_pattern.md", "attach.md", "recipes.md", "scripts.md", "streams.md")
     found = [b for b in blocks() if b.kind == "python" and b.page not in elsewhere]
     return [
         pytest.param(block, marks=marks_of(block.page, bool(re.search(r"weft\.(run|compare|tune)\(", block.text))))
@@ -345,6 +345,16 @@ def test_streams_as_documented(block: Block, tmp_path: Path, monkeypatch: pytest
     methods = {"data": names["data"], "tokenize": lambda self, row: {"x": torch.ones(2) * len(row["text"])}}
     task = type("Documented", (Fragments,), methods)()
     assert weft.run(task, workers=2, batch=8, steps=2, partition="shards", cluster="inprocess").loss >= 0
+
+
+@pytest.mark.multiprocess
+def test_recipes_run_in_order_without_warnings(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    code = "\n".join(block.text for block in blocks() if block.page == "recipes.md")
+    exec(code, {"__name__": "__main__"})
+    logs = [path.read_text() for path in tmp_path.glob("runs/*/events.jsonl")]
+    assert len(logs) == code.count("weft.run(")
+    assert not [line for log in logs for line in log.splitlines() if '"warning"' in line]
 
 
 def test_the_documented_pattern_is_the_example_file() -> None:

@@ -23,7 +23,7 @@ from weft.patterns.model_parallel.torch_functions import READS_METADATA, tensors
 from weft.resilience.checkpoint import StoredTensor
 
 #: Operations on the tensor object, and not on its values.
-FLAGS = {Tensor.requires_grad_, Tensor.requires_grad.__set__, Tensor.grad.__get__}  # type: ignore[attr-defined]
+FLAGS = {Tensor.requires_grad_, Tensor.requires_grad.__set__, Tensor.grad.__get__}  # type: ignore[attr-defined, union-attr]
 #: The operations that give the same result on shards, by their names without underscores and "foreach_".
 ELEMENTWISE = {
     *("add", "sub", "mul", "div", "truediv", "rsub", "pow", "neg", "abs", "square", "sqrt", "lerp", "addcmul"),
@@ -116,7 +116,7 @@ class FullTensorSemantics(TorchFunctionMode):
 
     def _one_by_one(self, func: Any, args: Any, kwargs: Any) -> list[Tensor]:
         """Run a ``foreach`` operation, whose tensors may each be sharded in another way."""
-        results = []
+        results: list[Tensor] = []
         for index in range(len(args[0])):
             own = [[each[index]] if isinstance(each, list | tuple) else each for each in args]
             results += self._call(func, own, kwargs) or []
