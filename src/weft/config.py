@@ -97,6 +97,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     epochs: float | None = None
     batch: int = 0  # the global batch size; 0 uses the task's default
     init_from: str = ""  # the run or checkpoint whose weights the model starts with
+    init_matching: bool = False  # load only those of its tensors whose names and shapes match
     seed: int = 0
     dtype: str = "auto"  # "auto" keeps the task's dtypes where they are compatible (see engine/preflight/dtypes.py)
     device: str = "auto"

@@ -110,7 +110,7 @@ class Judge:
     def _parent(self, setup: Setup) -> weft.RunResult | None:
         model = setup.model
         if model.has_parent and model.name not in self._parents:
-            plain = self._setup(Case.parse(f"{model.name},workers1"))
+            plain = self._setup(Case.parse(f"{model.parent or model.name},workers1"))
             self._parents[model.name] = Run(self.folder / model.name, plain, plain).start()
         return self._parents.get(model.name)
 

@@ -119,6 +119,16 @@ class Frozen(Plain):
         return net
 
 
+class NewHead(Plain):
+    """Differs from the plain model in the shape of its head, in a new tensor and in a missing one."""
+
+    def build(self):
+        net = Net()
+        net.head = nn.Linear(WIDTH, VOCABULARY + 6)
+        net.layers[1].down.bias = None
+        return net
+
+
 class WithTeacher(Plain):
     def model(self):
         self.teacher = initialized(Net(), seed=1).requires_grad_(False).eval()
@@ -303,6 +313,15 @@ class WithAdapter(Plain):
         )
 
 
+class AdapterSwitchedOff(WithAdapter):
+    """Uses its own base model as a reference, as in DPO."""
+
+    def logits(self, model, tokens):
+        with torch.no_grad(), model.disable_adapter():
+            reference = super().logits(model, tokens)
+        return super().logits(model, tokens) - 0.5 * reference
+
+
 class Contrastive(Plain):
     """Matches each example's first position with its last one, against those of the whole global batch."""
 
@@ -408,12 +427,14 @@ class Model(Entry):
     Args:
         is_random: Whether training draws random numbers, which a plain loop cannot reproduce.
         has_parent: Whether its runs start from another run's weights, with ``init_from``.
+        parent: The model of that run, if it is another one. Only the matching weights are then loaded.
         imports: The slow modules that it needs.
     """
 
     task: type[Plain]
     is_random: bool = False
     has_parent: bool = False
+    parent: str | None = None
     imports: tuple[str, ...] = ()
 
 
@@ -429,6 +450,10 @@ MODELS = [
     Model("tied", Tied),
     Model("frozen", Frozen),
     Model("adapter", WithAdapter, imports=PEFT),
+    Model(  # docs/pretrained.md#limits
+        "disable_adapter", AdapterSwitchedOff, imports=PEFT, rejected=dict.fromkeys(PIPELINES, "runs 2 times")
+    ),
+    Model("new_head", NewHead, has_parent=True, parent="plain"),
     Model("teacher", WithTeacher),
     Model("stochastic_depth", StochasticDepth, is_random=True),
     Model("layerdrop", LayerDrop),

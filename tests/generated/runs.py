@@ -95,6 +95,7 @@ class Run(weft.Observer):
         settings |= setup.layout(steps)
         if self.parent:
             settings["init_from"] = self.parent.run_dir
+            settings["init_matching"] = setup.model.parent is not None
         if stop_at:
             settings.setdefault("save_every", stop_at)
         with (
@@ -162,8 +163,12 @@ class Run(weft.Observer):
         return self._reloaded or self.result.model().state_dict()
 
     def first_weights(self) -> Weights:
-        model = self.parent.model() if self.parent else self.setup.task().model()
-        return model.state_dict()
+        weights = self.setup.task().model().state_dict()
+        saved = self.parent.model().state_dict() if self.parent else {}
+        for name in weights.keys() & saved.keys():
+            if weights[name].shape == saved[name].shape:
+                weights[name] = saved[name]
+        return weights
 
     def assert_checkpoint(self, step: int, expected: Weights) -> None:
         """Fail unless the run still has the checkpoint of ``step``, with these weights."""

@@ -21,7 +21,7 @@ import pytest
 import torch
 from tests.clusters import test_agents_edge_cases, test_hosts_faults, test_torchrun
 from tests.driver.supervision import test_replays
-from tests.laws import test_continuing, test_loaders
+from tests.laws import test_continuing, test_fine_tuning, test_loaders
 from tests.report import test_exporters
 from tests.support.command_line import weft_command
 from tests.support.joining import events_of
@@ -510,6 +510,7 @@ REJECTED = [
 
 #: Settings that need several hosts, a client or bad data. Their tests cannot pass if they are ignored.
 TESTED_ELSEWHERE = {
+    "init_matching": test_fine_tuning.test_init_matching_with_a_restart_and_a_resume,
     "init_from": test_continuing.test_every_pattern_supports_init_from_and_changed_options,
     "skip_bad_steps": test_replays.test_bad_steps_are_named_and_then_skipped_as_in_a_plain_loop,
     "loaders": test_loaders.test_two_workers_with_loaders_equal_a_plain_loop,

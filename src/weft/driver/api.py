@@ -51,6 +51,7 @@ def run(
     epochs: float | None = None,
     batch: int | None = None,
     init_from: str | Path = "",
+    init_matching: bool = False,
     seed: int = 0,
     dtype: str = "auto",
     device: str = "auto",
@@ -105,6 +106,7 @@ def run(
         epochs: The number of passes over the training set.
         batch: The global batch size, summed over all workers. Defaults to the task's.
         init_from: A run, or one of its checkpoint folders, whose weights the model starts with.
+        init_matching: Load only the weights of ``init_from`` whose names and shapes match. The plan lists the others.
         seed: The random seed.
         dtype: "float32", "float64", or "auto" to keep the task's dtypes.
         device: "auto", "cpu" or "cuda".

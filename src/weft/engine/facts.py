@@ -16,6 +16,13 @@ from weft.utils.run_origin import Sample
 from weft.utils.run_record import RunRecord
 
 
+class SavedModel(msgspec.Struct, frozen=True):
+    """The model in the checkpoint that a run starts from."""
+
+    shapes: dict[str, tuple[int, ...]] = {}
+    is_parent: bool = False  # the checkpoint is that of --init-from, not the run's own
+
+
 class ParamFact(msgspec.Struct, frozen=True):
     name: str
     shape: tuple[int, ...]

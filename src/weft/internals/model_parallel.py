@@ -12,10 +12,12 @@ SPLITTING = Feature(
     "Splitting a model",
     {
         **COMPILED_MODEL,
+        "torch": "_weight_norm",
         "torch:UntypedStorage": "_cdata",
         "torch:ops.aten": "_fused_rms_norm _local_scalar_dense _log_softmax_backward_data _to_copy",
         "torch._C": "_storage_Use_Count",
         "torch._C._distributed_c10d": "HashStore _create_work_from_future _resolve_process_group",
+        "torch.nn.init": "_no_grad_trunc_normal_",
         "torch._subclasses.fake_tensor": "is_fake",
         "torch.distributed:Backend": "_plugins",
         "torch.distributed.distributed_c10d": "_abort_process_group",

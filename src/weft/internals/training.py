@@ -18,6 +18,7 @@ TRAINING = Feature(
         "torch.nn:Module": "_apply _backward_hooks _backward_pre_hooks _buffers _forward_hooks _forward_pre_hooks "
         "_modules _non_persistent_buffers_set _parameters",
         "torch.nn:Module.state_dict": "_metadata",
+        "torch.nn:SyncBatchNorm": "_check_input_dim",
         "torch.nn.modules.batchnorm": "_NormBase",
         "torch.nn.modules.dropout": "_DropoutNd",
         "torch.nn.modules.module": "_EXTRA_STATE_KEY_SUFFIX",
@@ -26,8 +27,8 @@ TRAINING = Feature(
         "torch.optim.lr_scheduler:SequentialLR": "_schedulers",
         "torch.optim.optimizer": "_global_optimizer_post_hooks _global_optimizer_pre_hooks",
         "torch.utils._python_dispatch": "TorchDispatchMode _disable_current_modes",
-        "torch.utils._pytree": "KeyPath tree_flatten tree_leaves tree_leaves_with_path tree_map tree_map_only "
-        "tree_map_with_path tree_unflatten",
+        "torch.utils._pytree": "KeyPath keystr tree_flatten tree_leaves tree_leaves_with_path tree_map "
+        "tree_map_only tree_map_with_path tree_unflatten",
     },
 )
 

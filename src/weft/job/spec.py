@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from weft.config import Config
-from weft.engine.facts import Facts
+from weft.engine.facts import Facts, SavedModel
 from weft.job.saving import Saving
 from weft.utils.run_origin import ProcessEnvironment
 
@@ -47,7 +47,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     task_version: str = ""  # see RunRecord.task_version
     witness: dict[str, Any] | None = None  # see Resume.witness
     revisions: list[list[str]] = []  # see Origin.revisions
-    saved: dict[str, tuple[int, ...]] = {}  # tensor shapes in the checkpoint to resume from, by name
+    saved: SavedModel | None = None  # for the preflight
     joins: AttemptStart | None = None  # set for a worker that joins later
     surroundings: ProcessEnvironment = ProcessEnvironment()  # the run's environment, for a worker that joins later
 

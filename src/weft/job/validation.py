@@ -98,6 +98,11 @@ def check(config: Config) -> None:
             "allreduce (without a robust rule), sharded, tensor, pipeline or mesh. Change those settings, or use "
             "--skip-bad-steps 0."
         )
+    if config.init_matching and not config.init_from:
+        raise ConfigError(
+            "--init-matching selects among the weights of another run, but no run is given. Add --init-from RUN, or "
+            "remove --init-matching."
+        )
     if config.init_from and pattern.workload.has_remote_data:
         raise Incompatible("--init-from is not supported between real sites. Load the weights in the task's model().")
     if config.checkpoint_copy:

@@ -37,6 +37,11 @@ SETTINGS: dict[str, RunSetting] = {
     "init_from": RunSetting(
         "Start from the weights of another run, or of one of its checkpoints.", metavar="RUN", resumes=False
     ),
+    "init_matching": RunSetting(
+        "With --init-from, load only the weights whose names and shapes match, as for a new head.",
+        flags=("--init-matching",),
+        resumes=False,
+    ),
     "seed": RunSetting("Random seed.", resumes=False),
     "dtype": RunSetting(
         "Dtype of parameters and data: float32, float64, or auto to keep the task's dtypes.", resumes=False

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import linecache
+import re
+import warnings
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -56,8 +59,33 @@ def unseeded() -> nn.Module:
 
 def reads_weight_values() -> nn.Module:
     model = nn.Linear(300, 300)
-    model.scale = float(model.weight.detach().std())  # type: ignore[assignment]
+    weight = model.weight.data
+    mean = weight.mean(0)
+    for _ in range(2):  # a result that has been read is then modified, and so is its input
+        weight.div_(float(weight.std()) + float(mean.sum()))
+        weight.add_(mean.mul_(2))
+    model.register_buffer("largest", (weight == weight.max()).nonzero())
     return model
+
+
+def reads_every_row() -> nn.Module:
+    model = nn.Linear(300, 300)
+    model.norms = [float(row.norm()) for row in model.weight.data]
+    return model
+
+
+def truncated() -> nn.Module:
+    model = nn.Sequential(*(nn.Linear(300, 300) for _ in range(3)))
+    nn.init.trunc_normal_(model[0].weight, std=0.02)
+    nn.init.trunc_normal_(model[1].weight.T[:100], generator=torch.Generator().manual_seed(4))
+    nn.init.trunc_normal_(model[2].weight, a=1.0, b=1.5)
+    nn.init.trunc_normal_(model[2].bias)
+    return model
+
+
+def normalized(weight_norm: Callable[..., nn.Module]) -> nn.Module:
+    with warnings.catch_warnings(action="ignore", category=FutureWarning):
+        return nn.Sequential(*(weight_norm(nn.Conv1d(100, 100, 3), dim=dim) for dim in (0, 1, 2, None))).double()
 
 
 def from_numpy() -> nn.Module:
@@ -96,6 +124,11 @@ def made(make: Callable[[], nn.Module]) -> tuple[nn.Module, torch.Tensor]:
         pytest.param(lambda: CodeLM(size="small").model().to(torch.float64), marks=pytest.mark.full),
         lambda: nn.TransformerEncoder(nn.TransformerEncoderLayer(256, 4, 512, batch_first=True), 2),
         lambda: nn.utils.parametrizations.weight_norm(nn.Linear(300, 300)),
+        lambda: normalized(nn.utils.parametrizations.weight_norm),
+        lambda: normalized(nn.utils.weight_norm),
+        lambda: nn.utils.remove_weight_norm(normalized(nn.utils.weight_norm)[0]),
+        truncated,
+        reads_weight_values,
         then_changed,
         orthogonal,
         with_default_dtype,
@@ -136,20 +169,37 @@ def test_tied_parameters_stay_tied() -> None:
 
 
 @pytest.mark.parametrize(
-    ("make", "says"),
+    ("make", "says", "code"),
     [
-        (reads_weight_values, "_local_scalar_dense"),
-        (unseeded, "different values"),
-        (from_numpy, "outside PyTorch"),
-        (lambda: nn.LSTM(256, 256), "weakref"),
-        (shares_memory, "share storage"),
-        (keeps_a_mask, "besides the model's parameters"),
+        (reads_every_row, "more than 32 times", "row.norm()"),
+        (unseeded, "different values", "torch.full"),
+        (from_numpy, "outside PyTorch", "from_numpy"),
+        (lambda: nn.LSTM(256, 256), "weakref", "nn.LSTM"),
+        (shares_memory, "weight and same share storage", "nn.Linear"),
+        (keeps_a_mask, "besides the model's parameters", "tril()"),
     ],
 )
-def test_init_that_cannot_be_deferred_is_detected(make: Callable[[], nn.Module], says: str) -> None:
+def test_init_that_cannot_be_deferred_is_detected(make: Callable[[], nn.Module], says: str, code: str) -> None:
     truth, _ = made(make)
     torch.manual_seed(1)
-    assert says in why_not(make, truth)
+    reason = why_not(make, truth)
+    assert says in reason
+    assert code in linecache.getline(__file__, int(re.match(rf"at {re.escape(__file__)}:(\d+), ", reason)[1]))
+
+
+def test_reading_a_value_of_the_whole_model_holds_one_weight_at_a_time(monkeypatch) -> None:
+    held = []
+    replay = DeferredInit._replay
+
+    def measured_replay(self, done, memory):
+        replay(self, done, memory)
+        held.append(sum(storage.nbytes() for storage in memory.values()))
+
+    monkeypatch.setattr(DeferredInit, "_replay", measured_replay)
+    with DeferredInit():
+        layers = [nn.Linear(300, 300) for _ in range(6)]
+        float(sum(layer.weight.data.norm() for layer in layers))
+    assert max(held) < 2 * layers[0].weight.nbytes
 
 
 class LargeBlocks(Regression):

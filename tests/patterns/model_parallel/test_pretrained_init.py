@@ -39,6 +39,16 @@ def lora(model, **options):
     return peft.get_peft_model(model, peft.LoraConfig(target_modules="all-linear", **options))
 
 
+def resized(model, size=515, **options):
+    model.resize_token_embeddings(size, **options)
+    return model
+
+
+def speech_encoder():
+    """Return a model with weight_norm in its positional embedding."""
+    return transformers.Wav2Vec2Model(transformers.Wav2Vec2Config(**SIZES, conv_dim=[8] * 7))
+
+
 def load_file(folder):
     model = llama()
     model.load_state_dict(safetensors.torch.load_file(folder / "model.safetensors"))
@@ -60,6 +70,7 @@ def saved(tmp_path_factory):
     safetensors.torch.save_file(state, root / "twice" / "model.safetensors")
     tied.config.save_pretrained(root / "pickled")
     torch.save(state, root / "pickled" / "pytorch_model.bin")
+    speech_encoder().save_pretrained(root / "speech")
     return root
 
 
@@ -76,6 +87,15 @@ MODELS = {
     "saved adapter": lambda root: peft.PeftModel.from_pretrained(load(root / "shards"), root / "adapter"),
     "adapter folder": lambda root: load(root / "adapter"),
     "merged": lambda root: peft.PeftModel.from_pretrained(load(root / "shards"), root / "adapter").merge_and_unload(),
+    "added tokens": lambda root: lora(resized(load(root / "tied"))),
+    "added tokens, untied": lambda root: resized(load(root / "bf16"), pad_to_multiple_of=64),
+    "added tokens, biased head": lambda root: resized(transformers.PhiForCausalLM(transformers.PhiConfig(**SIZES))),
+    "added tokens, few old ones": lambda root: resized(llama(vocab_size=100)),
+    "added tokens, many old ones": lambda root: resized(llama(vocab_size=2000), 2100),
+    "removed tokens": lambda root: resized(load(root / "shards"), 500),
+    "weight_norm": lambda root: speech_encoder(),
+    "loaded weight_norm": lambda root: transformers.AutoModel.from_pretrained(root / "speech"),
+    "trunc_normal_": lambda root: transformers.ViTModel(transformers.ViTConfig(**SIZES)),
     "load_file": lambda root: load_file(root / "bf16"),
 }
 
@@ -98,7 +118,9 @@ def test_deferred_model_equals_eager_model(saved, name):
 
 
 def test_pickled_weights_are_reported(saved):
-    assert "safetensors" in why_not(lambda: load(saved / "pickled"), load(saved / "pickled"))
+    reason = why_not(lambda: load(saved / "pickled"), load(saved / "pickled"))
+    assert "safetensors" in reason
+    assert f"{__file__}:{load.__code__.co_firstlineno + 1}," in reason
 
 
 @pytest.mark.parametrize("size", [0, 100, 100_000])

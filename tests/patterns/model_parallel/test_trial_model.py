@@ -3,6 +3,7 @@
 import contextlib
 import functools
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import msgspec
 import numpy as np
@@ -143,6 +144,69 @@ def test_the_facts_equal_those_of_the_full_model(facts_of, name, pattern, skippe
     assert comparable(msgspec.to_builtins(abridged)) == comparable(msgspec.to_builtins(full))
 
 
+GLOBAL_PROMPTS = []
+#: The ways in which a block can get its own prompt, other than as an argument.
+ROUTES = {
+    "object": lambda block, cache: cache.by_name[f"layer{block.index}"],
+    "attribute": lambda block, cache: block.prompt,
+    "function": lambda block, cache: cache.get(block.index),
+    "global": lambda block, cache: GLOBAL_PROMPTS[block.index],
+    "parameter": lambda block, cache: cache.parameters[block.index],
+}
+
+
+class PromptedBlock(Block):
+    def forward(self, x, cache, route):
+        return super().forward(x + ROUTES[route](self, cache))
+
+
+class Prompted(nn.Module):
+    def __init__(self, route):
+        super().__init__()
+        self.route = route
+        self.prompts = nn.ParameterList(torch.randn(WIDTH) for _ in range(6))
+        self.layers = stack(PromptedBlock, depth=6)
+
+    def forward(self, x):
+        prompts = [prompt.tanh() for prompt in self.prompts]
+        cache = SimpleNamespace(parameters=self.prompts)
+        if self.route == "object":
+            cache.by_name = {f"layer{index}": prompt for index, prompt in enumerate(prompts)}
+        elif self.route == "function":
+            cache.get = lambda index: prompts[index]
+        elif self.route == "global":
+            GLOBAL_PROMPTS[:] = prompts
+        for layer, prompt in zip(self.layers, prompts):
+            if self.route == "attribute":
+                layer.prompt = prompt
+            x = layer(x, cache, self.route)
+        return x
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("route", ROUTES)
+def test_skipped_blocks_get_the_tensors_that_they_read_indirectly(facts_of, monkeypatch, route):
+    monkeypatch.setitem(MODELS, route, lambda: Prompted(route))
+    full = facts_of(Deep(route), "pipeline", whole_bytes=1 << 40).pipeline
+    facts = facts_of(Deep(route), "pipeline")
+    assert facts.sharding.skipped_blocks == (0 if route in ("global", "parameter") else 3)
+    assert (facts.pipeline.uses, facts.pipeline.invalid) == (full.uses, {})
+    for key, last_item in full.flow.live.items():
+        assert facts.pipeline.flow.live[key] >= last_item
+
+
+def test_parametrized_blocks_are_skipped_and_their_weights_can_be_inspected():
+    class Normalized(Deep):
+        def model(self):
+            return stack(lambda index: nn.utils.parametrizations.weight_norm(nn.Linear(WIDTH, WIDTH)))
+
+    builder = trial_model.SplitModelBuilder(PATTERNS["sharded"], SimpleNamespace(workers=2))
+    builder.is_large = True
+    model = builder.build(Normalized())
+    builder.shrink(Normalized(), model)
+    assert [len(layer.weight) for layer in model] == [WIDTH, WIDTH, 0, 0, 0, 0, 0, WIDTH]
+
+
 def test_pairs_that_span_blocks_stay_pairs(facts_of):
     facts = facts_of(Deep("linear"), "tensor")
     assert facts.sharding.skipped_blocks == 4
@@ -208,7 +272,7 @@ def fill_in_threads(model):
     ("finish", "reason"),
     [
         (fill_in_threads, "several threads"),
-        (lambda model: float(model[0].mlp[0].weight.detach().std()), "real tensor values"),
+        (lambda model: model[0].mlp[0].weight.detach().numpy(), "real tensor values"),
         (lambda model: None, "large tensors besides"),
     ],
     ids=["threads", "values", "cached mask"],
@@ -225,6 +289,7 @@ def test_a_model_that_cannot_be_deferred_is_built_and_then_abridged(facts_of, fi
 
     sharding = facts_of(Eager()).sharding
     assert reason in sharding.why_not_deferred
+    assert f"at {__file__}:" in sharding.why_not_deferred
     assert sharding.skipped_blocks == 5
     assert mask().sum() == 256 * 256
 
@@ -267,7 +332,9 @@ INITIALIZATIONS = {
     "caught error": load_if_possible,
     "default dtype": divide_in_bfloat16,
     "batch norm": run_batch_norm,
-    "list index": lambda model, weight: weight.__setitem__([1, 2], 0),
+    "list index": lambda model, weight: weight.__setitem__([1, 2], 0.3),
+    "copied rows": lambda model, weight: weight.__setitem__([1, -2], weight[[3, 4], :].mean(0)),
+    "nested list index": lambda model, weight: weight.mul_(weight[[[1, 2]], :].sum()),
     "new_tensor": lambda model, weight: weight.mul_(weight.new_tensor(2.0)),
     "addresses": lambda model, weight: [p.mul_(2) for p in {p.data_ptr(): p.data for p in model.parameters()}.values()],
     "rates": lambda model, weight: weight.copy_(torch.poisson(weight + 30) + torch.rand(())),
@@ -286,7 +353,7 @@ def test_a_large_model_is_deferred_only_if_it_gets_the_same_values(facts_of, mon
 
     monkeypatch.setitem(MODELS, name, make)
     is_deferred = not facts_of(Deep(name)).sharding.why_not_deferred
-    assert is_deferred == (name in ("batch norm", "addresses", "rates"))
+    assert is_deferred == (name in ("batch norm", "list index", "copied rows", "addresses", "rates"))
     if is_deferred:
         with DeferredInit() as deferred:
             model = make()

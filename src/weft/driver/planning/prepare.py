@@ -25,7 +25,7 @@ from weft.driver.planning.transport import TransportChoice, choose_transport
 from weft.driver.restart_limit import RestartLimit
 from weft.driver.resume_request import resized_config
 from weft.driver.run_changes import Changes
-from weft.engine.facts import Facts
+from weft.engine.facts import Facts, SavedModel
 from weft.engine.pattern import Pattern
 from weft.errors import ConfigError, MemberFailed
 from weft.events import Event
@@ -82,6 +82,7 @@ def prepare(
     # 1. Preflight: run one step of the task in a temporary worker.
     limit = RestartLimit(config)
     weights = found or parent
+    saved = SavedModel(weights.model, is_parent=not found) if weights else None
     while True:
         placement_notes, placement_warnings = place_processes(config, session)
         try:
@@ -90,7 +91,7 @@ def prepare(
                 observer,
                 config,
                 run_dir=str(folder.path) if folder else "",
-                saved=weights.model if weights else {},
+                saved=msgspec.to_builtins(saved),
                 resume_step=found.step if found and review else 0,
                 is_checked=session.is_task_checked,
             )

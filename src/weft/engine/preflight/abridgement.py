@@ -15,10 +15,12 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 from torch._C._autograd import _get_sequence_nr
+from torch.nn.utils.parametrize import ParametrizationList
+from torch.nn.utils.weight_norm import WeightNorm
 from torch.utils._pytree import tree_flatten, tree_leaves
 
 from weft.engine.training.activation_memory import SavedBytes
-from weft.engine.training.object_parts import PLAIN
+from weft.engine.training.object_parts import PLAIN, hooks_of
 from weft.engine.training.step_timer import synchronized_time
 
 ATTRIBUTE = "_weft_abridgement"
@@ -54,6 +56,7 @@ class Abridgement:
                 source.forward = RecordedForward(source)
             block = self.model.get_submodule(name)
             block.forward = partial(source.forward.imitate, block)
+            skip_computed_weights(block)
 
     def source(self, name: str) -> str:
         """Return the name of the module or tensor that stands for ``name``, which may be ``name`` itself."""
@@ -110,6 +113,17 @@ class Abridgement:
             begin = synchronized_time()
             forward()
             self.time_ratio = max(1.0, 1 + running.skipped_s / (synchronized_time() - begin))
+
+
+def skip_computed_weights(block: nn.Module) -> None:
+    """Keep a skipped block from computing weights from its empty tensors, on which ``weight_norm`` crashes."""
+    for module in block.modules():
+        if isinstance(module, ParametrizationList):
+            original = "original" if module.is_tensor else f"original{module.ntensors - 1}"
+            vars(module)["forward"] = partial(getattr, module, original)
+        for hook in hooks_of(module):
+            if isinstance(hook, WeightNorm):
+                vars(hook)["compute_weight"] = lambda owner, name=hook.name: getattr(owner, name)
 
 
 class RunningBlock:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import gc
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -14,11 +14,12 @@ from torch import nn
 from torch.nn.parameter import is_lazy
 
 from weft.config import Config
-from weft.engine.facts import Casting, ShardingFacts
+from weft.engine.facts import Casting, SavedModel, ShardingFacts
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.data import Data
 from weft.engine.preflight.dtypes import choose
+from weft.engine.preflight.parent_weights import check_parent
 from weft.engine.training.batch_placement import place_model
 from weft.engine.training.batches import BatchCollator
 from weft.engine.training.running_buffers import saved_buffers
@@ -77,12 +78,12 @@ def make_model(
     device: torch.device,
     pattern: Pattern,
     config: Config,
-    saved: Mapping[str, Sequence[int]] | None,
+    saved: SavedModel | None,
 ) -> tuple[nn.Module, Casting, str]:
     """Build and validate the task's model.
 
-    Return the model on ``device``, the Casting applied to it, and a precision warning ("" if there is none). When
-    resuming, ``saved`` holds the checkpoint's tensor shapes by name, which the model must match.
+    Return the model on ``device``, the Casting applied to it, and a precision warning ("" if there is none). The model
+    must match ``saved``. The tensors that ``--init-matching`` exempts from that are listed in ``data.notes``.
     """
     name = type(task).__name__
     model = builder.build(task)
@@ -92,8 +93,12 @@ def make_model(
         raise TaskError(f"{name}.model has no parameters, so there is nothing to train.")
     check_lazy(model, name)
     check_complex(model, name)
-    if saved:
-        check_same_model({n: torch.empty(tuple(shape), device="meta") for n, shape in saved.items()}, model)
+    if saved and saved.shapes:
+        state = {key: torch.empty(shape, device="meta") for key, shape in saved.shapes.items()}
+        if saved.is_parent:
+            data.notes.extend(check_parent(state, model, config.init_matching))
+        else:
+            check_same_model(state, model)
     builder.shrink(task, model)
     place_modules(task, model, device)
     casting, rounded = choose_casting(

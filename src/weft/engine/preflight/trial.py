@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import importlib
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from contextlib import ExitStack
 from functools import partial
 from typing import Any, NamedTuple, cast
@@ -18,7 +18,7 @@ from weft.codecs.spec import AUTO
 from weft.config import Config
 from weft.data.seeding import key_int
 from weft.data.shards import Index
-from weft.engine.facts import BufferFact, Facts, FederatedFacts, OptimizerFacts, ParamFact
+from weft.engine.facts import BufferFact, Facts, FederatedFacts, OptimizerFacts, ParamFact, SavedModel
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.added_parameters import why_not as why_not_settled
@@ -97,7 +97,7 @@ def preflight(
     config: Config,
     known: Mapping[str, Index] | None = None,
     per_host: int = 1,
-    saved_model: Mapping[str, Sequence[int]] | None = None,
+    saved_model: SavedModel | None = None,
     shares_gpus: bool = True,
     is_checked: bool = False,
     resume_step: int = 0,
@@ -107,7 +107,7 @@ def preflight(
     Args:
         known: The shard indexes of a resumed run. The shards must still match them.
         per_host: The number of workers that will share this host.
-        saved_model: The tensor shapes in the checkpoint to resume from, by name.
+        saved_model: The tensor shapes in the checkpoint to start from.
         shares_gpus: Whether all workers on this host see the same GPUs.
         is_checked: Whether to skip the slow checks that only lead to warnings, because an earlier run has made them.
         resume_step: The step of the checkpoint to resume from.
@@ -148,7 +148,7 @@ def collect_facts(
     config: Config,
     known: Mapping[str, Index],
     per_host: int,
-    saved_model: Mapping[str, Sequence[int]] | None,
+    saved_model: SavedModel | None,
     shares_gpus: bool,
     is_checked: bool,
     resume_step: int,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+import torch
 from torch import nn
 
 from weft.engine.training.attributes.extra_state import place_extra_state
@@ -27,10 +28,8 @@ class ModelState:
     def state_dict(self) -> dict[str, Any]:
         return retie_weights(self.worker.model.state_dict(), self.first_names)
 
-    def load(self, state: Mapping[str, Any]) -> None:
-        model = self.worker.model
-        placed = place_extra_state(model, materialize(state), self.worker.ctx.device)
-        model.load_state_dict(placed)
+    def load(self, state: Mapping[str, Any], only_matching: bool = False) -> None:
+        load_weights(self.worker.model, state, self.worker.ctx.device, only_matching)
 
     def load_optimizer(self, state: Mapping[str, Any]) -> None:
         load_optimizer_state_by_name(self.worker.optimizer, self.worker.params, state)
@@ -40,6 +39,23 @@ class ModelState:
         model = self.worker.model
         tensors = [*model.parameters(), *model.buffers()]
         self.worker.link.broadcast([tensor.detach() for tensor in tensors])
+
+
+def load_weights(model: nn.Module, state: Mapping[str, Any], device: torch.device, only_matching: bool) -> None:
+    """Load a checkpoint's ``state``, whose tensors may still be on disk, into a model that is not split."""
+    if only_matching:
+        state = matching_state(state, model)
+    placed = place_extra_state(model, materialize(state), device)
+    if only_matching:
+        model.load_state_dict(placed, strict=False)
+    else:
+        model.load_state_dict(placed)  # an override may lack the argument
+
+
+def matching_state(state: Mapping[str, Any], model: nn.Module) -> dict[str, Any]:
+    """Return the entries of ``state`` that ``model``, which may be split, has with the same name and shape."""
+    shapes = {name: tuple(getattr(value, "shape", ())) for name, value in model.state_dict().items()}
+    return {name: value for name, value in state.items() if shapes.get(name) == tuple(getattr(value, "shape", ()))}
 
 
 def first_names(model: nn.Module) -> dict[str, str]:

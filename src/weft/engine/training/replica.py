@@ -114,7 +114,7 @@ class Replica(WorkerModel):
         self.passes = self._make_passes(precision)
         self.split_check.verify(self.passes)
         if ctx.initial_weights is not None:
-            model_state.load(ctx.initial_weights)
+            model_state.load(ctx.initial_weights, ctx.config.init_matching)
         self._watcher = ParameterWatcher(self.model, self.params, task_name)
 
         # Build the optimizer.

@@ -9,7 +9,7 @@ from torch import Tensor
 from torch.distributed.tensor import DTensor, Replicate, Shard
 from torch.overrides import TorchFunctionMode
 
-from weft.patterns.model_parallel.torch_functions import READS_METADATA, READS_VALUES
+from weft.patterns.model_parallel.torch_functions import READS_METADATA, READS_VALUES, SETS_REQUIRES_GRAD
 
 
 def local(tensor: Tensor) -> Tensor:
@@ -100,4 +100,4 @@ class ReadFullValues(TorchFunctionMode):
 
 
 #: Operations that are safe on a parameter while it is sharded.
-SAFE_WHEN_SHARDED = READS_METADATA | {getattr(Tensor, name).__get__ for name in ("grad",)}
+SAFE_WHEN_SHARDED = READS_METADATA | SETS_REQUIRES_GRAD | {getattr(Tensor, name).__get__ for name in ("grad",)}

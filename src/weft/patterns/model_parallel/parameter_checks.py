@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -24,6 +25,7 @@ from weft.engine.training.parameters import hooked_parameter
 from weft.errors import Incompatible, TaskError, WeftError
 from weft.patterns.model_parallel.dtensors import SAFE_WHEN_SHARDED, ReadFullValues, local, placed_like
 from weft.patterns.model_parallel.simulated_peers import SimulatedPeers
+from weft.patterns.model_parallel.torch_functions import SETS_REQUIRES_GRAD
 from weft.task import Task
 from weft.utils.tracebacks import one_line
 
@@ -135,7 +137,9 @@ def check_modes(task: Task, model: nn.Module) -> None:
         )
 
 
-def check_uses(task: Task, model: nn.Module, loss: Callable[[], Any], stays: bool, has_root: bool = False) -> Any:
+def check_uses(
+    task: Task, model: nn.Module, loss: Callable[[], Any], stays: bool, has_root: bool = False, freezes: bool = False
+) -> Any:
     """Check that ``loss`` uses each parameter only while FSDP would have it gathered, and return its result.
 
     A parameter is gathered during the forward pass of its block. Parameters outside any block are gathered when the
@@ -144,6 +148,7 @@ def check_uses(task: Task, model: nn.Module, loss: Callable[[], Any], stays: boo
     Args:
         stays: Whether blocks stay gathered after their forward pass (``reshard=false``).
         has_root: Whether the parameters outside any block are gathered from the start.
+        freezes: Whether ``loss`` leaves a parameter frozen. One that restores ``requires_grad`` may set it anywhere.
 
     Raises:
         TaskError: If a parameter is used while it would be sharded, or is shared across a block boundary.
@@ -171,18 +176,38 @@ def check_uses(task: Task, model: nn.Module, loss: Callable[[], Any], stays: boo
                     "--pattern allreduce, tensor or pipeline."
                 )
     inside = {""} if has_root else set()
+    flagged_shards: set[int] = set()  # the parameters whose requires_grad was set while they were sharded
+    unsure: dict[str, set[int]] = defaultdict(set)  # those that were set again since their block was last called
+
+    def enter(unit: str, *hook_args: Any) -> None:
+        inside.add(unit)
+        unsure[unit].clear()  # see link_requires_grad
+
     handles = []
     for unit, module in {**blocks, "": model}.items():
-        handles.append(module.register_forward_pre_hook(lambda *_, unit=unit: inside.add(unit), prepend=True))
+        handles.append(module.register_forward_pre_hook(partial(enter, unit), prepend=True))
         if unit and not stays:  # parameters outside any block stay gathered after the model's forward pass
             handles.append(module.register_forward_hook(lambda *_, unit=unit: inside.discard(unit), always_call=True))
 
     class Uses(TorchFunctionMode):
         def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-            if func not in SAFE_WHEN_SHARDED:
+            names_type = func is Tensor.type and len(args) == 1 and not kwargs  # as in the repr of a ParameterDict
+            if not (func in SAFE_WHEN_SHARDED or names_type) or (freezes and func in SETS_REQUIRES_GRAD):
                 for t in tree_flatten((args, kwargs))[0]:
                     if (at := found.get(id(t))) is not None and at[1] not in inside:
                         raise TaskError(used_outside_message(who, *at, func))
+                    if at is not None and id(t) in unsure[at[1]] and torch.is_grad_enabled():
+                        raise TaskError(
+                            f"{who}.loss sets requires_grad of parameter {at[0]!r} before and after it calls the "
+                            "model, and then uses it. The second change may not have reached the gathered parameter "
+                            "yet. Use torch.no_grad() or detach() instead, or use --pattern allreduce."
+                        )
+            elif func in SETS_REQUIRES_GRAD and id(args[0]) in found:
+                _, unit = found[id(args[0])]
+                if unit not in inside:
+                    flagged_shards.add(id(args[0]))
+                elif id(args[0]) in flagged_shards:
+                    unsure[unit].add(id(args[0]))
             return func(*args, **(kwargs or {}))
 
     try:
@@ -247,10 +272,10 @@ def check_results(task: Task, model: nn.Module, loss: Callable[[], Tensor]) -> N
 
 
 def used_outside_message(who: str, name: str, unit: str, func: Any) -> str:
-    if func is Tensor.requires_grad_:
+    if func in SETS_REQUIRES_GRAD:
         return (
             f"{who}.loss freezes parameter {name!r} during training, when each worker holds only a shard of it. "
-            "Freeze it in model() for the whole run, or use --pattern allreduce."
+            "Unfreeze it before loss returns, freeze it in model() for the whole run, or use --pattern allreduce."
         )
     where = f"the forward pass of block {unit!r}" if unit else "the model's forward pass"
     by = getattr(func, "__name__", str(func))

@@ -74,10 +74,11 @@ def learn(pattern: SplitPattern, tried: TriedTask, facts: Facts) -> Facts:
         loss = partial(task.loss, model, batch(tried.microbatch))
         if not is_small:
             sharding = learned["sharding"] = replace(sharding, skippable_lists=skippable_lists(model, blocks, loss))
+        check = partial(check_uses, task, model, loss, freezes=bool(facts.side_effects.freezes_parameter))
         if pattern.reshard_after_forward:  # one forward pass serves both checks
-            check_results(task, model, partial(check_uses, task, model, loss, stays=False))
+            check_results(task, model, partial(check, stays=False))
         else:
-            check_uses(task, model, loss, stays=True)
+            check(stays=True)
         try:
             for each in held_out:
                 check_uses(task, model, partial(first_evaluation, task, model, each), stays=False, has_root=True)

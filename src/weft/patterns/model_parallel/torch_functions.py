@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor
@@ -41,6 +41,8 @@ READS_METADATA = {
         )
     ),
 }
+#: Operations that freeze or unfreeze a parameter.
+SETS_REQUIRES_GRAD = {Tensor.requires_grad_, cast(Any, Tensor.requires_grad).__set__}
 #: Operations that read a tensor's values into Python.
 READS_VALUES = {
     *(Tensor.item, Tensor.tolist, Tensor.numpy),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import gc
+import inspect
 import math
 import threading
 from collections import defaultdict
@@ -15,6 +16,7 @@ from unittest.mock import patch
 
 import torch
 from torch import Tensor, nn
+from torch.nn.utils.parametrize import type_before_parametrizations
 
 from weft.codecs.selection import format_size
 from weft.config import Config
@@ -34,7 +36,12 @@ from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.forecast.plan_notes import LARGE_BYTES
 from weft.patterns.model_parallel.parameter_checks import check_hooks
 from weft.patterns.model_parallel.replica import deferred_init
-from weft.patterns.model_parallel.replica.deferred_init import DeferredInit, all_tensors, swap_values
+from weft.patterns.model_parallel.replica.deferred_init import (
+    DeferredInit,
+    all_tensors,
+    normalized_weights,
+    swap_values,
+)
 from weft.task import Task
 from weft.utils.tracebacks import one_line
 
@@ -53,11 +60,15 @@ class SplitModelBuilder(ModelBuilder):
         self.why_not_deferred = ""
         self.why_not_abridged = ""
         self._deferred: DeferredInit | None = None  # set until the model has its values
+        self._definition = ""  # the file and line of Task.model
         self._whole_bytes = 0  # the size of the full model and its gradients, if the model is abridged
 
     def build(self, task: Task) -> Any:
         if self.layout.world == self.layout.data:
             return task.model()
+        code = getattr(inspect.unwrap(task.model), "__code__", None)
+        if code is not None:
+            self._definition = f"{code.co_filename}:{code.co_firstlineno}"
         if self.why_not_deferred:
             free_bytes = memory_left()
             with suppress(TooLarge), limiting_parameters(MAX_EAGER_SHARE * free_bytes or math.inf):
@@ -71,11 +82,11 @@ class SplitModelBuilder(ModelBuilder):
                 return task.model()
             self.is_large = True
             seed_everything(key_int(self.config.seed, "init"))
-        self._deferred = DeferredInit(is_exact=False)
+        self._deferred = DeferredInit(is_exact=False, limits_reads=True)
         # Failing inside torch.save would leave a damaged file, which the next attempt may load.
         no_saving = patch("torch.save", side_effect=deferred_init.CannotDefer("it calls torch.save"))
         with self._deferred, self._deferred.forbidding_threads(), no_saving:
-            return task.model()
+            return deferred_init.build_model(task.model)
 
     def shrink(self, task: Task, model: nn.Module) -> None:
         check_not_compiled(model, type(task).__name__, in_place=self.layout.pipeline > 1)
@@ -87,6 +98,7 @@ class SplitModelBuilder(ModelBuilder):
             self._abridge(task, model)
         if self._deferred is not None:
             self._deferred.materialize(tensor for _, tensor in all_tensors(model))
+            self._deferred.materialize(weight for _, _, weight in normalized_weights(model))
             self._deferred.check_complete()
             self._deferred = None
 
@@ -101,7 +113,8 @@ class SplitModelBuilder(ModelBuilder):
         self._whole_bytes = sum(p.nbytes * (1 + p.requires_grad) for p in model.parameters())
         abridgement.apply()
         needed = {id(b) for name, b in model.named_buffers(remove_duplicate=False) if abridgement.count(name)}
-        for name, tensor in all_tensors(model):
+        normalized = [(name, weight) for name, _, weight in normalized_weights(model)]
+        for name, tensor in (*all_tensors(model), *normalized):
             if not abridgement.count(name) and tensor.nbytes >= LARGE_BYTES and id(tensor) not in needed:
                 swap_values(tensor, torch.empty(0, *tensor.shape[1:], dtype=tensor.dtype, device="cpu"))
 
@@ -110,7 +123,9 @@ class SplitModelBuilder(ModelBuilder):
             with preserve_host_rng(), torch.random.fork_rng(devices=[]):
                 seed_everything(key_int(self.config.seed, "init"))
                 twin = copy.copy(task)  # a task may keep a reference to the last model that it created
-                self.why_not_deferred = deferred_init.why_not(lambda: place_model(twin.model(), None, casting), model)
+                self.why_not_deferred = deferred_init.why_not(
+                    lambda: place_model(twin.model(), None, casting), model, self._definition
+                )
         return ShardingFacts(
             why_not_deferred=self.why_not_deferred,
             why_not_abridged=self.why_not_abridged,
@@ -124,7 +139,7 @@ class SplitModelBuilder(ModelBuilder):
         if isinstance(error, WeftError) and NON_FINITE_LOSS not in str(error):
             return False
         if self._deferred is not None:
-            self.why_not_deferred = deferred_init.describe_failure(error)
+            self.why_not_deferred = deferred_init.describe_failure(error, self._definition)
             return True
         if isinstance(error, torch.OutOfMemoryError) and not self.uses_cpu:
             self.uses_cpu = True
@@ -212,7 +227,8 @@ def identical_blocks(blocks: Mapping[str, nn.Module], tensor_plan: Mapping[str, 
         structure: list[object] = [summarize_names([f".{name}"])]
         for path, module in block.named_modules(prefix=name):
             styles = [style for pattern, style in tensor_plan.items() if fnmatchcase(path, pattern)]
-            structure.append((path.removeprefix(name), type(module), len(list(hooks_of(module))), *styles))
+            kind = type_before_parametrizations(module)  # each parametrized module has a class of its own
+            structure.append((path.removeprefix(name), kind, len(list(hooks_of(module))), *styles))
         for path, tensor in all_tensors(block):
             structure.append((path, tensor.shape, tensor.dtype, tensor.requires_grad))
         by_structure[tuple(structure)].append(name)

@@ -22,7 +22,7 @@ from weft.engine.training.attributes.extra_state import tensors_of
 from weft.engine.training.batch_placement import place_model
 from weft.engine.training.exchange import needs_exact_weights, trainable
 from weft.engine.training.flat_buffers import all_finite
-from weft.engine.training.model_state import first_names, retie_weights
+from weft.engine.training.model_state import first_names, load_weights, retie_weights
 from weft.engine.training.optimizers.combined_optimizer import build_optimizer
 from weft.engine.training.optimizers.elementwise_optimizers import has_hooks, is_per_element
 from weft.engine.training.optimizers.hyperparameters import adopt_hyperparameters
@@ -34,7 +34,7 @@ from weft.engine.training.rng_state import optimizer_step_rng, seed_everything
 from weft.errors import Incompatible, TaskError
 from weft.patterns.parameter_server.pattern import ParameterServer
 from weft.patterns.parameter_server.tensor_layout import IndexedRows, ShardLayout, pieces_with_widths
-from weft.resilience.checkpoint import check_same_model, materialize
+from weft.resilience.checkpoint import check_same_model
 from weft.task import Parameters
 
 BLOCK = 1 << 18  # elements per block, so that aggregation stays in the CPU cache
@@ -97,7 +97,7 @@ class FullModel:
         self.verifier = ctx.verifier
         self._has_saved_weights = False
         if ctx.initial_weights is not None:
-            self.model.load_state_dict(materialize(ctx.initial_weights))
+            load_weights(self.model, ctx.initial_weights, ctx.device, config.init_matching)
 
     def _load_saved_weights(self) -> None:
         if self.resume is None or self._has_saved_weights:

@@ -131,7 +131,7 @@ def learned(task: weft.Task, examples: int = 4, by_sequence: bool = False) -> Te
     batch = BatchLoader(train, task, torch.device("cpu"), Casting())(np.arange(examples))
     blocks = list(find_blocks(task, model))
     asked = SequenceParallelRequest(blocks, blocks[-1:]) if by_sequence else None
-    return learn(task, model, batch, DEGREE, asked, batch)
+    return learn(task, model, batch, DEGREE, asked, [batch])
 
 
 @pytest.mark.full

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from functools import partial
 from typing import Any, NamedTuple
@@ -23,6 +23,7 @@ from weft.engine.training.blocks import kind_of
 from weft.engine.training.evaluation import evaluating
 from weft.engine.training.object_parts import PLAIN
 from weft.errors import TaskError
+from weft.patterns.model_parallel.pipeline.indirect_inputs import IndirectInputs
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel
 from weft.patterns.model_parallel.pipeline.tape import BLOCK, Boundary, Tape
 from weft.patterns.model_parallel.torch_functions import tensors_of, value_inputs
@@ -75,6 +76,8 @@ class DataFlowTracer(Tape):
         self._keys = WeakIdKeyDictionary()
         self._storages: dict[object, Origin | None] = {storage_of(t): BATCH for t in tensors_of(batch)}
         self._storages |= {storage_of(tensor): None for _, tensor in state}
+        parameters = list(staged.model.parameters())
+        self._indirect = IndirectInputs(staged.model, lambda: [*self._keys, *parameters])
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         inputs = tensors_of((args, kwargs))
@@ -156,9 +159,12 @@ class DataFlowTracer(Tape):
             first_reads.setdefault((id(module), key), self._here)
             return object.__getattribute__(module, key)
 
-        with patch.multiple(nn.Module, __setattr__=write, __getattribute__=read):
+        names = self.staged.names
+        with self._indirect.watching(names), patch.multiple(nn.Module, __setattr__=write, __getattribute__=read):
             result = self.staged.run_with(self, code)
         self._hand_over(tensors_of(result))
+        for name, tensors in self._indirect.of_skipped_blocks():
+            self._keep_live(tensors, names.index(name))
         for name, p in self.staged.model.named_parameters():
             written_at = self._written.get(storage_of(p)) or self._storages.get(storage_of(p))
             if written_at == Origin(0) and len(self.uses[name]) > 1:  # every stage can repeat this write
@@ -191,9 +197,14 @@ class DataFlowTracer(Tape):
         for tensor in tensors:
             if tensor in self._names:
                 self.uses[self._names[tensor]].add(self.item)
+            self._indirect.note_read(tensor)
+        self._keep_live(tensors, self.item)
+
+    def _keep_live(self, tensors: Iterable[Tensor], item: int) -> None:
+        for tensor in tensors:
             for key, last_item in self._keys.get(tensor, ()):
-                if self.item > self.flow.live.get(key, last_item):
-                    self.flow.live[key] = self.item
+                if item > self.flow.live.get(key, last_item):
+                    self.flow.live[key] = item
                     self.flow.has_side_gradients |= tensor.requires_grad
 
     def _reach(self, origin: Origin | None) -> None:

@@ -36,6 +36,7 @@ RANDOM = re.compile(
     r"rand|dropout|bernoulli|multinomial|poisson|gumbel|(normal|uniform|exponential)_?$|^_sample|_gamma"
 )
 IN_PLACE = re.compile(r"[^_]_$|__setitem__|__i(and|or)__")
+META_DEVICE = re.compile(r"\bmeta\b")
 CONTAINERS = {kind.__name__: kind for kind in (tuple, list, dict, torch.Size, *torch.return_types.all_return_types)}
 
 
@@ -125,6 +126,10 @@ class Tape(TorchFunctionMode):
             try:
                 with torch.overrides._pop_mode_temporarily() if is_free else nullcontext():
                     return call(*args, **kwargs)
+            except RuntimeError as error:
+                if self.received.calls and META_DEVICE.search(str(error)):  # it came inside an object, unwatched
+                    raise self._diverged(f"{name} needs a tensor that this stage does not have") from error
+                raise
             finally:
                 self.in_module = False
 

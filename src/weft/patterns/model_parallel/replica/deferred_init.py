@@ -6,38 +6,53 @@ replaying the operations that it depends on, so each random operation runs twice
 ``deferred_init``, but preserves the order of random numbers.
 
 Reading a tensor from a safetensors file is one more recorded operation. ``from_pretrained`` therefore runs unchanged,
-with its renamings and conversions, but reads no large tensor.
+with its renamings and conversions, but reads no large tensor. If the code needs a value, such as the result of
+``item()``, only the operations behind that value are replayed.
 """
 
 from __future__ import annotations
 
+import copy
 import gc
+import inspect
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping
+import traceback
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
+from types import FrameType
 from typing import Any, NamedTuple
 from unittest.mock import patch
+from weakref import WeakValueDictionary
 
 import torch
 from torch import Tensor, nn
+from torch.nn.utils.weight_norm import WeightNorm
 from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 
 from weft.engine.training.lazy_safetensors import FileTensor, lazy_safetensors
+from weft.engine.training.object_parts import hooks_of
 from weft.patterns.model_parallel.forecast.plan_notes import LARGE_BYTES
 from weft.patterns.model_parallel.torch_functions import tensors_of
-from weft.utils.tracebacks import one_line
+from weft.utils.tracebacks import is_library, one_line
 
 CPU = torch.device("cpu")
 META = torch.device("meta")
 MAX_EAGER_FRACTION = 0.1  # of the parameters' bytes, in large tensors that were not deferred
+MAX_READS = 32  # how often the preflight recomputes one large tensor for code that reads its values
+MIN_REDUCTION = 4  # the result of an operation is worth keeping if its inputs are more than this many times larger
 
 
 class CannotDefer(Exception):
     """Raised when the model cannot be built on the meta device or replayed exactly. The message is for the plan."""
+
+    def __init__(self, reason: str, line: str = "") -> None:
+        super().__init__(reason)
+        self.line = line  # the user's line that causes it, if the traceback does not show that
 
 
 @dataclass(frozen=True)
@@ -64,6 +79,10 @@ class RecordedOp(NamedTuple):
     generator: torch.Generator | None = None  # set for random operations
     began: Tensor | None = None  # the generator's state before the operation
 
+    @property
+    def outputs(self) -> frozenset[int]:
+        return self.writes | {output.key for _, output in self.makes}
+
 
 class AppearOnCpu(TorchFunctionMode):
     """A function mode in which deferred tensors report the CPU as their device.
@@ -79,14 +98,15 @@ class AppearOnCpu(TorchFunctionMode):
         self.is_deferred = is_deferred
         #: True inside a call in which the meta device can only have been copied from a deferred argument.
         self.meta_means_cpu = False
-        self.has_seen_deferred = False
-        self.failure = ""  # why a call on a deferred tensor failed
+        self.first_use: str | None = None  # the user's line that first used a deferred tensor
+        self.failure: CannotDefer | None = None  # why a call on a deferred tensor failed
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         if not any(map(self.is_deferred, tensors_of((args, kwargs)))):
             return func(*args, **kwargs)
-        self.has_seen_deferred = True
+        if self.first_use is None:
+            self.first_use = current_line()
         if func.__name__ == "__get__":
             name = getattr(func.__self__, "__name__", "")
             if name in self.PROPERTIES:
@@ -100,15 +120,34 @@ class AppearOnCpu(TorchFunctionMode):
             func = Tensor.to
         if func is Tensor.to:
             args, kwargs = tree_map(lambda value: META if is_device(value, CPU) else value, (args, kwargs))
+        if func in (Tensor.__getitem__, Tensor.__setitem__):
+            args = (args[0], with_index_tensors(args[1]), *args[2:])
         try:
+            if func is torch._weight_norm:  # it compares the devices of a large weight and its small norm
+                like = next(filter(self.is_deferred, tensors_of((args, kwargs))))
+                args, kwargs = tree_map_only(Tensor, partial(deferred_like, like), (args, kwargs))
             if func.__name__ in self.UNRECORDED or torch.is_autocast_enabled("cpu"):
                 raise CannotDefer(f"building it needs real tensor values for {func.__name__}")
             return func(*args, **kwargs)
         except Exception as error:
-            self.failure = describe_failure(error)
+            self.failure = CannotDefer(reason_of(error), current_line())
             raise
         finally:
             self.meta_means_cpu = False
+
+
+def with_index_tensors(index: Any) -> Any:
+    """Convert the lists of integers in ``index``, which torch would put on the meta device, to CPU tensors."""
+    if isinstance(index, tuple):
+        return tuple(map(with_index_tensors, index))
+    if isinstance(index, list) and all(type(item) is int for item in index):
+        return torch.tensor(index, dtype=torch.int64, device=CPU)
+    return index
+
+
+def deferred_like(like: Tensor, tensor: Tensor) -> Tensor:
+    """Return ``tensor`` as a deferred tensor, which ``like`` already is."""
+    return tensor if tensor.is_meta else like.new_empty(tensor.shape, dtype=tensor.dtype).copy_(tensor)
 
 
 def is_device(value: object, device: torch.device) -> bool:
@@ -124,14 +163,22 @@ class DeferredInit(TorchDispatchMode):
     Args:
         is_exact: Whether random values must equal those of an ordinary initialization. If not, they only have the same
             distribution, and recording them takes no time.
+        limits_reads: Whether to give up on code that keeps reading values. Workers follow the preflight's decision.
     """
 
-    def __init__(self, is_exact: bool = True) -> None:
+    def __init__(self, is_exact: bool = True, limits_reads: bool = False) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
         self.is_exact = is_exact
+        self.limits_reads = limits_reads
         self.log: list[RecordedOp] = []
         self._keys: dict[int, int] = {}  # storage address -> key
         self._storages: list[torch.UntypedStorage] = []  # kept alive, so that addresses are not reused
+        self._lines: dict[int, str] = {}  # key -> the user's line that last wrote to the storage
+        self._eager_line = ""  # the user's line that added the first large parameter with values
+        self._reads = Counter[int]()  # by key
+        self._kept_bytes = 0
+        self._owners = WeakValueDictionary[int, nn.Module]()  # the modules with parameters
+        self._thread = threading.get_ident()
         self._skipped: set[int] = set()
         self._appearance = AppearOnCpu(self.is_deferred)
         self._contexts = ExitStack()
@@ -139,14 +186,31 @@ class DeferredInit(TorchDispatchMode):
     def __enter__(self) -> DeferredInit:
         self._contexts.enter_context(lazy_safetensors(self._load))
         self._contexts.enter_context(self._appearance)
+        truncated_normal = partial(self._fill_randomly, nn.init._no_grad_trunc_normal_)
+        self._contexts.enter_context(patch.object(nn.init, "_no_grad_trunc_normal_", truncated_normal))
+        self._contexts.enter_context(nn.modules.module.register_module_parameter_registration_hook(self._on_parameter))
         super().__enter__()  # type: ignore[no-untyped-call]
         return self
 
     def __exit__(self, *error: Any) -> None:
         super().__exit__(*error)  # type: ignore[no-untyped-call]
         self._contexts.close()
+        for module in self._owners.values():
+            for _, _, weight in normalized_weights(module):
+                if self.is_deferred(weight):
+                    weight.detach_()  # its graph would keep the parameters from being materialized in place
         if self._appearance.failure and error[0] is None:  # the model's code caught it, and took another path
-            raise CannotDefer(self._appearance.failure)
+            raise self._appearance.failure
+
+    def _on_parameter(self, module: nn.Module, name: str, parameter: nn.Parameter) -> None:
+        self._owners[id(module)] = module
+        with torch._C.DisableTorchFunction():
+            if not parameter.is_meta and parameter.numel() * parameter.itemsize >= LARGE_BYTES:
+                self._eager_line = self._eager_line or current_line()
+
+    def line_of(self, tensor: Tensor) -> str:
+        """Return the user's line that last wrote to a deferred tensor, or ""."""
+        return self._lines.get(self._key(tensor), "") if self.is_deferred(tensor) else ""
 
     def is_deferred(self, tensor: Tensor) -> bool:
         """Return True if ``tensor`` was recorded and has not been materialized."""
@@ -173,7 +237,7 @@ class DeferredInit(TorchDispatchMode):
         if not all(map(self.is_deferred, written)):
             raise CannotDefer(f"{func} mixes meta tensors with an in-place write to a tensor that is already allocated")
         if any(t.is_meta and not self.is_deferred(t) for t in tensors_of((args, kwargs))):
-            raise CannotDefer("a large tensor is indexed with a list, or combined with a meta tensor")
+            raise CannotDefer("a large tensor is indexed with a nested list, or combined with a meta tensor")
 
         meta_args, meta_kwargs = tree_map_only(Tensor, lambda t: t if t.is_meta else t.to(META), (args, kwargs))
         if "device" in kwargs:
@@ -181,10 +245,57 @@ class DeferredInit(TorchDispatchMode):
             kwargs["device"] = CPU
         try:
             result = func(*meta_args, **meta_kwargs)
-        except (NotImplementedError, RuntimeError) as error:
+        except (NotImplementedError, RuntimeError) as error:  # the result or its shape depends on values
+            if not written:
+                args, kwargs = tree_map_only(Tensor, self._read, (args, kwargs))
+                result = func(*args, **kwargs)
+                if all(t.layout == torch.strided and t.nbytes < LARGE_BYTES for t in tensors_of(result)):
+                    return result
             raise CannotDefer(f"building it needs real tensor values for {func}") from error
         self._note(func, args, kwargs, result)
         return result
+
+    def _read(self, tensor: Tensor) -> Tensor:
+        """Compute ``tensor`` while the model is being built.
+
+        The reductions behind it run one at a time, and are replaced with their results. A norm of the whole model
+        then holds one weight at a time, and ``resize_token_embeddings`` computes its covariance only once.
+        """
+        if not self.is_deferred(tensor):
+            return tensor
+        largest_bytes = max(storage.nbytes() for storage in self._storages)
+        for index in self._needed_for({self._key(tensor)}, len(self.log)):
+            done = self.log[index]
+            made = sorted(done.outputs - done.writes)
+            nbytes = self._bytes_of(made)
+            if nbytes >= LARGE_BYTES:
+                self._reads[made[0]] += 1
+                if self.limits_reads and self._reads[made[0]] > MAX_READS:
+                    raise CannotDefer(f"it reads the values of a large tensor more than {MAX_READS} times")
+            is_reduction = not done.writes and MIN_REDUCTION * nbytes < self._bytes_of(done.reads)
+            if is_reduction and self._kept_bytes + nbytes <= largest_bytes:
+                memory = self._memory(made, index + 1)
+                specs = [spec for _, spec in done.makes]
+                results = [spec.within(memory) for spec in specs]
+                self.log[index] = done._replace(
+                    op=copy.deepcopy, args=(results,), kwargs={}, reads=frozenset(), makes=tuple(enumerate(specs))
+                )
+                self._kept_bytes += nbytes
+        return self.values(tensor)
+
+    def _bytes_of(self, keys: Iterable[int]) -> int:
+        return sum(self._storages[key].nbytes() for key in keys)
+
+    def _fill_randomly(self, fill: Callable[..., Tensor], tensor: Tensor, *args: Any, **kwargs: Any) -> Tensor:
+        """Record a rejection sampler as one operation, because the length of its loop depends on the values."""
+        if threading.get_ident() != self._thread or not self.is_deferred(tensor):
+            return fill(tensor, *args, **kwargs)
+        with torch._C.DisableTorchFunction(), _disable_current_modes():
+            spec = self._spec_of(tensor)
+            keys = frozenset({spec.key})
+            args = tree_map_only(Tensor, lambda each: self._read(each).clone(), args)
+            self._append(RecordedOp(fill, (spec, *args), kwargs, reads=keys, writes=keys, makes=()), is_random=True)
+        return tensor
 
     def _create(self, func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
         """Run an operation without deferred inputs, or defer it if it creates a large CPU tensor."""
@@ -211,7 +322,7 @@ class DeferredInit(TorchDispatchMode):
             if max(described.nbytes, described.numel() * 4) < LARGE_BYTES:  # a conversion to float32 may follow
                 return stored.read()
             makes = ((0, self._spec_of(described)),)
-        self.log.append(RecordedOp(stored.read, (), {}, reads=frozenset(), writes=frozenset(), makes=makes))
+        self._append(RecordedOp(stored.read, (), {}, reads=frozenset(), writes=frozenset(), makes=makes))
         return described
 
     def _note(self, func: Any, args: Any, kwargs: dict[str, Any], result: Any) -> None:
@@ -223,18 +334,21 @@ class DeferredInit(TorchDispatchMode):
         if not (makes or writes):
             return  # a view
         kept = tree_map_only(Tensor, self._recorded_input, (args, kwargs))
-        generator, began = None, None
-        if torch.Tag.nondeterministic_seeded in func.tags:
-            generator = kwargs.get("generator") or torch.default_generator
-            began = generator.get_state()
-        done = RecordedOp(func, kept[0], kept[1], frozenset(reads), frozenset(writes), makes, generator, began)
-        if generator is not None and not self.is_exact:
-            generator.manual_seed(int(torch.randint(1 << 62, (), generator=generator, device=CPU)))
-        elif generator is not None:
-            scratch = {key: torch.UntypedStorage(self._storages[key].nbytes()) for key in writes}
-            for key in reads - writes:  # such as probabilities
-                scratch[key] = self._memory(key)[key]
-            replay(done, scratch)  # advance the generator as usual
+        done = RecordedOp(func, kept[0], kept[1], frozenset(reads), frozenset(writes), makes)
+        self._append(done, is_random=torch.Tag.nondeterministic_seeded in func.tags)
+
+    def _append(self, done: RecordedOp, is_random: bool = False) -> None:
+        self._lines.update(dict.fromkeys(done.outputs, current_line()))
+        if is_random:
+            generator = done.kwargs.get("generator") or torch.default_generator
+            done = done._replace(generator=generator, began=generator.get_state())
+            if self.is_exact:
+                scratch = {key: torch.UntypedStorage(self._storages[key].nbytes()) for key in done.writes}
+                for key in done.reads - done.writes:  # such as probabilities
+                    scratch |= self._memory({key}, len(self.log))
+                self._replay(done, scratch)  # advance the generator as usual
+            else:
+                generator.manual_seed(int(torch.randint(1 << 62, (), generator=generator, device=CPU)))
         self.log.append(done)
 
     def _with_writes(self, func: Any, args: Any, kwargs: Any) -> Iterator[tuple[Tensor, bool]]:
@@ -277,27 +391,36 @@ class DeferredInit(TorchDispatchMode):
             for tensor in {id(t): t for t in tensors if self.is_deferred(t)}.values():
                 key = self._key(tensor)
                 real = torch.empty_like(tensor, device=CPU) if key in self._skipped else self.values(tensor)
-                swap_values(tensor, real)
+                try:
+                    swap_values(tensor, real)
+                except RuntimeError as error:
+                    raise CannotDefer(reason_of(error), self.line_of(tensor)) from error
 
     def check_source(self, model: nn.Module) -> None:
         """Raise CannotDefer if many of the large parameters of ``model`` were not deferred, or share storage."""
-        keys = [self._key(t) for t in {*model.parameters(), *model.buffers()} if self.is_deferred(t)]
-        if len(set(keys)) < len(keys):
-            raise CannotDefer("two of the model's tensors share storage")
+        owners: dict[int, tuple[str, Tensor]] = {}
+        for name, tensor in all_tensors(model):
+            if self.is_deferred(tensor):
+                first_name, first = owners.setdefault(self._key(tensor), (name, tensor))
+                if first is not tensor:
+                    raise CannotDefer(f"{first_name} and {name} share storage", self.line_of(tensor))
         eager_bytes = sum(p.nbytes for p in model.parameters() if not p.is_meta and p.nbytes >= LARGE_BYTES)
         if eager_bytes > MAX_EAGER_FRACTION * sum(p.nbytes for p in model.parameters()):
             raise CannotDefer(
                 "its weights come from a source that cannot be deferred, such as torch.load or a model that already "
-                "exists. Load them from safetensors files inside model()"
+                "exists. Load them from safetensors files inside model()",
+                self._eager_line,
             )
 
     def check_complete(self) -> None:
         """Raise CannotDefer if a recorded meta tensor still exists. Some operations would compute garbage from it."""
         gc.collect()
-        if any(torch._C._storage_Use_Count(storage._cdata) > 1 for storage in self._storages):
-            raise CannotDefer(
-                "it keeps large tensors besides the model's parameters and buffers, such as a teacher or a mask"
-            )
+        for key, storage in enumerate(self._storages):
+            if torch._C._storage_Use_Count(storage._cdata) > 1:
+                raise CannotDefer(
+                    "it keeps large tensors besides the model's parameters and buffers, such as a teacher or a mask",
+                    self._lines.get(key, ""),
+                )
 
     @contextmanager
     def forbidding_threads(self) -> Iterator[None]:
@@ -315,28 +438,33 @@ class DeferredInit(TorchDispatchMode):
 
         with patch.object(threading.Thread, "start", start_watched):
             yield
-        if watcher.has_seen_deferred:
-            raise CannotDefer("it is initialized by several threads")
+        if watcher.first_use is not None:
+            raise CannotDefer("it is initialized by several threads", watcher.first_use)
 
-    def _memory(self, key: int) -> dict[int, torch.UntypedStorage]:
-        """Replay the recorded operations needed to compute the storage with index ``key``.
+    def _needed_for(self, keys: Collection[int], stop: int) -> list[int]:
+        """Return the indices of the operations before ``stop`` on which the storages ``keys`` depend."""
+        wanted = set(keys)
+        needed = []
+        for index in reversed(range(stop)):
+            if wanted & self.log[index].outputs:
+                needed.append(index)
+                wanted |= self.log[index].reads
+        return needed[::-1]
 
-        Return all storages that the replay created, by index.
-        """
-        wanted, needed = {key}, []
-        for done in reversed(self.log):
-            if wanted & (done.writes | {output.key for _, output in done.makes}):
-                needed.append(done)
-                wanted |= done.reads
+    def _memory(self, keys: Collection[int], stop: int) -> dict[int, torch.UntypedStorage]:
+        """Compute the storages ``keys`` as they were before operation ``stop``. Free others after their last use."""
+        needed = [self.log[index] for index in self._needed_for(keys, stop)]
+        last_use = {key: done for done in needed for key in done.reads | done.outputs}
         memory: dict[int, torch.UntypedStorage] = {}
-        for done in reversed(needed):
-            if done.generator is None or done.began is None:
-                replay(done, memory)
-                continue
-            now = done.generator.get_state()
-            done.generator.set_state(done.began)
-            replay(done, memory)
-            done.generator.set_state(now)
+        for done in needed:
+            with ExitStack() as restore:
+                if done.generator is not None and done.began is not None:
+                    restore.callback(done.generator.set_state, done.generator.get_state())
+                    done.generator.set_state(done.began)
+                self._replay(done, memory)
+            for key in done.reads | done.outputs:
+                if last_use[key] is done and key not in keys:
+                    del memory[key]
         return memory
 
     def values(self, tensor: Tensor) -> Tensor:
@@ -344,47 +472,77 @@ class DeferredInit(TorchDispatchMode):
         if not self.is_deferred(tensor):
             return tensor
         spec = self._spec_of(tensor)
-        return spec.within(self._memory(spec.key))
+        return spec.within(self._memory({spec.key}, len(self.log)))
+
+    def _replay(self, done: RecordedOp, memory: dict[int, torch.UntypedStorage]) -> None:
+        args, kwargs = tree_map_only(TensorSpec, lambda spec: spec.within(memory), (done.args, done.kwargs))
+        results = tensors_of(done.op(*args, **kwargs))
+        for index, output in done.makes:
+            result = results[index]
+            if (result.dtype, result.stride(), result.storage_offset()) != (output.dtype, output.stride, output.offset):
+                raise CannotDefer(
+                    f"{done.op} returns a different dtype or memory layout than on the meta device",
+                    self._lines[output.key],
+                )
+            memory[output.key] = result.untyped_storage()
 
 
-def replay(done: RecordedOp, memory: dict[int, torch.UntypedStorage]) -> None:
-    args, kwargs = tree_map_only(TensorSpec, lambda spec: spec.within(memory), (done.args, done.kwargs))
-    results = tensors_of(done.op(*args, **kwargs))
-    for index, output in done.makes:
-        result = results[index]
-        if (result.dtype, result.stride(), result.storage_offset()) != (output.dtype, output.stride, output.offset):
-            raise CannotDefer(f"{done.op} returns a different dtype or memory layout than on the meta device")
-        memory[output.key] = result.untyped_storage()
-
-
-def why_not(make: Callable[[], nn.Module], model: nn.Module) -> str:
+def why_not(make: Callable[[], nn.Module], model: nn.Module, definition: str = "") -> str:
     """Check that calling ``make`` with deferred initialization reproduces ``model`` exactly.
 
     Return an empty string if it does, and the reason otherwise. The random generators must be in the same state as when
-    ``model`` was built.
+    ``model`` was built. See ``describe_failure`` for ``definition``.
     """
     try:
-        with DeferredInit() as deferred:
-            other = make()
+        with DeferredInit(limits_reads=True) as deferred:
+            other = build_model(make)
         names, mine = dict(all_tensors(other)), dict(all_tensors(model))
         if names.keys() != mine.keys():
-            return "the model has different tensors each time it is built"
+            raise CannotDefer("the model has different tensors each time it is built")
         deferred.check_source(other)
         for name, tensor in names.items():
             waited = tensor.is_meta
+            line = deferred.line_of(tensor)
             deferred.materialize([tensor])
             equal = tensor.dtype == mine[name].dtype and same(tensor, mine[name])
             if waited:
                 tensor.data = tensor.new_empty(0)  # free each tensor before materializing the next
             if not equal:
-                return f"{name} gets different values with deferred initialization"
+                raise CannotDefer(f"{name} gets different values with deferred initialization", line)
+        deferred.materialize(weight for _, _, weight in normalized_weights(other))
         deferred.check_complete()
     except Exception as error:
-        return describe_failure(error)
+        return describe_failure(error, definition)
     return ""
 
 
-def describe_failure(error: Exception) -> str:
+def build_model(make: Callable[[], nn.Module]) -> nn.Module:
+    """Call ``make``. This frame separates the code that builds the model from the code that started the run."""
+    return make()
+
+
+def current_line() -> str:
+    return users_line(traceback.walk_stack(inspect.currentframe()))
+
+
+def users_line(frames: Iterable[tuple[FrameType, int]]) -> str:
+    """Return "file:line" for the first of ``frames``, from the inside out, that is in the user's code, or ""."""
+    for frame, line in frames:
+        if frame.f_code is build_model.__code__:
+            break
+        if not is_library(frame.f_code.co_filename):
+            return f"{frame.f_code.co_filename}:{line}"
+    return ""
+
+
+def describe_failure(error: Exception, definition: str) -> str:
+    """Return the reason for the plan, with the user's line. ``definition`` is the line to name if none is known."""
+    line = error.line if isinstance(error, CannotDefer) else ""
+    line = line or users_line(reversed(list(traceback.walk_tb(error.__traceback__)))) or definition
+    return f"at {line}, {reason_of(error)}" if line else reason_of(error)
+
+
+def reason_of(error: Exception) -> str:
     if isinstance(error, CannotDefer):
         return str(error)
     return f"building it needs real tensor values or addresses ({type(error).__name__}: {one_line(error)})"
@@ -404,6 +562,14 @@ def swap_values(tensor: Tensor, values: Tensor) -> None:
 def all_tensors(module: nn.Module) -> Iterator[tuple[str, Tensor]]:
     yield from module.named_parameters()
     yield from module.named_buffers()
+
+
+def normalized_weights(model: nn.Module) -> Iterator[tuple[str, nn.Module, Tensor]]:
+    """Yield each weight that ``nn.utils.weight_norm`` keeps in a plain attribute, with its module's name and module."""
+    for name, module in model.named_modules():
+        for hook in hooks_of(module):
+            if isinstance(hook, WeightNorm) and hook.name in vars(module):
+                yield name, module, vars(module)[hook.name]
 
 
 def same(a: Tensor, b: Tensor) -> bool:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import torch
@@ -50,6 +52,29 @@ def fsdp_groups(model: nn.Module) -> list[Any]:
     """Return FSDP's parameter groups: that of the parameters outside any block, if there are some, and the blocks'."""
     modules = (module for module in model.modules() if isinstance(module, FSDPModule))
     return [group for module in modules for group in module._get_fsdp_state()._fsdp_param_groups]
+
+
+def link_requires_grad(model: nn.Module) -> None:
+    """Make freezing or unfreezing a parameter apply to both its shard and its gathered copy.
+
+    A task reaches whichever of the two is in the module at that moment. FSDP only copies the shard's flag when it
+    gathers, so a parameter that is frozen for one forward pass could stay frozen.
+    """
+    for group in fsdp_groups(model):
+        flags = [param.sharded_param.requires_grad for param in group.fsdp_params]
+        for name in ("unshard", "reshard"):
+            vars(group)[name] = partial(with_equal_flags, group, flags, getattr(group, name))
+
+
+def with_equal_flags(group: Any, flags: list[bool], method: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+    """Call ``method`` after applying the changes since ``flags`` to both copies of each parameter."""
+    for index, param in enumerate(group.fsdp_params):
+        shard = param.sharded_param
+        gathered = getattr(param, "_unsharded_param", shard)
+        if shard.requires_grad != flags[index] or gathered.requires_grad != flags[index]:
+            flags[index] = not flags[index]
+            shard.requires_grad = gathered.requires_grad = flags[index]
+    method(*args, **kwargs)
 
 
 def gather_in_bf16(model: nn.Module, names: list[str]) -> None:

@@ -27,9 +27,9 @@ from weft.errors import Mismatch
 from weft.patterns.model_parallel.device_mesh import AXES, DATA, SHARDED, TENSOR
 from weft.patterns.model_parallel.pipeline.executor import drop_unused_parameters
 from weft.patterns.model_parallel.pipeline.schedule_choice import ChosenPipeline
-from weft.patterns.model_parallel.replica.deferred_init import DeferredInit, all_tensors
+from weft.patterns.model_parallel.replica.deferred_init import DeferredInit, all_tensors, normalized_weights
 from weft.patterns.model_parallel.replica.fsdp_hooks import GatherLog, install_hooks, keep_gathered_during_backward
-from weft.patterns.model_parallel.replica.fsdp_layout import shard_module
+from weft.patterns.model_parallel.replica.fsdp_layout import link_requires_grad, shard_module
 from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
 from weft.patterns.model_parallel.tensor.parallelize import parallelize_model, replicate_parameters
 
@@ -117,6 +117,7 @@ class ModelPartitioner:
         # Workers may use different parameters of a block, but all must reduce the same set of gradients.
         cast(FSDPModule, model).set_reduce_scatter_unused_params(True)
         install_hooks(model, log)
+        link_requires_grad(model)
         if not blocks:
             keep_gathered_during_backward(cast(FSDPModule, model))
 
@@ -154,6 +155,9 @@ class ModelPartitioner:
             elif self.broadcasts and was_deferred:
                 for axis in (DATA, SHARDED, TENSOR):  # together, these reach all workers of the stage
                     position.link_on(axis).broadcast([tensor.detach()])
+        for _, owner, weight in normalized_weights(module):
+            if not any(p.is_meta for p in owner.parameters()):
+                self._materialize(weight)
 
     def _complete(self, model: nn.Module, part: nn.Module, tensor: TensorFacts | None) -> None:
         """Initialize the submodule ``part`` and apply tensor parallelism to it, except for parts completed earlier.

@@ -138,7 +138,7 @@ class SplitReplica(Replica):
             mesh,
             deferred,
             names,
-            resumes=ctx.resume is not None and not check.is_due,
+            resumes=ctx.resume is not None and not (check.is_due or ctx.facts.optimizer.copied_model),
         )
         tensor = ctx.facts.tensor if self.layout.tensor > 1 else None
         if tensor is not None:

@@ -16,7 +16,7 @@ from weft.comm.link import all_gather_object
 from weft.engine.facts import ParamFact
 from weft.engine.training.attributes.extra_state import load_extra_state, place_extra_state, tensors_of
 from weft.engine.training.exchange import WorkerModel
-from weft.engine.training.model_state import ModelState, retie_weights
+from weft.engine.training.model_state import ModelState, matching_state, retie_weights
 from weft.engine.training.optimizers.optimizer_state import (
     load_optimizer_state_by_name,
     optimizer_state_by_name,
@@ -125,7 +125,7 @@ class SlicedState:
     def load_model(self, model: nn.Module, state: Mapping[str, Any]) -> None:
         tensors = tensors_of(model)
         for name, tensor in tensors.items():
-            if tensor.is_meta:
+            if tensor.is_meta or name not in state:
                 continue
             if isinstance(state[name], StoredTensor):
                 state[name].read_into(local(tensor), region_of(tensor)[0])
@@ -183,7 +183,9 @@ class SplitModelState(ModelState):
         state = self.slices.of_model(self.worker.model, self.first_names)
         return retie_weights(state, self.first_names)
 
-    def load(self, state: Mapping[str, Any]) -> None:
+    def load(self, state: Mapping[str, Any], only_matching: bool = False) -> None:
+        if only_matching:
+            state = matching_state(state, self.worker.model)
         self.slices.load_model(self.worker.model, state)
 
     def load_optimizer(self, state: Mapping[str, Any]) -> None:

@@ -110,7 +110,7 @@ class FullTensorSemantics(TorchFunctionMode):
             func = Tensor.detach  # which shares the version counter
         if func in READS_METADATA or func in FLAGS:
             return func(*args, **kwargs)
-        if func.__name__.startswith("_foreach_"):
+        if "foreach" in func.__name__:
             return self._one_by_one(func, args, kwargs)
         return self._call(func, args, kwargs)
 

@@ -36,7 +36,9 @@ def block_by_block(
         after_block()
 
     with ExitStack() as stack:
-        stack.enter_context(hold(module for module in model.modules() if module not in in_blocks))
+        for parameter in model.parameters():  # the pass may fail while the task has frozen some
+            stack.callback(parameter.requires_grad_, parameter.requires_grad)
+        stack.enter_context(hold((module for module in model.modules() if module not in in_blocks), as_leaves=True))
         stack.enter_context(hold(in_blocks, only=running))  # a block's next call may read what this one has written
         for block in blocks:
             stack.enter_context(held[block])
@@ -57,8 +59,14 @@ def holding_values(
     device: torch.device,
     modules: Iterable[nn.Module],
     only: Collection[int] | None = None,
+    as_leaves: bool = False,
 ) -> Iterator[None]:
-    """Replace the tensors of ``modules`` that are not on ``device`` with copies. ``only`` selects tensors by ID."""
+    """Replace the tensors of ``modules`` that are not on ``device`` with copies.
+
+    Args:
+        only: The IDs of the tensors to replace.
+        as_leaves: Whether the copies are leaves, which a task can freeze, but which the autograd graph keeps alive.
+    """
     copies: dict[int, Tensor] = {}
     with ExitStack() as stack:
         for module in modules:
@@ -72,19 +80,21 @@ def holding_values(
                     ):
                         continue
                     if id(tensor) not in copies:
-                        copies[id(tensor)] = copy_to(device, tensor, deferred)
+                        copies[id(tensor)] = copy_to(device, tensor, deferred, as_leaves)
                     tensors[name] = copies[id(tensor)]
                     stack.callback(tensors.__setitem__, name, tensor)
         yield
 
 
-def copy_to(device: torch.device, tensor: Tensor, deferred: DeferredInit | None) -> Tensor:
+def copy_to(device: torch.device, tensor: Tensor, deferred: DeferredInit | None, as_leaf: bool) -> Tensor:
     if type(tensor) not in (Tensor, nn.Parameter):
         raise NotImplementedError(f"a copy of a {type(tensor).__name__} may behave differently")
     with _disable_current_modes(), torch.autocast("cpu", enabled=False):
         with torch.no_grad():
             values = (deferred.values(tensor) if deferred else tensor).to(device)
-        if tensor.requires_grad:  # the autograd graph would keep a leaf alive
+        if as_leaf:
+            values.requires_grad_(tensor.requires_grad)
+        elif tensor.requires_grad:
             values.add_(torch.zeros((), dtype=values.dtype, device=device, requires_grad=True))
     vars(values).update(vars(tensor))
     return values

@@ -76,7 +76,7 @@ class WeightTrace(WeightMode):
         output = func(*args, **kwargs)
         name = func.__name__
         outputs = tensors_of(args[0] if name == "__setitem__" else output)
-        if not outputs:
+        if not outputs or func is Tensor.requires_grad_:
             return output
         # x.type_as(y) and similar calls do not read the values of y.
         inputs = tensors_of(args[:1] if name == "to" or name.endswith("_as") else (args, kwargs))
