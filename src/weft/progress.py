@@ -24,7 +24,7 @@ class Progress:
     """
 
     def __init__(self) -> None:
-        self._values = {"step": 0, "epoch": 0, "total_steps": 1}
+        self._values: dict[str, Any] = {"step": 0, "epoch": 0, "total_steps": 1}
         self._read_fields: set[str] = set()
         self._pid = 0  # of the process that trains
 
@@ -46,14 +46,16 @@ class Progress:
     def _read(self, name: str) -> int:
         if self._pid not in (0, os.getpid()):
             raise TaskError(f"progress.{name} is not known in a loader process, which reads ahead. Use --loaders 0.")
+        if self._values[name] is None:
+            raise TaskError(f"progress.{name} is not known on a parameter server. Use progress.step in the optimizer.")
         self._read_fields.add(name)
-        return self._values[name]
+        return int(self._values[name])
 
     def __deepcopy__(self, memo: Any) -> Progress:
         return self
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return Progress, ()
+        return Progress, (), {"_values": self._values}
 
     def __repr__(self) -> str:
         return f"Progress({', '.join(f'{name}={value}' for name, value in self._values.items())})"
@@ -66,10 +68,10 @@ def progress_of(task: Any) -> Progress:
     return progress
 
 
-def set_progress(task: Any, **values: int) -> None:
+def set_progress(task: Any, is_training: bool = True, **values: int | None) -> None:
     progress = progress_of(task)
     progress._values.update(values)
-    progress._pid = os.getpid()
+    progress._pid = os.getpid() if is_training else 0
 
 
 @contextmanager

@@ -79,7 +79,7 @@ def _own_method(task: Any, name: str) -> Callable[..., Any] | None:
     for cls in _user_classes(type(task)):
         if name in vars(cls):
             member = vars(cls)[name]
-            is_method = inspect.isfunction(member) or isinstance(member, staticmethod | classmethod)
+            is_method = isinstance(member, classmethod) or (callable(member) and hasattr(type(member), "__get__"))
             return member.__get__(task, type(task)) if is_method else None
     return None
 
@@ -117,5 +117,5 @@ def _uses_in(code: CodeType) -> Iterator[tuple[str, str]]:
             if loaded[-1:] == ("self",):
                 yield instruction.opname.partition("_")[0], instruction.argval
     for constant in code.co_consts:
-        if isinstance(constant, CodeType):
+        if isinstance(constant, CodeType) and "self" in constant.co_freevars:  # a nested class has its own
             yield from _uses_in(constant)

@@ -484,5 +484,10 @@ MODELS = [
     Model("gather", Contrastive, rejected=NO_GATHER),
     Model("gather_own_rows", ContrastiveOwnRows, rejected=NO_GATHER),
     Model("sync_batch_norm", Normalized, never=(*NO_GLOBAL_BATCH, "pipeline")),
-    Model("hooks", WithAverage, rejected={"hooks": "Pattern 'ps' cannot call after_update.*train_sampler"}),
+    Model(
+        "hooks",
+        WithAverage,
+        rejected={"hooks": "Pattern 'ps' cannot call after_update.*train_sampler"},
+        flagged={"diloco": "state of worker 0"},
+    ),
 ]

@@ -80,7 +80,8 @@ class Constrained(Recipe):
         model[1].up.weight.data = F.normalize(model[1].up.weight, dim=0)
         first, second = model[2].down.weight[0], model[2].down.weight[:, -1]
         first.zero_()
-        second.fill_(0.5)
+        model[2].down.weight.mul_(0.9)
+        second.clamp_(-0.1, 0.1)
         if self.progress.step > 2:
             model.gain = model.gain * self.progress.step / self.progress.total_steps
 
@@ -216,7 +217,7 @@ def test_clients_see_the_current_round(tmp_path):
 class LateWrite(Recipe):
     def after_update(self, model):
         if self.progress.step == 3:
-            model[0].up.bias.zero_()
+            model[0].up.bias.data.zero_()
 
 
 class CopiedInOptimizer(Averaged):
@@ -238,6 +239,89 @@ def test_average_may_start_from_the_initial_weights(tmp_path, name):
     assert_equals_plain_loop(resume(tmp_path)[0], CopiedInModel())
 
 
+class Staged(Recipe):
+    """Changes settings that it does not declare, and reads the progress in its optimizer and scheduler."""
+
+    scale = 1.0
+
+    def loss(self, model, batch):
+        return self.scale * super().loss(model, batch)
+
+    def after_update(self, model):
+        model[0].requires_grad_(not 2 <= self.progress.step < 6)
+        if self.progress.step == 3:
+            self.scale = 0.5
+
+    def schedule(self, optimizer, total_steps):
+        return torch.optim.lr_scheduler.LambdaLR(optimizer, lambda _: 1 - self.progress.step / 10)
+
+
+@pytest.mark.parametrize("name", ["allreduce", "sharded", "ps"])
+def test_settings_and_schedule_survive_an_extension(tmp_path, name):
+    run(Staged, name, tmp_path, steps=4)
+    assert_equals_plain_loop(resume(tmp_path)[0], Staged())
+
+
+class Annealed(Recipe):
+    def model(self):
+        class Gain(nn.Module):
+            def __init__(self, progress):
+                super().__init__()
+                self.progress = progress
+
+            def forward(self, x):
+                return x * (1 + self.progress.step + self.progress.epoch) / self.progress.total_steps
+
+        return super().model().append(Gain(self.progress))
+
+
+def test_returned_model_has_the_final_progress(tmp_path):
+    result, _ = run(Annealed, "single", tmp_path)
+    assert result.model()[-1](1.0) == (1 + STEPS + 2) / STEPS
+
+
+class CalledByOptimizer(Recipe):
+    def optimizer(self, params):
+        optimizer = super().optimizer(params)
+        optimizer.register_step_post_hook(lambda *_, task=self: task.after_update(None))
+        return optimizer
+
+    def after_update(self, model):
+        assert model is None
+
+
+def test_method_that_the_task_calls_indirectly_is_no_hook(tmp_path):
+    _, messages = run(CalledByOptimizer, "single", tmp_path)
+    assert any("calls it itself" in note for note in messages.plan.notes)
+
+
+class GrowingSampler(Recipe):
+    def train_sampler(self, dataset):
+        return torch.utils.data.SequentialSampler(range(1 + self.progress.epoch))
+
+    def loss(self, model, batch):
+        self.log("size", len(batch["x"]))
+        return super().loss(model, batch)
+
+
+def test_sampler_that_reads_the_epoch_is_created_again(tmp_path):
+    run(GrowingSampler, "single", tmp_path, steps=4)
+    assert [row["train_size"] for row in resume(tmp_path)[0].history()] == list(range(1, STEPS + 1))
+
+
+class GathersInHook(Recipe):
+    def after_update(self, model):
+        weft.gather(torch.ones(1))
+
+
+class KeepsOldData(Recipe):
+    def after_update(self, model):
+        weight = model[0].up.weight
+        old = weight.data
+        weight.data = old.clamp(-0.1, 0.1)
+        weight.add_(old)
+
+
 class LengthInData(Recipe):
     def data(self):
         self.length = self.progress.total_steps
@@ -250,6 +334,8 @@ class LengthInData(Recipe):
         (Constrained, "localsgd", "after_update writes to '0.up.weight'"),
         (LateWrite, "gossip", "after_update writes to '0.up.bias'"),
         (CopiedInOptimizer, "pipeline", "copies the model into self.average"),
+        (GathersInHook, "allreduce", "Gather in loss"),
+        (KeepsOldData, "sharded", "old value of p.data"),
         (LengthInData, "single", "total_steps"),
     ],
 )

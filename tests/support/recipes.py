@@ -81,6 +81,7 @@ def train_plainly(task):
     train, validation = task.data()
     model = task.model()
     optimizer = task.optimizer([p for p in model.parameters() if p.requires_grad])
+    schedule = task.schedule(optimizer, STEPS)
     collate = task.collate or torch.utils.data.default_collate
     order = Sampler(EXAMPLES, BATCH, 0, 1, seed=0)
     for step in range(1, STEPS + 1):
@@ -89,6 +90,8 @@ def train_plainly(task):
         optimizer.step()
         progress.step = step
         progress.epoch = step // STEPS_PER_EPOCH
+        if schedule is not None:
+            schedule.step()
         with torch.no_grad():
             task.after_update(model)
 

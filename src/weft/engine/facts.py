@@ -325,6 +325,10 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
         return [b for b in self.buffers if b.running]
 
     @property
+    def saves_task_state(self) -> bool:
+        return "state_dict" in self.hooks or "after_update" in self.hooks
+
+    @property
     def param_bytes(self) -> int:
         return sum(param.nbytes for param in self.params)
 

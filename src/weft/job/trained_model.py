@@ -19,6 +19,7 @@ from weft.errors import CheckpointError, Incompatible, RunFolderError
 from weft.job.pattern_references import earlier_pattern
 from weft.job.task_loading import load_task, mark_private
 from weft.patterns import registry
+from weft.progress import PROGRESS_ATTR, set_progress
 from weft.resilience import checkpoint
 from weft.resilience.checkpoint import Checkpoint
 from weft.resilience.inventory import current_checkpoints
@@ -52,7 +53,7 @@ def result_checkpoint(folder: RunFolder, steps: int, best: int | None) -> Checkp
 def trained_model(folder: RunFolder, task: Task | TaskRef | None, found: Checkpoint) -> nn.Module:
     """Load the model from one of a run's checkpoints. If ``task`` is None, the run's own task builds it."""
     config, state = folder.config(), model_of(found)
-    model = new_model(folder, config.task if task is None else task, config.seed).cpu()
+    model = new_model(folder, config.task if task is None else task, config.seed, found).cpu()
     if config.dtype != "auto":  # also casts buffers that are not in the checkpoint
         place_model(model, None, Casting(dtype=config.dtype))
     enter_training(model)  # the mode in which it was saved
@@ -65,7 +66,7 @@ def trained_model(folder: RunFolder, task: Task | TaskRef | None, found: Checkpo
     return model
 
 
-def new_model(folder: RunFolder, task: Task | TaskRef, seed: int) -> nn.Module:
+def new_model(folder: RunFolder, task: Task | TaskRef, seed: int, found: Checkpoint) -> nn.Module:
     """Build the model as a worker does, and leave the caller's random state unchanged.
 
     ``data()`` is called first, because ``model()`` may depend on it.
@@ -84,10 +85,18 @@ def new_model(folder: RunFolder, task: Task | TaskRef, seed: int) -> nn.Module:
             task = load_task(task)
         if earlier_pattern(folder).workload.has_private_data:
             mark_private(task)
+        set_progress(task, is_training=False, step=0, epoch=0, total_steps=folder.origin().record.steps or found.step)
         seed_everything(key_int(seed, "data"))
         task.data()
         seed_everything(key_int(seed, "init"))
-        return task.model()
+        model = task.model()
+
+    # The model may keep the progress, which the task's next model must not change.
+    has_rounds = earlier_pattern(folder).workload.num_clients is not None
+    epoch = found.step if has_rounds else found.meta.get("sampler", {}).get("epoch", 0)
+    set_progress(task, is_training=False, step=found.step, epoch=epoch)
+    del vars(task)[PROGRESS_ATTR]
+    return model
 
 
 def best_of(folder: RunFolder) -> Best | None:

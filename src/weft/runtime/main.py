@@ -21,7 +21,7 @@ from weft.engine.preflight.data_samples import require_same_data
 from weft.engine.preflight.sampling import adopt_sampling
 from weft.engine.preflight.trial import preflight
 from weft.engine.training.devices import joiner_device, worker_device
-from weft.engine.training.global_batch.group import rejecting_late_gathers
+from weft.engine.training.global_batch.group import checking_gathers
 from weft.engine.training.task_device import explaining_device_errors
 from weft.errors import ConfigError, RunFolderError, WeftError
 from weft.job import validation
@@ -251,7 +251,7 @@ def work(handle: ProcessHandle) -> None:
             ),
         )
         try:
-            with explaining_device_errors(), rejecting_late_gathers(job.facts.global_batch):
+            with explaining_device_errors(), checking_gathers(job.facts.global_batch):
                 drive(resolve(role.entry)(context), saver, world, context.scoreboard, connections.spans)
         except WeftError as error:
             if error.bad_step and pattern.recovery.replays_bad_steps and job.joins is None:

@@ -256,6 +256,7 @@ class Federation:
     def advance(self) -> None:
         """Move on to the next round."""
         self.round += 1
+        set_progress(self.task, step=self.round, epoch=self.round)
         if self.schedule is not None:
             self.schedule.step()
 

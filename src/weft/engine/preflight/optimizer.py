@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from copy import copy
 from itertools import islice
 from typing import Any
@@ -27,8 +27,8 @@ from weft.engine.training.parameter_replacement import foreign_parameters_messag
 from weft.engine.training.parameters import describe_foreign_parameter
 from weft.engine.training.traversal import ATOMS, ATTRIBUTE_LIMITS, Traversal, children, is_opaque
 from weft.errors import Incompatible, TaskError
+from weft.progress import progress_at
 from weft.task import Parameters, Task
-from weft.task_members import find_hook
 
 
 def check_optimizer(optimizer: Any, params: dict[str, nn.Parameter], name: str) -> None:
@@ -143,13 +143,12 @@ def check_without_optimizer(task: Task, model: nn.Module, batch: Any, before: Ma
         own |= made
 
 
-def held_parameters(task: Task) -> dict[torch.Tensor, str]:
+def held_parameters(task: Task, has_hook: bool = False) -> dict[torch.Tensor, str]:
     """Return the parameters of all modules in the task's attributes, each with the path of its module.
 
     If the task has an ``after_update`` hook, plain tensors count too, because a weight average may consist of them.
     """
     paths: dict[torch.Tensor, str] = {}
-    has_hook = find_hook(task, "after_update") is not None
     traversal = Traversal(vars(task), ATTRIBUTE_LIMITS)
     for node in traversal:
         if isinstance(node.value, nn.Module):
@@ -161,13 +160,13 @@ def held_parameters(task: Task) -> dict[torch.Tensor, str]:
     return paths
 
 
-def find_copied_model(task: Task, model: nn.Module, before: Mapping[torch.Tensor, str]) -> str:
+def find_copied_model(task: Task, model: nn.Module, before: Mapping[torch.Tensor, str], has_hook: bool = False) -> str:
     """Return the path of a copy of some of the model that ``Task.optimizer`` has stored in the task, or "".
 
     ``before`` is the result of ``held_parameters`` before that call.
     """
     own = set(model.parameters())
-    made = {p: path for p, path in held_parameters(task).items() if p not in before and p not in own}
+    made = {p: path for p, path in held_parameters(task, has_hook).items() if p not in before and p not in own}
     if not made:
         return ""
 
@@ -279,7 +278,7 @@ def scheduled(
         return
     for step in range(total_steps):
         yield step, optimizer, schedule
-        with warnings.catch_warnings():
+        with warnings.catch_warnings(), progress_at(task, step=step + 1, epoch=0, total_steps=total_steps):
             warnings.simplefilter("ignore")  # torch warns that optimizer.step() was not called
             schedule.step()
 
@@ -317,7 +316,7 @@ class StepSideEffects:
                 yield f"{name!r} of the model"
 
 
-def unsaved_state_warning(attributes: AttributeState, pattern: Pattern, has_declared_state: bool = False) -> str:
+def unsaved_state_warning(attributes: AttributeState, pattern: Pattern, saved: Collection[str] = ()) -> str:
     """Return a warning if training changes plain attributes that the pattern's checkpoints do not save, or ""."""
     optimizer = attributes.optimizer
     state = optimizer.state_dict() if optimizer is not None else {}
@@ -325,6 +324,6 @@ def unsaved_state_warning(attributes: AttributeState, pattern: Pattern, has_decl
         lost = [*attributes.state()[1], *custom_entries(state)[1]]
         return unsavable_state_warning(lost) if lost else ""
     left_out = dict.fromkeys([*outside_configs(attributes.places()), *attributes.optimizer_tensors()])
-    if has_declared_state:
-        left_out.pop("self", None)
+    for path in saved:
+        left_out.pop(path, None)
     return omitted_state_warning(list(left_out), pattern.name) if left_out else ""

@@ -41,7 +41,12 @@ def check_parent(saved: Mapping[str, Tensor], model: nn.Module, only_matching: b
     first = first_names(model)
     filled = {first.get(name, name) for name in loaded}
     unfilled = [name for name in own if first.get(name, name) not in filled]
+    sources = defaultdict(list)
+    for name in loaded:
+        sources[first.get(name, name)].append(name)
+    tied = [name for names in sources.values() if len(names) > 1 for name in names]
     lists = {
+        "loads only one value for the tensors that the model ties": (own, tied),
         "keeps the values of model() where the shapes differ": (own, [name for name in unfilled if name in saved]),
         "keeps the values of model() that the checkpoint lacks": (
             own,

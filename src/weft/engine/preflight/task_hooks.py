@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -11,7 +13,8 @@ from weft.config import Config
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.loss import discard_buffer_writes
 from weft.engine.preflight.optimizer import unsaved_state_warning
-from weft.engine.training.attributes.attribute_state import AttributeState
+from weft.engine.training.attributes.attribute_state import FROZEN, AttributeState
+from weft.engine.training.attributes.settings import Settings
 from weft.engine.training.fingerprints import checksum
 from weft.engine.training.task_hooks import check_unwritten, digest_of, versions_of
 from weft.errors import Incompatible
@@ -55,6 +58,26 @@ def _why_not_called(hook: str, pattern: Pattern, config: Config) -> str:
     return ""
 
 
+@contextmanager
+def recording_own_calls(task: Task, hooks: list[str]) -> Iterator[list[Task]]:
+    """Record the calls of ``after_update``, which the task may make itself, as from a hook on its optimizer."""
+    calls: list[Task] = []
+    if "after_update" not in hooks:
+        yield calls
+        return
+    hook: Any = find_hook(task, "after_update")
+
+    def after_update(*args: Any, **kwargs: Any) -> Any:
+        calls.append(task)
+        return hook(*args, **kwargs)
+
+    vars(task)["after_update"] = after_update
+    try:
+        yield calls
+    finally:
+        vars(task).pop("after_update", None)
+
+
 def initial_state(task: Task, hooks: list[str]) -> str:
     """Return a digest of the task's declared state before training."""
     state_dict: Any = find_hook(task, "state_dict")
@@ -65,13 +88,12 @@ def try_after_update(task: Task, model: nn.Module, pattern: Pattern, hooks: list
     """Call the hook once. Return a warning if it changes state that checkpoints omit, or ""."""
     if "after_update" not in hooks:
         return ""
-    hook: Any = find_hook(task, "after_update")
     attributes = AttributeState(task, model, has_declared_state="state_dict" in hooks)
     set_progress(task, step=1)
     with discard_buffer_writes(model), torch.no_grad():
         before = {} if pattern.capabilities.is_synchronous else versions_of(model, checksum)
-        hook(model)
+        task.after_update(model)
         if before:
             check_unwritten(task, pattern, before, versions_of(model, checksum))
     set_progress(task, step=0)
-    return unsaved_state_warning(attributes, pattern)
+    return unsaved_state_warning(attributes, pattern, saved=[*Settings(task, model).values(), FROZEN])

@@ -57,7 +57,7 @@ from weft.engine.preflight.optimizer import (
 from weft.engine.preflight.private_data import ProbeLoader, carried_data
 from weft.engine.preflight.sampling import check_sampler_allowed, probe_sampler
 from weft.engine.preflight.step_cost import is_light, measure_step_cost
-from weft.engine.preflight.task_hooks import find_hooks, initial_state, try_after_update
+from weft.engine.preflight.task_hooks import find_hooks, initial_state, recording_own_calls, try_after_update
 from weft.engine.preflight.trial_optimizer import TrialOptimizer
 from weft.engine.preflight.trial_step import describe_moved_parameter, repeated_writes, trial_step
 from weft.engine.preflight.tried_task import TriedTask
@@ -159,13 +159,15 @@ def collect_facts(
     target, why_device = choose_device(config, pattern, per_host, shares_gpus)
     device = torch.device("cpu") if builder.uses_cpu else target
     assign_device(task, device)
+    set_progress(task, step=0, epoch=0)
     hooks, about_hooks = find_hooks(task, pattern, config)
+    own_calls = stack.enter_context(recording_own_calls(task, hooks))
     seed_everything(key_int(config.seed, "data"))
     data = load_data(task, pattern, config, known, is_spread=bool(config.hosts) or per_host < config.workers)
     samples = [] if data.indexes else samples_of(data.train, data.first)  # shards are checked by their index instead
     config = probe_sampler(task, data, pattern, config)
     total_steps = config.total_steps(data.num_train)
-    set_progress(task, step=0, total_steps=pattern.workload.fixed_updates or total_steps)
+    set_progress(task, total_steps=pattern.workload.fixed_updates or total_steps)
     seed_everything(key_int(config.seed, "init"))
     model, casting, precision_warning = make_model(builder, task, data, device, pattern, config, saved_model)
     abridgement = Abridgement.of(model)
@@ -186,11 +188,11 @@ def collect_facts(
     trainable_ratio = abridgement.trainable_ratio
     pointers = {n: p.data_ptr() for n, p in params.items()}
     before_optimizer = dict(vars(task))
-    held = held_parameters(task)
+    held = held_parameters(task, "after_update" in hooks)
     optimizer = build_optimizer(task, Parameters(params))
     moves = describe_moved_parameter(f"{name}.optimizer", params, pointers)
     check_optimizer(optimizer, params, name)
-    copied_model = find_copied_model(task, model, held)
+    copied_model = find_copied_model(task, model, held, "after_update" in hooks)
     schedule = task.schedule(optimizer, max(total_steps, 100))  # a federated run may have more rounds than that total
     check_schedule(schedule, name)
     record = record_hyperparameters(optimizer, schedule)
@@ -232,6 +234,9 @@ def collect_facts(
     recomputed = recomputed_bytes(task, model, batch) if "recompute" in block_options else 0
     test_batches = {key: BatchLoader(each, task, device, casting) for key, each in data.validation_sets.items()}
     has_global_loss = bool(gathered)
+    if own_calls:
+        hooks.remove("after_update")
+        about_hooks.append(f"{name}.after_update is not used as a hook, because the task calls it itself.")
     unsaved_by_hook = try_after_update(task, model, pattern, hooks)
     with gathering(gathered):
         evaluation = trial_evaluation(task, pattern, model, params, test_batches)
@@ -304,6 +309,11 @@ def collect_facts(
         messages.append(batch_state_warning(task, model, *source, step.changed_attributes, limit))
         messages.append(buffer_averaging_warning(task, model, *source, running, limit))
     min_batch = min_batch or min_batch_size(task, model, source[0])
+    if has_global_loss and workers > 1 and min_batch > 1:
+        messages.append(
+            f"{name} uses weft.gather with BatchNorm, which normalizes each local batch separately. A worker with one "
+            "example adds a second, which is gathered too. Use nn.SyncBatchNorm.convert_sync_batchnorm(model)."
+        )
     torch.set_num_threads(threads)
     may_join = config.max_workers if pattern.capabilities.is_elastic else 0  # a resize has its own preflight
     max_workers = pattern.workload.num_local_batches(max(config.workers, may_join))

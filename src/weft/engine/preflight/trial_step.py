@@ -164,7 +164,7 @@ def trial_step(
     is_random = random_state(used.values()) != rng_before
     if step_watcher is not None:
         step_watcher.check(pattern)
-    unsaved = unsaved_state_warning(attributes, pattern, has_declared_state)
+    unsaved = unsaved_state_warning(attributes, pattern, saved=["self"] if has_declared_state else [])
     if pattern.capabilities.splits_model:
         check_state(optimizer)
     changed_attributes = [each for each in attributes.places() if each.path.startswith(("self.", "model."))]

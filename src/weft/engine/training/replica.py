@@ -265,10 +265,10 @@ class Replica(WorkerModel):
 
     def advance(self) -> None:
         """Move the scheduler and the step count to the next step."""
-        if self.schedule is not None:
-            self.schedule.step()
         self.step += 1
         self.publish_progress()
+        if self.schedule is not None:
+            self.schedule.step()
 
     def skip_step(self) -> None:
         draw = self.data.feed.next()

@@ -8,15 +8,18 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_map_only
 
 from weft.comm.link import all_gather_object
 from weft.config import COMMON_PART
 from weft.engine.context import Resume
 from weft.engine.pattern import Pattern
+from weft.engine.training.attributes.settings import Settings
 from weft.engine.training.attributes.state_warnings import overridden_state_warning
 from weft.engine.training.exchange import WorkerModel
 from weft.engine.training.fingerprints import fingerprint
+from weft.engine.training.global_batch.gather import gathering
 from weft.engine.training.rng_state import optimizer_step_rng
 from weft.engine.training.saved_tensors import place_like
 from weft.errors import CheckpointError, Incompatible
@@ -30,6 +33,9 @@ TASK_STATE = "task_state"
 #: In the common part: for each rank, the first rank that has the same state.
 OWNERS = "task_state_owners"
 PART_PREFIX = "task-"
+
+GET_DATA = Tensor.data.__get__  # type: ignore[attr-defined]
+SET_DATA = Tensor.data.__set__  # type: ignore[attr-defined]
 
 
 def state_part(rank: int) -> str:
@@ -55,16 +61,23 @@ class TaskHooks:
         self.ctx = ctx
         self.hooks: dict[str, Any] = {name: find_hook(ctx.task, name) for name in ctx.facts.hooks}
         self.has_state = "state_dict" in self.hooks
-        self.saves_per_worker = self.has_state
+        self.saves_per_worker = ctx.facts.saves_task_state
+        self.settings = Settings(ctx.task, worker.model) if "after_update" in self.hooks else None
 
     def after_update(self) -> None:
         """Call the hook with random numbers that are the same on all workers."""
-        if "after_update" not in self.hooks:
+        if self.settings is None:  # there is no hook
             return
         worker = self.worker
         may_write = self.ctx.pattern.capabilities.is_synchronous
         before = {} if may_write else versions_of(worker.model)
-        with torch.no_grad(), optimizer_step_rng(worker.seed, worker.step, "hook"), self.accessing_model():
+        with (
+            torch.no_grad(),
+            optimizer_step_rng(worker.seed, worker.step, "hook"),
+            gathering(reject_gather),
+            self.settings.watching(),
+            self.accessing_model(),
+        ):
             self.hooks["after_update"](worker.model)
         if may_write:
             worker.buffers.accept_writes()
@@ -72,20 +85,21 @@ class TaskHooks:
             check_unwritten(self.ctx.task, self.ctx.pattern, before, versions_of(worker.model))
 
     def accessing_model(self) -> AbstractContextManager[Any]:
-        return nullcontext()
+        return nullcontext() if self.ctx.pattern.capabilities.is_synchronous else VersionedData()
 
     # Checkpoints
 
-    def state(self) -> dict[str, Any] | None:
-        """Return this worker's entry for ``TASK_STATE``, or None if there is nothing that can be saved."""
+    def state(self) -> dict[str, Any]:
+        """Return this worker's entry for ``TASK_STATE``, without a state that cannot be saved."""
+        settings = {} if self.settings is None else {"settings": self.settings.changes()}
         if not self.has_state:
-            return None
-        entry = self.saved_form() | {"initial": self.ctx.facts.initial_state}
+            return settings
+        entry = self.saved_form() | settings | {"initial": self.ctx.facts.initial_state}
         try:
             encode(f"{type(self.ctx.task).__name__}.state_dict()", entry["state"])
         except CheckpointError as error:
             self.ctx.emit("warning", text=f"{error.message} Until then, a resumed run resets this state.", once=True)
-            return None
+            return settings
         return entry
 
     def parts(self, common: dict[str, Any]) -> dict[str, Any]:
@@ -102,12 +116,14 @@ class TaskHooks:
         return {}
 
     def load(self, resume: Resume) -> None:
-        entry = resume.parts[COMMON_PART].get(TASK_STATE)
-        if entry is None or not self.has_state:
-            return
+        entry = resume.parts[COMMON_PART].get(TASK_STATE) or {}
         if entry.get("replaces_others"):
             text = "The workers saved different task states, but now all continue with the state of worker 0."
             self.ctx.emit("warning", text=text, once=True)
+        if self.settings is not None:
+            self.settings.load(entry.get("settings", {}), resume.changed)
+        if not (self.has_state and "state" in entry):
+            return
         state = self.live_form(entry)
 
         # A changed task may start with another state. That applies unless training has changed the state too.
@@ -125,6 +141,21 @@ class TaskHooks:
         """Return a copy of the saved state on this worker's device."""
         state = materialize(tree_map_only(Tensor, lambda tensor: tensor.detach().clone(), entry["state"]))
         return place_like(state, self.hooks["state_dict"](), self.ctx.device)
+
+
+class VersionedData(TorchFunctionMode):
+    """A mode in which writes through ``tensor.data`` increment the tensor's version, so that they are noticed."""
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func == GET_DATA:
+            return args[0].detach()
+        if func == SET_DATA:
+            torch.autograd.graph.increment_version(args[0])
+        return func(*args, **(kwargs or {}))
+
+
+def reject_gather(tensor: Tensor) -> Tensor:
+    raise Incompatible("after_update calls weft.gather, which needs a batch. Gather in loss, and keep the result.")
 
 
 def digest_of(state: Any) -> str:

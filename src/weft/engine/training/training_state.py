@@ -70,7 +70,7 @@ class TrainingState:
             "chain": chain_state(self.chain),
             "stream": self.data.feed.stream_state(),
         }
-        if self.hooks.has_state:
+        if self.worker.ctx.facts.saves_task_state:
             state[TASK_STATE] = self.hooks.state()
         return state | self.worker.own_state()
 

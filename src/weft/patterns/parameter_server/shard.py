@@ -34,6 +34,7 @@ from weft.engine.training.rng_state import optimizer_step_rng, seed_everything
 from weft.errors import Incompatible, TaskError
 from weft.patterns.parameter_server.pattern import ParameterServer
 from weft.patterns.parameter_server.tensor_layout import IndexedRows, ShardLayout, pieces_with_widths
+from weft.progress import set_progress
 from weft.resilience.checkpoint import check_same_model
 from weft.task import Parameters
 
@@ -84,6 +85,7 @@ class FullModel:
         config = ctx.config
         self.seed, self.step_draws = config.seed, ctx.facts.optimizer.is_random
         self.schedule_metric = ctx.facts.schedule_metric
+        set_progress(self.task, step=0, epoch=0, total_steps=ctx.total_steps)
         seed_everything(key_int(config.seed, "data"))
         self.train, _ = self.task.data()  # as on workers, because model() may depend on it
         seed_everything(key_int(config.seed, "init"))
@@ -115,6 +117,7 @@ class FullModel:
 
     def optimizer(self, params: Mapping[str, nn.Parameter]) -> tuple[torch.optim.Optimizer, Any]:
         """Create the task's optimizer and scheduler for ``params``, and load their saved state when resuming."""
+        set_progress(self.task, step=0, epoch=None)
         optimizer = build_optimizer(self.task, Parameters(params))
         schedule = make_schedule(self.task, optimizer, self.total_steps, self.schedule_metric)
         names = {id(p): n for n, p in params.items()}
@@ -128,6 +131,7 @@ class FullModel:
         self._load_saved_weights()  # only now, because the optimizer may copy the initial weights
         if self.resume is not None:
             saved = self.resume.parts[COMMON_PART]
+            set_progress(self.task, step=self.version)
             adopt_hyperparameters(self.resume, optimizer, schedule)
             load_optimizer_state_by_name(optimizer, params, saved["optimizer"])
             verify_optimizer(self.verifier, optimizer_state_by_name(optimizer, params), saved["optimizer"])
@@ -166,6 +170,7 @@ class ShardStore:
         self.seed, self.step_draws = full_model.seed, full_model.step_draws
         first = next(iter(layout.pieces), None)
         self.part = () if pattern.servers == 1 or first is None else (first.name, first.start)
+        self.task = full_model.task
         self.version = full_model.version
         self.squared_norm = 0.0  # the squared norm of the pending or last applied gradient
         self.buffers = SendBufferPool(full_model.endpoint, layout.nbytes)
@@ -382,6 +387,7 @@ class ShardStore:
             p.grad = torch.sparse_coo_tensor(
                 rows.indices[None], values, p.shape, is_coalesced=True, check_invariants=False
             )
+        set_progress(self.task, step=self.version)
         with optimizer_step_rng(self.seed, self.version, *self.part) if self.step_draws else nullcontext():
             self.optimizer.step()
         self._restore_storage()
@@ -389,6 +395,7 @@ class ShardStore:
             p.grad = None  # it may point to a worker's shared memory
         self.summed = self.grads
         if self.schedule is not None:
+            set_progress(self.task, step=self.version + 1)
             self.schedule.step()
         for running, joined in zip(self.running, self.averaged_running, strict=True):
             running.copy_(joined)

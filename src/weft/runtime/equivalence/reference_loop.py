@@ -210,10 +210,10 @@ class ReferenceLoop:
         # An infinite element, such as a mask in a bias, does not move.
         moves = (before[name].sub_(p.detach().cpu()).nan_to_num_(0.0) for name, p in self.params.items())
         self.path_length += math.sqrt(sum(map(squared_norm, moves)))
-        if self.schedule is not None:
-            self.schedule.step()
         self.step += 1
         set_progress(self.task, step=self.step, epoch=self.completed_epochs)
+        if self.schedule is not None:
+            self.schedule.step()
         if self.after_update is not None:
             with torch.no_grad(), optimizer_step_rng(self.seed, self.step, "hook"):
                 self.after_update(self.model)

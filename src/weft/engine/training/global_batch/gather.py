@@ -134,5 +134,5 @@ def explaining_mismatch() -> Iterator[None]:
         raise TaskError(
             "The workers' calls of weft.gather or SyncBatchNorm do not match. Make the same calls on every worker, use "
             "their results on every worker, and pad all dimensions except the first to a fixed size. "
-            f"The link reports: {error.message}"
+            f"For a layer that only some workers run, use BatchNorm. The link reports: {error.message}"
         ) from error

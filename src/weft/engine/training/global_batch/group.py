@@ -12,7 +12,7 @@ from torch import Tensor
 
 from weft.comm.link import Link
 from weft.engine.facts import GlobalBatchFacts
-from weft.engine.training.global_batch.gather import BATCH_NORM, all_gather_rows, gathering
+from weft.engine.training.global_batch.gather import BATCH_NORM, all_gather_rows, explaining_mismatch, gathering
 from weft.errors import TaskError
 
 
@@ -39,8 +39,9 @@ class BatchGroup:
             yield
 
 
-def rejecting_late_gathers(facts: GlobalBatchFacts) -> AbstractContextManager[None]:
-    """Return the context for a whole run, in which a call that the preflight has not seen is an error."""
+@contextmanager
+def checking_gathers(facts: GlobalBatchFacts) -> Iterator[None]:
+    """Provide the context for a whole run, in which a call that the preflight has not seen is an error."""
 
     def reject(tensor: Tensor) -> Tensor:
         raise TaskError(
@@ -48,7 +49,11 @@ def rejecting_late_gathers(facts: GlobalBatchFacts) -> AbstractContextManager[No
             "set up for it. Call it in every step, and multiply its term by 0 until it is needed."
         )
 
-    return gathering(reject if facts.is_divided and not facts.gathers else None)
+    with (
+        gathering(reject if facts.is_divided and not facts.gathers else None),
+        explaining_mismatch() if facts.is_used else nullcontext(),
+    ):
+        yield
 
 
 def zero_nan_gradients(loss: Tensor) -> None:

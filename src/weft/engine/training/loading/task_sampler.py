@@ -38,7 +38,7 @@ from weft.engine.training.rng_state import (
     set_host_rng_state,
 )
 from weft.errors import TaskError
-from weft.progress import progress_at
+from weft.progress import progress_at, read_fields
 from weft.task import Task
 
 #: Samplers whose only state is their ``generator``.
@@ -96,6 +96,7 @@ class TaskSampler:
         try:
             with self._progress(self.step):
                 sampler = self.task.train_sampler(self.dataset)
+                self.follows_progress = bool(read_fields(self.task) & {"step", "epoch"})
         except (ValueError, RuntimeError) as error:
             if "process group" not in str(error):
                 raise
@@ -139,7 +140,7 @@ class TaskSampler:
         self.digest = 0
         self.queue.clear()
         seed_cpu(key_int(self.config.seed, "train_sampler", epoch))
-        if is_used_up:
+        if is_used_up or (epoch and self.follows_progress):
             self.sampler = self._create()
         with self._progress(self.step):
             is_eager = self._open()
@@ -223,7 +224,7 @@ class TaskSampler:
 
     @property
     def is_from_torch(self) -> bool:
-        return all(type(each) in TORCH_SAMPLERS for each in layers_of(self.sampler))
+        return not self.follows_progress and all(type(each) in TORCH_SAMPLERS for each in layers_of(self.sampler))
 
     def attributes(self) -> dict[str, Any]:
         """Return the attributes of the sampler and of those that it wraps, by path."""

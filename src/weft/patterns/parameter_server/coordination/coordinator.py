@@ -340,7 +340,7 @@ class Coordinator:
         while len(self.states) < len(server.layouts):
             self.serve_as_coordinator()
         parts = self.checkpoint.parts([self.states[shard] for shard in sorted(self.states)], server.version)
-        if "state_dict" in self.ctx.facts.hooks:
+        if self.ctx.facts.saves_task_state:
             self.add_task_states(parts)
         return parts
 

@@ -48,7 +48,7 @@ class MessageValidator:
         self.shares = cast(ParameterServer, ctx.pattern).workload.num_local_batches(ctx.world)
         held = ctx.facts.param_bytes + ctx.facts.optimizer.state_bytes + ctx.facts.running_bytes
         self.most_state_bytes = 2 * held + (1 << 20)
-        self.max_task_bytes = max_state_bytes(ctx.facts) if "state_dict" in ctx.facts.hooks else 0
+        self.max_task_bytes = max_state_bytes(ctx.facts) if ctx.facts.saves_task_state else 0
         self.metrics_bytes = MetricTotals(ctx.task, ctx.facts.sums).flat.nbytes
 
     def problem(self, message: m.Any, sender: int, payload_bytes: int) -> str:
