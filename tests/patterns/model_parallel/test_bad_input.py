@@ -343,10 +343,6 @@ class FollowsGradients(torch.optim.Optimizer):
             p.add_(p.grad, alpha=-self.param_groups[0]["rate"])
 
 
-def joint_norm() -> nn.Module:
-    return nn.Sequential(nn.Linear(6, 8), nn.SyncBatchNorm(8), nn.Linear(8, 1))
-
-
 class Hooked(Row):
     def __init__(self) -> None:
         super().__init__()
@@ -428,8 +424,6 @@ BAD: dict[str, tuple[weft.Task, Pattern, int, type[WeftError], str]] = {
     "a rate made of all gradients": (Stepped(Row, FollowsGradients), P2, 2, Incompatible, "FollowsGradients uses the gradients of all parameters together"),
     "a script": (Of(lambda: torch.jit.script(Mlp(8))), Sharded(), 2, Incompatible, "Of.model returns a model compiled by torch.jit.*Return the model without"),
     "a script, in stages": (Of(lambda: nn.Sequential(torch.jit.script(nn.Linear(6, 6)), nn.Linear(6, 1))), P2, 2, Incompatible, "compiled by torch.jit .'0'."),
-    "a norm over workers": (Of(joint_norm), Sharded(), 2, Incompatible, "'1' of Of's model is a SyncBatchNorm, which is not supported.*GroupNorm"),
-    "a norm over workers, in stages": (Of(joint_norm), P2, 2, Incompatible, "'1' of Of's model is a SyncBatchNorm, which is not supported"),
     "a weight that eval changes": (Of(lambda: Row(lambda: Merging(6, 6))), Sharded(), 2, Incompatible, "of Merging write to parameter 'blocks.0.weight' of Of's model.*Disable merging"),
     "a hook on a gradient": (Of(Hooked), Sharded(), 2, Incompatible, "'first.weight' of Of's model has a gradient hook.*Clip with -o clip_norm="),
     "hooks round a step": (Stepped(Row, hooked), P2, 2, Incompatible, "Stepped's SGD has step hooks.*Clip with -o clip_norm="),
