@@ -39,6 +39,9 @@ class OtherSignatures(Recipe):
 
 class CallsItself(Recipe):
     def loss(self, model, batch):
+        self.helper(model)
+
+    def helper(self, model):
         self.after_update(model)
 
     def after_update(self, model):
@@ -52,6 +55,9 @@ class AsModule(Recipe, nn.Module):
 class Extended(Mixed):
     def after_update(self, model):
         super().after_update(model)
+
+    def train_without_weft(self, model):
+        self.after_update(model)
 
 
 @pytest.mark.parametrize(

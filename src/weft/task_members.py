@@ -40,7 +40,7 @@ class _Fallback:
             return getattr(others, self.name)
 
         # A dataclass would take the member as the default of its field, and a task may test for its own attribute.
-        if task is None or ("STORE", self.name) in _uses_of_self(owner):
+        if task is None or self.name in _assigned_names(owner):
             raise AttributeError(f"{owner.__name__!r} object has no attribute {self.name!r}")
         if hasattr(owner, "__getattr__"):
             try:
@@ -64,7 +64,7 @@ def why_no_hook(task: Any, name: str) -> str:
     """Return why the task's method ``name`` is not a hook. Return "" if it is one, or if there is no such method."""
     if _own_method(task, name) is None:
         return ""
-    if name not in STATE_HOOKS and ("LOAD", name) in _uses_of_self(type(task)):  # type: ignore[arg-type]
+    if name not in STATE_HOOKS and name in _names_used_in_training(type(task)):  # type: ignore[arg-type]
         return "the task calls it itself"
     for required in STATE_HOOKS if name in STATE_HOOKS else (name,):
         if not _takes(_own_method(task, required), HOOKS[required]):
@@ -99,15 +99,26 @@ def _user_classes(cls: type) -> list[type]:
 
 
 @cache
-def _uses_of_self(cls: type) -> frozenset[tuple[str, str]]:
-    """Return ("LOAD", name) or ("STORE", name) for each ``self.name`` in the methods of a task class."""
-    uses: set[tuple[str, str]] = set()
+def _assigned_names(cls: type) -> set[str]:
+    return {name for method in dir(cls) for kind, name in _uses_of_self(cls, method) if kind == "STORE"}
+
+
+@cache
+def _names_used_in_training(cls: type) -> list[str]:
+    """Return the methods that run without any hook, and the attributes that they reach through ``self``."""
+    names = ["__init__", "__post_init__", "data", "model", "collate", "loss", "optimizer", "schedule", "evaluate"]
+    for method in names:  # which grows meanwhile
+        names += {name for kind, name in _uses_of_self(cls, method) if kind == "LOAD"} - set(names)
+    return names
+
+
+def _uses_of_self(cls: type, method: str) -> Iterator[tuple[str, str]]:
+    """Yield ("LOAD", name) or ("STORE", name) for each ``self.name`` in the definitions of ``method``."""
     for base in _user_classes(cls):
-        for member in vars(base).values():
-            function = member.fget if isinstance(member, property) else member
-            if inspect.isfunction(function):
-                uses.update(_uses_in(getattr(inspect.unwrap(function), "__code__", function.__code__)))
-    return frozenset(uses)
+        member = vars(base).get(method)
+        function = member.fget if isinstance(member, property) else member
+        if inspect.isfunction(function):
+            yield from _uses_in(getattr(inspect.unwrap(function), "__code__", function.__code__))
 
 
 def _uses_in(code: CodeType) -> Iterator[tuple[str, str]]:

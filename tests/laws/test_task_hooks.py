@@ -292,7 +292,7 @@ class CalledByOptimizer(Recipe):
 
 def test_method_that_the_task_calls_indirectly_is_no_hook(tmp_path):
     _, messages = run(CalledByOptimizer, "single", tmp_path)
-    assert any("calls it itself" in note for note in messages.plan.notes)
+    assert any("calls it itself" in text for text in messages.warnings)
 
 
 class GrowingSampler(Recipe):
@@ -368,7 +368,7 @@ def test_differential_privacy_rejects_the_hook_and_stores_no_state(tmp_path):
     with pytest.raises(Incompatible, match="differential privacy"):
         run(Averaged, "federated", tmp_path / "hook", pattern_options=private)
     _, messages = run(Setting, "federated", tmp_path / "state", pattern_options=private)
-    assert any("state_dict is not used" in note for note in messages.plan.notes)
+    assert any("state_dict is not used" in text for text in messages.warnings)
     assert not any(b"secret scale" in path.read_bytes() for path in tmp_path.glob("state/checkpoints/*/*"))
 
 
@@ -390,4 +390,4 @@ def test_run_of_an_earlier_version_calls_no_hook(tmp_path):
 
     result, messages = resume(tmp_path)
     assert_equals_plain_loop(result, Recipe())
-    assert any("after_update is not used" in note for note in messages.plan.notes)
+    assert any("after_update is not used" in text for text in messages.warnings)

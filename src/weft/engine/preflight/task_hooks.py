@@ -24,21 +24,22 @@ from weft.task_members import HOOKS, STATE_HOOKS, find_hook, why_no_hook
 
 
 def find_hooks(task: Task, pattern: Pattern, config: Config) -> tuple[list[str], list[str]]:
-    """Return the names of the hooks that the run calls, and notes on the methods of such names that it does not."""
+    """Return the names of the hooks that the run calls, and warnings about the methods of such names that it does not."""
     name = type(task).__name__
     hooks = []
-    notes = []
+    warnings = []
     for hook in HOOKS:
         why_not = why_no_hook(task, hook)
         if find_hook(task, hook) is not None:
             why_not = _why_not_called(hook, pattern, config)
             if not why_not:
                 hooks.append(hook)
-        if why_not and hook != "load_state_dict":
-            notes.append(f"{name}.{hook} is not used as a hook, because {why_not}.")
+        is_searched = hook in STATE_HOOKS and not config.task_hooks  # AttributeState saves it, where it always has
+        if why_not and hook != "load_state_dict" and not is_searched:
+            warnings.append(f"{name}.{hook} is not used as a hook, because {why_not}.")
     if "after_update" in hooks and (pattern.workload.has_private_data or pattern.workload.has_remote_data):
         check_no_after_update(task)
-    return hooks, notes
+    return hooks, warnings
 
 
 def check_no_after_update(task: Task) -> None:

@@ -258,6 +258,7 @@ def collect_facts(
     messages = [
         precision_warning,
         about_norm,
+        *about_hooks,
         eval_mode_warning(model, name),
         gradient_hook_warning(model, name, workers),
         max_norm_warning(model, name, workers),
@@ -340,7 +341,7 @@ def collect_facts(
         train_examples=data.num_train,
         test_examples=data.num_test,
         indexes=data.indexes,
-        about_data=[*about_hooks, *data.notes],
+        about_data=data.notes,
         hooks=hooks,
         initial_state=state_digest,
         global_batch=global_batch,
