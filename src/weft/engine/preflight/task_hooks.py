@@ -24,7 +24,7 @@ from weft.task_members import HOOKS, STATE_HOOKS, find_hook, why_no_hook
 
 
 def find_hooks(task: Task, pattern: Pattern, config: Config) -> tuple[list[str], list[str]]:
-    """Return the names of the hooks that the run calls, and warnings about the methods of such names that it does not."""
+    """Return the names of the hooks that the run calls, and a warning for each such method that it does not."""
     name = type(task).__name__
     hooks = []
     warnings = []
