@@ -175,8 +175,10 @@ def test_the_plan_lists_exactly_the_tensors_that_are_not_loaded(dropped, listed)
     model = Net()
     model.head.weight = model.embedding.weight
     saved = {name: value for name, value in model.state_dict().items() if dropped not in name}
-    (note,) = check_parent(saved, model, only_matching=True)
+    *ties, note = check_parent(saved, model, only_matching=True)
     assert note.endswith(f"lacks: {listed}.")
+    expected_ties = ["embedding.weight, head.weight."] if "head.weight" in saved else []
+    assert [text.partition("ties: ")[2] for text in ties] == expected_ties
 
 
 def test_a_matching_counter_is_not_enough():
