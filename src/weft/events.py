@@ -246,6 +246,7 @@ class WitnessPayload(TypedDict):
     batch: Any
     loss: float | None
     draws: str
+    total_steps: NotRequired[int]
     why_no_loss: str
 
 
@@ -260,7 +261,8 @@ class BatchPayload(TypedDict):
 
     part: int  # the number of the worker's local batch
     count: NotRequired[int]  # the steps since the process started
-    digest: NotRequired[str]  # of its first micro-batch
+    sampled: NotRequired[int]  # the global batches that a task's sampler has yielded
+    digest: NotRequired[str | int]  # of its first micro-batch, or of those global batches
     position: NotRequired[list[int]]  # for an undivided stream, the epoch and the examples before the global batch
     sample: NotRequired[list[Any]]  # the fields of that batch's ``Sample``
 
