@@ -43,7 +43,7 @@ class FullTensorSemantics(TorchFunctionMode):
         # The shards behind each full tensor that is still in use, and their version when it was gathered.
         self._sources = WeakKeyDictionary[torch.UntypedStorage, tuple[Tensor, int]]()
         # The tensor behind each result of ``detach``, or None once its ``data`` has been assigned.
-        self._aliases: Any = WeakIdKeyDictionary()  # type: ignore[no-untyped-call]
+        self._aliases: Any = WeakIdKeyDictionary()
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
