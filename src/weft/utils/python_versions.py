@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import multiprocessing
 import sys
 from collections.abc import Callable
 from typing import Any
@@ -25,5 +24,7 @@ def default_to_fork() -> None:
     The other methods import a task's classes by name, for example in a DataLoader worker. That fails for a task that
     was loaded from a file or pickled by value. Unlike ``set_start_method``, this still lets the task choose a method.
     """
+    import multiprocessing  # weft.Task imports this module, and must stay free of platform-specific code
+
     context: Any = multiprocessing.context
     context._default_context._default_context = multiprocessing.get_context("fork")
