@@ -11,6 +11,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from tests.support.few_examples import few_examples
+from tests.support.reference import Regression
 from torch import nn
 
 from weft import ParameterServer
@@ -30,6 +31,7 @@ def held(pattern: ParameterServer, dtype: torch.dtype = torch.float32) -> ShardS
     """SGD of rate 1 on three parameters of zeros."""
     layout = ShardLayout([Piece(n, 0, k) for n, k in SIZES.items()], dict.fromkeys(SIZES, dtype), [])
     store = object.__new__(ShardStore)
+    store.task = Regression()
     store.layout, store.pattern, store.version, store.schedule = layout, pattern, 0, None
     store.buffers = SendBufferPool(inproc_endpoints(1)[0], layout.nbytes)
     store.memory, store.versions, store.ahead = store.buffers.take(), {}, None
