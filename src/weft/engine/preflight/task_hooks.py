@@ -34,7 +34,7 @@ def find_hooks(task: Task, pattern: Pattern, config: Config) -> tuple[list[str],
             why_not = _why_not_called(hook, pattern, config)
             if not why_not:
                 hooks.append(hook)
-        is_searched = hook in STATE_HOOKS and not config.task_hooks  # AttributeState saves it, where it always has
+        is_searched = hook in STATE_HOOKS and not config.task_hooks  # AttributeState covers it in older runs
         if why_not and hook != "load_state_dict" and not is_searched:
             warnings.append(f"{name}.{hook} is not used as a hook, because {why_not}.")
     if "after_update" in hooks and (pattern.workload.has_private_data or pattern.workload.has_remote_data):

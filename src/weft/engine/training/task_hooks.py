@@ -52,7 +52,7 @@ class TaskHooks:
 
     Attributes:
         has_state: Whether checkpoints hold the task's ``state_dict``.
-        saves_per_worker: False if only rank 0 can write to the run folder.
+        saves_per_worker: Whether ranks other than 0 save task state. Gossip turns it off while peers have joined.
     """
 
     def __init__(self, worker: WorkerModel) -> None:
@@ -124,13 +124,13 @@ class TaskHooks:
             self.settings.load(entry.get("settings", {}), resume.changed)
         if not (self.has_state and "state" in entry):
             return
-        state = self.live_form(entry)
 
         # A changed task may start with another state. That applies unless training has changed the state too.
         if resume.is_task_changed and entry["initial"] != self.ctx.facts.initial_state:
             if digest_of(materialize(entry["state"])) == entry["initial"]:
                 return
             self.ctx.emit("warning", text=overridden_state_warning(["self.state_dict()"]), once=True)
+        state = self.live_form(entry)
         with torch.no_grad(), self.accessing_model():
             self.hooks["load_state_dict"](state)
 
