@@ -163,8 +163,10 @@ SCRIPTS = {
     "hydra_lightning": ("lightning hydra", LIGHTNING + HYDRA_LIGHTNING, HYDRA_CONFIG, "model.lr=0.02"),
     "hydra_trainer": ("transformers hydra", HYDRA_TRAINER, HYDRA_CONFIG, "model.lr=0.02"),
 }  # fmt: skip
-#: What holds the path of Hydra's folder.
-TIMESTAMPED = re.compile(r"/\.hydra/hydra\.yaml|\.ckpt/callbacks/.*/(dirpath|\w+_model_path|best_k_models)")
+#: What holds the time or the path of Hydra's folder. transformers writes to the log if the variable CI is set.
+TIMESTAMPED = re.compile(
+    r"/train\.log:|/\.hydra/hydra\.yaml|\.ckpt/callbacks/.*/(dirpath|\w+_model_path|best_k_models)"
+)
 RECOVER = ["--run-dir", "run", "--recover", "--save-every", "7"]
 ENVIRONMENT = {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
 
