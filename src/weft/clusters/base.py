@@ -11,6 +11,7 @@ import sys
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Literal, Self
 
@@ -144,6 +145,10 @@ class ProcessHandle(ABC):
     @abstractmethod
     def record_call(self, call: LastCall) -> None:
         """Record the current communication call, so that it can be reported if this process hangs or dies."""
+
+    def sharing_imports(self) -> AbstractContextManager[None]:
+        """Let the task's later processes start with the libraries that this block imports."""
+        return nullcontext()
 
     def remember(self, data: bytes) -> None:
         """Save ``data`` for the process that replaces this one if it is killed."""

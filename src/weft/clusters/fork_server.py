@@ -12,7 +12,6 @@ A bare server imports neither torch nor NumPy, so that a user's script can confi
 from __future__ import annotations
 
 import contextlib
-import gc
 import importlib
 import os
 import selectors
@@ -21,7 +20,6 @@ import socket
 import sys
 import time
 import traceback
-from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -36,6 +34,7 @@ from weft.clusters.base import (
     ListenAddresses,
     MemberSpec,
     Message,
+    Output,
     ProcessSnapshot,
 )
 from weft.clusters.debugger import Debugger
@@ -44,6 +43,7 @@ from weft.clusters.links import GroupTransport, namespace_for
 from weft.clusters.message_pipe import Closed, Pipe
 from weft.clusters.network_namespace import NetworkNamespace
 from weft.clusters.respawn_state import RespawnState
+from weft.clusters.warm_server import WarmServer, importing, repeat_imports
 from weft.clusters.worker_output import Capture, open_captures
 from weft.comm.flight_recorder import CallBoard
 from weft.errors import WeftError, to_wire
@@ -52,7 +52,8 @@ from weft.machine.descriptors import nonblocking_pipe, wait_ready
 from weft.machine.linux import adopt_orphans, die_with_parent, process_state
 from weft.settings.options import load_validator
 from weft.user_code.import_watch import when_imported
-from weft.user_code.pinned_sources import pin
+from weft.user_code.library_imports import ImportReport
+from weft.user_code.pinned_sources import PINNED, pin
 from weft.utils.python_versions import default_to_fork
 
 DUMP_S = 0.5  # timeout for stack dumps
@@ -60,7 +61,6 @@ QUIET_S = 0.05  # a stack dump counts as complete after this long without new ou
 FROZEN_S, FROZEN_POLL_S = 1.5, 0.1  # how long a child may be suspended, and how often that is checked
 BARE = "bare"
 PARENT_DIED = signal.SIGPWR  # unlike SIGKILL, it leaves time to kill the processes that a task has started
-NVML_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"
 
 
 @dataclass
@@ -79,8 +79,11 @@ class Child:
 
 
 class ForkServer:
-    def __init__(self, launcher: Pipe) -> None:
+    def __init__(self, launcher: Pipe, is_copy: bool = False) -> None:
         self.launcher = launcher
+        self.is_copy = is_copy
+        self.copy: WarmServer | None = None
+        self.task: object = None  # the task and the sources of the latest start that had a task
         self.children: dict[int, Child] = {}
         self.transports: list[GroupTransport] = []
         self.namespaces: list[NetworkNamespace] = []
@@ -142,6 +145,8 @@ class ForkServer:
         for command in self.launcher.read():
             if "sources" in command:
                 pin(command["sources"])
+            if self._passes_to_copy(command):
+                continue
             match command:
                 case {"do": "start", "members": members, "links": links}:
                     self._start(msgspec.convert(members, list[MemberSpec]), msgspec.convert(links, list[LinkSpec]))
@@ -169,6 +174,74 @@ class ForkServer:
                     self.close_transports()
                     self.namespaces = []
                     self.launcher.send({"event": "reset", "members": len(self.children)})
+
+    def _passes_to_copy(self, command: dict[str, Any]) -> bool:
+        """Send ``command`` to the warm copy if that is in charge. Return True if there is nothing else to do."""
+        action = command["do"]
+        if action == "start" and "config" in command["members"][0]["payload"]:
+            self.task = (command["members"][0]["payload"]["config"].get("task"), dict(PINNED))
+        copy = self.copy
+        if copy is None:
+            return False
+        if action in ("path", "reset") or copy.task != self.task:
+            self._close_copy()
+            return False
+
+        if action == "start" and not copy.is_serving:
+            problem = copy.start_serving()
+            if problem:
+                text = f"Each process imports the task's libraries again, because {problem}."
+                self.launcher.send(Output(command["members"][0]["member"], text))
+                self._close_copy()
+                return False
+            self.selector.register(copy.pipe, selectors.EVENT_READ, partial(self._on_copy, copy))
+            copy.pipe.send({"do": "namespaces", "namespaces": self.namespaces})
+        if copy.is_serving:
+            copy.pipe.send(command)
+        return copy.is_serving and action != "namespaces"
+
+    def _on_copy(self, copy: WarmServer) -> None:
+        if copy is self.copy:
+            for message in copy.pipe.read():  # if the copy has died, this process exits too
+                self.launcher.send(message)
+
+    def _on_import(self, report: ImportReport) -> None:
+        if self.copy is None and report.environ and not self.is_copy:
+            with contextlib.suppress(OSError):
+                self.copy = WarmServer(self.task, partial(self._run_copy, os.getpid()))
+        if self.copy is not None:
+            self.copy.follow(report)
+
+    def _run_copy(self, parent: int, original: Pipe) -> None:
+        die_with_parent(parent)
+        self._close_inherited()
+        adopt_orphans()
+        repeat_imports(original)
+        server = ForkServer(original, is_copy=True)
+        server.terminal = self.terminal
+        signal.signal(PARENT_DIED, server.exit)
+        with contextlib.suppress(Closed):
+            server.serve()
+        server.exit()
+
+    def _close_copy(self) -> None:
+        copy = self.copy
+        self.copy = None
+        if copy is not None:
+            if copy.is_serving:
+                self.selector.unregister(copy.pipe)
+            copy.close()
+
+    def _close_inherited(self) -> None:
+        """Drop this server's signal handlers and descriptors in a process that it has just forked."""
+        signal.signal(PARENT_DIED, signal.SIG_DFL)
+        signal.set_wakeup_fd(-1)
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+        os.close(self.wake_read)
+        for child in self.children.values():
+            child.close()
+        self.launcher.close()
+        self.selector.close()
 
     def signal(self, number: int, member: int | None = None) -> None:
         """Send a signal to process ``member``, or to all children."""
@@ -234,11 +307,9 @@ class ForkServer:
         if pid == 0:
             os.setpgid(0, 0)
             die_with_parent(parent)
-            signal.signal(PARENT_DIED, signal.SIG_DFL)
-            signal.set_wakeup_fd(-1)
-            signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+            self._close_inherited()
 
-            # The child redirects its standard streams, and closes the fork server's descriptors.
+            # The child redirects its standard streams.
             if spec.member:
                 devnull = os.open(os.devnull, os.O_RDONLY)
                 os.dup2(devnull, 0)
@@ -246,13 +317,9 @@ class ForkServer:
             for capture in captures:
                 for stream in capture.streams:
                     os.dup2(capture.child_fd, stream)
-            for fd in (*ends, stack_read, self.wake_read):
+            for fd in (*ends, stack_read):
                 os.close(fd)
             ours.close()
-            for child in self.children.values():
-                child.close()
-            self.launcher.close()
-            self.selector.close()
             pipe = Pipe(theirs)
             handle = ForkedProcessHandle(spec, pipe, self.transports, self.board, self.respawn_state, stack_write)
             when_imported("pdb", Debugger(spec, handle.send, pipe, self.terminal).install)
@@ -307,6 +374,7 @@ class ForkServer:
 
     def exit(self, *_: object) -> None:
         try:
+            self._close_copy()
             kill_descendants()
             self.close_transports()
         finally:
@@ -327,6 +395,8 @@ class ForkServer:
         for message in messages:
             if "raised" in message:
                 child.error = message["raised"]
+            elif "importing" in message:
+                self._on_import(msgspec.convert(message["importing"], ImportReport))
             else:
                 self.launcher.send(Message(child.member, message))
 
@@ -386,29 +456,7 @@ class ForkServer:
 
 def kill_descendants() -> None:
     """Kill the workers and what they have started. The fork server's own helpers are in its group, and stay."""
-    kill_trees(child.pid for child in psutil.Process().children() if os.getpgid(child.pid) != os.getpid())
-
-
-@contextlib.contextmanager
-def importing() -> Iterator[None]:
-    """Make imports inside this block safe and cheap for a process that forks afterward.
-
-    Garbage collection is disabled during the block, and all objects are frozen at its end. Otherwise the collector
-    would slow down the imports and make forked children copy shared memory pages.
-
-    Some modules look for GPUs on import, but CUDA must not be initialized before a fork. PYTORCH_NVML_BASED_CUDA_CHECK
-    prevents that. The variable is set only during the block, because it also makes torch count GPUs that it cannot use.
-    """
-    gc.disable()
-    was_set = NVML_CHECK in os.environ
-    os.environ.setdefault(NVML_CHECK, "1")
-    try:
-        yield
-    finally:
-        if not was_set:
-            os.environ.pop(NVML_CHECK, None)
-        gc.freeze()
-        gc.enable()
+    kill_trees(child.pid for child in psutil.Process().children() if os.getpgid(child.pid) != os.getpgrp())
 
 
 def main() -> None:

@@ -29,6 +29,7 @@ from weft.comm.grace_period import EXTEND, GRACE
 from weft.comm.link import WORLD
 from weft.errors import to_wire
 from weft.machine.child_processes import handle_stop_signals
+from weft.user_code.library_imports import reporting_imports
 
 if TYPE_CHECKING:
     from weft.comm.endpoint import Endpoint
@@ -78,6 +79,9 @@ class ForkedProcessHandle(ProcessHandle):
     def record_call(self, call: LastCall) -> None:
         self.last_call = call
         self._board.write(self.spec.member, call)
+
+    def sharing_imports(self) -> contextlib.AbstractContextManager[None]:
+        return reporting_imports(lambda report: self.send({"importing": report}))
 
     def remember(self, data: bytes) -> None:
         self._respawn_state.write(self.spec.member, data)

@@ -16,6 +16,7 @@ from weft.comm.link import WORLD, SoloLink
 from weft.config import COMMON_PART, Config
 from weft.data.shards import Index
 from weft.engine.context import Context, ElasticContext, Resume
+from weft.engine.facts import Facts
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.data_samples import require_same_data
 from weft.engine.preflight.sampling import adopt_sampling
@@ -54,6 +55,19 @@ def learn_facts(handle: ProcessHandle) -> None:
     begun = time.monotonic()
     if job.gpu and torch.cuda.is_available():
         torch.cuda.set_device(job.gpu % torch.cuda.device_count())
+    with handle.sharing_imports():
+        config, facts = inspect_task(job)
+    handle.send(
+        {
+            "facts": msgspec.to_builtins(facts),
+            "config": msgspec.to_builtins(config),
+            "seconds": time.monotonic() - begun,
+        }
+    )
+
+
+def inspect_task(job: Job) -> tuple[Config, Facts]:
+    """Return the config with the task's defaults filled in, and the results of the preflight."""
     task = task_of(job.config)
     config, why = apply_task_defaults(job.config, task)
     validation.check(config)
@@ -82,13 +96,7 @@ def learn_facts(handle: ProcessHandle) -> None:
     facts = msgspec.structs.replace(facts, record=record)
     if why:
         facts = msgspec.structs.replace(facts, about_data=[why, *facts.about_data])
-    handle.send(
-        {
-            "facts": msgspec.to_builtins(facts),
-            "config": msgspec.to_builtins(config),
-            "seconds": time.monotonic() - begun,
-        }
-    )
+    return config, facts
 
 
 def pattern_of(config: Config) -> Pattern:

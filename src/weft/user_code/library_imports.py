@@ -1,0 +1,152 @@
+"""Reports which libraries a task imports, for as long as it makes no difference to import them before the task."""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import importlib.abc
+import importlib.util
+import operator
+import os
+import sys
+import threading
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
+from importlib.machinery import ModuleSpec, SourceFileLoader
+from types import ModuleType
+from typing import Any
+
+import msgspec
+
+from weft.user_code.pinned_sources import INSTALLED
+
+#: Libraries that are slow to import, and are routinely imported before a ``DataLoader`` forks.
+LIBRARIES = frozenset(
+    {"accelerate", "datasets", "diffusers", "huggingface_hub", "peft", "sentence_transformers", "transformers", "trl"}
+    | {"lightning", "pytorch_lightning", "timm", "torchaudio", "torchmetrics", "torchvision"}
+    | {"pandas", "scipy", "sklearn"}
+)
+PRELOADED = frozenset({"torch", "numpy"})  # their submodules are reported only after one of the libraries
+
+
+class ImportReport(msgspec.Struct, frozen=True):
+    """A module that is being imported, or the end of all imports."""
+
+    module: str = ""
+    environ: dict[bytes, bytes] | None = None  # None if it is that of the previous report
+    files: dict[str, str] | None = None  # the result of ``module_files``, in the last report
+
+
+@contextlib.contextmanager
+def reporting_imports(report: Callable[[ImportReport], None]) -> Iterator[None]:
+    """Report the outermost imports of ``LIBRARIES`` as they begin.
+
+    The reports end once the task replaces an attribute of a library, because a module that is imported afterward
+    may depend on the replacement.
+    """
+    finder = ImportReporter(report)
+    sys.meta_path.insert(0, finder)
+    try:
+        yield
+    finally:
+        sys.meta_path[:] = [each for each in sys.meta_path if each is not finder]
+    if finder.has_reported:
+        report(ImportReport(files=module_files(list(sys.modules))))
+
+
+class ImportReporter(importlib.abc.MetaPathFinder):
+    def __init__(self, report: Callable[[ImportReport], None]) -> None:
+        self.has_reported = False
+        self._report = report
+        self._thread = threading.get_native_id()  # which also differs in a forked process
+        self._is_paused = False
+        self._environ: dict[bytes, bytes] = {}
+        self._attributes = LibraryAttributes()
+
+    @property
+    def _is_watching(self) -> bool:
+        return not self._is_paused and threading.get_native_id() == self._thread
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        library = name.partition(".")[0]
+        is_wanted = library in LIBRARIES or (library in PRELOADED and self.has_reported)
+        if not (is_wanted and self._is_watching) or name in sys.modules:
+            return None
+        with self._paused():
+            spec = importlib.util.find_spec(name)
+        if spec and type(spec.loader) is SourceFileLoader and INSTALLED.search(spec.loader.path):
+            spec.loader.exec_module = partial(self._execute, spec.loader.exec_module)  # type: ignore[method-assign]
+        return spec
+
+    def _execute(self, execute: Callable[[ModuleType], None], module: ModuleType) -> None:
+        if self._is_watching and self._attributes.find_replaced():
+            self._is_paused = True
+        if not self._is_watching:
+            execute(module)
+            return
+        environ = dict(os.environb)
+        self._report(ImportReport(module.__name__, None if environ == self._environ else environ))
+        self._environ = environ
+        self.has_reported = True
+        with self._paused():
+            execute(module)
+            self._attributes.update()
+
+    @contextlib.contextmanager
+    def _paused(self) -> Iterator[None]:
+        """Ignore nested imports. Also pause the garbage collector, which would take much of their time."""
+        collects = gc.isenabled()
+        gc.disable()
+        self._is_paused = True
+        try:
+            yield
+        finally:
+            self._is_paused = False
+            if collects:
+                gc.enable()
+
+
+class LibraryAttributes:
+    """A snapshot of the attributes of the libraries' public modules."""
+
+    def __init__(self) -> None:
+        self._seen: set[str] = set()
+        self._modules: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {}  # the live namespace and its copy
+        self.update()
+
+    def update(self) -> None:
+        for name in sys.modules.keys() - self._seen:
+            self._seen.add(name)
+            if name.partition(".")[0] in LIBRARIES | PRELOADED and "._" not in name:
+                self._modules[name] = (namespace_of(name), {})
+        for _, live, saved in self._changed():
+            saved.clear()
+            saved.update(live)
+
+    def find_replaced(self) -> str:
+        """Return the name of an attribute that has been replaced since the last update, or ""."""
+        for name, live, saved in self._changed():
+            for key, value in saved.items():
+                is_cache = key.startswith("_") and not callable(value)
+                if live.get(key) is not value and not is_cache:
+                    return f"{name}.{key}"
+        return ""
+
+    def _changed(self) -> Iterator[tuple[str, dict[str, Any], dict[str, Any]]]:
+        for name, (live, saved) in self._modules.items():
+            if len(live) != len(saved) or any(map(operator.is_not, live.values(), saved.values())):
+                yield name, live, saved
+
+
+def namespace_of(name: str) -> dict[str, Any]:
+    """Return the attributes of an imported module, without making a lazy one load."""
+    with contextlib.suppress(AttributeError):
+        namespace: dict[str, Any] = object.__getattribute__(sys.modules.get(name), "__dict__")
+        return namespace
+    return {}
+
+
+def module_files(names: Iterable[str]) -> dict[str, str]:
+    """Return the file of each of these imported modules that has one."""
+    files = {name: namespace_of(name).get("__file__") for name in names}
+    return {name: ascii(file) for name, file in files.items() if isinstance(file, str)}
