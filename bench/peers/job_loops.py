@@ -1,0 +1,128 @@
+"""Trains a job of job_tasks.py with plain DDP, FSDP2 or Trainer. A job that has been saved is resumed.
+
+torchrun --standalone --nproc-per-node 2 job_loops.py ARM TASK BATCH STEPS
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from pathlib import Path
+from typing import Any
+
+import job_tasks
+import torch
+import torch.distributed as dist
+import transformers
+
+SAVED = Path("saved")
+
+
+def train_steps(job: Any, model: Any, optimizer: Any, batch: int, steps: range) -> None:
+    train, validation = job.data()
+    collate = job.collate or torch.utils.data.default_collate
+    own = slice(dist.get_rank(), None, dist.get_world_size())
+    for step in steps:
+        job.loss(model, collate(train[step * batch : (step + 1) * batch][own])).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        job_tasks.record("step")
+    with torch.no_grad():
+        print("validation loss", job.loss(model.eval(), collate(validation[own])).item())
+
+
+def ddp(job: Any, batch: int, steps: int) -> None:
+    model = job.model()
+    trained = {name: p for name, p in model.named_parameters() if p.requires_grad}
+    optimizer = job.optimizer(list(trained.values()))
+    done = 0
+    if SAVED.exists():
+        weights, state, done = torch.load(SAVED)
+        model.load_state_dict(weights, strict=False)
+        optimizer.load_state_dict(state)
+    wrapped = torch.nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True)
+    train_steps(job, wrapped, optimizer, batch, range(done, steps))
+    if dist.get_rank() == 0:
+        torch.save((trained, optimizer.state_dict(), steps), SAVED)
+
+
+def fsdp2(job: Any, batch: int, steps: int) -> None:
+    import torch.distributed.checkpoint as dcp
+    from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
+    from torch.distributed.fsdp import fully_shard
+
+    model = job.model()
+    mesh = dist.init_device_mesh("cpu", (dist.get_world_size(),))
+    for module in (*model.base_model.encoder.layer, model):
+        fully_shard(module, mesh=mesh)
+    optimizer = job.optimizer(list(model.parameters()))
+
+    def state_at(step: int) -> dict[str, Any]:
+        weights, state = get_state_dict(model, optimizer)
+        return {"model": weights, "optimizer": state, "step": step}
+
+    done = 0
+    if SAVED.exists():
+        saved = state_at(0)
+        dcp.load(saved, checkpoint_id=SAVED)
+        set_state_dict(model, optimizer, model_state_dict=saved["model"], optim_state_dict=saved["optimizer"])
+        done = saved["step"]
+    train_steps(job, model, optimizer, batch, range(done, steps))
+    dcp.save(state_at(steps), checkpoint_id=SAVED)
+
+
+def trainer(job: Any, batch: int, steps: int, sampling: str = "sequential", micro_batches: int = 1) -> None:
+    train, validation = job.data()
+    model = job.model()
+    model.register_forward_pre_hook(job_tasks.record_forward)
+    optimizer = job.optimizer([p for p in model.parameters() if p.requires_grad])
+    optimizer.register_step_post_hook(lambda *_: job_tasks.record("step"))
+    arguments = transformers.TrainingArguments(
+        str(SAVED),
+        use_cpu=True,
+        per_device_train_batch_size=batch // dist.get_world_size() // micro_batches,
+        gradient_accumulation_steps=micro_batches,
+        max_steps=steps,
+        save_steps=steps,
+        lr_scheduler_type="constant",
+        max_grad_norm=0.0,
+        train_sampling_strategy=sampling,
+        ddp_find_unused_parameters=False,
+        prediction_loss_only=True,
+        report_to=[],
+    )
+    resumes = any(SAVED.glob("checkpoint-*"))
+    loop = transformers.Trainer(
+        model,
+        arguments,
+        data_collator=job.collate,
+        train_dataset=train[: batch * steps],  # so that grouping reorders the same examples
+        eval_dataset=validation,
+        optimizers=(optimizer, None),
+    )
+    loop.train(resume_from_checkpoint=resumes)
+    loop.evaluate()
+
+
+def trainer_grouped(job: Any, batch: int, steps: int) -> None:
+    trainer(job, batch, steps, sampling="group_by_length")
+
+
+def trainer_rebalanced(job: Any, batch: int, steps: int) -> None:
+    trainer(job, batch, steps, sampling="batch_rebalance", micro_batches=4)
+
+
+def main() -> None:
+    arm, task, batch, steps = sys.argv[1:]
+    # After a restart, torchrun's store still holds the addresses of the dead workers.
+    store, rank, world = next(dist.rendezvous("env://"))
+    store = dist.PrefixStore(os.environ["TORCHELASTIC_RESTART_COUNT"], store)
+    dist.init_process_group("gloo", store=store, rank=rank, world_size=world)
+    torch.manual_seed(0)
+    globals()[arm](getattr(job_tasks, task)(), int(batch), int(steps))
+    dist.barrier()
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main()
