@@ -252,6 +252,7 @@ def train(
         notes = [*notes, f"The run continues with code that has changed since it last started: {', '.join(changed)}"]
         if is_restart:
             notes.append("A restarted job keeps its hyperparameters. To apply edited ones, use `weft resume`.")
+    probes = origin.probes if origin.sources == digests else None
     origin = msgspec.structs.replace(origin, sources=digests)
     with (
         contextlib.ExitStack() as after_trackers,
@@ -276,7 +277,7 @@ def train(
             code=version_of(config.task, session.sources), parent=parent.path if parent else origin.record.parent
         )
         review = partial(review_changes, folder, config, known, found, is_restart)
-        prepared = prepare(config, session, observers, folder, found, notes, parent, review)
+        prepared = prepare(config, session, observers, folder, found, notes, parent, review, probes)
         assert prepared.changes is not None
         origin = prepared.changes.applied_to(origin)
         if prepared.config.check_equivalence and not resumes:
@@ -293,6 +294,7 @@ def train(
         origin = msgspec.structs.replace(
             origin,
             samples=samples,
+            probes=prepared.facts.probes,
             initial_values=prepared.facts.initial_values,
             id=origin.id or secrets.token_hex(8),
             stand_in=registry.stand_in_for(registry.build(config.pattern, prepared.config.pattern_options)),

@@ -12,7 +12,7 @@ from weft.config import PipelineChoice, Sampling
 from weft.cost import LinkSpeed, StepCost
 from weft.data.shards import Index
 from weft.machine.resource_limits import MemoryLimits
-from weft.utils.run_origin import Sample
+from weft.utils.run_origin import ProbeResults, Sample
 from weft.utils.run_record import RunRecord
 
 
@@ -286,6 +286,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     sampling: Sampling | None = None  # set if the task has a sampler
     owned: list[int] = []  # training examples per worker, if shards make the counts unequal
     least_examples: int = 1  # the minimum training batch size; 2 if BatchNorm fails on a single example
+    probes: ProbeResults | None = None  # for origin.json
     casting: Casting = Casting()
     record: RunRecord = RunRecord()  # the task's options and hyperparameters
     evaluates_with_state: bool = False  # evaluation changes attributes of the task or the model

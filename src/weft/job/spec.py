@@ -9,7 +9,7 @@ import msgspec
 from weft.config import Config
 from weft.engine.facts import Facts, SavedModel
 from weft.job.saving import Saving
-from weft.utils.run_origin import ProcessEnvironment
+from weft.utils.run_origin import ProbeResults, ProcessEnvironment
 
 SNAPSHOT = "snapshot"  # in place of the path of a checkpoint: the newest snapshot
 LOST_PARENT = "The weights of --init-from are not available. If optimizer() copies the model, it gets those of model()."
@@ -48,6 +48,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     witness: dict[str, Any] | None = None  # see Resume.witness
     revisions: list[list[str]] = []  # see Origin.revisions
     saved: SavedModel | None = None  # for the preflight
+    probes: ProbeResults | None = None  # for the preflight
     joins: AttemptStart | None = None  # set for a worker that joins later
     surroundings: ProcessEnvironment = ProcessEnvironment()  # the run's environment, for a worker that joins later
 

@@ -79,7 +79,16 @@ def inspect_task(job: Job) -> tuple[Config, Facts]:
         options = Redaction({name: plain_value(value) for name, value in given.items()}).settings
     try:
         facts = preflight(
-            task, pattern, config, known, job.per_host, job.saved, job.shares_gpus, job.is_checked, job.resume_step
+            task,
+            pattern,
+            config,
+            known,
+            job.per_host,
+            job.saved,
+            job.shares_gpus,
+            job.is_checked,
+            job.resume_step,
+            job.probes,
         )
     except torch.OutOfMemoryError as error:
         raise ConfigError(

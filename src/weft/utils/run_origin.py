@@ -64,6 +64,15 @@ def differing(then: Sequence[Sample], now: Sequence[Sample]) -> tuple[int, int]:
     return sum(not a.equals(b) for a, b in pairs), len(pairs)
 
 
+class ProbeResults(msgspec.Struct, frozen=True, kw_only=True):
+    """The results of the preflight's slow probes, which a resume of unchanged code reuses."""
+
+    key: str = ""  # a digest of what they depend on besides the code, or "" if they must not be stored
+    about_loss: str = ""
+    warnings: list[str] = []
+    least_examples: int = 1
+
+
 class Launch(msgspec.Struct, frozen=True, kw_only=True):
     """The identity of the job that started a run, which is used to recognize a restart of the same job.
 
@@ -110,6 +119,7 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True):
         revisions: For each resume that changed hyperparameters, their names. A checkpoint stores how many revisions it
             includes, so the later ones apply whenever it is loaded.
         stand_in: Describes a user's pattern, so that readers need not import it. It is empty for a built-in one.
+        probes: What the latest preflight found out about the code in ``sources``.
     """
 
     begun_by: Launch | None = None
@@ -123,6 +133,7 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True):
     initial_values: dict[str, str] = {}
     revisions: list[list[str]] = []
     stand_in: dict[str, Any] = {}
+    probes: ProbeResults | None = None
 
 
 def changed_since(revisions: list[list[str]], revision: int) -> frozenset[str]:

@@ -39,6 +39,7 @@ from weft.report.exporters import Observer, Observers
 from weft.resilience.disk import check_writable
 from weft.storage.run_folder import RunFolder
 from weft.user_code.pinned_sources import read_pattern_sources
+from weft.utils.run_origin import ProbeResults
 
 
 @dataclass(frozen=True)
@@ -65,6 +66,7 @@ def prepare(
     notes: Sequence[str] = (),
     parent: ParentCheckpoint | None = None,
     review: Callable[[Facts, int], Changes] | None = None,
+    probes: ProbeResults | None = None,
 ) -> Prepared:
     """Run the preflight, resolve the settings, and report the plan to ``observer``.
 
@@ -74,6 +76,7 @@ def prepare(
         notes: Extra notes for the plan.
         parent: The checkpoint with the initial weights, if any.
         review: Compares the facts and the number of steps with the run's record.
+        probes: The results of an earlier preflight of the same code.
     """
     # Workers import the run's pattern, and may need the one that saved the checkpoint.
     for name in (config.pattern, found.pattern if found else ""):
@@ -93,6 +96,7 @@ def prepare(
                 run_dir=str(folder.path) if folder else "",
                 saved=msgspec.to_builtins(saved),
                 resume_step=found.step if found and review else 0,
+                probes=msgspec.to_builtins(probes),
                 is_checked=session.is_task_checked,
             )
             break

@@ -117,8 +117,14 @@ def compare_gradients(
     which makes the test inconclusive.
     """
     batches = [batch(part) for part in parts]
+    before = random_state(model.parameters())
     with RouterFinder(model) as candidates:
         one = gradient(task, model, batches[0], changed, training)
+    if training and random_state(model.parameters()) != before:  # the smallest batch shows dropout soonest
+        again = gradient(task, model, batch(parts[0]), changed, training)
+        size = math.hypot(*(float(one[n].norm()) for n in one))
+        if math.hypot(*(float((again[n] - one[n]).norm()) for n in one)) > ROUNDING * size:
+            return None
     other, both = (gradient(task, model, each, changed, training) for each in batches[1:])
     weight_one, weight_other = (count_examples(task, each) for each in batches[:2])
     share = weight_one / (weight_one + weight_other)

@@ -60,13 +60,14 @@ def loss_weighting_warning(
     dataset: Any = None,
     microbatch: int = MAX_PROBE,
     autocast: bool = False,
+    is_slow: bool = False,
 ) -> str:
     """Return a warning if a batch's loss is not the mean of its parts' losses, weighted by ``num_examples``.
 
     Weft averages gradients with these weights, so such a loss trains differently when the batch is split. Return "" if
     the test passes or is inconclusive, for example because the loss is random. If ``dataset`` has targets, they are
     used to include rare examples in the test. The probes save no activations, so they may be as large as the run's
-    validation batches. They need at least three examples.
+    validation batches. They need at least three examples. If the model ``is_slow``, only the first trial uses more.
     """
     if examples < sum(FEW):
         return ""
@@ -79,12 +80,13 @@ def loss_weighting_warning(
         with suppress(Exception), preserve_model_state(model), evaluating(model, gradients=True), without_compilation():
             losses = LossProbe(task, model, batch, upcasts=upcasts, saves_activations=saves)
             limit = microbatch if saves else EVAL_BATCH_FACTOR * microbatch
-            verdicts = (losses.verdict(*parts) for parts in trial_parts(losses, examples, dataset, limit))
+            trials = trial_parts(losses, examples, dataset, limit, is_slow)
+            verdicts = (losses.verdict(*parts) for parts in trials)
             return next(filter(None, verdicts), "")
     return ""
 
 
-def trial_parts(losses: LossProbe, examples: int, dataset: Any, limit: int) -> Iterator[list[Indices]]:
+def trial_parts(losses: LossProbe, examples: int, dataset: Any, limit: int, is_slow: bool) -> Iterator[list[Indices]]:
     """Yield the indices of three batches for each trial. Any two have at most ``max(limit, 3)`` examples together."""
     sizes = PARTS if examples >= sum(PARTS) else FEW
     chosen = spread_indices(examples, sum(sizes))
@@ -96,8 +98,14 @@ def trial_parts(losses: LossProbe, examples: int, dataset: Any, limit: int) -> I
     pairs = chain(losses.uncounted_and_counted(mixed), *map(rare_and_common, hints))
     unlike = ([*parts, mixed[-sizes[-1] :]] for parts in pairs)
     fewer, more, _ = PARTS if limit >= sum(PARTS[:2]) else FEW
+    tried = set()  # the inputs and the labels of a language model give the same hints
     for first, second, third in chain(trials, unlike):
-        yield [first[:fewer], second[:more], third[: max(fewer, limit - more)]]
+        examples_of_trial = (*first[:fewer], *second[:more])
+        if examples_of_trial not in tried:
+            tried.add(examples_of_trial)
+            yield [first[:fewer], second[:more], third[: max(fewer, limit - more)]]
+        if is_slow:
+            fewer, more, _ = FEW
 
 
 def half_size(microbatch: int, most: int) -> int:

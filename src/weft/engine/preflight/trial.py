@@ -6,7 +6,7 @@ import importlib
 import time
 from collections.abc import Mapping
 from contextlib import ExitStack
-from functools import partial
+from functools import cache, partial
 from typing import Any, NamedTuple, cast
 
 import msgspec
@@ -22,17 +22,16 @@ from weft.engine.facts import BufferFact, Facts, FederatedFacts, OptimizerFacts,
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.added_parameters import why_not as why_not_settled
-from weft.engine.preflight.batch_state import batch_state_warning
+from weft.engine.preflight.batch_division import DivisionProbes
 from weft.engine.preflight.block_options import prepare_blocks, recomputed_bytes
-from weft.engine.preflight.buffer_averaging import buffer_averaging_warning, microbatch_buffer_warning
-from weft.engine.preflight.coupling import coupling_warning, single_example_warning
+from weft.engine.preflight.buffer_averaging import microbatch_buffer_warning
+from weft.engine.preflight.coupling import coupling_warning
 from weft.engine.preflight.data import Data, describe_stream, drop_small_clients, load_data, probe_source
 from weft.engine.preflight.data_samples import samples_of
-from weft.engine.preflight.global_batch import GatherCalls, check_gather, gathered_loss_warning, plan_batch_norm
-from weft.engine.preflight.gradient_averaging import gradient_averaging_warning
+from weft.engine.preflight.global_batch import GatherCalls, check_gather, plan_batch_norm
 from weft.engine.preflight.loading import probe_loading
-from weft.engine.preflight.loss import COUPLED, MAX_PROBE, SINGLE_EXAMPLE_ERROR, loss_weighting_warning, min_batch_size
-from weft.engine.preflight.metrics import check_picture, metrics_warning, trial_evaluation
+from weft.engine.preflight.loss import COUPLED, MAX_PROBE, SINGLE_EXAMPLE_ERROR, min_batch_size
+from weft.engine.preflight.metrics import check_picture, trial_evaluation
 from weft.engine.preflight.mixed_precision import autocasting
 from weft.engine.preflight.model import (
     ModelBuilder,
@@ -56,7 +55,7 @@ from weft.engine.preflight.optimizer import (
 )
 from weft.engine.preflight.private_data import ProbeLoader, carried_data
 from weft.engine.preflight.sampling import check_sampler_allowed, probe_sampler
-from weft.engine.preflight.step_cost import is_light, measure_step_cost
+from weft.engine.preflight.step_cost import LIGHT_BYTES, is_light, measure_step_cost
 from weft.engine.preflight.task_hooks import find_hooks, initial_state, recording_own_calls, try_after_update
 from weft.engine.preflight.trial_optimizer import TrialOptimizer
 from weft.engine.preflight.trial_step import describe_moved_parameter, repeated_writes, trial_step
@@ -75,7 +74,6 @@ from weft.engine.training.optimizers.hyperparameters import record_hyperparamete
 from weft.engine.training.parameters import (
     check_not_compiled,
     gradient_hook_warning,
-    hooked_parameter,
     max_norm_warning,
 )
 from weft.engine.training.rng_state import seed_everything
@@ -83,11 +81,13 @@ from weft.engine.training.running_buffers import BufferWriteDetector
 from weft.engine.training.step_timer import synchronized_time
 from weft.engine.training.task_device import assign_device, explaining_device_errors
 from weft.errors import Incompatible
+from weft.machine.allocator import reuse_memory_between_steps
 from weft.machine.linux import processor_name
 from weft.machine.resource_limits import memory_left, memory_limits, usable_cores
 from weft.progress import read_fields, set_progress
 from weft.task import Parameters, Task
 from weft.utils.name_lists import abbreviate_names
+from weft.utils.run_origin import ProbeResults
 from weft.utils.run_record import plain_value
 
 
@@ -101,6 +101,7 @@ def preflight(
     shares_gpus: bool = True,
     is_checked: bool = False,
     resume_step: int = 0,
+    recorded: ProbeResults | None = None,
 ) -> Facts:
     """Run one trial step and one evaluation of ``task``, validate both, and return the findings.
 
@@ -111,6 +112,7 @@ def preflight(
         shares_gpus: Whether all workers on this host see the same GPUs.
         is_checked: Whether to skip the slow checks that only lead to warnings, because an earlier run has made them.
         resume_step: The step of the checkpoint to resume from.
+        recorded: The results of an earlier preflight of the same code.
     """
     check_sampler_allowed(task, pattern, config)
     if pattern.workload.has_remote_data:
@@ -132,6 +134,7 @@ def preflight(
                     shares_gpus,
                     is_checked,
                     resume_step,
+                    recorded,
                     stack,
                 )
         except Exception as error:
@@ -152,6 +155,7 @@ def collect_facts(
     shares_gpus: bool,
     is_checked: bool,
     resume_step: int,
+    recorded: ProbeResults | None,
     stack: ExitStack,
 ) -> Facts:
     """Run the preflight on local data. Closing ``stack`` restores the task's methods."""
@@ -217,6 +221,18 @@ def collect_facts(
     is_single = workers == 1 and bool(pattern.capabilities.step_may_read)
     stepper = TrialOptimizer(optimizer, pattern.capabilities.splits_model)
     gathered = GatherCalls()
+
+    # What is not timed may use the cores of the other workers.
+    cores = max(1.0, usable_cores() / config.threads)
+    beside = min(per_host, int(cores)) - 1 if target.type == "cpu" else 0
+    is_slow = device.type == "cpu" and abridgement.param_bytes > LIGHT_BYTES
+    threads = torch.get_num_threads()
+    idle_threads = threads * (1 + beside) if is_slow else threads
+    stack.callback(torch.set_num_threads, threads)
+    if is_slow and not pattern.capabilities.splits_model:
+        reuse_memory_between_steps(device.type, pattern.name)
+    if not stepper.in_parts and per_host == config.workers:  # hosts compare their first losses
+        torch.set_num_threads(idle_threads)
     while True:
         batch = batch_of(microbatch)
         other = None if is_single else partial(batch_of, microbatch, from_end=True)
@@ -249,6 +265,7 @@ def collect_facts(
         check_without_optimizer(task, model, batch, before_optimizer)
     running = buffers.written()  # includes buffers that the evaluation wrote, since such writes are discarded
 
+    torch.set_num_threads(threads)
     loading = probe_loading(task, data, pattern, config)
     if data.first is not None:
         data.notes.append(describe_stream(data.train, config, loading))
@@ -269,47 +286,42 @@ def collect_facts(
             f"{name} trains weights in pure bfloat16, where small updates (below about 0.4% of a weight) are lost to "
             "rounding. Keep the trainable weights in float32, and compute in bfloat16 with autocast."
         )
-    about_loss, source = "", probe_source(data, batches)
-    checks = not is_checked or pattern.workload.has_private_data
-    is_random = False
-    if pattern.workload.has_private_data:
-        probe = ProbeLoader(data.train, task, device, casting)
-        source = probe_source(data, probe)
-        is_random = probe.is_random()  # a batch then differs from its parts, whatever the loss is
-    # The privacy guarantee relies on these checks, so a small batch does not weaken them.
-    limit = MAX_PROBE if pattern.workload.has_private_data else microbatch
-    cores = max(1.0, usable_cores() / config.threads)
-    beside = min(per_host, int(cores)) - 1 if target.type == "cpu" else 0
-    threads = torch.get_num_threads()
-    if abridgement.representatives:  # these probes are not timed, so they may use the other workers' cores
-        stack.callback(torch.set_num_threads, threads)
-        torch.set_num_threads(threads * (1 + beside))
-    # Clients are weighted by num_examples too.
-    is_split = pattern.workload.splits_batches(config.workers) or pattern.workload.num_clients is not None
-    chooses_sizes = pattern.workload.chooses_microbatches(config.workers) or config.balance == "auto"
-    if has_global_loss:
-        if checks and workers > 1:
-            about_loss = gathered_loss_warning(task, model, *source)
-    elif (checks or chooses_sizes) and is_split and not is_random:
-        probed = source
-        if chooses_sizes or loading.saves_state or loading.unsaved:  # random augmentations would mislead the probes
-            probed = probe_source(data, ProbeLoader(data.train, task, device, casting))
-        about_loss = loss_weighting_warning(task, model, *probed, data.train, limit, autocast)
-        if not (step.side_effects.writes_parameter or hooked_parameter(model)):
-            about_loss = gradient_averaging_warning(task, model, *probed, step.changed_attributes, limit, about_loss)
-        if chooses_sizes and COUPLED not in about_loss:
-            about_loss = single_example_warning(task, model, *probed) or about_loss
+    is_private = pattern.workload.has_private_data
+    repeatable = cache(partial(ProbeLoader, data.train, task, device, casting))
+    source = probe_source(data, repeatable() if is_private else batches)
+    # The privacy guarantee relies on these checks, so a small batch or a slow model does not weaken them.
+    checks = not is_checked or is_private
+    limit = MAX_PROBE if is_private else microbatch
+    torch.set_num_threads(idle_threads)
+    probes = DivisionProbes(
+        task=task,
+        model=model,
+        pattern=pattern,
+        config=config,
+        data=data,
+        samples=samples,
+        source=source,
+        repeatable=repeatable,
+        validation=test_batches,
+        step=step,
+        evaluation=evaluation,
+        loading=loading,
+        running=running,
+        limit=limit,
+        is_slow=is_slow and not is_private,
+        is_random=is_private and repeatable().is_random(),
+        has_global_loss=has_global_loss,
+        checks=checks,
+        checks_metrics=not is_single and not gathered,
+    ).run(recorded)
+    about_loss = probes.about_loss
     couples_examples = COUPLED in about_loss
     if couples_examples:
         about_loss = coupling_warning(about_loss, name, pattern.workload, config)
     if checks:
         messages.append(about_loss)
-    if checks and not is_single and not gathered:
-        messages.append(metrics_warning(task, model, test_batches, evaluation, limit))
-    if workers > 1 and not has_global_loss:
-        messages.append(batch_state_warning(task, model, *source, step.changed_attributes, limit))
-        messages.append(buffer_averaging_warning(task, model, *source, running, limit))
-    min_batch = min_batch or min_batch_size(task, model, source[0])
+    messages += probes.warnings
+    min_batch = min_batch or probes.least_examples
     if has_global_loss and workers > 1 and min_batch > 1:
         messages.append(
             f"{name} uses weft.gather with BatchNorm, which normalizes each local batch separately. A worker with one "
@@ -348,6 +360,7 @@ def collect_facts(
         owned=data.owned,
         sampling=config.sampling,
         least_examples=min_batch,
+        probes=probes if probes.key else None,
         samples=samples,
         initial_values=initial_values,
         activation_bytes=step.activation_bytes * local_batch // microbatch,
