@@ -69,6 +69,7 @@ nav:
       - Listing and comparing runs: runs.md
       - Resuming and exporting: resume.md
       - Early stopping: best_and_early.md
+      - Startup: startup.md
       - Experiment trackers: trackers.md
       - Hyperparameter search: tuning.md
       - Python and notebooks: python.md

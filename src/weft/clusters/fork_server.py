@@ -201,9 +201,15 @@ class ForkServer:
         return copy.is_serving and action != "namespaces"
 
     def _on_copy(self, copy: WarmServer) -> None:
-        if copy is self.copy:
-            for message in copy.pipe.read():  # if the copy has died, this process exits too
-                self.launcher.send(message)
+        if copy is not self.copy:  # it was closed after this event arrived
+            return
+        try:
+            messages = copy.pipe.read()
+        except Closed:  # the launcher watches only this process, so it must die too
+            kill_descendants()
+            os.kill(os.getpid(), signal.SIGKILL)
+        for message in messages:
+            self.launcher.send(message)
 
     def _on_import(self, report: ImportReport) -> None:
         if self.copy is None and report.environ and not self.is_copy:

@@ -81,8 +81,8 @@ class WarmServer:
 
     def close(self) -> None:
         self.pipe.close()
-        with contextlib.suppress(psutil.TimeoutExpired):
-            self._process.wait(EXIT_S if self.is_serving else 0)  # it removes its shared memory
+        if self.is_serving:  # it removes its shared memory first
+            psutil.wait_procs([self._process], EXIT_S)
         if self._process.is_running():
             kill_trees([self._process.pid])
 

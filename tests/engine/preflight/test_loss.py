@@ -110,9 +110,9 @@ class RarelyIgnored(RareClass):
     """In two examples, one of the four targets is ignored."""
 
     def data(self) -> tuple[Any, Any]:
-        train, test = super().data()
+        train, _ = super().data()
         x, y = train.tensors
-        return TensorDataset(x, torch.stack([torch.zeros_like(y)] * 3 + [-100 * y], 1)), test
+        return TensorDataset(x, torch.stack([torch.zeros_like(y)] * 3 + [-100 * y], 1)), None
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
         return F.cross_entropy(model(batch[0])[:, :, None].expand(-1, -1, 4), batch[1])

@@ -27,8 +27,6 @@ from weft.task import Task
 from weft.utils.run_origin import ProbeResults, Sample
 from weft.version import __version__
 
-SLOW_GRADIENT_EXAMPLES = 4  # two parts of two examples, which a variance or a contrast needs
-
 
 @dataclass(frozen=True, kw_only=True)
 class DivisionProbes:
@@ -39,7 +37,7 @@ class DivisionProbes:
         repeatable: Returns a loader without random augmentations, which would mislead the probes of the loss.
         running: The buffers that training writes to.
         limit: The most examples that may be trained on at once.
-        is_slow: Whether each example takes so long that the probes should use as few as they can.
+        is_slow: Whether each example takes so long that the probes should use fewer.
         is_random: Whether a batch differs from its parts, whatever the loss is.
         checks: Whether to run the probes that only lead to warnings.
     """
@@ -119,8 +117,7 @@ class DivisionProbes:
         autocast = self.pattern.workload.uses_autocast
         text = loss_weighting_warning(task, model, *source, self.data.train, self.limit, autocast, self.is_slow)
         if not (self.step.side_effects.writes_parameter or hooked_parameter(model)):
-            limit = min(self.limit, SLOW_GRADIENT_EXAMPLES) if self.is_slow else self.limit
-            text = gradient_averaging_warning(task, model, *source, self.step.changed_attributes, limit, text)
+            text = gradient_averaging_warning(task, model, *source, self.step.changed_attributes, self.limit, text)
         if self._chooses_sizes and COUPLED not in text:
             text = single_example_warning(task, model, *source) or text
         return text

@@ -1,0 +1,55 @@
+"""A resume reuses the preflight's probes only if nothing has changed, and a slow model's probes miss no mistake."""
+
+import pytest
+import torch
+from tests.engine.preflight import test_loss as tasks
+from tests.engine.preflight.test_coupling import facts_of
+
+import weft
+from weft.engine.preflight import batch_division, trial
+
+SOURCE = """
+import os
+from tests.support.reference import Regression
+
+class Summed(Regression):
+    def __init__(self, unused: int = 0):
+        super().__init__()
+
+    def loss(self, model, batch):
+        return super().loss(model, batch) * len(batch[0]) * float(os.environ.get("LOSS_SCALE", 1))
+"""
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("change", ["nothing", "code", "option", "workers", "loss"])
+def test_a_resume_probes_again_only_after_a_change(tmp_path, monkeypatch, change):
+    file = tmp_path / "summed.py"
+    file.write_text(SOURCE)
+    with pytest.warns(UserWarning, match="is a sum over the examples"):
+        weft.run(f"{file}:Summed", workers=2, steps=2, cluster="inprocess", run_dir=tmp_path / "run")
+
+    monkeypatch.setattr(batch_division, "loss_weighting_warning", lambda *_: "Probed again.")
+    if change == "code":
+        file.write_text(SOURCE + "# edited\n")
+    if change == "loss":
+        monkeypatch.setenv("LOSS_SCALE", "0.5")
+    settings = {"option": {"task_options": {"unused": 1}}, "workers": {"workers": 3}}.get(change, {})
+    with pytest.warns(UserWarning, match="is a sum over the examples" if change == "nothing" else "Probed again"):
+        weft.resume(tmp_path / "run", steps=3, **settings)
+
+
+MISTAKEN = "Summed Weighted RareClass RareClassByHand RareClassByHandInAList RarelyIgnored Boxes Contrastive"
+MISTAKEN += " Disturbed Balanced Centred"
+CORRECT = "WeightedAndTold RareClassTold DividedByExamples Augmented Noisy Dropping"
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("name", [*MISTAKEN.split(), *CORRECT.split()])
+def test_the_smaller_probes_of_a_slow_model_find_the_same_mistakes(monkeypatch, name):
+    monkeypatch.setattr(trial, "LIGHT_BYTES", 0)
+    monkeypatch.setattr(trial, "reuse_memory_between_steps", lambda *_: None)
+    threads = torch.get_num_threads()
+    facts = facts_of(getattr(tasks, name)(), weft.AllReduce())
+    assert bool(facts.about_loss) == (name in MISTAKEN.split())
+    assert torch.get_num_threads() == threads
