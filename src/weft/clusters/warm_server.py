@@ -53,6 +53,7 @@ class WarmServer:
                 finally:
                     os._exit(1)
         ours.settimeout(LAG_S)
+        self._socket = ours
         self.pipe = Pipe(ours)
         self._process = psutil.Process(pid)
 
@@ -75,7 +76,7 @@ class WarmServer:
         for name, file in files.items():
             if self._files.get(name) != file:
                 return f"the task replaces the module {name}"
-        self.pipe.sock.settimeout(None)
+        self._socket.settimeout(None)
         self.is_serving = not problem
         return str(problem)
 

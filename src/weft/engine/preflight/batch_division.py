@@ -54,7 +54,7 @@ class DivisionProbes:
     step: StepFindings
     evaluation: EvaluationFindings
     loading: LoadingFacts
-    running: list[str]
+    running: set[str]
     limit: int
     is_slow: bool
     is_random: bool
