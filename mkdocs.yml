@@ -83,6 +83,7 @@ nav:
       - Recipes: recipes.md
       - Data: data.md
       - Samplers: samplers.md
+      - Grouping by length: lengths.md
       - Loaders: loaders.md
       - Streams: streams.md
       - Memory: memory.md

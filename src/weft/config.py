@@ -143,6 +143,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     keys_examples: bool = False
     # Whether the task's optional hooks are called, and SyncBatchNorm synchronizes. A run keeps what it started with.
     task_hooks: bool = False
+    # Whether example_length is one of those hooks.
+    groups_lengths: bool = False
 
     @property
     def pattern_name(self) -> str:
@@ -194,6 +196,7 @@ SETTING_NAMES = tuple(
         "gathers_bf16",
         "keys_examples",
         "task_hooks",
+        "groups_lengths",
     )
 )
 

@@ -282,6 +282,25 @@ class Task(ABC):
         return None
 
     @fallback
+    def example_length(self, example: Any) -> int:
+        """Measure an example, so that Weft can divide each batch into micro-batches of similar length.
+
+        This saves the work on padding. The examples of each step and their gradient stay the same, provided that the
+        loss ignores the padding and treats each example independently. Without this method, nothing is grouped.
+
+        Args:
+            example: One training example, before ``collate``.
+
+        Returns:
+            The number of positions that the model computes for it, such as tokens or frames.
+
+        Example:
+            def example_length(self, example):
+                return len(example["input_ids"])
+        """
+        return 1
+
+    @fallback
     def after_update(self, model: torch.nn.Module) -> None:
         """Run after each update, on every worker, with gradients disabled.
 

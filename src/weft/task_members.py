@@ -17,6 +17,7 @@ T = TypeVar("T")
 #: The arguments that Weft passes to each hook.
 HOOKS = {
     "train_sampler": ("dataset",),
+    "example_length": ("example",),
     "after_update": ("model",),
     "state_dict": (),
     "load_state_dict": ("state",),
@@ -64,7 +65,7 @@ def why_no_hook(task: Any, name: str) -> str:
     """Return why the task's method ``name`` is not a hook. Return "" if it is one, or if there is no such method."""
     if _own_method(task, name) is None:
         return ""
-    if name not in STATE_HOOKS and name in _names_used_in_training(type(task)):  # type: ignore[arg-type]
+    if name not in STATE_HOOKS and name in _names_used_in_training(type(task), name):  # type: ignore[arg-type]
         return "the task calls it itself"
     for required in STATE_HOOKS if name in STATE_HOOKS else (name,):
         if not _takes(_own_method(task, required), HOOKS[required]):
@@ -104,9 +105,11 @@ def _assigned_names(cls: type) -> set[str]:
 
 
 @cache
-def _names_used_in_training(cls: type) -> list[str]:
-    """Return the methods that run without any hook, and the attributes that they reach through ``self``."""
+def _names_used_in_training(cls: type, hook: str) -> list[str]:
+    """Return the methods that run without ``hook``, and the attributes that they reach through ``self``."""
     names = ["__init__", "__post_init__", "data", "model", "collate", "loss", "optimizer", "schedule", "evaluate"]
+    if hook == "example_length":
+        names += ["train_sampler", "after_update", "num_examples"]
     for method in names:  # which grows meanwhile
         names += {name for kind, name in _uses_of_self(cls, method) if kind == "LOAD"} - set(names)
     return names

@@ -31,11 +31,13 @@ class Check(enum.StrEnum):
     # Ranks read the right examples.
     SHARED_BATCHES = enum.auto()
     DISTINCT_BATCHES = enum.auto()
+    GROUPED_EXAMPLES = enum.auto()
     # A loader is only a cache.
     LOADER_BATCHES = enum.auto()
     # Splitting does not change the function.
     SPLIT_LOSS = enum.auto()
     SPLIT_BACKWARD = enum.auto()
+    GROUPED_LOSS = enum.auto()
     # The only copy of a result is never deleted.
     DELETIONS = enum.auto()
     # Real sites give their data the same meaning. A site that differs is not admitted.
@@ -50,6 +52,8 @@ FATAL: Mapping[Check, type[WeftError]] = {
     Check.SHARED_BATCHES: DataError,
     Check.SPLIT_LOSS: Incompatible,
     Check.SPLIT_BACKWARD: Incompatible,
+    Check.GROUPED_EXAMPLES: DataError,
+    Check.GROUPED_LOSS: Incompatible,
 }
 
 

@@ -11,7 +11,7 @@ from itertools import combinations
 from tests.generated.data import OPERATIONS, PARTITIONS, SOURCES
 from tests.generated.entries import Entry
 from tests.generated.histories import HISTORIES, MOMENTS
-from tests.generated.layouts import ACCUMULATION, LOADERS, PATTERNS, WORKERS
+from tests.generated.layouts import ACCUMULATION, GROUPING, LOADERS, PATTERNS, WORKERS
 from tests.generated.metrics import METRICS
 from tests.generated.models import MODELS
 
@@ -23,6 +23,7 @@ LISTS: dict[str, Sequence[Entry]] = {
     "pattern": PATTERNS,
     "workers": WORKERS,
     "accumulation": ACCUMULATION,
+    "grouping": GROUPING,
     "loaders": LOADERS,
     "history": HISTORIES,
     "moment": MOMENTS,

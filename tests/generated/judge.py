@@ -103,6 +103,7 @@ class Judge:
             pattern=case["pattern"],
             workers=case["workers"].value,
             microbatches=case["accumulation"].value,
+            grouping=case["grouping"].value,
             loaders=case["loaders"].value,
             metrics=case["metrics"],
         )
@@ -137,7 +138,7 @@ class Judge:
         if setup.source.is_repeatable and setup.partition != "shards":
             return oracles.in_batches(oracles.read_plainly(setup, seed=0), setup.batch)
 
-        simple = replace(setup, model=TALLY, workers=1, microbatches=1, loaders=0)
+        simple = replace(setup, model=TALLY, workers=1, microbatches=1, grouping=None, loaders=0)
         if not setup.pattern.has_rounds:
             simple = replace(simple, pattern=ALLREDUCE)
         simple_later = simple

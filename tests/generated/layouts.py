@@ -1,4 +1,4 @@
-"""The lists that make up a layout: pattern, workers, accumulation and loaders."""
+"""The lists that make up a layout: pattern, workers, accumulation, grouping and loaders."""
 
 from __future__ import annotations
 
@@ -52,13 +52,17 @@ class Pattern(Entry):
     needs_plain_sgd: bool = False
     has_rounds: bool = False
 
-    def options_for(self, workers: int, microbatches: int) -> dict[str, Any]:
+    def options_for(self, workers: int, microbatches: int, micro_tokens: int | None) -> dict[str, Any]:
         options = dict(self.options)
         if self.pattern == "mesh":
             options["data"] = self.readers(workers) // options.get("sharded", 1)
         if microbatches > 1:
             outer, _, inner = self.accumulate.partition(".")
             options[outer] = {inner: microbatches} if inner else microbatches
+        if micro_tokens and self.pattern == "localsgd":
+            options["within"] = options.get("within", {}) | {"micro_tokens": micro_tokens}
+        elif micro_tokens:
+            options["micro_tokens"] = micro_tokens
         return options
 
     @property
@@ -111,6 +115,17 @@ WORKERS = [
 ACCUMULATION = [
     Setting("accumulate1", 1),
     Setting("accumulate3", 3),
+]
+
+# docs/lengths.md#limits
+UNGROUPED = ("ps", "gossip", "federated", "custom")
+COUPLED = dict.fromkeys(("gather", "gather_own_rows", "sync_batch_norm"), "example_length would change the result")
+
+#: The value is ``micro_tokens`` per example of the global batch, 0 for no limit, or None without ``example_length``.
+GROUPING = [
+    Setting("ungrouped", None),
+    Setting("lengths", 0, rejected=COUPLED, flagged=dict.fromkeys(UNGROUPED, "does not group examples")),
+    Setting("micro_tokens", 1, rejected=COUPLED, never=UNGROUPED),
 ]
 
 LOADERS = [

@@ -103,6 +103,31 @@ class Plain(weft.Task):
         return model
 
 
+def length_of(ids):
+    return 1 + ids**2 % 13
+
+
+class WithLengths:
+    """A mixin for any model. Only ``Padded`` really has these lengths."""
+
+    def example_length(self, example):
+        return length_of(example["id"])
+
+
+class Padded(Plain):
+    """Pads each batch to its longest example, and averages over the other tokens."""
+
+    def loss(self, model, batch):
+        lengths = length_of(batch["id"])
+        positions = torch.arange(lengths.max())
+        tokens = tokens_of(batch["id"])[:, positions % LENGTH]
+        targets = ((tokens + positions) % VOCABULARY).masked_fill(positions >= lengths[:, None], -100)
+        return F.cross_entropy(model(tokens).flatten(0, 1), targets.flatten())
+
+    def num_examples(self, batch):
+        return int(length_of(batch["id"]).sum())
+
+
 class Tied(Plain):
     def build(self):
         net = Net()
@@ -481,6 +506,8 @@ MODELS = [
         },
     ),
     Model("tally", Tally),
+    # The oracle for metrics weights by examples, and so does gossip.
+    Model("padded", Padded, only={"metrics": ("only_loss",)}, never=("gossip",)),
     Model("gather", Contrastive, rejected=NO_GATHER),
     Model("gather_own_rows", ContrastiveOwnRows, rejected=NO_GATHER),
     Model("sync_batch_norm", Normalized, never=(*NO_GLOBAL_BATCH, "pipeline")),

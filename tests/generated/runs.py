@@ -38,6 +38,7 @@ class Setup:
     pattern: Pattern
     workers: int
     microbatches: int
+    grouping: int | None
     loaders: int | None
     metrics: Setting
 
@@ -51,7 +52,7 @@ class Setup:
         return self.pattern.readers(self.workers)
 
     def task(self) -> Plain:
-        return task_class(self.model, self.source, self.metrics)(**self.options)
+        return task_class(self.model, self.source, self.metrics, self.grouping is not None)(**self.options)
 
     def length(self, steps: int) -> dict[str, Any]:
         if self.pattern.has_rounds:
@@ -60,7 +61,8 @@ class Setup:
 
     def layout(self, steps: int = STEPS) -> dict[str, Any]:
         length = self.length(steps)
-        options = self.pattern.options_for(self.workers, self.microbatches) | length.get("pattern_options", {})
+        tokens = self.batch * self.grouping if self.grouping else None
+        options = self.pattern.options_for(self.workers, self.microbatches, tokens) | length.get("pattern_options", {})
         return length | {"pattern": self.pattern.pattern, "pattern_options": options, "workers": self.workers}
 
 
@@ -91,7 +93,7 @@ class Run(weft.Observer):
 
     def start(self, steps: int = STEPS, stop_at: int = 0, **settings: Any) -> weft.RunResult | None:
         setup = self.setup
-        task = task_class(setup.model, setup.source, setup.metrics)
+        task = task_class(setup.model, setup.source, setup.metrics, setup.grouping is not None)
         settings |= setup.layout(steps)
         if self.parent:
             settings["init_from"] = self.parent.run_dir

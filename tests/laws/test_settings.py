@@ -65,6 +65,7 @@ NOT_SETTINGS = {
     "gathers_bf16",
     "keys_examples",
     "task_hooks",
+    "groups_lengths",
 }
 
 # -- effects
@@ -266,6 +267,11 @@ def case(
     return Case(pattern, change, effect, given, task, BASE | {"cluster": cluster} | settings)
 
 
+class WithLengths(Probed):
+    def example_length(self, example: Any) -> int:
+        return 5
+
+
 def step_cases(pattern: str, given: str = "", prefix: str = "") -> Iterator[Case]:
     """Yield the cases of the options that shape one worker's step."""
     yield case(pattern, f"{prefix}clip_norm=0.01", new_parameters, given)
@@ -273,6 +279,7 @@ def step_cases(pattern: str, given: str = "", prefix: str = "") -> Iterator[Case
     if pattern != "pipeline":
         yield case(pattern, f"{prefix}accumulate=2", shrinks(largest_forward), given)
     if pattern not in ("ps", "gossip"):
+        yield case(pattern, f"{prefix}micro_tokens=10", becomes(largest_forward, 2), given, WithLengths)
         yield case(pattern, f"{prefix}recompute=true", grows(block_calls), given)
         yield case(pattern, f"{prefix}compile=true", becomes(has_compiled_block), given)
 

@@ -3,7 +3,7 @@
 import inspect
 import traceback
 
-CHECKS = {"trial_loss", "measure_reference"}
+CHECKS = {"trial_loss", "measure_reference", "recheck_loss"}
 
 
 def is_in_check() -> bool:

@@ -135,9 +135,12 @@ class Sampler(ResumableSampler):
     def next(self) -> Draw:
         if self._order is None:
             self._order = self._arrange()
-        global_batch = self._order[self._drawn : self._drawn + self.batch]
+        global_batch = self._latest = self._order[self._drawn : self._drawn + self.batch]
         draw = Draw(
-            self._own(global_batch), len(global_batch), self.epoch, self._drawn + len(global_batch) == len(self._order)
+            self.local_batch(self.rank),
+            len(global_batch),
+            self.epoch,
+            self._drawn + len(global_batch) == len(self._order),
         )
         if draw.last:
             self._begin(self.epoch + 1, [])
@@ -182,11 +185,13 @@ class Sampler(ResumableSampler):
         super()._begin(epoch, segments)
         self._order = None
 
-    def _own(self, global_batch: Indices) -> Indices:
+    def local_batch(self, rank: int) -> Indices:
+        """Return any rank's part of the latest global batch."""
+        global_batch = self._latest
         if self._owner is None:
-            begin, end = part_of(len(global_batch), self._bounds, self.rank)
+            begin, end = part_of(len(global_batch), self._bounds, rank)
             return global_batch[begin:end]
-        own: Indices = global_batch[self._owner[global_batch] == self.rank]
+        own: Indices = global_batch[self._owner[global_batch] == rank]
         return own
 
     def _owners(self, world: int) -> Indices | None:

@@ -69,6 +69,7 @@ def make_config(
         gathers_bf16=True,
         keys_examples=True,
         task_hooks=True,
+        groups_lengths=True,
         **settings,
     )
 

@@ -25,6 +25,7 @@ BLOCK_OPTIONS = {
     "recompute": "Apply activation checkpointing to each block. This uses less memory and more time.",
     "compile": "Apply torch.compile to each block.",
 }
+MICRO_TOKENS = "Maximum padded size of a micro-batch (examples times length), for a task with example_length."
 
 
 Trials = Literal["auto", "always", "never"]
@@ -101,6 +102,8 @@ class Capabilities:
     supports_balancing: bool = False
     #: It has a ``combine`` option with rules that tolerate Byzantine workers or clients.
     supports_robust_aggregation: bool = False
+    #: Its workers form micro-batches by ``Task.example_length``.
+    groups_by_length: bool = False
     #: Workers may join a running job.
     is_elastic: bool = False
     #: Its processes exchange messages through an endpoint, and also run collectives over it.
@@ -219,6 +222,12 @@ class Workload(Aspect[P_co]):
         return self.accumulation_steps > 1
 
     @property
+    def micro_tokens(self) -> int | None:
+        """The option of this name of the pattern, or of the one nested in it."""
+        inner = getattr(self.pattern, "within", self.pattern)
+        return getattr(inner, "micro_tokens", None)
+
+    @property
     def uses_autocast(self) -> bool:
         """Whether the pattern, or the one nested in it, runs forward passes under bfloat16 autocast."""
         inner = getattr(self.pattern, "within", self.pattern)
@@ -236,7 +245,7 @@ class Workload(Aspect[P_co]):
 
     def has_microbatches(self, facts: Facts) -> bool:
         """Return True if a worker calls the task's loss several times per step."""
-        return self.accumulates
+        return self.accumulates or facts.grouping is not None
 
     def splits_batches(self, workers: int) -> bool:
         """Return True if the loss of a global batch is computed in parts, by several workers or in micro-batches."""

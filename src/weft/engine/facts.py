@@ -10,6 +10,7 @@ import msgspec
 
 from weft.config import PipelineChoice, Sampling
 from weft.cost import LinkSpeed, StepCost
+from weft.data.length_groups import Limits
 from weft.data.shards import Index
 from weft.machine.resource_limits import MemoryLimits
 from weft.utils.run_origin import ProbeResults, Sample
@@ -259,6 +260,18 @@ class GlobalBatchFacts(msgspec.Struct, frozen=True, kw_only=True):
         return self.gathers or self.batch_norm == "global"
 
 
+class GroupingFacts(msgspec.Struct, frozen=True, kw_only=True):
+    """How a run groups examples by ``Task.example_length``."""
+
+    limits: Limits
+    typical_count: int  # the micro-batches of a typical local batch
+    parts: int  # an ungrouped local batch needs about the same memory if it is divided into this many
+    why_local: str = ""  # why the workers do not trade examples; empty if they do
+    has_dropout: bool = False  # the loss samples random numbers in training mode
+    dtype: str = "float32"  # the least precise one in the loss, without the run's autocast
+    why_unchecked: str = ""  # why the preflight could not compare a grouped loss with an ungrouped one
+
+
 class Facts(msgspec.Struct, frozen=True, kw_only=True):
     """The results of the preflight, which inspects a task and its environment before any worker starts."""
 
@@ -309,6 +322,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     hooks: list[str] = []  # the task's optional methods that the run calls
     initial_state: str = ""  # a digest of the task's state_dict before training
     global_batch: GlobalBatchFacts = GlobalBatchFacts()
+    grouping: GroupingFacts | None = None
     loading: LoadingFacts = LoadingFacts()
     optimizer: OptimizerFacts = OptimizerFacts()
     side_effects: SideEffects = SideEffects()
@@ -324,6 +338,14 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     def running(self) -> list[BufferFact]:
         """The buffers that a training step writes to, such as BatchNorm statistics."""
         return [b for b in self.buffers if b.running]
+
+    def memory_parts(self, accumulate: int) -> int:
+        """Return the factor by which micro-batches reduce the activations of a local batch."""
+        return max(accumulate, self.grouping.parts) if self.grouping else accumulate
+
+    def passes_per_step(self, accumulate: int) -> int:
+        """Return the typical number of micro-batches in a local batch."""
+        return max(accumulate, self.grouping.typical_count) if self.grouping else accumulate
 
     @property
     def saves_task_state(self) -> bool:

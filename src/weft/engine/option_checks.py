@@ -13,6 +13,11 @@ def check_clip_norm(value: float | None) -> None:
         raise ConfigError(f"clip_norm={value} is invalid. Use a positive number, or none.")
 
 
+def check_micro_tokens(value: int | None) -> None:
+    if value is not None and value < 1:
+        raise ConfigError(f"micro_tokens={value} is invalid. Use a positive number of tokens, or none.")
+
+
 def check_accumulate(accumulate: int, batch: int, shares: int) -> None:
     """Raise ConfigError if a local batch is too small to split into ``accumulate`` micro-batches."""
     if accumulate > (share := batch // shares):

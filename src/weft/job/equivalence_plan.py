@@ -74,7 +74,7 @@ def loop_of(pattern: Pattern, microbatches: int = 1) -> LoopOptions:
 
 
 def microbatches_of(facts: Facts) -> int:
-    return facts.pipeline.microbatches if facts.pipeline else 1
+    return facts.passes_per_step(facts.pipeline.microbatches if facts.pipeline else 1)
 
 
 def describe_check(config: Config, facts: Facts, pattern: Pattern, total_steps: int) -> dict[str, str]:

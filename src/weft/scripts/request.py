@@ -45,6 +45,7 @@ NEED_A_TASK = {
 #: Options that a script implements in its own loop.
 IN_THE_LOOP = {
     "accumulate": "call backward several times before optimizer.step()",
+    "micro_tokens": "sort each batch by length, and call backward on its parts",
     "clip_norm": "call torch.nn.utils.clip_grad_norm_ before optimizer.step()",
     "autocast": "compute the loss under torch.autocast",
     "recompute": "call the blocks through torch.utils.checkpoint",

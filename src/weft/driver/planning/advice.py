@@ -15,7 +15,7 @@ from weft.plan import Alternative, StepPlan
 MIN_SPEEDUP = 1.25  # the smallest speedup worth reporting, because predictions are accurate to about 25%
 MIN_SAVED_S = 0.5  # over the whole run
 #: Pattern options that keep their meaning in a single process.
-KEPT_OPTIONS = ("accumulate", "autocast", "clip_norm", "recompute", "compile")
+KEPT_OPTIONS = ("accumulate", "micro_tokens", "autocast", "clip_norm", "recompute", "compile")
 #: Settings that require several workers, with their defaults.
 MULTI_WORKER_DEFAULTS = {"link": "auto", "port": 0, "collective": "auto", "balance": "none"}
 

@@ -39,6 +39,13 @@ def find_hooks(task: Task, pattern: Pattern, config: Config) -> tuple[list[str],
             warnings.append(f"{name}.{hook} is not used as a hook, because {why_not}.")
     if "after_update" in hooks and (pattern.workload.has_private_data or pattern.workload.has_remote_data):
         check_no_after_update(task)
+    tokens = pattern.workload.micro_tokens
+    if tokens and pattern.capabilities.groups_by_length and "example_length" not in hooks:
+        why_not = why_no_hook(task, "example_length") or _why_not_called("example_length", pattern, config)
+        raise Incompatible(
+            f"micro_tokens={tokens} needs the hook {name}.example_length, but {why_not or 'the task has none'}. "
+            "Start a run whose task defines example_length(self, example) only for Weft, or use accumulate instead."
+        )
     return hooks, warnings
 
 
@@ -52,8 +59,10 @@ def check_no_after_update(task: Task) -> None:
 
 
 def _why_not_called(hook: str, pattern: Pattern, config: Config) -> str:
-    if not config.task_hooks:
+    if not config.task_hooks or (hook == "example_length" and not config.groups_lengths):
         return "an earlier version of Weft started this run"
+    if hook == "example_length" and not pattern.capabilities.groups_by_length:
+        return f"pattern {config.pattern_name!r} does not group examples by length"
     if hook in STATE_HOOKS and pattern.workload.has_private_data:
         return "checkpoints must not hold private data"
     return ""

@@ -42,6 +42,14 @@ class BatchCollator:
             return as_tensors(records if transform is None else transform(records))
         return self.collate(self.fetch(indices))
 
+    def examples(self, indices: Indices) -> list[Any]:
+        """Do the first half of ``load``."""
+        return self.fetch(indices)
+
+    def collated(self, examples: list[Any], indices: Indices) -> Any:
+        """Do the second half of ``load``, for any of the results of ``examples``."""
+        return self.load(indices) if self.whole else self.collate(examples)
+
     def fetch(self, indices: Indices) -> list[Any]:
         examples: list[Any] = []
         is_batched = hasattr(self.dataset, "__getitems__")

@@ -27,8 +27,9 @@ from weft.engine.context import Context, Resume
 from weft.engine.training.batches import SPARE_BATCH_SIZE, BatchLoader, count_examples, groups_of
 from weft.engine.training.loading.epochs import Epochs
 from weft.engine.training.loading.global_batches import GlobalBatches
+from weft.engine.training.loading.grouper import Grouper, Groups
 from weft.engine.training.loading.keyed_batches import SampledBatchLoader, make_batch_loader
-from weft.engine.training.loading.loaders import Loaders
+from weft.engine.training.loading.loaders import Loaders, Request
 from weft.engine.training.loading.stream_feed import DividedStreamFeed, StreamFeed
 from weft.engine.training.loading.stream_libraries import indivisible_stage, name_of
 from weft.engine.training.loading.streams import StreamReader
@@ -54,6 +55,9 @@ class Feed(Protocol):
 
     def batch(self, indices: Indices) -> Any:
         """Load ``indices`` as a batch on the device. They must come from the latest call to ``next``."""
+
+    def examples(self, indices: Indices) -> list[Any]:
+        """Fetch examples of the latest global batch, without collating them."""
 
     def missing(self, batch: Any) -> str:
         """Return an error text that says where ``batch`` contains NaN and how to fix it, or "" if it has no NaN.
@@ -182,20 +186,37 @@ class IndexedFeed:
     def batch(self, indices: Indices) -> Any:
         if not (self._expected and np.array_equal(indices, self._expected[0])):
             return self.batches(indices)
-        loaded = self.loaders.take(self._number, *self._request(indices), self._upcoming)
+        return self.batches(indices, self._take(self._request))
+
+    def examples(self, indices: Indices) -> list[Any]:
+        return self.batches.examples(indices)
+
+    def groups(self, indices: Indices, grouper: Grouper) -> Groups:
+        """Load the latest local batch as micro-batches of similar length. ``split`` must not divide it."""
+
+        def request(own: Indices) -> Request:
+            pool = grouper.pool(own, self.sampler)
+            key = (self.batches.epoch, np.concatenate(pool).tobytes())
+            return key, partial(grouper.load, pool, self.examples, self.batches.collated)
+
+        return cast(Groups, self._take(request) if self._expected else request(indices)[1]())
+
+    def _take(self, request: Callable[[Indices], Request]) -> Any:
+        """Return the next expected item, from a loader if possible."""
+        loaded = self.loaders.take(self._number, *request(self._expected[0]), partial(self._upcoming, request))
         self._number += 1
         del self._expected[0]
-        return self.batches(indices, loaded)
+        return loaded
 
-    def _request(self, indices: Indices) -> tuple[Any, Callable[[], Any]]:
+    def _request(self, indices: Indices) -> Request:
         return (self.batches.epoch, indices.tobytes()), partial(self.batches.load, indices)
 
-    def _upcoming(self, is_own: Callable[[int], bool]) -> Iterator[tuple[Any, Callable[[], Any]]]:
+    def _upcoming(self, request: Callable[[Indices], Request], is_own: Callable[[int], bool]) -> Iterator[Request]:
         """Continue with a loader's own copy of the sampler."""
         while True:
             for number, indices in enumerate(self._expected, self._number):
                 if is_own(number):
-                    yield self._request(indices)
+                    yield request(indices)
             draw = self._draw_ahead()
             if draw is None:
                 return

@@ -73,6 +73,7 @@ class WorkerModel:
         self.local_weight = 0.0  # the weight of this worker's local batch
         self.averaging_link: Link = SoloLink()  # connects the workers whose gradients are averaged
         self.exact_weight = 0.0  # their total weight in this step, if they have called ``agree_on_weight``
+        self.lockstep_link: Link = SoloLink()  # connects the workers of a split model that run each pass together
         self.epoch_ended = False
         self.report = StepReport()
         self.timer = StepTimer(ctx.spans)

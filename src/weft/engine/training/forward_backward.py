@@ -63,7 +63,7 @@ class ForwardBackward:
         worker = self.worker
         timer = worker.timer
         group = worker.batch_group
-        microbatches = self.data.split(indices)
+        microbatches = self.data.microbatches(indices)
         last = max(0, sum(len(each) > 0 for each in microbatches) - 1)  # the empty ones come last
         loaded = self.load_all(microbatches) if self.needs_exact_weights else []
 
@@ -133,6 +133,20 @@ class ForwardBackward:
         The workers of a split model call this together. It returns None on those that do not report their loss.
         """
         worker = self.worker
+        with self.trying(compiles):
+            seed_everything(seed)
+            generators = random_state(worker.params.values())
+            with self.step_context():
+                loss = self.trial_forward(batch, seed)
+            has_drawn = generators != random_state(worker.params.values())
+        if loss is None:
+            return None
+        return Trial(float(loss.detach()), has_drawn or self.hides_draws)
+
+    @contextmanager
+    def trying(self, compiles: bool = False) -> Iterator[None]:
+        """Provide the context for calls of ``trial_forward``, and undo their side effects."""
+        worker = self.worker
         has_written_parameters = bool(worker.ctx.facts.side_effects.writes_parameter)
         with (
             undoing_side_effects(self.task, worker.model, has_written_parameters=has_written_parameters),
@@ -140,15 +154,13 @@ class ForwardBackward:
             nullcontext() if compiles else without_compilation(),
             self.precision(),
         ):
-            seed_everything(seed)
-            generators = random_state(worker.params.values())
-            loss = self._trial_forward(batch, seed)
-            has_drawn = generators != random_state(worker.params.values())
-        if loss is None:
-            return None
-        return Trial(float(loss.detach()), has_drawn or self.hides_draws)
+            yield
 
-    def _trial_forward(self, batch: Any, seed: int) -> Tensor | None:
+    def step_context(self) -> AbstractContextManager[Any]:
+        """Return the context that all passes of this model need."""
+        return nullcontext()
+
+    def trial_forward(self, batch: Any, seed: int) -> Tensor | None:
         return self.loss(batch)
 
     def _forward(self, batch: Any, weight: float, has_rows: bool) -> Tensor:

@@ -24,6 +24,9 @@ from weft.engine.training.exchange import WorkerModel
 from weft.engine.training.forward_backward import ForwardBackward, Precision
 from weft.engine.training.global_batch.batch_norm import convert_batch_norms
 from weft.engine.training.global_batch.group import BatchGroup
+from weft.engine.training.grouping.embedding_rows import adding_rows, large_tables
+from weft.engine.training.grouping.grouped_data import GroupedTrainingData
+from weft.engine.training.grouping.recheck import recheck_loss
 from weft.engine.training.joint_training_data import JointTrainingData
 from weft.engine.training.loading.dataset_state import DatasetState
 from weft.engine.training.model_state import ModelState, first_names
@@ -107,6 +110,7 @@ class Replica(WorkerModel):
         # Build the model. The optimizer may copy the initial weights, so even a resume loads them first.
         seed_everything(key_int(self.seed, "init"))
         precision = precision_for(autocast, ctx.device)
+        accumulate = ctx.facts.memory_parts(accumulate)  # checks and evaluations do not group their batches
         self.split_check = SplitCheck(ctx, (training_set, validation_set), accumulate, precision)
         model_state = self._make_model()
         wrap_blocks(task, self.model, ctx.pattern.workload.block_options)
@@ -130,6 +134,11 @@ class Replica(WorkerModel):
             relabel = partial(attackers.training_set, member=ctx.rank)
         is_joint = self.batch_group.communicates
         data_class = JointTrainingData if is_joint else TrainingData
+        self._tables: list[nn.Embedding] = []
+        if ctx.facts.grouping is not None:
+            data_class = GroupedTrainingData
+            if self.passes.has_local_gradients and not ctx.facts.evaluates_with_gradients:
+                self._tables = large_tables(self.model)
         self.data = data_class(self, training_set, relabel, accumulate, self.computes_jointly or is_joint)
         self.passes.data = self.data
         if ctx.pattern.capabilities.saves_attributes:  # after train_sampler, which may set attributes
@@ -219,7 +228,10 @@ class Replica(WorkerModel):
         for parameter in self.params.values():
             parameter.grad = None
         seed_torch(self.data.seed_for(self.step))
-        loss = self.passes.run(draw.indices)
+        if isinstance(self.data, GroupedTrainingData):
+            recheck_loss(self.passes, self.data, self.training_state.datasets)
+        with adding_rows(self._tables):
+            loss = self.passes.run(draw.indices)
         self.check_task_writes()
         update = Update({}, loss.weight, self.step, self.ctx.rank)
         self._local_update = collect_gradients(self.params, self.sparse, update)

@@ -37,24 +37,24 @@ class SharedBatches:
         self._ctx = ctx
         self._links = [link for link in links if link.world > 1]
         self.is_first = all(link.rank == 0 for link in self._links)
-        self._is_sending = False
+        self.is_sending = False
         self._own: Any = None  # a batch of this rank, which provides the container types for the received ones
 
     def draw(self, draw: Draw) -> Draw:
         """Return the draw to train on. Streams that differ may also end their epochs at different steps."""
-        if not self._is_sending:
+        if not self.is_sending:
             return draw
         sent = self._broadcast(draw._replace(indices=draw.indices.tolist())._asdict())
         return Draw(**sent)._replace(indices=np.array(sent["indices"], np.int64))
 
     def load(self, load: Callable[[], tuple[Any, float]], step: int, is_due: bool) -> tuple[Any, float]:
         """Return the first rank's result of ``load``, which is a micro-batch and its weight."""
-        if self._is_sending and not self.is_first:
+        if self.is_sending and not self.is_first:
             return self._receive()
         batch, weight = load()
-        if self._links and is_due and not self._is_sending:
+        if self._links and is_due and not self.is_sending:
             self._compare(batch, step)
-        if not self._is_sending:
+        if not self.is_sending:
             return batch, weight
         if not self.is_first:
             return self._receive()
@@ -79,7 +79,7 @@ class SharedBatches:
         if len(digests) == 1:
             self._ctx.verifier.passed(Check.SHARED_BATCHES)
             return
-        self._is_sending = True
+        self.is_sending = True
         self._own = batch
         self._place = BatchPlacer(self._ctx.device, self._ctx.facts.casting)
         self._ctx.verifier.repaired(

@@ -65,6 +65,16 @@ def is_new_layout(ctx: Context) -> bool:
     return saved != (ctx.config.pattern, ctx.config.pattern_options, ctx.world)
 
 
+def why_not_repeatable(ctx: Context) -> str:
+    """Return why a further call of the loss could change the result, or ""."""
+    side_effects = ctx.facts.side_effects
+    if writes := side_effects.writes_parameter or side_effects.writes_large_attribute:
+        return f"{writes}."
+    if any(isinstance(value, Iterator) for value in vars(ctx.task).values()):
+        return "The task holds an iterator, which another call of its loss could advance."
+    return ""
+
+
 class SplitCheck:
     """Compares the loss before and after a model is split or wrapped. All workers of a split model take part.
 
@@ -104,7 +114,7 @@ class SplitCheck:
         """
         if not self.is_due:
             return
-        why_not = self._why_not_repeatable() or self._load_batch(initialization)
+        why_not = why_not_repeatable(self.ctx) or self._load_batch(initialization)
         if not why_not and self.link.rank == 0:
             why_not = self._run_reference(model, running)
             self._share(1, self._expected, DTYPES.index(self._dtype))
@@ -123,14 +133,6 @@ class SplitCheck:
             shared = torch.tensor(values, dtype=torch.float64, device="cpu")
             self.link.all_reduce([shared])
             return shared.tolist()
-
-    def _why_not_repeatable(self) -> str:
-        side_effects = self.ctx.facts.side_effects
-        if writes := side_effects.writes_parameter or side_effects.writes_large_attribute:
-            return f"{writes}."
-        if any(isinstance(value, Iterator) for value in vars(self.ctx.task).values()):
-            return "The task holds an iterator, which another call of its loss could advance."
-        return ""
 
     def _load_batch(self, initialization: object) -> str:
         """Load the same batch on all ranks, or return why that failed."""

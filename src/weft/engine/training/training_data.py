@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -95,13 +95,20 @@ class TrainingData:
 
     def next(self) -> Draw:
         """Sample the next local batch."""
-        draw = self.shared.draw(self.feed.next())
+        draw = self.shared.draw(self._draw())
         self._is_due = self._schedule.advance(draw.epoch)
         self.indices = without_slots(draw.indices)
         return draw
 
+    def _draw(self) -> Draw:
+        return self.feed.next()
+
+    def microbatches(self, indices: Indices) -> list[Indices]:
+        """Return the micro-batches of the latest local batch, with the empty ones last. Call this once per step."""
+        return self.split(indices)
+
     def split(self, indices: Indices) -> list[Indices]:
-        """Divide a local batch into its micro-batches, some of which may be empty."""
+        """Divide any local batch into the parts that are loaded at once, some of which may be empty."""
         min_size = self._ctx.facts.least_examples
         if self._worker.running:
             min_size = MIN_BATCH_WITH_STATISTICS
@@ -125,13 +132,19 @@ class TrainingData:
         batch = None
         weight = 0.0
         if len(indices):
-            batch, weight = weighted_batch(self.feed, indices, task, self._ctx.facts.least_examples)
+            batch, weight = self._weighted(indices)
         if weight or not self.needs_filler:
             return batch, weight
-        for batch in self.feed.spares():
+        for batch in self._spares():
             if count_examples(task, batch):
                 break
         return batch, 0.0
+
+    def _weighted(self, indices: Indices) -> tuple[Any, float]:
+        return weighted_batch(self.feed, indices, self._ctx.task, self._ctx.facts.least_examples)
+
+    def _spares(self) -> Iterator[Any]:
+        return self.feed.spares()
 
     def rebalance(self, seconds: Sequence[float]) -> Rebalancing | None:
         """Resize the local batches under ``--balance auto``, given each rank's busy time. Return the change."""

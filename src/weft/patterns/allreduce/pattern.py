@@ -17,6 +17,7 @@ from weft.cost import BytesFor, all_gather_bytes, ring_all_reduce_bytes
 from weft.engine.aspects import (
     BLOCK_OPTIONS,
     HELD_BACK,
+    MICRO_TOKENS,
     Capabilities,
     CostModel,
     ExtraState,
@@ -25,7 +26,13 @@ from weft.engine.aspects import (
     tail_numel,
 )
 from weft.engine.facts import Facts
-from weft.engine.option_checks import check_accumulate, check_autocast, check_clip_norm, why_codec_not_equivalent
+from weft.engine.option_checks import (
+    check_accumulate,
+    check_autocast,
+    check_clip_norm,
+    check_micro_tokens,
+    why_codec_not_equivalent,
+)
 from weft.engine.pattern import CommGroup, Pattern, Role
 from weft.engine.training.compression_plan import CompressionPlan
 from weft.errors import ConfigError, Incompatible
@@ -84,6 +91,7 @@ class AllReduce(Pattern):
         overlap: Whether gradients are sent in buckets during the backward pass.
         recompute: Whether to apply activation checkpointing to each block, which uses less memory and more time.
         compile: Whether to apply ``torch.compile`` to each block.
+        micro_tokens: Maximum padded size of a micro-batch, for a task that defines ``example_length``.
 
     Raises:
         ConfigError: If an option is invalid, or if ``compress`` is used with a robust ``combine``.
@@ -99,6 +107,7 @@ class AllReduce(Pattern):
     capabilities: ClassVar[Capabilities] = Capabilities(
         is_synchronous=True,
         supports_balancing=True,
+        groups_by_length=True,
         supports_robust_aggregation=True,
         step_may_write=("task", "model", "frozen"),
         supports_optimizer_modes=True,
@@ -141,6 +150,7 @@ class AllReduce(Pattern):
     )
     recompute: bool = option_field(False, BLOCK_OPTIONS["recompute"])
     compile: bool = option_field(False, BLOCK_OPTIONS["compile"])
+    micro_tokens: int | None = option_field(None, MICRO_TOKENS)
 
     def __post_init__(self) -> None:
         if self.compress not in (NONE, AUTO):
@@ -148,6 +158,7 @@ class AllReduce(Pattern):
         if self.accumulate < 1:
             raise ConfigError(f"accumulate={self.accumulate} is invalid. Use 1 (no accumulation) or more.")
         check_clip_norm(self.clip_norm)
+        check_micro_tokens(self.micro_tokens)
         if self.combine.robust and self.compress != NONE:
             raise Incompatible(
                 f"compress={self.compress} cannot be used with combine={self.combine.rule}. Compression yields only "
@@ -374,7 +385,8 @@ class AllReduceCosts(CostModel[AllReduce]):
             return 0.0, 0.0
         # Assume equal buckets. The last is sent after the backward pass, and none before the first is complete.
         early = 1 - 1 / len(self.pattern.buckets(facts, config))
-        return early, early * BACKWARD_SHARE * (facts.step_s - facts.optimizer_s) / self.pattern.accumulate
+        passes = facts.passes_per_step(self.pattern.accumulate)
+        return early, early * BACKWARD_SHARE * (facts.step_s - facts.optimizer_s) / passes
 
     def optimizer_shards(self, facts: Facts, workers: int, transport: str) -> int:
         return 1 if self.pattern.why_not_shared(facts, workers, transport) else workers
@@ -392,7 +404,8 @@ class AllReduceCosts(CostModel[AllReduce]):
                 "parameters": facts.param_bytes - trained + trained // parts,
                 "gradients": copies * trained,
                 "optimizer": facts.optimizer.state_bytes // parts,
-                "activations": (facts.activation_bytes + facts.recomputed_bytes) // pattern.accumulate,
+                "activations": (facts.activation_bytes + facts.recomputed_bytes)
+                // facts.memory_parts(pattern.accumulate),
                 "buffers": sum(b.nbytes for b in facts.buffers),
             }
             | ({"each worker's gradient": 3 * workers * trained} if pattern.combine.robust and workers > 1 else {})

@@ -79,7 +79,11 @@ class LocalSGD(LocalSGDOptions):
     worker: ClassVar[str] = "weft.patterns.local_sgd.worker"
     tier: ClassVar[Literal["stable"]] = "stable"
     capabilities: ClassVar[Capabilities] = Capabilities(
-        step_may_write=("model",), step_may_read=("calls", "loss"), saves_attributes=True, auto_codecs=("bf16", "int8")
+        step_may_write=("model",),
+        step_may_read=("calls", "loss"),
+        saves_attributes=True,
+        auto_codecs=("bf16", "int8"),
+        groups_by_length=True,
     )
     summary: ClassVar[str] = (
         "workers train independently and average periodically (local SGD, SlowMo, DiLoCo): for slow links or workers "

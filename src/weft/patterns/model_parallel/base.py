@@ -22,6 +22,7 @@ from weft.data.partition import parse as parse_partitioner
 from weft.engine.aspects import (
     BLOCK_OPTIONS,
     HELD_BACK,
+    MICRO_TOKENS,
     Capabilities,
     CostModel,
     ExtraState,
@@ -32,7 +33,7 @@ from weft.engine.aspects import (
     Workload,
 )
 from weft.engine.facts import Facts
-from weft.engine.option_checks import check_clip_norm, why_codec_not_equivalent
+from weft.engine.option_checks import check_clip_norm, check_micro_tokens, why_codec_not_equivalent
 from weft.engine.pattern import CommGroup, Pattern, Role
 from weft.errors import ConfigError
 from weft.internals.feature import Feature
@@ -67,7 +68,7 @@ class SplitPattern(Pattern):
     worker: ClassVar[str] = "weft.patterns.model_parallel.worker"
     preflight: ClassVar[str] = "weft.patterns.model_parallel.preflight"
     tier: ClassVar[Literal["beta"]] = "beta"
-    capabilities: ClassVar[Capabilities] = Capabilities(splits_model=True, is_synchronous=True)
+    capabilities: ClassVar[Capabilities] = Capabilities(splits_model=True, is_synchronous=True, groups_by_length=True)
 
     accumulate: int = field(
         default=1,
@@ -82,10 +83,12 @@ class SplitPattern(Pattern):
     )
     recompute: bool = field(default=False, kw_only=True, metadata={"doc": BLOCK_OPTIONS["recompute"]})
     compile: bool = field(default=False, kw_only=True, metadata={"doc": BLOCK_OPTIONS["compile"]})
+    micro_tokens: int | None = field(default=None, kw_only=True, metadata={"doc": MICRO_TOKENS})
 
     def __post_init__(self) -> None:
         self._at_least_one("accumulate", "no accumulation")
         check_clip_norm(self.clip_norm)
+        check_micro_tokens(self.micro_tokens)
         if self.compile and self.pipelined.chunks > 1:
             raise ConfigError(
                 f"compile=true cannot be used with chunks={self.pipelined.chunks}, because torch.compile skips "

@@ -141,10 +141,13 @@ def plan_pipeline(
             task.loss(model, tried.batch(share))
         sizes = replace(facts, activation_bytes=saved.total)
     wanted = worthwhile_microbatches(sizes, config, layout, pattern.pipelined.chunks)
+    wanted = facts.passes_per_step(wanted)
     if facts.couples_examples:
         wanted = 1
     microbatches = num_microbatches(pattern.pipelined, wanted, share, min_microbatch_size(model))
     examples, chunks = -(-share // microbatches), pattern.pipelined.chunks
+    if pattern.micro_tokens:
+        examples = min(examples, max(2, tried.microbatch))
     # Schedules with time chunks never split the backward pass, and splitting is slow for recurrent blocks.
     options = pattern.workload.block_options
     known = learn_stages(

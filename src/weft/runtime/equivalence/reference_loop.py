@@ -22,6 +22,7 @@ from weft.engine.training.data_feed import make_feed, weighted_batch
 from weft.engine.training.devices import worker_device
 from weft.engine.training.exchange import trainable
 from weft.engine.training.global_batch.batch_norm import convert_batch_norms
+from weft.engine.training.loading.grouper import Grouper
 from weft.engine.training.optimizers.combined_optimizer import build_optimizer
 from weft.engine.training.optimizers.metric_schedule import make_schedule
 from weft.engine.training.rng_state import (
@@ -62,6 +63,7 @@ class ReferenceLoop:
         self.schedule = make_schedule(task, self.optimizer, request.total_steps, request.facts.schedule_metric)
         self.attributes = AttributeState(task, self.model)
         self.world = registry.build(config.pattern, config.pattern_options).workload.num_local_batches(config.workers)
+        self.facts = request.facts
         self.step = 0
         self.path_length = 0.0  # the sum of the norms of all updates
         self.is_batch_random = request.facts.loading.is_batch_random
@@ -124,9 +126,9 @@ class ReferenceLoop:
         """Compute gradients one local batch at a time, with each worker's seeds and micro-batches. Return the loss."""
         self._clear_gradients()
         losses, weights = 0.0, 0.0
-        for rank, share in enumerate(self.shares):
+        for rank in range(len(self.shares)):
             self._begin(rank)
-            for k, piece in enumerate(split_microbatches(share, self.loop.accumulate, self.least_in_piece)):
+            for k, piece in enumerate(self._microbatches(rank)):
                 if len(piece):
                     loss, weight = self._backward(piece, weighted=True, compute=self._as_stages(rank, k))
                     losses, weights = losses + loss * weight, weights + weight
@@ -134,6 +136,13 @@ class ReferenceLoop:
         for gradient in self.gradients().values():
             gradient /= weights
         return losses / weights
+
+    def _microbatches(self, rank: int) -> list[Indices]:
+        if self.facts.grouping is None or not len(self.shares[rank]):
+            return split_microbatches(self.shares[rank], self.loop.accumulate, self.least_in_piece)
+        grouper = Grouper(self.task, self.facts, rank, self.world)
+        pool = [self.shares[each] for each in grouper.ranks]
+        return [np.array(indices) for indices, _ in grouper.load(pool, self.feeds[0].examples, lambda *_: None)]
 
     def _as_stages(self, rank: int, microbatch: int) -> Callable[[Callable[[], Tensor]], Tensor]:
         """Return a function that computes the loss of one micro-batch with the same random seeds as the workers.

@@ -18,6 +18,7 @@ import numpy as np
 import torch
 
 from weft.config import TASK_SAMPLER
+from weft.data.partition import Indices
 from weft.data.sampler import Draw, bounds_of, check_same_sampling, opposite, part_of, slot_of, with_slots
 from weft.engine.context import Context
 from weft.engine.training.fingerprints import sampled, short_digest
@@ -82,8 +83,12 @@ class GlobalBatches:
             self._recent.append(self._take())
         batch = self.latest = self._recent[self.step - self.source.step]
         self.step += 1
-        begin, end = part_of(len(batch.indices), self._bounds, self.rank)
-        return Draw(with_slots(batch.indices)[begin:end], len(batch.indices), batch.epoch, batch.last)
+        return Draw(self.local_batch(self.rank), len(batch.indices), batch.epoch, batch.last)
+
+    def local_batch(self, rank: int) -> Indices:
+        """Return any rank's part of the latest global batch."""
+        begin, end = part_of(len(self.latest.indices), self._bounds, rank)
+        return with_slots(self.latest.indices)[begin:end]
 
     def _take(self) -> GlobalBatch:
         source = self.source

@@ -33,9 +33,22 @@ class KeyedBatchLoader(BatchLoader):
         self.seeding = ctx.facts.loading.seeding
 
     def load(self, indices: Indices) -> Any:
+        with self._keyed(indices):
+            return super().load(indices)
+
+    def examples(self, indices: Indices) -> list[Any]:
+        with self._keyed(indices):
+            return super().examples(indices)
+
+    def collated(self, examples: list[Any], indices: Indices) -> Any:
+        with self._keyed(indices):
+            return super().collated(examples, indices)
+
+    @contextmanager
+    def _keyed(self, indices: Indices) -> Iterator[None]:
         with preserve_cpu_rng(), one_thread():
             self._seed_batch(indices)
-            return super().load(indices)
+            yield
 
     def of(self, examples: list[Any], indices: Indices | None = None) -> Any:
         assert indices is not None

@@ -13,6 +13,7 @@ from weft.data.sampler import Draw, bounds_of, opposite, part_of
 from weft.data.seeding import keyed
 from weft.engine.context import Context
 from weft.engine.training.batches import SPARE_BATCH_SIZE, BatchLoader
+from weft.engine.training.loading.grouper import Grouper, Groups
 from weft.engine.training.loading.loaders import Loaders
 from weft.engine.training.loading.open_stream import Cursor, sample_of_chunk
 from weft.engine.training.loading.stream_libraries import count_shards, is_webdataset, length_of, name_of
@@ -82,7 +83,18 @@ class StreamFeed:
         return draw
 
     def batch(self, indices: Indices) -> Any:
-        return self.batches.of([self._newest[i - self._first] for i in indices.tolist()], indices)
+        return self.batches.of(self.examples(indices), indices)
+
+    def examples(self, indices: Indices) -> list[Any]:
+        return [self._newest[i - self._first] for i in indices.tolist()]
+
+    def groups(self, indices: Indices, grouper: Grouper) -> Groups:
+        """Load the latest local batch as micro-batches of similar length."""
+        return grouper.load(grouper.pool(indices, self), self.examples, self.batches.collated)
+
+    def local_batch(self, rank: int) -> Indices:
+        """Return any rank's part of the latest global batch of an undivided stream."""
+        return self._first + np.arange(*part_of(len(self._newest), self._bounds, rank))
 
     def companion(self, index: int) -> int:
         return opposite(index, self._first, len(self._newest))

@@ -37,7 +37,7 @@ def _memory_at(split: ModelSplit, place: int) -> dict[str, int]:
         "gathered": _gathered_bytes(split) if layout.sharded > 1 else 0,
         "gradients": trained * (2 if layout.data > 1 else 1),
         "optimizer": facts.optimizer.state_bytes * trained // whole,
-        "activations": int(activations) // split.accumulate,
+        "activations": int(activations) // (1 if split.facts.pipeline else split.facts.memory_parts(split.accumulate)),
         "temporaries": temporaries,
         "buffers": sum(b.nbytes for b in facts.buffers),
     }

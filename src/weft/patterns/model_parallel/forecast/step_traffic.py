@@ -41,7 +41,8 @@ def sent_by_axis(split: ModelSplit, bytes_for: BytesFor, transport: str) -> dict
     if layout.sharded > 1:
         nbytes, exchanges = _gathered_parameters(split, *direct)
         checks = exchanges * bytes_for(16, layout.sharded) if transport == "nccl" else 0  # two int64 per collective
-        sent[SHARDED] = AxisTraffic((nbytes + checks) * split.accumulate, exchanges * split.accumulate)
+        passes = facts.passes_per_step(split.accumulate)
+        sent[SHARDED] = AxisTraffic((nbytes + checks) * passes, exchanges * passes)
     if layout.data > 1:
         sent[DATA] = max(_gradients(split, params, bytes_for, transport) for params in split.params_by_pipeline_rank)
     return sent

@@ -70,9 +70,11 @@ class SplitPasses(ForwardBackward):
         self.gather_log.counting = True
         return loss
 
-    def _trial_forward(self, batch: Any, seed: int) -> Tensor | None:
-        with tensor_parallel(self.position, self.worker.ctx):
-            loss = self.loss(batch)
+    def step_context(self) -> AbstractContextManager[Any]:
+        return tensor_parallel(self.position, self.worker.ctx)
+
+    def trial_forward(self, batch: Any, seed: int) -> Tensor | None:
+        loss = self.loss(batch)
         forget_forward(self.worker.model)
         return loss if self.position.reports else None
 
@@ -98,19 +100,25 @@ class PipelinePasses(SplitPasses):
         worker = self.worker
 
         # Load all micro-batches first, because the schedule interleaves them.
-        loaded = self.load_all(self.data.split(indices))
+        loaded = self.load_all(self.data.microbatches(indices))
         batches = [batch for batch, _ in loaded]
         weights = [weight for _, weight in loaded]
 
-        # Run the schedule.
+        # Run the schedule, and repeat it if micro_tokens has made more micro-batches than it has.
+        pipeline = self.pipeline
+        assert worker.ctx.facts.pipeline is not None
+        size = worker.ctx.facts.pipeline.microbatches
+        seed = key_int(worker.seed, "step", self.data.local_batch, worker.step) >> 1
+        losses = []
         with worker.timer.phase("pipeline"):
-            losses = self.pipeline.step(
-                batches,
-                shares=[weight / worker.divisor for weight in weights],
-                seed=key_int(worker.seed, "step", self.data.local_batch, worker.step) >> 1,
-                precision=self.precision,
-                log=worker.report.logged,
-            )
+            for start in range(0, len(batches), size):
+                losses += pipeline.step(
+                    batches[start : start + size],
+                    shares=[weight / worker.divisor for weight in weights[start : start + size]],
+                    seed=seed + start * pipeline.program.chunks * pipeline.num_items,
+                    precision=self.precision,
+                    log=worker.report.logged,
+                )
         self._check_frozen()
         for loss, batch in zip(losses, batches, strict=True):
             if not math.isfinite(loss):
@@ -121,14 +129,13 @@ class PipelinePasses(SplitPasses):
         total = sum(loss * weight for loss, weight in zip(losses, weights, strict=True))
         return LocalLoss(total, sum(weights))
 
-    def _trial_forward(self, batch: Any, seed: int) -> Tensor | None:
+    def trial_forward(self, batch: Any, seed: int) -> Tensor | None:
         @torch.enable_grad()
         def loss() -> Tensor:
             return self.task.loss(self.worker.model, batch)
 
-        with tensor_parallel(self.position, self.worker.ctx):
-            result = self.pipeline.evaluate(loss, seed)
-            result = None if result is None else full_tensor(result)
+        result = self.pipeline.evaluate(loss, seed)
+        result = None if result is None else full_tensor(result)
         return result if self.position.reports else None
 
     def _check_frozen(self) -> None:

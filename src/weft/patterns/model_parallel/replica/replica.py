@@ -35,7 +35,7 @@ from weft.patterns.model_parallel.replica.fsdp_layout import gather_in_bf16
 from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
 from weft.patterns.model_parallel.replica.model_partitioner import ModelPartitioner, device_mesh
 from weft.patterns.model_parallel.replica.optimizer_step import OptimizerShards, make_optimizer
-from weft.patterns.model_parallel.replica.passes import PipelinePasses, SplitPasses, tensor_parallel
+from weft.patterns.model_parallel.replica.passes import PipelinePasses, SplitPasses
 from weft.patterns.model_parallel.replica.replaced_modules import forbid_replacement
 from weft.patterns.model_parallel.replica.sliced_state import SlicedState, SplitModelState
 from weft.patterns.model_parallel.replica.task_hooks import SplitTaskHooks
@@ -91,6 +91,7 @@ class SplitReplica(Replica):
                 self.cleanup.enter_context(forbid_replacement(self.model, type(self.task).__name__))
             on_error.pop_all()
 
+        self.lockstep_link = self.mesh_position.link_on(SHARDED) if self.has_own_optimizer else self.link
         self.data.shared = SharedBatches(
             ctx, [self.mesh_position.link_on(PIPELINE), self.mesh_position.link_on(TENSOR)]
         )
@@ -239,7 +240,7 @@ class SplitReplica(Replica):
         wait_before = self.pipeline.waited_s if self.pipeline else 0.0
         self.optimizer_shards.clear_gradients()
         self.gather_log.begin()
-        with explain_mismatch(self.layout), tensor_parallel(self.mesh_position, self.ctx):
+        with explain_mismatch(self.layout), self.passes.step_context():
             update = super().gradients()
 
         communication_s = self._seconds_in_links() - link_before

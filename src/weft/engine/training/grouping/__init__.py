@@ -1,0 +1,1 @@
+"""Micro-batches of examples with similar lengths, for tasks that define ``example_length``."""
