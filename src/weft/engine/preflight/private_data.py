@@ -9,7 +9,6 @@ from typing import Any
 import numpy as np
 import torch
 from torch import nn
-from torch.utils._pytree import tree_map
 from torch.utils.data import Subset
 
 from weft.data.partition import Indices
@@ -18,6 +17,7 @@ from weft.engine.training.attributes.attribute_state import AttributeState
 from weft.engine.training.batch_placement import tensors_in
 from weft.engine.training.batches import BatchLoader, count_examples
 from weft.engine.training.fingerprints import sample_of
+from weft.engine.training.grouping.loss_check import copy_of
 from weft.engine.training.loading.keyed_batches import PrivateBatchLoader
 from weft.engine.training.precision import full_precision
 from weft.engine.training.rng_state import cpu_rng_state, generator_state, preserve_host_rng, seed_everything
@@ -34,7 +34,7 @@ class ProbeLoader(PrivateBatchLoader):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self.examples: dict[int, Any] = {}
+        self.fetched: dict[int, Any] = {}
 
     def fetch(self, indices: Indices) -> list[Any]:
         source = self.dataset
@@ -43,13 +43,9 @@ class ProbeLoader(PrivateBatchLoader):
         if hasattr(source, "__getitems__"):  # like collate, it could mix the examples
             return super().fetch(indices)
         for index in indices:
-            if index not in self.examples:
-                self.examples[index] = super().fetch(index[None])[0]
-        # collate may modify the examples. A deep copy of a tensor would copy the dataset that it is a view of.
-        return [
-            tree_map(lambda x: x.clone() if torch.is_tensor(x) else copy.deepcopy(x), self.examples[index])
-            for index in indices
-        ]
+            if index not in self.fetched:
+                self.fetched[index] = super().fetch(index[None])[0]
+        return [copy_of(self.fetched[index]) for index in indices]
 
     def random_state(self) -> Any:
         return *map(generator_state, self.generators), cpu_rng_state()

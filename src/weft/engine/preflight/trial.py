@@ -29,6 +29,7 @@ from weft.engine.preflight.coupling import coupling_warning
 from weft.engine.preflight.data import Data, describe_stream, drop_small_clients, load_data, probe_source
 from weft.engine.preflight.data_samples import samples_of
 from weft.engine.preflight.global_batch import GatherCalls, check_gather, plan_batch_norm
+from weft.engine.preflight.grouping import GroupingProbe
 from weft.engine.preflight.loading import probe_loading
 from weft.engine.preflight.loss import COUPLED, MAX_PROBE, SINGLE_EXAMPLE_ERROR, min_batch_size
 from weft.engine.preflight.metrics import check_picture, trial_evaluation
@@ -210,7 +211,8 @@ def collect_facts(
         data = drop_small_clients(data, task, config, pattern, min_batch)
     batch_of = partial(representative_batch, task, data, batches, pattern)
     local_batch = -(-config.batch // workers)
-    microbatch = microbatch_size(model, pattern, config)
+    grouping = GroupingProbe(task, model, data, batches, pattern, config)
+    microbatch = grouping.trial_size(microbatch_size(model, pattern, config), hooks, target.type)
     carries = ""
     if pattern.workload.has_private_data:
         carries = carried_data(
@@ -408,7 +410,8 @@ def collect_facts(
         ),
         sharding=sharding,
     )
-    if microbatch < local_batch and is_light(facts, workers) and not pattern.workload.accumulates:
+    facts = grouping.complete(facts)
+    if microbatch < local_batch and is_light(facts, workers) and not pattern.workload.has_microbatches(facts):
         # A pipeline is compared with unsplit batches, and a small model's time does not scale with its examples.
         microbatch = local_batch
         batch = batch_of(local_batch)
