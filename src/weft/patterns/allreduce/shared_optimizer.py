@@ -262,7 +262,7 @@ class SharedStepAllReduce(GradientAllReduce):
             for name, kinds in known.items():
                 if flat is not None and kinds.get(key) == LARGE:
                     p, start = self.replica.params[name], self.flat.starts[name]
-                    states[name][key] = flat[start : start + p.numel()].view(p.shape).clone()
+                    states[name][key] = flat[start : start + p.numel()].view(p.shape)
         order = [name for members in self.groups for name in members if name in states]
         groups = [group | {"params": members} for group, members in zip(own["param_groups"], self.groups, strict=True)]
         return {"state": {name: states[name] for name in order}, "param_groups": groups}

@@ -6,8 +6,7 @@ construction. A resumed run constructs the objects again and then applies the sa
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from functools import cached_property
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 import torch
@@ -72,23 +71,26 @@ class AttributeState:
         frozen = [name for name, p in self.params.items() if not p.requires_grad]
         return snapshots | {FROZEN: Snapshot(list, frozen)}
 
-    @cached_property
-    def _initial_digests(self) -> dict[str, str]:
-        """A digest of each value after construction, by path. For a container, it covers only the type."""
+    def _initial_digests(self, paths: Iterable[str]) -> dict[str, str]:
+        """Return a digest of these values after construction, by path. For a container, it covers only the type."""
+        wanted = set(paths)
+        holders = {path[:end] for path in wanted for end, character in enumerate(path) if character == "."}
         digests = {}
         pending = list(self.baseline.items())
         while pending:
             path, snapshot = pending.pop()
-            kind = getattr(snapshot.kind, "__name__", snapshot.kind)
-            digests[path] = short_digest([kind, snapshot.content])
-            pending += [(path_of((path, key)), part) for key, part in (snapshot.parts or {}).items()]
+            if path in wanted:
+                kind = getattr(snapshot.kind, "__name__", snapshot.kind)
+                digests[path] = short_digest([kind, snapshot.content])
+            if path in holders:
+                pending += [(path_of((path, key)), part) for key, part in (snapshot.parts or {}).items()]
         return digests
 
     def overridden(self, saved: Mapping[str, Any]) -> list[str]:
         """Return the paths of the values in ``saved`` that had another value after construction than they have now."""
-        return [
-            path for path, digest in saved.get(INITIAL, {}).items() if self._initial_digests.get(path, digest) != digest
-        ]
+        before = saved.get(INITIAL, {})
+        now = self._initial_digests(before)
+        return [path for path, digest in before.items() if now.get(path, digest) != digest]
 
     def changed(self) -> list[str]:
         """Return the paths of the attributes that have changed."""
@@ -119,7 +121,7 @@ class AttributeState:
     def state(self) -> tuple[dict[str, Any], list[str]]:
         """Return the changes to pass to ``load``, and a description of each changed value that cannot be saved."""
         state: dict[str, Any] = {}
-        initial: dict[str, str] = {}
+        paths: list[str] = []
         lost: list[str] = []
         for name, now in self._snapshots().items():
             was = self.baseline[name]
@@ -128,15 +130,14 @@ class AttributeState:
             if name == FROZEN:
                 state[name] = now.content
                 continue
-            for place in _changed_locations(was, now, Location(name, self.roots, name)):
-                if place.path in self._initial_digests:
-                    initial[place.path] = self._initial_digests[place.path]
+            paths += [place.path for place in _changed_locations(was, now, Location(name, self.roots, name))]
             changes, unsaved = self.codec.encode_root(self.roots[name], was, now, name)
             lost += unsaved
             if changes:
                 state[name] = changes
+        initial = self._initial_digests(paths)
         if state and initial:
-            state[INITIAL] = initial
+            state[INITIAL] = {path: initial[path] for path in paths if path in initial}
         return state, lost
 
     @torch.no_grad()

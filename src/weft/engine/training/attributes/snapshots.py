@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from enum import Enum
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 from torch import Tensor, nn
@@ -80,6 +81,9 @@ def take_snapshots(
         if isinstance(value, GENERATORS):
             traversal.expand(node)
             return Snapshot(type(value), generator_state(value))
+        if _is_vocabulary(value):  # visiting each item would give the same snapshot, but far more slowly
+            traversal.expand(node)
+            return Snapshot(type(value), None, {key: _of_word(item) for key, item in children_of(value).items()})
         return of_object(node)
 
     def of_node(node: Node) -> Snapshot:
@@ -119,6 +123,17 @@ def _of_atom(value: Any) -> Snapshot:
     elif value.dtype.kind not in "biufc":
         return Snapshot(NO_STATE)
     return Snapshot(kind, fingerprint(value, quick=True))
+
+
+def _is_vocabulary(value: Any) -> bool:
+    if type(value) not in (dict, list) or len(value) <= MAX_ITEMS:
+        return False
+    return set(map(type, children_of(value).values())) <= {int, str}
+
+
+@lru_cache(maxsize=1 << 17)  # new objects would keep the garbage collector busy
+def _of_word(value: int | str) -> Snapshot:
+    return Snapshot(type(value), value)
 
 
 def _holds_data(value: Any) -> bool:
