@@ -172,6 +172,12 @@ def drop_cached_pages(fd: int) -> None:
         os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
 
 
+def start_writeback(fd: int, offset: int, nbytes: int) -> None:
+    """Have the disk start on bytes that were just written, without waiting for it, if the system supports that."""
+    with contextlib.suppress(AttributeError, OSError):
+        os.posix_fadvise(fd, offset, nbytes, os.POSIX_FADV_DONTNEED)  # pages that are not yet on disk stay cached
+
+
 def replace_link(link: str, folder: str) -> None:
     """Move ``folder`` to the path of the symbolic link ``link``, atomically if the system supports that."""
     try:

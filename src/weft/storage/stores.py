@@ -8,9 +8,10 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
-from weft.machine.linux import read_into
+from weft.machine.linux import read_into, start_writeback
 
 REMOTE_CHUNK_BYTES = 1 << 20  # small enough that a channel's other messages do not wait long behind it
+WRITEBACK_BYTES = 8 << 20
 
 Buffer = bytes | bytearray | memoryview
 
@@ -49,7 +50,12 @@ class FileStore(Store):
     def put(self, name: str, chunks: Iterable[Buffer], durable: bool = False) -> None:
         """Write a file. An existing one is overwritten in place, which saves allocating its memory again."""
         with open(os.open(self.path_of(name), os.O_WRONLY | os.O_CREAT, 0o666), "wb") as file:
-            file.writelines(chunks)
+            start = end = 0
+            for chunk in chunks:
+                end += file.write(chunk)
+                if durable and end - start >= WRITEBACK_BYTES:  # otherwise, the disk is idle until the fsync
+                    start_writeback(file.fileno(), start, end - start)
+                    start = end
             file.truncate()
             if durable:
                 os.fsync(file.fileno())
