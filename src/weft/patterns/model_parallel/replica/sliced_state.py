@@ -14,7 +14,12 @@ from torch.distributed.tensor import DTensor
 
 from weft.comm.link import all_gather_object
 from weft.engine.facts import ParamFact
-from weft.engine.training.attributes.extra_state import load_extra_state, place_extra_state, tensors_of
+from weft.engine.training.attributes.extra_state import (
+    load_extra_state,
+    place_extra_state,
+    tensors_of,
+    with_extra_state,
+)
 from weft.engine.training.exchange import WorkerModel
 from weft.engine.training.model_state import ModelState, matching_state, retie_weights
 from weft.engine.training.optimizers.optimizer_state import (
@@ -48,7 +53,10 @@ class SlicedState:
 
     def of_model(self, model: nn.Module, first_names: Mapping[str, str]) -> dict[str, Any]:
         state = dict(model.state_dict())  # rank 0 saves its extra state
-        for name, tensor in tensors_of(model).items():
+        extra = dict(with_extra_state(model))
+        for name, tensor in state.items():
+            if name in extra:
+                continue
             stages = self.position.holders(first_names[name])
             ranks = self._replicas(tensor, stages)
             if first_names[name] not in self.facts:  # the replicas of a buffer may differ
@@ -81,15 +89,19 @@ class SlicedState:
                 if not isinstance(kind, dict):
                     states[name][key] = scalar(kind)
                     continue
+                shard = None
                 if self.position.pipeline_rank not in stages:  # a plain tensor has only the shape of the shard
                     shape = self.facts[name].shape if stepped.are_plain else kind["shape"]
                     tensor = torch.empty(shape, dtype=getattr(torch, kind["dtype"]), device="meta")
+                elif stepped.are_plain and isinstance(params[name], DTensor):
+                    tensor = params[name]  # for its layout, because building a DTensor is slow
+                    shard = own["state"][name][key]
                 elif stepped.are_plain:
-                    tensor = placed_like(own["state"][name][key], params[name])
+                    tensor = own["state"][name][key]
                 else:
                     tensor = _sharded_like(own["state"][name][key], params[name])
                 states[name][key] = _slice_of(
-                    f"{prefix}.{name}.{key}", tensor, self._replicas(tensor, stages, per_replica)
+                    f"{prefix}.{name}.{key}", tensor, self._replicas(tensor, stages, per_replica), shard
                 )
 
         saved = [{name for _, groups in gathered for name in groups[k]} for k in range(len(members))]
@@ -156,10 +168,13 @@ class SlicedState:
         load_optimizer_state_by_name(optimizer, params, {"state": states, "param_groups": groups})
 
 
-def _slice_of(key: str, tensor: Tensor, ranks: tuple[int, ...]) -> Slice | Tensor:
+def _slice_of(key: str, tensor: Tensor, ranks: tuple[int, ...], shard: Tensor | None = None) -> Slice | Tensor:
+    """Return this worker's slice of ``tensor``, or of a tensor with the same layout whose local part is ``shard``."""
     if tensor.layout is not torch.strided:  # a sparse tensor is never split
         return tensor
-    return Slice(key, tensor.shape, local(tensor.detach()), region_of(tensor)[0], ranks)
+    if shard is None:
+        shard = local(tensor)
+    return Slice(key, tensor.shape, shard.detach(), region_of(tensor)[0], ranks)
 
 
 def _sharded_like(state: Tensor, param: Tensor) -> Tensor:
