@@ -10,6 +10,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Generator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import Any, ClassVar, NamedTuple
 
 import numpy as np
@@ -204,3 +205,25 @@ class Scratch:
             # Encoders do not write a payload's padding, which must not expose the process's memory.
             held = self._held[what] = torch.zeros(numel, dtype=dtype, device=device)
         return held[:numel]
+
+
+def mean_bytes(codec: Codec, numel: int, itemsize: int, steps: int, warmup: int) -> list[int]:
+    """Return the payload size in bytes of each of the codec's collectives, averaged over a run of ``steps`` steps.
+
+    The first ``warmup`` steps compress less, which raises the average.
+    """
+    final = codec.sums(numel, itemsize)
+    if not warmup:
+        return final
+
+    def at(k: int) -> list[int]:
+        codec.warm_up(k / warmup)
+        return codec.sums(numel, itemsize)
+
+    # Integrate the warm-up with the trapezoidal rule, over intervals that grow geometrically.
+    bounds = sorted({*range(min(warmup, 20)), *(round(warmup ** (j / 100)) for j in range(100)), warmup})
+    total = [f * (steps - warmup) for f in final]
+    for begin, end in pairwise(bounds):
+        total = [t + (a + b) * (end - begin) / 2 for t, a, b in zip(total, at(begin), at(end - 1), strict=True)]
+    codec.warm_up(1.0)
+    return [round(t / steps) for t in total]

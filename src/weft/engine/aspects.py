@@ -150,6 +150,10 @@ class CostModel(Aspect[P_co], ABC):
     def exchanges_per_step(self, facts: Facts, config: Config) -> float:
         return 1.0
 
+    def buckets(self, facts: Facts, config: Config, transport: str) -> list[list[str]]:
+        """Return the parameter names of each bucket, if an exchange is sent in several during compute."""
+        return []
+
     def overlap(self, facts: Facts, config: Config, transport: str) -> tuple[float, float]:
         """Return the fraction of an exchange that is sent during compute, and the seconds that are available for it."""
         return 0.0, 0.0

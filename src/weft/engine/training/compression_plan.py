@@ -7,14 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
 from functools import cached_property
-from itertools import pairwise, zip_longest
+from itertools import zip_longest
 from typing import TYPE_CHECKING
 
 from weft.codecs.spec import is_compressed, parse
 from weft.cost import all_gather_bytes
 
 if TYPE_CHECKING:
-    from weft.codecs.base import Codec
     from weft.engine.facts import Facts, ParamFact
 
 TOO_SMALL = "no tensor of this model is large enough to compress, so all are sent uncompressed"
@@ -53,6 +52,7 @@ class CompressionPlan:
         """
         import torch
 
+        from weft.codecs.base import mean_bytes
         from weft.codecs.factory import build_codec
 
         rounds = [sum(self.facts.gradient_bytes.values()) - sum(p.nbytes for p in self.large)]
@@ -122,25 +122,3 @@ class CompressionPlan:
                 f"{optimizer.name}: {optimizer.why_no_momentum}."
             )
         return result
-
-
-def mean_bytes(codec: Codec, numel: int, itemsize: int, steps: int, warmup: int) -> list[int]:
-    """Return the payload size in bytes of each of the codec's collectives, averaged over a run of ``steps`` steps.
-
-    The first ``warmup`` steps compress less, which raises the average.
-    """
-    final = codec.sums(numel, itemsize)
-    if not warmup:
-        return final
-
-    def at(k: int) -> list[int]:
-        codec.warm_up(k / warmup)
-        return codec.sums(numel, itemsize)
-
-    # Integrate the warm-up with the trapezoidal rule, over intervals that grow geometrically.
-    bounds = sorted({*range(min(warmup, 20)), *(round(warmup ** (j / 100)) for j in range(100)), warmup})
-    total = [f * (steps - warmup) for f in final]
-    for begin, end in pairwise(bounds):
-        total = [t + (a + b) * (end - begin) / 2 for t, a, b in zip(total, at(begin), at(end - 1), strict=True)]
-    codec.warm_up(1.0)
-    return [round(t / steps) for t in total]

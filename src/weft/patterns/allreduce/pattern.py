@@ -375,16 +375,20 @@ class AllReduceCosts(CostModel[AllReduce]):
         pattern = self.pattern
         if not pattern.why_not_shared(facts, config.workers, transport):
             return [pattern.shared_link(facts, config.workers, bytes_for, transport)]
-        buckets = () if pattern.why_not_overlapped(facts, config, transport) else pattern.buckets(facts, config)
+        buckets = self.buckets(facts, config, transport)
         steps = config.total_steps(facts.train_examples)
         plan = pattern.group_traffic(facts, config.workers, bytes_for, transport, steps, buckets)
         return [plan] if plan else []
 
+    def buckets(self, facts: Facts, config: Config, transport: str) -> list[list[str]]:
+        return [] if self.pattern.why_not_overlapped(facts, config, transport) else self.pattern.buckets(facts, config)
+
     def overlap(self, facts: Facts, config: Config, transport: str) -> tuple[float, float]:
-        if self.pattern.why_not_overlapped(facts, config, transport):
+        buckets = self.buckets(facts, config, transport)
+        if not buckets:
             return 0.0, 0.0
         # Assume equal buckets. The last is sent after the backward pass, and none before the first is complete.
-        early = 1 - 1 / len(self.pattern.buckets(facts, config))
+        early = 1 - 1 / len(buckets)
         passes = facts.passes_per_step(self.pattern.accumulate)
         return early, early * BACKWARD_SHARE * (facts.step_s - facts.optimizer_s) / passes
 
