@@ -19,6 +19,7 @@ from weft.codecs.selection import (
     choose,
     format_rate,
     format_time,
+    hidden_share,
 )
 from weft.cost import LinkSpeed
 
@@ -64,6 +65,41 @@ def test_a_transfer_that_backward_hides_needs_no_codec(share, hidden_s, chosen):
     assert choose(plain, [int8], LinkSpeed(1e-4, 1e8), 10**8, between_s=1.5).compress == chosen
 
 
+#: Megabytes, buckets, rounds and codec seconds of `codelm -t size=medium` on two single-threaded workers.
+MEDIUM = {
+    "none": (101.8, 25, 75, 0.0),
+    "bf16": (51.0, 25, 75, 0.04),
+    "int8": (25.8, 25, 53, 0.06),
+    "powersgd:4": (5.4, 4, 15, 0.15),
+    "topk:0.01": (2.3, 4, 11, 0.14),
+}
+
+
+@pytest.mark.parametrize(
+    ("mbit", "compute_s", "link_cores", "chosen"),
+    [
+        (100, 0.55, 0.05, "topk:0.01"),
+        (400, 0.55, 0.3, "topk:0.01"),  # PowerSGD also beats int8, but is slower
+        (950, 0.55, 0.45, "topk:0.01"),  # bench/slowlink.py --only gigabit
+        (950, 0.4, 0.45, "topk:0.01"),
+        (950, 0.7, 0.45, "topk:0.01"),
+        (950, 0.55, 0.1, "int8"),  # the backward pass hides most of the transfer
+        (950, 1.3, 0.45, "int8"),
+        (950, 5.0, 0.45, "none"),
+        (10_000, 0.55, 1.0, "none"),
+    ],
+)
+def test_the_choice_for_a_medium_transformer(mbit, compute_s, link_cores, chosen):
+    options = []
+    for compress, (megabytes, buckets, rounds, codec_s) in MEDIUM.items():
+        share = (1 - 1 / buckets) * hidden_share(link_cores, threads=1)
+        overlap = {"overlap_share": share, "overlap_s": share * 0.6 * compute_s}
+        options.append(
+            ExchangeOption(compress=compress, bytes_sent=megabytes * 1e6, rounds=rounds, encode_s=codec_s, **overlap)
+        )
+    assert choose(options[0], options[1:], LinkSpeed(5e-4, mbit * 1e6 / 8), 10**8, compute_s).compress == chosen
+
+
 def test_no_codec_if_compute_dominates_the_step() -> None:
     slow = LinkSpeed(1e-3, 12.5e6)
     assert choose(UNCOMPRESSED, [TOPK], slow, 25_000_000, between_s=9.5).compress == "topk:0.01"
@@ -74,7 +110,7 @@ def test_no_codec_if_compute_dominates_the_step() -> None:
 
 def test_a_stronger_codec_must_pay_for_itself() -> None:
     """Its gain is measured against the milder codec, not against uncompressed gradients."""
-    link = LinkSpeed(1e-5, 300e6)
+    link = LinkSpeed(1e-5, 380e6)
     assert BF16.seconds(link) > TOPK.seconds(link)
     assert choose(UNCOMPRESSED, [BF16, TOPK], link, 25_000_000, between_s=0.1).compress == "bf16"
     assert choose(UNCOMPRESSED, [TOPK], link, 25_000_000, between_s=0.1).compress == "topk:0.01"

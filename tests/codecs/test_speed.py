@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import math
-
 import pytest
 import torch
 
@@ -32,13 +30,35 @@ def test_every_codec_is_timed(compress: str) -> None:
     assert found.encode_s > 0
     assert found.decode_s > 0
     assert found.gathers == (not build_codec(parse(compress), SEGMENTS).linear)
-    assert len(agreed) == 3, "once before each of two runs, and once to find that the time is over"
+    assert len(agreed) == 5, "once before each of four runs, and once to find that the time is over"
 
 
-def test_a_sample_keeps_the_layers() -> None:
-    shapes = [("embedding", (50_000, 64)), ("w", (512, 512)), ("b", (512,))]
-    assert benchmark.sample_segments(shapes, 10**9) == [(n, torch.Size(s)) for n, s in shapes]
-    sample = benchmark.sample_segments(shapes, 100_000)
-    assert [name for name, _ in sample] == ["embedding", "w", "b"]
-    assert [shape[1:] for _, shape in sample] == [(64,), (512,), ()]
-    assert sum(math.prod(shape) for _, shape in sample) == pytest.approx(100_000, rel=0.02)
+@pytest.mark.parametrize(
+    ("shapes", "sample"),
+    [
+        ([(10, 10), (20, 10)], [(10, 10), (20, 10)]),
+        ([(100, 300)] * 50, [(100, 300)] * 3),
+        ([(100, 100)] * 40 + [(200, 200)] * 10, [(100, 100), (200, 200)]),
+        ([(50_000, 100), (512, 512)], [(1000, 100)]),
+    ],
+)
+def test_a_sample_has_a_few_typical_tensors(shapes, sample) -> None:
+    named = [(str(k), shape) for k, shape in enumerate(shapes)]
+    assert [shape for _, shape in benchmark.sample_segments(named, 100_000)] == sample
+
+
+def test_the_timing_ignores_disturbed_runs_and_includes_the_warm_up(monkeypatch) -> None:
+    seconds = iter([9.0, 5.0, 1.0, 7.0])
+    ratios = set()
+    run = benchmark._run
+
+    def disturbed(feedback, *args):
+        found = run(feedback, *args)
+        ratios.add(feedback.codec.ratio)
+        return found._replace(encode_s=next(seconds), decode_s=0.0)
+
+    monkeypatch.setattr(benchmark, "_run", disturbed)
+    found = benchmark.measure("topk:0.01", SEGMENTS, 2, dtype=torch.float32, device=CPU, steps=300, budget_s=0)
+    assert found.encode_s == 1.0
+    (ratio,) = ratios
+    assert 0.015 < ratio < 0.03

@@ -11,10 +11,17 @@ from collections.abc import Sequence
 
 import msgspec
 
+from weft.codecs.spec import NONE
 from weft.cost import LinkSpeed
 
-#: The step speedup that a codec must provide over the best less aggressive option in order to be chosen.
+#: The step speedup that a codec must provide over no compression, and over the best less lossy codec.
 MIN_GAIN = 1.2
+MIN_FURTHER_GAIN = 1.1
+#: These cost a similar amount of validation loss, so the faster one is chosen.
+EQUALLY_LOSSY = ("powersgd", "topk")
+#: The compute time that a transfer costs, over the CPU time that its process is charged. An estimate that allows for
+#: the kernel's work on the packets and for the interruptions. Compare with `bench/slowlink.py --only overlap`.
+INTERFERENCE = 2.0
 
 
 class ExchangeOption(msgspec.Struct, frozen=True, kw_only=True):
@@ -79,13 +86,17 @@ class Probe(msgspec.Struct, frozen=True, kw_only=True):
         return self.links[-1].speed
 
 
+def hidden_share(cores: float, threads: int) -> float:
+    """Return the fraction of a transfer that compute on ``threads`` cores hides, if the transfer uses ``cores``."""
+    return max(0.0, 1 - INTERFERENCE * cores / threads)
+
+
 def choose(
     whole: ExchangeOption, ways: Sequence[ExchangeOption], speed: LinkSpeed, nbytes: int, between_s: float = 0.0
 ) -> CodecChoice:
     """Choose a codec, or no compression, for a link with the given ``speed``.
 
-    A more aggressive codec is chosen only if it makes a step at least ``MIN_GAIN`` times faster than the best option so
-    far.
+    The first codec must make a step ``MIN_GAIN`` times faster, and a lossier one ``MIN_FURTHER_GAIN`` times again.
 
     Args:
         whole: Cost without compression.
@@ -95,7 +106,7 @@ def choose(
     """
     best = whole
     for way in ways:
-        if between_s + best.exposed_s(speed) >= MIN_GAIN * (between_s + way.exposed_s(speed)):
+        if between_s + best.exposed_s(speed) >= _required_gain(best, way) * (between_s + way.exposed_s(speed)):
             best = way
     begin = (
         f"at {format_rate(speed.bytes_per_s)}, exchanging {format_size(nbytes)} takes "
@@ -108,6 +119,14 @@ def choose(
     return CodecChoice(
         best.compress, f"{begin} and {format_time(best.seconds(speed))} compressed, a {gain:.2g}x speedup"
     )
+
+
+def _required_gain(best: ExchangeOption, candidate: ExchangeOption) -> float:
+    if best.compress == NONE:
+        return MIN_GAIN
+    if best.compress.startswith(EQUALLY_LOSSY) and candidate.compress.startswith(EQUALLY_LOSSY):
+        return 1.0
+    return MIN_FURTHER_GAIN
 
 
 def break_even(whole: ExchangeOption, way: ExchangeOption, latency_s: float) -> float:

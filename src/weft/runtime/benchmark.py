@@ -11,15 +11,16 @@ from typing import Any
 
 import msgspec
 import torch
+from msgspec.structs import replace
 
 from weft.clusters.base import ProcessHandle
 from weft.codecs import benchmark
 from weft.codecs.momentum import Momentum
-from weft.codecs.selection import ExchangeOption, LinkRow
+from weft.codecs.selection import ExchangeOption, LinkRow, hidden_share
 from weft.codecs.spec import NONE
 from weft.comm import link_benchmark
 from weft.comm.link import WORLD, Link, all_gather_object
-from weft.config import Config
+from weft.config import Config, Measurements
 from weft.cost import LinkSpeed, all_reduce_bytes
 from weft.engine.context import SafePoint
 from weft.engine.facts import Facts, OptimizerFacts, ParamFact
@@ -69,11 +70,16 @@ def measure(handle: ProcessHandle) -> None:
         wall_s, cpu_s = time.perf_counter(), time.process_time()
         found = link_benchmark.measure(world, effort, device)
         cores = (time.process_time() - cpu_s) / (time.perf_counter() - wall_s)
-        link_load = min(1.0, cores / config.threads) if device.type == "cpu" else 0.0
+        hidden = hidden_share(cores, config.threads) if device.type == "cpu" else 1.0
+        # The size of the buckets depends on the link's speed.
+        measured = Measurements(
+            world=config.workers, transport=request.transport, latency_s=found.latency_s, bytes_per_s=found.bytes_per_s
+        )
+        request = replace(request, config=replace(config, measured=measured))
         ways = []
         for compress in request.codecs:
             say(compress)
-            ways.append(measure_codec(compress, request, world, device, link_load))
+            ways.append(measure_codec(compress, request, world, device, hidden))
         if rank == 0:
             handle.send({"link": row(range(config.workers), found), "ways": msgspec.to_builtins(ways)})
 
@@ -173,12 +179,12 @@ def row(members: Sequence[int], found: LinkSpeed) -> dict[str, object]:
 
 
 def measure_codec(
-    compress: str, request: MeasureRequest, link: Link, device: torch.device, link_load: float
+    compress: str, request: MeasureRequest, link: Link, device: torch.device, hidden: float
 ) -> ExchangeOption:
     """Measure the encoding time, decoding time and traffic of one exchange with the codec ``compress``.
 
-    The traffic is the average that the plan predicts, which includes any warm-up steps. ``link_load`` is the fraction
-    of a worker's cores that a transfer occupies. That part of the transfer time cannot be hidden behind compute.
+    All are averages over the run, which includes any warm-up steps. ``hidden`` is the fraction of a transfer's time
+    that simultaneous compute can hide.
     """
     config, facts, world = request.config, request.facts, request.config.workers
     pattern = registry.build(config.pattern, {**config.pattern_options, "compress": compress})
@@ -188,14 +194,14 @@ def measure_codec(
 
     planned = pattern.costs.traffic(facts, config, bytes_for, request.transport)[-1]
     bytes_sent = planned.bytes_per_step / pattern.costs.exchanges_per_step(facts, config)
-    overlap_share, overlap_s = (
-        each * (1 - link_load) for each in pattern.costs.overlap(facts, config, request.transport)
-    )
+    overlap_share, overlap_s = (each * hidden for each in pattern.costs.overlap(facts, config, request.transport))
     option = partial(
         ExchangeOption, compress=compress, bytes_sent=bytes_sent, overlap_share=overlap_share, overlap_s=overlap_s
     )
+    buckets = pattern.costs.buckets(facts, config, request.transport)
     if compress == NONE or not (plan := CompressionPlan(compress, facts)).large:
-        return option(rounds=rounds(request, [sum(facts.gradient_bytes.values())]))
+        count = max(1, len(buckets))
+        return option(rounds=rounds(request, [sum(facts.gradient_bytes.values()) // count] * count))
     large = [(p.name, p.shape) for p in plan.large]
     segments = benchmark.sample_segments(large, MAX_NUMEL[request.thorough])
     share = sum(math.prod(shape) for _, shape in large) / sum(shape.numel() for _, shape in segments)
@@ -212,10 +218,11 @@ def measure_codec(
         dtype=getattr(torch, facts.casting.dtype),
         device=device,
         momentum=Momentum(*facts.optimizer.momentum) if facts.optimizer.momentum else None,
+        steps=config.total_steps(facts.train_examples),
         budget_s=BUDGET_S[request.thorough],
         agree=agree,
     )
-    sums, gathered = plan.collectives()
+    sums, gathered = plan.collectives(buckets=buckets)
     arrivals = world if timings.gathers else 1
     return option(
         rounds=rounds(request, sums, len(gathered)),
