@@ -1,20 +1,20 @@
 """Starting, saving and resuming a large model: `sharded` against FSDP2 with torch.distributed.checkpoint.
 
-    python bench/large.py [--quick] [--sizes 30M 300M] [--rounds N] [--save]
+    python bench/large.py [--quick] [--sizes 30M 300M] [--only snapshot] [--rounds N] [--save]
 
 Two workers train a float32 Llama with AdamW on short sequences, and save after each of three steps. The arms take turns:
 
 - "checkpoint" (`--save-every 1`) is compared with "save". Both wait for the disk, and are then resumed.
 - "snapshot" (Weft's default, but after every step) is compared with "async_save". Both wait only for a copy in memory.
-  async_save then writes every copy to disk, and Weft only some. That time is not counted.
+  async_save then writes every copy to disk, and so does Weft if it keeps a single snapshot. That time is not counted.
 
 The figures are:
 
 - first_step_s, resume_s: from the start of the command to the end of its first step. Files are in the page cache.
 - pause_s: the median time for which a save blocks rank 0.
 - process_mb: the peak resident memory of the largest process.
-- host_mb: the peak growth of the machine's anonymous and shared memory. Snapshots are in no process's resident memory,
-  so this figure covers the whole machine, which must be otherwise idle.
+- host_mb: the peak growth of the machine's anonymous and shared memory. Snapshots may be in no process's resident
+  memory, so this figure covers the whole machine, which must be otherwise idle.
 - worker_prediction, host_prediction: the plan's figure, divided by a worker's peak during a step and by host_mb.
 
 The last line is a JSON object with the median ratios. Below 1, Weft needs less. 300M needs 16 GB of memory and of disk.
@@ -46,12 +46,23 @@ from peers import large_peer as peer
 import weft
 from weft.events import read_events
 from weft.report.trace import read_spans
-from weft.resilience.intervals import SaveTimer
+from weft.runtime.checkpointing import Saver
 
 WEFT = (sys.executable, "-c", "from weft.cli import main; main()")  # same as the console script
 ENV = {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", "CUDA_VISIBLE_DEVICES": ""}
 BASELINES = {"checkpoint": "save", "snapshot": "async_save"}
-ARMS = [arm for pair in BASELINES.items() for arm in pair]
+
+
+def saved_steps(folder: Path) -> set[int]:
+    return {event.step for event in read_events(folder / "events.jsonl") if event.kind == "saved"}
+
+
+def after_every_step(saver: Saver) -> bool:
+    """Request a snapshot. If it overwrites the previous one, first wait until that is on disk, as the baseline does."""
+    previous = saver.reporter.saved_step
+    while saver.job.saving.is_single and previous > 0 and previous not in saved_steps(Path(saver.job.run_dir)):
+        time.sleep(0.1)
+    return saver.timer is not None and saver.reporter.leads
 
 
 @dataclass
@@ -60,8 +71,10 @@ class Llama(weft.Task):
 
     size: str
 
+    def __post_init__(self) -> None:
+        Saver.is_snapshot_due = after_every_step  # no option sets the snapshot interval, which is minutes at 300M
+
     def model(self) -> torch.nn.Module:
-        SaveTimer.is_due = lambda self: True  # no option sets the snapshot interval, which is minutes at 300M
         return peer.make_model(self.size)
 
     def data(self) -> tuple[list[torch.Tensor], list[torch.Tensor]]:
@@ -85,9 +98,12 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--quick", action="store_true", help="smoke test: one round with 3M parameters")
     parser.add_argument("--sizes", nargs="+", choices=peer.SIZES, help="parameters (default 30M and 300M)")
+    parser.add_argument("--only", choices=BASELINES, help="run only this arm and its baseline")
     parser.add_argument("--rounds", type=int, help="number of rounds (default 2 at 30M, otherwise 1)")
     parser.add_argument("--save", action="store_true", help="write bench/results/large.json and .md")
     args = parser.parse_args()
+    pairs = [pair for pair in BASELINES.items() if args.only in (None, pair[0])]
+    arms = [arm for pair in pairs for arm in pair]
     where = machine()
     lines: list[str] = []
     figures: dict[str, float] = {}
@@ -99,16 +115,16 @@ def main() -> None:
 
     say(f"{where['cpu']}, {where['cores']} cores, torch {where['torch']}; median [least..greatest]")
     for size in args.sizes or (["3M"] if args.quick else ["30M", "300M"]):
-        by_arm = samples[size] = {arm: defaultdict(list) for arm in ARMS}
+        by_arm = samples[size] = {arm: defaultdict(list) for arm in arms}
         for number in range(args.rounds or (2 if size == "30M" else 1)):
-            for arm in rotated(ARMS, number):
+            for arm in rotated(arms, number):
                 measure = measure_weft if arm in BASELINES else measure_baseline
                 with tempfile.TemporaryDirectory(prefix="weft-bench-") as folder:
                     found = measure(arm, size, Path(folder) / "run")
                 say(f"{size}, round {number + 1}, {arm}: " + ", ".join(f"{k} {v:.3f}" for k, v in found.items()))
                 for key, value in found.items():
                     by_arm[arm][key].append(value)
-        for arm, baseline in BASELINES.items():
+        for arm, baseline in pairs:
             say(f"{size}, Weft's {arm} against FSDP2 with {baseline}:")
             for key, values in by_arm[arm].items():
                 sample = Sample(values)
@@ -122,7 +138,8 @@ def main() -> None:
     where["load_after"] = round(os.getloadavg()[0], 2)
     if args.save:
         command = " ".join(["python", *sys.argv])
-        for path in save("large", where, lines, {"ratios": figures, "samples": samples}, command, args.sizes or ()):
+        parts = list(filter(None, [args.only, *(args.sizes or ())]))
+        for path in save("large", where, lines, {"ratios": figures, "samples": samples}, command, parts):
             print(f"wrote {path}")
     print(json.dumps(figures))
 
@@ -135,7 +152,7 @@ def measure_weft(arm: str, size: str, folder: Path) -> dict[str, float]:
     task = [f"{__file__}:Llama", "-t", f"size={size}", f"--batch={peer.BATCH}"]
     layout = ["--pattern=sharded", f"--workers={peer.WORKERS}"]
     one_more = f"--steps={peer.SAVES + 1}"  # the save after the last step is never a snapshot
-    saving = [one_more] if arm == "snapshot" else [f"--steps={peer.SAVES}", "--save-every=1"]
+    saving = [one_more, "--deadline=300"] if arm == "snapshot" else [f"--steps={peer.SAVES}", "--save-every=1"]
     finished = watch([*WEFT, "run", *task, *layout, *saving, "--trace", f"--run-dir={folder}"])
 
     plan = json.loads((folder / "plan.json").read_text())

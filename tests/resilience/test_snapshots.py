@@ -53,16 +53,16 @@ def snapshots(tmp_path):
         keeper.retain([], {})
 
 
-def take(snapshots, step, commits=True):
+def take(snapshots, step, commits=True, is_single=False, parts=None):
     def call(op, **args):
         return snapshots.handle(0, op, args)
 
-    sequence = call("begin", may_skip=True)
+    sequence = call("begin", may_skip=True, is_single=is_single)
     if not sequence:
         return False
     written = []
-    for member, (name, state) in enumerate(parts_at(step).items()):
-        written += PartWriter().write(
+    for member, (name, state) in enumerate((parts or parts_at(step)).items()):
+        written += PartWriter(frozen=["base"]).write(
             {name: state}, SnapshotDestination(partial(call, sequence=sequence, member=member)), 0
         )
     manifest = msgspec.json.encode(checkpoint.Manifest(step=step, world=3, meta={}, parts=written))
@@ -97,6 +97,44 @@ def test_a_snapshot_is_not_overwritten_while_it_is_read(snapshots):
         assert [take(snapshots, step) for step in (2, 3)] == [True, False]
         assert_holds(snapshots, first, 1)
     assert take(snapshots, 3)
+
+
+def test_a_single_snapshot_is_overwritten_only_once_it_is_on_disk_and_unread(snapshots, tmp_path):
+    assert [take(snapshots, step, is_single=True) for step in (1, 2)] == [True, False]
+    (memory,) = snapshots.call(0, "paths").values()
+    with snapshots.reading() as first:
+        saved = snapshots.write(first, tmp_path)
+        assert not take(snapshots, 2, is_single=True)
+        assert_holds(snapshots, first, 1)
+
+    # The workers die during the next copy.
+    assert take(snapshots, 2, commits=False, is_single=True)
+    assert list(snapshots.call(0, "paths").values()) == [memory]
+    snapshots.refresh()
+    assert snapshots.newest is None
+    assert_same(checkpoint.load(saved.path).parts, parts_at(1))
+
+
+def test_a_failing_disk_brings_back_the_second_snapshot_until_it_works(snapshots, tmp_path):
+    take(snapshots, 1, is_single=True)
+    snapshots.is_disk_failing = True
+    assert all(take(snapshots, step, commits=step < 3, is_single=True) for step in (2, 3))
+    assert_holds(snapshots, snapshots.newest, 2)
+    snapshots.write(snapshots.newest, tmp_path)
+    snapshots.is_disk_failing = False
+    assert take(snapshots, 4, is_single=True)
+    assert len(snapshots.call(0, "paths")) == 1
+
+
+@pytest.mark.parametrize("is_single", [False, True])
+def test_frozen_tensors_are_copied_again_only_if_the_keeper_lost_them(snapshots, tmp_path, is_single):
+    parts = {"worker-0": {"model": {"base": torch.arange(20_000.0)}}}
+    for step, files in [(1, 2), (2, 1), (3, 1), (4, 2)]:
+        if step == 4:
+            snapshots.call(0, "retain", names=[], renames={})
+        assert take(snapshots, step, is_single=is_single, parts=parts)
+        assert len(snapshots.newest.written) == files
+        assert_same(checkpoint.load(snapshots.write(snapshots.newest, tmp_path / str(step)).path).parts, parts)
 
 
 def test_the_loss_of_a_host_leaves_the_newest_mirrored_snapshot(snapshots):
@@ -168,6 +206,13 @@ def test_the_plan_promises_no_more_checkpoints_than_snapshots():
 def test_the_disk_interval_follows_youngs_formula_and_the_observed_failures():
     assert background_interval_s(2.0) == pytest.approx(math.sqrt(2 * 2 * 3600))
     assert background_interval_s(2.0, elapsed_s=400, failures=9) == pytest.approx(math.sqrt(2 * 2 * 400))
+
+
+@pytest.mark.parametrize(("mtbf_s", "interval_s"), [(0, 120), (400, 40)])
+def test_single_snapshots_follow_the_interval_of_the_disk(mtbf_s, interval_s):
+    timer = SaveTimer(600_000_000, in_memory=True, mtbf_s=mtbf_s, is_single=True)  # 2 s on the assumed disk
+    timer.record(0.1)
+    assert timer.interval_s == pytest.approx(interval_s, rel=0.01)
 
 
 def test_frequent_failures_shorten_the_snapshot_interval():

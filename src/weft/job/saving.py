@@ -9,9 +9,16 @@ from weft.config import Config
 from weft.engine.facts import Facts
 from weft.engine.pattern import Pattern
 from weft.report.formatting import format_bytes, format_seconds
-from weft.resilience.intervals import FIRST_SAVE_S, background_interval_s, blocking_interval_s, estimated_cost_s
+from weft.resilience.intervals import (
+    FIRST_SAVE_S,
+    background_interval_s,
+    blocking_interval_s,
+    estimated_cost_s,
+    single_interval_s,
+)
 
 MIN_SAVE_EVERY = 25
+SECOND_SHARE = 0.1  # the most that a second snapshot may take of the memory that training leaves free
 
 
 @dataclass(frozen=True)
@@ -25,6 +32,8 @@ class Saving:
         nbytes: The estimated size of a checkpoint.
         host_bytes: The most memory that snapshots take on one host.
         worker_bytes: The most that one worker writes, which determines how long a save takes.
+        is_single: Whether the host keeps one snapshot instead of two. Each is then written to disk, before the next one
+            overwrites it.
     """
 
     every: int = 0
@@ -33,6 +42,7 @@ class Saving:
     nbytes: int = 0
     host_bytes: int = 0
     worker_bytes: int = 0
+    is_single: bool = False
 
     def describe(self, total_steps: int, keep: int) -> str:
         """Return the intervals and the most work that can be lost, for the plan."""
@@ -41,12 +51,19 @@ class Saving:
         if not self.is_adaptive:
             return text
         often_s = blocking_interval_s(estimated_cost_s(self.worker_bytes, self.in_memory), self.in_memory)
+        if self.is_single:
+            often_s = round(max(often_s, single_interval_s(self.worker_bytes)))
         often = format_seconds(often_s)
         if often_s > FIRST_SAVE_S:
             often += f" (first after {format_seconds(FIRST_SAVE_S)})"
         if not self.in_memory:
             why = f"{format_bytes(self.host_bytes)} of snapshots do not fit in memory"
             return f"on disk about every {often}, which a failure can lose ({why}); also {text}"
+        if self.is_single:
+            return (
+                f"in memory ({format_bytes(self.host_bytes)}) and from there to disk about every {often}, which a "
+                f"failure can lose; also {text}"
+            )
         rarely_s = background_interval_s(estimated_cost_s(self.worker_bytes, in_memory=False))
         rarely = format_seconds(round(max(rarely_s, often_s)))  # only a snapshot can be written
         return (
@@ -93,7 +110,8 @@ def choose_saving(config: Config, facts: Facts, pattern: Pattern, total_steps: i
     has_launcher = config.cluster != "inprocess"  # which outlives the workers
     room = min((facts.memory_left or math.inf) - used_bytes, facts.limits.snapshot_bytes or math.inf)
     in_memory = has_launcher and host_bytes <= room
-    sizes = (nbytes, host_bytes, bytes_per_worker(config, facts, pattern, nbytes, copies))
+    worker_bytes = bytes_per_worker(config, facts, pattern, nbytes, copies)
+    sizes = (nbytes, host_bytes, worker_bytes)
     if config.save_every is not None:
         return Saving(config.save_every, False, in_memory, *sizes)
     period, longest = recovery.sync_period(facts, config), recovery.longest_save_interval(total_steps)
@@ -103,4 +121,9 @@ def choose_saving(config: Config, facts: Facts, pattern: Pattern, total_steps: i
     if not (has_launcher and recovery.takes_snapshots and longest >= total_steps) or config.faults:
         return Saving(every, False, in_memory, *sizes)
     # If saves between the pattern's own synchronizations change the result, they must stay at the same steps.
-    return Saving(0 if recovery.pause_period(facts, config) else every, True, in_memory, *sizes)
+    if recovery.pause_period(facts, config):
+        every = 0
+    # A second snapshot must fit even if the host keeps only one, because it is needed while the disk fails.
+    if in_memory and len(facts.hosts) < 2 and host_bytes - nbytes > SECOND_SHARE * room:
+        return Saving(every, True, in_memory, nbytes, nbytes, worker_bytes, is_single=True)
+    return Saving(every, True, in_memory, *sizes)

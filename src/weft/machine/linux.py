@@ -368,6 +368,13 @@ def proportional_shared_bytes() -> int:
         return 1024 * sum(map(int, re.findall(mapping, text, re.MULTILINE)))
 
 
+def mapped_bytes(name: str) -> int:
+    """Return the size of this process's mappings of each ``memory_file`` that is called ``name``."""
+    text = (PROC / "self/maps").read_text("latin-1")
+    ranges = [line.split()[0].split("-") for line in text.splitlines() if f"/memfd:{name} " in line]
+    return sum(int(end, 16) - int(start, 16) for start, end in ranges)
+
+
 def reset_peak_memory() -> None:
     """Reset VmHWM to the current usage. Raise OSError if the kernel cannot."""
     (PROC / "self/clear_refs").write_text("5")

@@ -8,7 +8,13 @@ from typing import TYPE_CHECKING, Any
 
 import psutil
 
-from weft.machine.linux import memory_counters, proportional_shared_bytes, reset_peak_memory, set_malloc_thresholds
+from weft.machine.linux import (
+    mapped_bytes,
+    memory_counters,
+    proportional_shared_bytes,
+    reset_peak_memory,
+    set_malloc_thresholds,
+)
 
 if TYPE_CHECKING:
     import torch
@@ -117,7 +123,9 @@ class PeakMemory:
 
 
 def _shared_memory(own: dict[str, int]) -> int:
-    return proportional_shared_bytes() if own["RssShmem"] else 0  # measuring it walks all of the process's pages
+    if not own["RssShmem"]:  # measuring it walks all of the process's pages
+        return 0
+    return max(0, proportional_shared_bytes() - mapped_bytes("weft-snapshot"))  # snapshots count toward the host
 
 
 TOP_BYTES = 64 << 20

@@ -6,7 +6,7 @@ import zlib
 from collections.abc import Callable, Iterable, Iterator
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 import msgspec
 
@@ -156,26 +156,18 @@ def verified_manifest(path: Location) -> Manifest:
 
 def write_checksummed(part: Part, pieces: Pieces, put: Callable[[Iterable[Buffer]], None]) -> Part:
     """Pass a file's content to ``put``, and return its entry with the checksums."""
-    crc32: dict[str, list[int]] = {}
+    # Frozen tensors and copied files have checksums already. Only those of format 1 must be replaced.
+    known = {name: each for name, each in part.crc32.items() if isinstance(each, list)}
+    crc32 = dict(known)
 
     def checksummed() -> Iterator[Buffer]:
         for name, piece in pieces:
-            if name is not None:
+            if name is not None and name not in known:
                 crc32.setdefault(name, []).append(zlib.crc32(piece))
             yield piece
 
     put(checksummed())
     return msgspec.structs.replace(part, crc32=crc32)
-
-
-class Destination(Protocol):
-    """A checkpoint or snapshot that is being written."""
-
-    def has(self, part: Part) -> bool:
-        """Return True if an earlier save has stored this file of frozen tensors."""
-
-    def add(self, part: Part, pieces: Pieces) -> Part:
-        """Write a file, and return its entry for the manifest."""
 
 
 class Staging:

@@ -38,18 +38,31 @@ def background_interval_s(cost_s: float, elapsed_s: float = 0.0, failures: int =
     return max(MIN_DISK_S, math.sqrt(2 * cost_s * (ASSUMED_MTBF_S + elapsed_s) / (1 + failures)))
 
 
+def single_interval_s(nbytes: int, mtbf_s: float = 0.0) -> float:
+    """Return the least time between snapshots that must each reach the disk, if one worker writes ``nbytes``."""
+    cost_s = estimated_cost_s(nbytes, in_memory=False)
+    return max(MIN_DISK_S, math.sqrt(2 * cost_s * (mtbf_s or ASSUMED_MTBF_S)))
+
+
 class SaveTimer:
     """Decides when the workers save next, from the median cost of the latest saves.
 
     Args:
         nbytes: The most that one worker writes, from which the cost is estimated until it has been measured.
+        is_single: Whether every snapshot is also written to disk. See ``Saving``.
     """
 
     def __init__(
-        self, nbytes: int, in_memory: bool, mtbf_s: float = 0.0, clock: Callable[[], float] = time.monotonic
+        self,
+        nbytes: int,
+        in_memory: bool,
+        mtbf_s: float = 0.0,
+        clock: Callable[[], float] = time.monotonic,
+        is_single: bool = False,
     ) -> None:
         self.in_memory, self.mtbf_s, self.clock = in_memory, mtbf_s, clock
         self._costs = deque([estimated_cost_s(nbytes, in_memory)], maxlen=5)
+        self._least_s = single_interval_s(nbytes, mtbf_s) if is_single else 0.0
         self._due_at = math.inf
         self._first_by = clock() + FIRST_SAVE_S  # the first call of ``is_due`` may follow a long step or round
 
@@ -63,7 +76,7 @@ class SaveTimer:
     def interval_s(self) -> float:
         interval_s = blocking_interval_s(statistics.median_low(self._costs), self.in_memory, self.mtbf_s)
         is_measured = len(self._costs) > 1
-        return interval_s if is_measured else min(interval_s, FIRST_SAVE_S)
+        return max(interval_s, self._least_s) if is_measured else min(interval_s, FIRST_SAVE_S)
 
     def record(self, cost_s: float | None) -> None:
         """Start the next interval. ``cost_s`` is None if the save was skipped."""

@@ -21,11 +21,13 @@ from weft.job.spec import Job
 from weft.patterns import registry
 from weft.resilience import checkpoint
 from weft.resilience.checkpoint.joint_save import together, write_and_commit
+from weft.resilience.checkpoint.mapped_files import MappedFiles
+from weft.resilience.checkpoint.parts import FileContent
 from weft.resilience.checkpoint.state import encode_meta
 from weft.resilience.checkpoint.store import save_jointly
 from weft.resilience.checkpoint.writer import PartWriter
 from weft.resilience.checkpoint_copies import is_disk_error
-from weft.resilience.checkpoint_files import Pieces
+from weft.resilience.checkpoint_folder import is_frozen
 from weft.resilience.deletion import report_deletions
 from weft.resilience.intervals import SaveTimer
 from weft.resilience.scoreboard import SCORES, Best, Scores
@@ -52,7 +54,12 @@ class Saver:
         self.verifier = Verifier(reporter.send)
         self.writer = PartWriter(frozen=[p.name for p in job.facts.params if not p.trainable])
         saving = job.saving
-        self.timer = SaveTimer(saving.worker_bytes, saving.in_memory, job.mtbf_s) if saving.is_adaptive else None
+        # On CPUs, a mapping copies only a little faster than write(), which repays its setup for large snapshots.
+        is_mapped = saving.in_memory and (saving.is_single or job.facts.device == "cuda")
+        self.mapped = MappedFiles() if is_mapped else None
+        self.timer: SaveTimer | None = None
+        if saving.is_adaptive:
+            self.timer = SaveTimer(saving.worker_bytes, saving.in_memory, job.mtbf_s, is_single=saving.is_single)
         self.links: list[Link] = []  # all of this process's links
         self._has_warned = False  # about the disk, since it last worked
 
@@ -143,7 +150,7 @@ class Saver:
     def _save_to_memory(
         self, point: SafePoint, link: Link, parts: Parts, known: dict[str, Any], is_required: bool = False
     ) -> bool:
-        """Write a snapshot. Return False if the older ones are still being read, or if writing failed."""
+        """Write a snapshot. Return False if the older ones are still needed, or if writing failed."""
         if not (point.joint or self.reporter.leads) or not self.job.saving.in_memory:
             return False
         try:
@@ -173,11 +180,13 @@ class Saver:
 
         @explained()
         def begin() -> Any:
-            return launcher("begin", may_skip=not (is_required or to_disk)) if link.rank == 0 else None
+            if link.rank != 0:
+                return None
+            return launcher("begin", may_skip=not (is_required or to_disk), is_single=self.job.saving.is_single)
 
         @explained()
         def write() -> list[checkpoint.Part]:
-            destination = SnapshotDestination(partial(launcher, sequence=sequence, member=self.member))
+            destination = SnapshotDestination(partial(launcher, sequence=sequence, member=self.member), self.mapped)
             neighbors = next((ranks for ranks in self.job.hosts if link.rank in ranks), ())
             return self.writer.write(parts, destination, link.rank, neighbors)
 
@@ -209,12 +218,17 @@ class Saver:
 class SnapshotDestination:
     """The ``Destination`` for a snapshot, whose files the keeper on this host holds."""
 
-    def __init__(self, launcher: Call) -> None:
+    def __init__(self, launcher: Call, mapped: MappedFiles | None = None) -> None:
         self.launcher = launcher
+        self.mapped = mapped
 
     def has(self, part: checkpoint.Part) -> bool:
         return bool(self.launcher("has", file=part.file))
 
-    def add(self, part: checkpoint.Part, pieces: Pieces) -> checkpoint.Part:
-        FileStore(lambda file: self.launcher("create", file=file)).put(part.file, (piece for _, piece in pieces))
+    def add(self, part: checkpoint.Part, content: FileContent) -> checkpoint.Part:
+        path = self.launcher("create", file=part.file)
+        if self.mapped is not None and not is_frozen(part.file):  # which is written only once
+            self.mapped.write(path, content)
+        else:
+            FileStore(str).put(path, (piece for _, piece in content))
         return part

@@ -207,6 +207,14 @@ def test_snapshots_that_do_not_fit_are_replaced_by_checkpoints(free_mb: int, tmp
     assert saving.worker_bytes == saving.nbytes // config.workers
 
 
+@pytest.mark.parametrize(("free_mb", "frozen", "held_mb"), [(24_000, 0, 3600), (64_000, 0, 7200), (8000, 23, 1450)])
+def test_a_host_keeps_a_second_snapshot_only_if_memory_is_plentiful(free_mb: int, frozen: int, held_mb: int) -> None:
+    pattern, facts, config = planned("sharded", frozen=frozen, memory_left=free_mb * MB)
+    saving = choose_saving(config, facts, pattern, 100, used_bytes=6000 * MB)
+    assert saving.host_bytes == held_mb * MB
+    assert ("from there to disk" in saving.describe(100, 3)) == (held_mb == 3600)
+
+
 @pytest.mark.multiprocess
 @pytest.mark.ci
 def test_the_process_limit_is_read_from_the_kernel() -> None:

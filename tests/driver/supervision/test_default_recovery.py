@@ -21,6 +21,8 @@ import weft
 from weft.errors import CheckpointError, MemberFailed, RunFolderError
 from weft.finished_run.difference import final_parameters
 from weft.patterns.registry import PATTERNS
+from weft.resilience.intervals import SaveTimer
+from weft.runtime.checkpointing import SnapshotDestination
 
 pytestmark = pytest.mark.multiprocess
 JOB = {"steps": 120, "batch": 25, "dtype": "float64", "seed": 3, "workers": 2}
@@ -105,6 +107,33 @@ def test_gossip_continues_without_a_restart(tmp_path, undisturbed, number):
     assert not watch.values("restarted")
     assert result.steps == JOB["steps"]
     assert result.loss < 2 * undisturbed("gossip").loss
+
+
+class DiesInThirdSnapshot(Slow):
+    """Requests a snapshot after every step. Rank 1 dies once, after it has overwritten its part of the second one."""
+
+    def model(self):
+        SaveTimer.is_due = lambda self: not self.mtbf_s  # until the failure
+        add = SnapshotDestination.add
+
+        def add_and_die(destination, part, content):
+            add(destination, part, content)
+            if destination.launcher.keywords == {"sequence": 3, "member": 1}:
+                os.kill(os.getpid(), signal.SIGKILL)
+            return part
+
+        SnapshotDestination.add = add_and_die
+        return super().model()
+
+
+@pytest.mark.ci
+def test_a_kill_while_the_single_snapshot_is_overwritten_restarts_from_its_checkpoint(tmp_path, monkeypatch):
+    monkeypatch.setattr("weft.job.saving.SECOND_SHARE", 0.0)
+    watch = AtSteps({})
+    weft.run(DiesInThirdSnapshot(), **settings_of("sharded"), run_dir=tmp_path, observer=watch)
+    (restart,) = watch.values("restarted")
+    assert restart["from_step"] == [event.step for event in watch.events if event.kind == "saved"][1]
+    assert_equals_one_process(tmp_path)
 
 
 def test_restarts_0_ends_the_run_but_keeps_the_newest_snapshot(tmp_path):

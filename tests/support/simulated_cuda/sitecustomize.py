@@ -107,7 +107,22 @@ def replace_cuda(torch, library):
         def __new__(cls, enable_timing=False, blocking=False):
             return super().__new__(cls, "cuda", enable_timing=enable_timing, blocking=blocking)
 
+    class Runtime:
+        """Records which host memory is registered. Copies to it still count as synchronizations."""
+
+        registered = {}
+
+        def cudaHostRegister(self, address, nbytes, flags):
+            assert address not in self.registered, "memory was unmapped while it was registered"
+            self.registered[address] = nbytes
+            return 0
+
+        def cudaHostUnregister(self, address):
+            del self.registered[address]
+            return 0
+
     replaced = {
+        "cudart": Runtime,
         "is_available": lambda: bool(visible()),
         "device_count": lambda: len(visible()),
         "_lazy_init": lazy_init,

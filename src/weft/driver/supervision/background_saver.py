@@ -131,6 +131,8 @@ class BackgroundSaver(contextlib.ExitStack):
         snapshot = self.snapshots.newest if self.snapshots else None
         if snapshot is None or (snapshot.is_on_disk and not self._error):
             return saved  # an overdue write starts with the next snapshot, instead of an interval later
+        if snapshot.is_single:
+            interval_s = 0.0  # the workers' timer has already waited
         if now - self._written_at >= (MIN_DISK_S if self._error else interval_s):
             self._start()
         return saved
@@ -233,6 +235,8 @@ class BackgroundSaver(contextlib.ExitStack):
             if not self._error:
                 self.log.emit("warning", text=FolderCopy.warning.format(error.message))
             self._error = error.message
+        if self.snapshots is not None:
+            self.snapshots.is_disk_failing = bool(self._error)
 
         # While the run's own disk fails, snapshots go directly to the copy.
         if self._to_folder:
@@ -254,7 +258,11 @@ class BackgroundSaver(contextlib.ExitStack):
             return None
         lock = self.snapshots.disk_lock if root == self.folder.checkpoints else contextlib.nullcontext()
         with lock, self.snapshots.reading() as snapshot:
-            if snapshot is None or self._has_intact(root, snapshot.manifest.step):
+            if snapshot is None:
+                return None
+            if self._has_intact(root, snapshot.manifest.step):
+                if snapshot.is_single:
+                    snapshot.is_on_disk = True  # the workers' own checkpoint replaces it
                 return None
             return self.snapshots.write(snapshot, root)
 

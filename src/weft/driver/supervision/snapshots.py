@@ -49,6 +49,8 @@ class Snapshot:
     spare: list[int] = field(default_factory=list)  # the steps of the checkpoints that pruning must keep
     is_required: bool = False  # it is the run's last checkpoint, which must reach the disk
     is_on_disk: bool = False
+    is_single: bool = False  # the next snapshot overwrites it, and so has to wait until it is on disk
+    retained: dict[int, set[str]] = field(default_factory=dict)  # the names that each keeper held when it began
     holders: dict[str, list[int]] = field(default_factory=dict)  # the hosts with each file, writers first
     written: list[tuple[int, str]] = field(default_factory=list)  # the hosts and files that workers wrote
     readers: set[Hashable] = field(default_factory=set)  # it is not overwritten while it has any
@@ -63,6 +65,7 @@ class Snapshots:
 
     Attributes:
         is_restarting: Whether workers are about to load their state, so that no background copy should start.
+        is_disk_failing: Whether the latest write to the run folder failed, so that snapshots cannot rely on it.
         disk_lock: Held while a snapshot is written to the run folder, so that no second thread writes it too.
     """
 
@@ -71,6 +74,7 @@ class Snapshots:
         self.folder = folder
         self.config = config
         self.is_restarting = False
+        self.is_disk_failing = False
         self.disk_lock = threading.Lock()
         self._spill_folder = "" if in_memory else str(folder.path.absolute())
         self._complete: list[Snapshot] = []  # oldest first
@@ -124,18 +128,23 @@ class Snapshots:
         }
         return methods[op](**args)
 
-    def _begin(self, may_skip: bool) -> int:
+    def _begin(self, may_skip: bool, is_single: bool) -> int:
         """Make room for a snapshot and return its number, or 0 if the older ones are all in use."""
         with self._lock:
             safe = [each for each in self._complete if not self._at_risk(each)]
             needed = self._complete[-1:] + [each for each in safe[-1:] if not each.is_on_disk]
+            frozen = [file for each in needed for file in each.holders if is_frozen(file)]
+            capacity = 3 if self.session.spans_hosts else 2
+            if is_single and not self.is_disk_failing:
+                capacity = 1
+                needed = [each for each in self._complete[-1:] if not each.is_on_disk]
             kept = [each for each in self._complete if each in needed or each.readers]
-            if may_skip and len(kept) >= (3 if self.session.spans_hosts else 2):
+            if may_skip and len(kept) >= capacity:
                 return 0
             dropped = [each for each in self._complete if each not in kept]
             self._complete = kept
-            new = self._pending = Snapshot(next(self._sequences))
-            names = [each.name_of(file) for each in kept for file in each.holders]
+            new = self._pending = Snapshot(next(self._sequences), is_single=is_single)
+            names = frozen + [each.name_of(file) for each in kept for file in each.holders]
 
         # Reuse the files of a dropped snapshot, because writing to new memory is several times slower.
         renames: dict[int, dict[str, str]] = {}
@@ -143,7 +152,7 @@ class Snapshots:
             for host, file in old.written:
                 if not is_frozen(file):
                     renames.setdefault(host, {})[old.name_of(file)] = new.name_of(file)
-        self._update(lambda host: self.call(host, "retain", names=names, renames=renames.get(host, {})))
+        new.retained = self._update(lambda host: self.call(host, "retain", names=names, renames=renames.get(host, {})))
         return new.sequence
 
     def _current(self, sequence: int) -> Snapshot:
@@ -153,12 +162,14 @@ class Snapshots:
 
     def _has(self, sequence: int, member: int, file: str) -> bool:
         with self._lock:
-            for each in self._complete:
-                if self.session.host_of(member) in each.holders.get(file, ()):
-                    holders = self._current(sequence).holders.setdefault(file, [])
-                    holders += [host for host in each.holders[file] if host not in holders]
-                    return True
-        return False
+            snapshot = self._current(sequence)
+            hosts = [host for each in self._complete for host in each.holders.get(file, ())]
+            if snapshot.is_single:  # its predecessor has left the catalog
+                hosts += [host for host, names in snapshot.retained.items() if file in names]
+            if self.session.host_of(member) not in hosts:
+                return False
+            snapshot.holders[file] = list(dict.fromkeys(snapshot.holders.get(file, []) + hosts))
+            return True
 
     def _create(self, sequence: int, member: int, file: str) -> str:
         host = self.session.host_of(member)
@@ -220,8 +231,8 @@ class Snapshots:
         if self._complete:
             self._update(lambda host: self.call(host, "paths"))
 
-    def _update(self, list_files: Callable[[int], Iterable[str]]) -> None:
-        """Compare the catalog with what the keepers hold."""
+    def _update(self, list_files: Callable[[int], Iterable[str]]) -> dict[int, set[str]]:
+        """Compare the catalog with what the keepers hold, and return their names by host."""
         with self._lock:
             known = [
                 (each, file, host) for each in self._complete for file in each.holders for host in each.holders[file]
@@ -232,6 +243,7 @@ class Snapshots:
                 if each.name_of(file) not in held.get(host, ()):
                     each.holders[file] = [other for other in each.holders[file] if other != host]
             self._complete = [each for each in self._complete if all(each.holders.values())]
+        return held
 
     @contextlib.contextmanager
     def reading(self) -> Iterator[Snapshot | None]:

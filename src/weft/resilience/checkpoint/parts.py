@@ -16,27 +16,36 @@ from torch import Tensor
 from weft.resilience.checkpoint.state import NAME_OF, Json
 from weft.resilience.checkpoint.stored_tensor import StoredTensor
 from weft.resilience.checkpoint.stored_tensor import bytes_of as bytes_of
-from weft.resilience.checkpoint_files import PIECE_BYTES, Pieces
+from weft.resilience.checkpoint_files import PIECE_BYTES
 from weft.resilience.checkpoint_folder import Part
+from weft.storage.stores import Buffer
 
 T = TypeVar("T", bound=Tensor | StoredTensor)
 
 
-def describe_file(name: str, tree: Json, tensors: Mapping[str, Tensor], **fields: Any) -> tuple[Part, Pieces]:
-    """Return the manifest's entry for a new file, with any further ``fields``, and an iterator over its content."""
-    header, ordered = in_file_order(tensors)
+class FileContent:
+    """The header and the tensors of a new file, in file order. Iterating over it yields ``Pieces``."""
 
-    def pieces() -> Pieces:
-        yield None, header
-        for key, tensor in ordered.items():
+    def __init__(self, tensors: Mapping[str, Tensor]) -> None:
+        self.header, self.tensors = in_file_order(tensors)
+        self.nbytes = len(self.header) + sum(tensor.nbytes for tensor in tensors.values())
+        self.gpus = {tensor.device for tensor in tensors.values() if tensor.is_cuda}
+
+    def __iter__(self) -> Iterator[tuple[str | None, Buffer]]:
+        yield None, self.header
+        for key, tensor in self.tensors.items():
             for piece in pieces_of(tensor):
                 yield key, piece
 
-    nbytes = len(header) + sum(tensor.nbytes for tensor in ordered.values())
+
+def describe_file(name: str, tree: Json, tensors: Mapping[str, Tensor], **fields: Any) -> tuple[Part, FileContent]:
+    """Return the manifest's entry for a new file, with any further ``fields``, and its content."""
+    content = FileContent(tensors)
+    header = content.header
     part = Part(
-        name=name, bytes=nbytes, header_bytes=len(header), header_crc32=zlib.crc32(header), state=tree, **fields
+        name=name, bytes=content.nbytes, header_bytes=len(header), header_crc32=zlib.crc32(header), state=tree, **fields
     )
-    return part, pieces()
+    return part, content
 
 
 def pieces_of(tensor: Tensor) -> Iterator[memoryview]:

@@ -7,7 +7,7 @@ import math
 import zlib
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, Protocol
 
 import msgspec
 import torch
@@ -16,14 +16,23 @@ from torch.utils._pytree import tree_leaves
 
 from weft.config import COMMON_PART
 from weft.errors import CheckpointError
-from weft.resilience.checkpoint.parts import describe_file, pieces_of
+from weft.resilience.checkpoint.parts import FileContent, describe_file, pieces_of
 from weft.resilience.checkpoint.state import Slice, State, encode
-from weft.resilience.checkpoint_files import Destination
 from weft.resilience.checkpoint_folder import FROZEN, Part, Region, check_name
 
 SLICES = "$slices"  # the entry of a process's parts that lists its slices of the common state
 FILE_BYTES = 64 << 20  # replicas divide their slices into files of about this size or more
 MIN_FROZEN_BYTES = 64 << 10  # less than this is not worth a file of its own
+
+
+class Destination(Protocol):
+    """A checkpoint or snapshot that is being written."""
+
+    def has(self, part: Part) -> bool:
+        """Return True if an earlier save has stored this file of frozen tensors."""
+
+    def add(self, part: Part, content: FileContent, /) -> Part:
+        """Write a file, and return its entry for the manifest."""
 
 
 def slices_in(state: State) -> list[Slice]:
@@ -111,9 +120,9 @@ class PartWriter:
                 return msgspec.structs.replace(stored, slices=_regions(slices))
 
         crc32 = {each.key: crc32[each.key] for each in slices}
-        part, pieces = describe_file(FROZEN, None, _tensors(slices), slices=_regions(slices), crc32=crc32)
+        part, content = describe_file(FROZEN, None, _tensors(slices), slices=_regions(slices), crc32=crc32)
         part = self._stored[group] = msgspec.structs.replace(part, name=f"{FROZEN}-{_digest(part)}")
-        return part if destination.has(part) else destination.add(part, pieces)
+        return part if destination.has(part) else destination.add(part, content)
 
 
 def merge_parts(written: Iterable[Part], slices: Iterable[Slice]) -> list[Part]:
