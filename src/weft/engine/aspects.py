@@ -108,7 +108,7 @@ class Capabilities:
     is_elastic: bool = False
     #: Its processes exchange messages through an endpoint, and also run collectives over it.
     has_peer_collectives: bool = False
-    #: The candidates for ``compress=auto``, least lossy first. List only codecs known to converge like no compression.
+    #: The candidates for ``compress=auto``, preferred first. List only codecs known to converge like no compression.
     auto_codecs: tuple[str, ...] = ()
 
     #: Workers create the task's optimizer. Otherwise servers do.
