@@ -22,6 +22,7 @@ from weft.codecs.selection import (
     hidden_share,
 )
 from weft.cost import LinkSpeed
+from weft.patterns.allreduce.pattern import AllReduce
 
 FAST = LinkSpeed(10e-6, 20e9)
 
@@ -91,7 +92,8 @@ MEDIUM = {
 )
 def test_the_choice_for_a_medium_transformer(mbit, compute_s, link_cores, chosen):
     options = []
-    for compress, (megabytes, buckets, rounds, codec_s) in MEDIUM.items():
+    for compress in ("none", *AllReduce.capabilities.auto_codecs):
+        megabytes, buckets, rounds, codec_s = MEDIUM[compress]
         share = (1 - 1 / buckets) * hidden_share(link_cores, threads=1)
         overlap = {"overlap_share": share, "overlap_s": share * 0.6 * compute_s}
         options.append(

@@ -11,14 +11,11 @@ from collections.abc import Sequence
 
 import msgspec
 
-from weft.codecs.spec import NONE
 from weft.cost import LinkSpeed
 
-#: The step speedup that a codec must provide over no compression, and over the best less lossy codec.
+#: The step speedup that a codec must provide over no compression, and over the best earlier candidate.
 MIN_GAIN = 1.2
 MIN_FURTHER_GAIN = 1.1
-#: These cost a similar amount of validation loss, so the faster one is chosen.
-EQUALLY_LOSSY = ("powersgd", "topk")
 #: The compute time that a transfer costs, over the CPU time that its process is charged. An estimate that allows for
 #: the kernel's work on the packets and for the interruptions. Compare with `bench/slowlink.py --only overlap`.
 INTERFERENCE = 2.0
@@ -96,17 +93,18 @@ def choose(
 ) -> CodecChoice:
     """Choose a codec, or no compression, for a link with the given ``speed``.
 
-    The first codec must make a step ``MIN_GAIN`` times faster, and a lossier one ``MIN_FURTHER_GAIN`` times again.
+    The first codec must make a step ``MIN_GAIN`` times faster, and a later one ``MIN_FURTHER_GAIN`` times again.
 
     Args:
         whole: Cost without compression.
-        ways: Costs of the candidate codecs, least aggressive first.
+        ways: Costs of the candidate codecs, in order of preference.
         nbytes: Uncompressed size of one exchange.
         between_s: Compute time between two exchanges.
     """
     best = whole
     for way in ways:
-        if between_s + best.exposed_s(speed) >= _required_gain(best, way) * (between_s + way.exposed_s(speed)):
+        required = MIN_GAIN if best is whole else MIN_FURTHER_GAIN
+        if between_s + best.exposed_s(speed) >= required * (between_s + way.exposed_s(speed)):
             best = way
     begin = (
         f"at {format_rate(speed.bytes_per_s)}, exchanging {format_size(nbytes)} takes "
@@ -119,14 +117,6 @@ def choose(
     return CodecChoice(
         best.compress, f"{begin} and {format_time(best.seconds(speed))} compressed, a {gain:.2g}x speedup"
     )
-
-
-def _required_gain(best: ExchangeOption, candidate: ExchangeOption) -> float:
-    if best.compress == NONE:
-        return MIN_GAIN
-    if best.compress.startswith(EQUALLY_LOSSY) and candidate.compress.startswith(EQUALLY_LOSSY):
-        return 1.0
-    return MIN_FURTHER_GAIN
 
 
 def break_even(whole: ExchangeOption, way: ExchangeOption, latency_s: float) -> float:

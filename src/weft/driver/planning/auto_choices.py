@@ -356,7 +356,7 @@ def survey(config: Config, session: Session, observer: Observer, progress: Calla
     # Recommend one of the codecs that "auto" may choose.
     nbytes = sum(facts.gradient_bytes.values())
     uncompressed, *ways = results.ways
-    allowed = [option for option in ways if option.compress in candidates]
+    allowed = [option for codec in candidates for option in ways if option.compress == codec]
     if transport in SAME_MEMORY:
         choice = CodecChoice(NONE, "compression does not help on one host")
     else:

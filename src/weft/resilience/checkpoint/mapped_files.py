@@ -48,7 +48,7 @@ class _MappedFile:
         self._is_pinned = False
 
     def pin(self) -> None:
-        self._runtime = torch.cuda.cudart()  # type: ignore[no-untyped-call]
+        self._runtime = torch.cuda.cudart()
         error = int(self._runtime.cudaHostRegister(self._address, len(self.memory), PORTABLE))
         self._is_pinned = not error
         if error:
