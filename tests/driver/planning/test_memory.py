@@ -249,7 +249,7 @@ class Wide(Regression):
     """32 blocks of 4 MB.
 
     ``room_mb`` is the kernel-enforced memory limit of a worker while it builds them. With ``looks``, the task reads a
-    weight during construction, which prevents deferred initialization.
+    weight row by row during construction, which prevents deferred initialization.
     """
 
     def __init__(self, seen: Path, room_mb: int, looks: bool = False) -> None:
@@ -265,7 +265,7 @@ class Wide(Regression):
             resource.setrlimit(resource.RLIMIT_DATA, (int(data) * 1024 + self.room_mb * MB, resource.RLIM_INFINITY))
         model = nn.Sequential(nn.Linear(6, 1024), *(nn.Linear(1024, 1024) for _ in range(32)), nn.Linear(1024, 1))
         if self.looks:
-            assert cast(nn.Linear, model[1]).weight.isfinite().all()
+            assert all(row.isfinite().all() for row in cast(nn.Linear, model[1]).weight)
         return model
 
     def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
@@ -284,7 +284,7 @@ def test_no_worker_ever_holds_the_whole_model(tmp_path: Path) -> None:
     with pytest.raises(MemberFailed, match="allocate memory"):
         weft.run(Wide(tmp_path / "b", room_mb=100, looks=True), run_dir=tmp_path / "whole", **settings)
     plan = json.loads((tmp_path / "whole" / "plan.json").read_text())
-    assert any("builds the full model" in note and "_local_scalar_dense" in note for note in plan["notes"])
+    assert any("builds the full model" in note and "reads the values" in note for note in plan["notes"])
 
 
 # -- the prediction
