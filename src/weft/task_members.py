@@ -80,6 +80,8 @@ def _own_method(task: Any, name: str) -> Callable[..., Any] | None:
     for cls in _user_classes(type(task)):
         if name in vars(cls):
             member = vars(cls)[name]
+            if getattr(member, "__module__", "") == "weft.task":  # a subclass has restored the default
+                return None
             is_method = isinstance(member, classmethod) or (callable(member) and hasattr(type(member), "__get__"))
             return member.__get__(task, type(task)) if is_method else None
     return None

@@ -13,13 +13,15 @@ pytestmark = pytest.mark.multiprocess
 
 #: Stands in for one of the known libraries.
 LIBRARY = """
-import os, torch
+import os, random, torch
 from torch.nn.functional import mish
 try:
     from extension import SCALE
 except ImportError:
     SCALE = 1
 IMPORTED_BY = os.getpid()
+UNSEEDED = random.Random()
+SEEDED = random.Random(1)
 CACHE = os.environ.get("TRL_CACHE")
 os.environ["TRL_READY"] = "yes"
 """
@@ -33,6 +35,7 @@ class Mine(weft.Task):
 
         seen = dict(cache=trl.CACHE, mish=trl.mish.__name__, scale=trl.SCALE, ready=os.environ["TRL_READY"])
         seen.update(pid=os.getpid(), imported_by=trl.IMPORTED_BY, lazily_by=trl.lazy.IMPORTED_BY)
+        seen.update(unseeded=trl.UNSEEDED.random(), seeded=trl.SEEDED.random())
         with open(__file__ + ".seen", "a") as file:
             file.write(json.dumps(seen) + "\\n")
         return torch.nn.Linear(2, 1)
@@ -66,7 +69,8 @@ def train(tmp_path, monkeypatch):
         preflight, *workers = map(json.loads, (tmp_path / f"{name}.py.seen").read_text().splitlines())
         assert len(workers) >= 2
         for seen in workers:  # the preflight imports the library in the ordinary way
-            assert all(seen[key] == preflight[key] for key in ("cache", "mish", "scale", "ready"))
+            assert all(seen[key] == preflight[key] for key in ("cache", "mish", "scale", "ready", "seeded"))
+        assert len({seen["unseeded"] for seen in workers}) == len(workers)
         return workers
 
     return run
@@ -88,6 +92,7 @@ UNSAFE = {
     "stub": {"prelude": "sys.modules['extension'] = types.SimpleNamespace(SCALE=3)"},
     "open file": {"on_import": "FILE = open(__file__)"},
     "random numbers": {"on_import": "torch.rand(1)"},
+    "seeded random numbers": {"on_import": "random.random()"},
     "error": {"prelude": "sys.is_prepared = True", "on_import": "import sys\nsys.is_prepared"},
     "crash": {"prelude": "sys.is_prepared = True", "on_import": "hasattr(os.sys, 'is_prepared') or os._exit(1)"},
     "local module": {"packages": "project"},
@@ -100,8 +105,9 @@ def test_each_worker_imports_what_cannot_be_shared(train, case):
 
 
 @pytest.mark.full
-def test_the_imports_before_a_patch_are_shared(train):
-    for seen in train(prelude="import trl\ntrl.mish = torch.tanh"):
+@pytest.mark.parametrize("name", ["mish", "not_loaded_yet"])
+def test_the_imports_before_a_patch_are_shared(train, name):
+    for seen in train(prelude=f"import trl\ntrl.{name} = torch.tanh", on_import="random.random()"):
         assert seen["imported_by"] != seen["pid"] == seen["lazily_by"]
 
 

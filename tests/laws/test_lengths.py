@@ -383,7 +383,7 @@ QUICK = {"cluster": "inprocess", "steps": 1}
     ("task", "message"),
     [
         (Unmasked, "depends on the padding"),
-        (Uncounted, "define num_examples"),
+        (Uncounted, "Define num_examples"),
         (CoupledInTraining, "which examples are together"),
         (SlightlyUnmaskedInBfloat16, "depends on the padding"),
         (Gathering, "weft.gather needs"),
@@ -421,6 +421,45 @@ def test_an_older_run_resumes_without_grouping(tmp_path):
 def test_a_random_loss_is_not_rejected(tmp_path):
     result, _ = run(Noisy, "single", tmp_path, **QUICK)
     assert "random" in result.verified["not_checked"]["grouped_loss"]
+
+
+class Masked(Text):
+    def collate(self, rows):
+        batch = super().collate(rows)
+        return batch * (torch.rand(batch.shape) < 0.7)
+
+
+class MaskedUncounted(Masked):
+    num_examples = weft.Task.num_examples
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_random_collate_is_rejected_only_with_wrong_weights(tmp_path, seed):
+    assert not run(Masked, "allreduce", tmp_path / "right", seed=seed, **QUICK)[1].warnings
+    with pytest.raises(Incompatible, match="define num_examples"):
+        run(MaskedUncounted, "single", tmp_path / "wrong", seed=seed, **QUICK)
+
+
+class OptedOut(Unmasked):
+    example_length = weft.Task.example_length
+
+
+def test_a_subclass_can_restore_the_default(tmp_path):
+    assert "hooks" not in run(OptedOut, "single", tmp_path, **QUICK)[1].plan.choices
+
+
+class ReadsGradients(PerExample):
+    def loss(self, model, batch):
+        loss = super().loss(model, batch)
+        if model.training:
+            assert not torch.autograd.grad(loss, model[0].weight, retain_graph=True)[0].is_sparse
+        return loss
+
+
+def test_a_loss_that_computes_gradients_gets_dense_ones(tmp_path, monkeypatch):
+    monkeypatch.setattr("weft.engine.training.grouping.embedding_rows.MIN_ELEMENTS", 0)
+    result, _ = run(ReadsGradients, "single", tmp_path, cluster="inprocess", **capped("single"))
+    assert_equals_plain_loop(result, PerExample())
 
 
 @pytest.mark.ci

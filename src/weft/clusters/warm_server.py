@@ -61,7 +61,7 @@ class WarmServer:
         """Pass on one of the preflight's reports."""
         self._files = report.files
         try:
-            self.pipe.send(ImportReport(report.module, report.environ))
+            self.pipe.send(msgspec.structs.replace(report, files=None))
         except Closed:
             self.pipe.close()
 
@@ -99,7 +99,6 @@ def repeat_imports(original: Pipe) -> None:
         os.dup2(devnull.fileno(), 2)  # the preflight shows the same warnings
     modules = set(sys.modules)
     resources = process_resources()
-    generators = generator_states()
     problem = ""
     environ: dict[bytes, bytes] = {}
     for message in messages_of(original):
@@ -107,16 +106,17 @@ def repeat_imports(original: Pipe) -> None:
         if not report.module:
             break
         environ = report.environ or environ
+        generators = generator_states(report.is_seeded)
         try:
-            with borrowed_environment(environ), importing():
+            with borrowed_environment(environ), reseeding_in_forks(), importing():
                 importlib.import_module(report.module)
         except Exception as error:
             problem = problem or f"importing {report.module} fails: {one_line(error)}"
+        if generator_states(report.is_seeded) != generators:
+            problem = f"importing {report.module} uses a global random generator"
 
     for resource in sorted(process_resources() - resources):
         problem = f"importing them leaves {resource}"
-    if generator_states() != generators:
-        problem = "importing them uses a global random generator"
     original.send([problem, module_files(sys.modules.keys() - modules)])
 
 
@@ -139,12 +139,40 @@ def process_resources() -> set[str]:
     return found
 
 
-def generator_states() -> list[Any]:
+def generator_states(is_seeded: bool) -> list[Any]:
+    """Return the states of the global generators. Until it is seeded, Python's differs in every process anyway."""
     import numpy as np
     import torch
 
     _, keys, *position = np.random.get_state()
-    return [random.getstate(), list(keys), position, torch.get_rng_state().tolist()]
+    return [is_seeded and random.getstate(), list(keys), position, torch.get_rng_state().tolist()]
+
+
+@contextlib.contextmanager
+def reseeding_in_forks() -> Iterator[None]:
+    """Give each fork its own seeds for the unseeded generators that the block creates.
+
+    ``datasets`` names its cache files with one, so a restarted worker would otherwise load the wrong files.
+    """
+    seeds: dict[random.Random, Any] = {}
+    seed = random.Random.seed
+
+    def record(self: random.Random, a: Any = None, version: int = 2) -> None:
+        seeds[self] = a
+        seed(self, a, version)
+
+    def reseed() -> None:
+        for generator, given in seeds.items():
+            if given is None and os.getppid() == server:
+                seed(generator)
+
+    server = os.getpid()
+    os.register_at_fork(after_in_child=reseed)
+    random.Random.seed = record  # type: ignore[method-assign]
+    try:
+        yield
+    finally:
+        random.Random.seed = seed  # type: ignore[method-assign]
 
 
 @contextlib.contextmanager

@@ -267,6 +267,7 @@ class GroupingFacts(msgspec.Struct, frozen=True, kw_only=True):
     typical_count: int  # the micro-batches of a typical local batch
     parts: int  # an ungrouped local batch needs about the same memory if it is divided into this many
     why_local: str = ""  # why the workers do not trade examples; empty if they do
+    computes_gradients: bool = False  # the loss calls torch.autograd.grad in training mode
     has_dropout: bool = False  # the loss samples random numbers in training mode
     dtype: str = "float32"  # the least precise one in the loss, without the run's autocast
     why_unchecked: str = ""  # why the preflight could not compare a grouped loss with an ungrouped one

@@ -8,6 +8,7 @@ import importlib.abc
 import importlib.util
 import operator
 import os
+import random
 import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -34,6 +35,7 @@ class ImportReport(msgspec.Struct, frozen=True):
 
     module: str = ""
     environ: dict[bytes, bytes] | None = None  # None if it is that of the previous report
+    is_seeded: bool = False  # other code than imports has used the global generator of ``random``
     files: dict[str, str] | None = None  # the result of ``module_files``, in the last report
 
 
@@ -62,6 +64,7 @@ class ImportReporter(importlib.abc.MetaPathFinder):
         self._is_paused = False
         self._environ: dict[bytes, bytes] = {}
         self._attributes = LibraryAttributes()
+        self._unseeded = random.getstate()
 
     @property
     def _is_watching(self) -> bool:
@@ -85,12 +88,15 @@ class ImportReporter(importlib.abc.MetaPathFinder):
             execute(module)
             return
         environ = dict(os.environb)
-        self._report(ImportReport(module.__name__, None if environ == self._environ else environ))
+        is_seeded = random.getstate() != self._unseeded
+        self._report(ImportReport(module.__name__, None if environ == self._environ else environ, is_seeded))
         self._environ = environ
         self.has_reported = True
         with self._paused():
             execute(module)
             self._attributes.update()
+        if not is_seeded:
+            self._unseeded = random.getstate()
 
     @contextlib.contextmanager
     def _paused(self) -> Iterator[None]:
@@ -126,11 +132,18 @@ class LibraryAttributes:
     def find_replaced(self) -> str:
         """Return the name of an attribute that has been replaced since the last update, or ""."""
         for name, live, saved in self._changed():
-            for key, value in saved.items():
+            for key, value in (live | saved).items():
                 is_cache = key.startswith("_") and not callable(value)
-                if live.get(key) is not value and not is_cache:
+                is_original = live.get(key) is value if key in saved else self._is_exported(key, value)
+                if not (is_original or is_cache):
                     return f"{name}.{key}"
         return ""
+
+    def _is_exported(self, key: str, value: Any) -> bool:
+        """Return True for a new attribute that a package has taken from its own modules, as lazy packages do."""
+        return issubclass(type(value), ModuleType) or any(
+            saved.get(key, self) is value for _, saved in self._modules.values()
+        )
 
     def _changed(self) -> Iterator[tuple[str, dict[str, Any], dict[str, Any]]]:
         for name, (live, saved) in self._modules.items():

@@ -58,6 +58,7 @@ class DivisionProbes:
     limit: int
     is_slow: bool
     is_random: bool
+    is_grouped: bool
     has_global_loss: bool
     checks: bool
     checks_metrics: bool
@@ -90,7 +91,7 @@ class DivisionProbes:
     @property
     def _is_split(self) -> bool:
         workload = self.pattern.workload  # clients are weighted by num_examples too
-        return workload.splits_batches(self.config.workers) or workload.num_clients is not None
+        return self.is_grouped or workload.splits_batches(self.config.workers) or workload.num_clients is not None
 
     @property
     def _chooses_sizes(self) -> bool:
@@ -109,10 +110,10 @@ class DivisionProbes:
         source = self.source
         if self.has_global_loss:
             return gathered_loss_warning(task, model, *source) if self.checks and self._local_batches > 1 else ""
-        if self.is_random or not self._is_split or not (self.checks or self._chooses_sizes):
+        if self.is_random or not self._is_split or not (self.checks or self._chooses_sizes or self.is_grouped):
             return ""
 
-        if self._chooses_sizes or self.loading.saves_state or self.loading.unsaved:
+        if self._chooses_sizes or self.is_grouped or self.loading.saves_state or self.loading.unsaved:
             source = probe_source(self.data, self.repeatable())
         autocast = self.pattern.workload.uses_autocast
         text = loss_weighting_warning(task, model, *source, self.data.train, self.limit, autocast, self.is_slow)

@@ -4,14 +4,19 @@ from __future__ import annotations
 
 import math
 import sys
+from collections import UserDict
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
+from operator import itemgetter
 from typing import Any
 
 import numpy as np
+import torch
 from msgspec.structs import replace
 from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
+from torch.utils._pytree import tree_leaves, tree_map
 from torch.utils.data import ConcatDataset, Subset, TensorDataset
 
 from weft.config import Config
@@ -37,8 +42,19 @@ from weft.utils.tracebacks import one_line
 HOOK = "example_length"
 SAMPLE = 32  # the examples whose lengths stand for the training set
 PADDING_SAMPLE = 12
+DRAWS = 4  # of a random batch, whose rows may have equal weights by chance
 HEAVY_PADDING = 0.4  # of the elements of a batch
 BATCH_NORMS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
+
+
+class AutogradCalls(TorchFunctionMode):
+    """A mode that sets ``found`` when it sees ``torch.autograd.grad``."""
+
+    found = False
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        self.found |= func is torch.autograd.grad
+        return func(*args, **(kwargs or {}))
 
 
 class GroupingProbe:
@@ -161,10 +177,11 @@ class GroupingProbe:
         # One pass shows the precision, and whether training mode is repeatable.
         batch = self.sample.batch([int(np.argsort(self.lengths)[len(self.lengths) // 4])])
         dtypes = FloatDtypes()
+        gradients = AutogradCalls()
         model.zero_grad()
         generators = random_state(model.parameters())
         try:
-            with full_precision(), dtypes:
+            with full_precision(), dtypes, gradients:
                 self.task.loss(model, batch)
         except Exception as error:
             raise Incompatible(
@@ -178,16 +195,22 @@ class GroupingProbe:
             )
         grouping = replace(
             grouping,
+            computes_gradients=gradients.found or facts.evaluates_with_gradients,
             has_dropout=generators != random_state(model.parameters()),
             dtype=max(dtypes.names.intersection(DTYPES), key=DTYPES.index, default="float32"),
         )
 
         difference = None
         why_not = "Building a batch samples random numbers."
-        if not facts.loading.is_batch_random:
+        if facts.loading.is_batch_random:
+            # The rows of one batch still show a wrong weight or a coupling, but not a dependence on the padding.
+            with suppress(Exception), checking(model, facts, grouping.has_dropout):
+                draws = (self._sliced_batches() for _ in range(DRAWS))
+                difference = max(self._grouping_error(batches, grouping.dtype) or 0.0 for batches in draws)
+        else:
             try:
                 with checking(model, facts, grouping.has_dropout):
-                    difference = self._grouping_error(grouping.dtype)
+                    difference = self._grouping_error(self.sample.probe_batches(self.task), grouping.dtype)
                 why_not = RANDOM if difference is None else ""
             except Exception as error:  # the loss need not work in eval mode
                 why_not = f"The task raises an error on a trial batch ({type(error).__name__}: {one_line(error)})."
@@ -197,9 +220,17 @@ class GroupingProbe:
             raise Incompatible(describe_dependence(self.task))
         return replace(grouping, why_unchecked=why_not)
 
-    def _grouping_error(self, dtype: str) -> float | None:
-        batches = self.sample.probe_batches(self.task)
+    def _sliced_batches(self) -> list[Any]:
+        """Return the two rows of a batch, and the batch. Raise ValueError unless it has one row per example."""
+        order = np.argsort(self.lengths, kind="stable")
+        batch = self.sample.batch([order[len(order) // 4], order[3 * len(order) // 4]])
+        if isinstance(batch, UserDict):  # as transformers' collators return
+            batch = batch.data
+        if any(not isinstance(leaf, Tensor) or leaf.shape[:1] != (2,) for leaf in tree_leaves(batch)):
+            raise ValueError("The batch cannot be divided into rows.")
+        return [tree_map(itemgetter(slice(row, row + 1)), batch) for row in range(2)] + [batch]
 
+    def _grouping_error(self, batches: list[Any], dtype: str) -> float | None:
         def in_float32(batch: Any) -> Tensor:
             with Float32Forward():  # type: ignore[no-untyped-call]
                 return self.task.loss(self.model, batch)

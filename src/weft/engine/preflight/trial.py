@@ -288,6 +288,7 @@ def collect_facts(
             f"{name} trains weights in pure bfloat16, where small updates (below about 0.4% of a weight) are lost to "
             "rounding. Keep the trainable weights in float32, and compute in bfloat16 with autocast."
         )
+    is_grouped = grouping.grouping is not None
     is_private = pattern.workload.has_private_data
     repeatable = cache(partial(ProbeLoader, data.train, task, device, casting))
     source = probe_source(data, repeatable() if is_private else batches)
@@ -311,7 +312,8 @@ def collect_facts(
         running=running,
         limit=limit,
         is_slow=is_slow and not is_private,
-        is_random=is_private and repeatable().is_random(),
+        is_random=repeatable().is_random() if is_private else is_grouped and loading.is_batch_random,
+        is_grouped=is_grouped,
         has_global_loss=has_global_loss,
         checks=checks,
         checks_metrics=not is_single and not gathered,

@@ -137,7 +137,7 @@ class Replica(WorkerModel):
         self._tables: list[nn.Embedding] = []
         if ctx.facts.grouping is not None:
             data_class = GroupedTrainingData
-            if self.passes.has_local_gradients and not ctx.facts.evaluates_with_gradients:
+            if self.passes.has_local_gradients and not ctx.facts.grouping.computes_gradients:
                 self._tables = large_tables(self.model)
         self.data = data_class(self, training_set, relabel, accumulate, self.computes_jointly or is_joint)
         self.passes.data = self.data
