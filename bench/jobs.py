@@ -11,6 +11,8 @@ Trainer's two ways to group by length reorder the same examples. The models come
     resume    from a command that extends the finished job to the beginning of its first step
     kill      from a SIGKILL to a worker of that job to the beginning of the next step; torchrun restarts the peers
 
+The last two are compared only with the plain loops.
+
 The last line is a JSON object with the median seconds, by job and arm.
 """
 
@@ -53,8 +55,8 @@ class Job(NamedTuple):
 JOBS = {
     "lora": Job("Lora", batch=8, steps=30, peers=("ddp", "trainer")),
     "images": Job("Images", batch=8, steps=30, peers=("ddp", "trainer")),
-    "paragraphs": Job("Paragraphs", 32, 20, peers=("ddp", "trainer", "trainer_grouped", "trainer_rebalanced")),
-    "sharded": Job("Images", batch=8, steps=30, peers=("fsdp2",), pattern="sharded"),  # Trainer's FSDP needs GPUs
+    "paragraphs": Job("Paragraphs", 32, 10, peers=("ddp", "trainer", "trainer_grouped", "trainer_rebalanced")),
+    "sharded": Job("Images", batch=8, steps=15, peers=("fsdp2",), pattern="sharded"),  # Trainer's FSDP needs GPUs
 }
 
 
@@ -140,7 +142,7 @@ def measure(job: Job, arm: str, folder: Path) -> dict[str, float]:
     workers = training_by_pid(folder, arm).values()
     begun = max(each.begun for each in workers)
     seconds = {"start": begun - started, "training": max(each.ended for each in workers) - begun, "whole": whole_s}
-    if arm.startswith("trainer_"):  # it resumes as the plain Trainer does
+    if arm.startswith("trainer"):
         return seconds
 
     started = time.time()

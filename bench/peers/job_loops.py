@@ -1,4 +1,4 @@
-"""Trains a job of job_tasks.py with plain DDP, FSDP2 or Trainer. A job that has been saved is resumed.
+"""Trains a job of job_tasks.py with plain DDP, FSDP2 or Trainer. The plain loops resume a job that they have saved.
 
 torchrun --standalone --nproc-per-node 2 job_loops.py ARM TASK BATCH STEPS
 """
@@ -91,7 +91,6 @@ def trainer(job: Any, batch: int, steps: int, sampling: str = "sequential", micr
         prediction_loss_only=True,
         report_to=[],
     )
-    resumes = any(SAVED.glob("checkpoint-*"))
     loop = transformers.Trainer(
         model,
         arguments,
@@ -100,7 +99,7 @@ def trainer(job: Any, batch: int, steps: int, sampling: str = "sequential", micr
         eval_dataset=validation,
         optimizers=(optimizer, None),
     )
-    loop.train(resume_from_checkpoint=resumes)
+    loop.train()
     loop.evaluate()
 
 
