@@ -41,6 +41,10 @@ SNAPSHOT = Path("snapshot")  # how error messages name one
 EXIT_S = 10.0
 FROZEN_S = 30.0  # a keeper without heartbeats for this long is replaced
 
+# msgspec analyzes a type on its first use, and crashes if another thread decodes that type in the meantime. The
+# launcher and the keeper both decode these in many threads, and both import this module before they start any.
+msgspec.json.Decoder(tuple[Manifest, Part, Route])
+
 
 class KeeperProcess:
     """The agent's handle on its keeper, which starts with the first call and again if it has died."""
