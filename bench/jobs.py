@@ -55,7 +55,7 @@ class Job(NamedTuple):
 JOBS = {
     "lora": Job("Lora", batch=8, steps=30, peers=("ddp", "trainer")),
     "images": Job("Images", batch=8, steps=30, peers=("ddp", "trainer")),
-    "paragraphs": Job("Paragraphs", 32, 10, peers=("ddp", "trainer", "trainer_grouped", "trainer_rebalanced")),
+    "paragraphs": Job("Paragraphs", 32, 10, peers=("ddp", "trainer_grouped", "trainer_rebalanced")),
     "sharded": Job("Images", batch=8, steps=15, peers=("fsdp2",), pattern="sharded"),  # Trainer's FSDP needs GPUs
 }
 
