@@ -224,7 +224,7 @@ def collect_facts(
     stepper = TrialOptimizer(optimizer, pattern.capabilities.splits_model)
     gathered = GatherCalls()
 
-    # What is not timed may use the cores of the other workers.
+    # Untimed passes may use the other workers' cores.
     cores = max(1.0, usable_cores() / config.threads)
     beside = min(per_host, int(cores)) - 1 if target.type == "cpu" else 0
     is_slow = device.type == "cpu" and abridgement.param_bytes > LIGHT_BYTES
