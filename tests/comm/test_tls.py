@@ -153,3 +153,21 @@ def test_invalid_key_file_is_rejected(tmp_path: Path, text: str | None, cause: s
         path.write_text(text)
     with pytest.raises(ConfigError, match=cause):
         context_of(str(path), server_side=True)
+
+
+def test_one_read_returns_all_records_that_have_arrived(key):
+    """A launcher reads a joined worker's connection only once per poll."""
+    left, right = socket.socketpair()
+    with (
+        contextlib.closing(SecureSocket(left, key, server_side=False)) as client,
+        contextlib.closing(SecureSocket(right, key, server_side=True)) as server,
+    ):
+        for end in [client, server] * 3:  # the handshake
+            with pytest.raises(BlockingIOError):
+                end.recv(1)
+        for number in range(30):
+            client.sendall(bytes([number]))
+        client.close()
+        assert server.recv(20) == bytes(range(20))
+        assert server.recv(20) == bytes(range(20, 30))
+        assert server.recv(20) == b""

@@ -13,7 +13,7 @@ import socket
 import ssl
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cache
 from pathlib import Path
 from typing import cast
@@ -183,11 +183,18 @@ class SecureSocket:
             raise BlockingIOError from None
 
     def recv(self, most: int) -> bytes:
+        """Return up to ``most`` of the bytes that have arrived. A TLS read stops at the end of a record."""
         try:
             self._verify()
-            return self._ssl.recv(most)
+            record = self._ssl.recv(most)
         except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
             raise BlockingIOError from None
+        data = bytearray(record)
+        with suppress(OSError):  # the next call reports a broken connection
+            while record and len(data) < most:
+                record = self._ssl.recv(most - len(data))
+                data += record
+        return bytes(data)
 
     def sendmsg(self, views: Sequence[memoryview]) -> int:
         """Send as much of ``views`` as possible without blocking, and return the number of bytes sent."""
