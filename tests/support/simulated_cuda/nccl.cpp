@@ -6,6 +6,7 @@
 #include <c10/core/InferenceMode.h>
 #include <pybind11/functional.h>
 #include <pybind11/pybind11.h>
+#include <pybind11/stl.h>
 #include <torch/csrc/distributed/c10d/Backend.hpp>
 #include <torch/csrc/distributed/c10d/reducer_timer.hpp>
 
@@ -20,6 +21,9 @@ using at::Tensor;
 using Tensors = std::vector<Tensor>;
 using WorkPtr = c10::intrusive_ptr<Work>;
 constexpr int ALL = -1;
+
+std::mutex history_lock;
+std::vector<std::tuple<std::string, int, size_t>> history;  // (operation, group size, input bytes)
 
 struct Pending final : Work {
   Tensors outputs;
@@ -54,6 +58,13 @@ struct Nccl : Backend {
   uint64_t getSequenceNumberForGroup() override { return 0; }
   void abort() override { *aborted = true, gloo.release(); }  // leaked, because destroying it would wait for stuck operations
   void shutdown() override { gloo.reset(); }
+
+  void record(const char* operation, const Tensors& inputs) {
+    size_t bytes = 0;
+    for (auto& t : inputs) bytes += t.numel() * t.element_size();
+    std::lock_guard guard(history_lock);
+    history.emplace_back(operation, getSize(), bytes);
+  }
 
   Tensor host(const Tensor& t, int peer = ALL) {
     TORCH_CHECK_WITH(DistBackendError, gloo, "NCCL communicator was aborted");
@@ -98,15 +109,19 @@ struct Nccl : Backend {
   }
 
   WorkPtr allreduce(Tensors& t, const AllreduceOptions& options) override {
+    record("all_reduce", t);
     return reducing(t, options, [&](auto& views, auto& o) { return gloo->allreduce(views, o); });
   }
   WorkPtr allreduce_coalesced(Tensors& t, const AllreduceCoalescedOptions& options) override {
+    record("all_reduce", t);
     return reducing(t, options, [&](auto& views, auto& o) { return gloo->allreduce_coalesced(views, o); });
   }
   WorkPtr reduce(Tensors& t, const ReduceOptions& options) override {
+    record("reduce", t);
     return reducing(t, options, [&](auto& views, auto& o) { return gloo->reduce(views, o); });
   }
   WorkPtr reduce_scatter_tensor_coalesced(Tensors& to, Tensors& from, const ReduceScatterOptions& options) override {
+    record("reduce_scatter", from);
     auto given = host(from);
     return reducing(to, options, [&](auto& views, auto& o) { return gloo->reduce_scatter_tensor_coalesced(views, given, o); });
   }
@@ -115,45 +130,57 @@ struct Nccl : Backend {
     return reduce_scatter_tensor_coalesced(a, b, options);
   }
   WorkPtr allgather_into_tensor_coalesced(Tensors& to, Tensors& from, const AllgatherOptions& options) override {
+    record("all_gather", from);
     auto a = host(to), b = host(from);
     return pending(gloo->allgather_into_tensor_coalesced(a, b, options), to);
   }
   WorkPtr _allgather_base(Tensor& to, Tensor& from, const AllgatherOptions& options) override {
+    record("all_gather", {from});
     auto a = host(to), b = host(from);
     return pending(gloo->_allgather_base(a, b, options), {to});
   }
   WorkPtr allgather(std::vector<Tensors>& to, Tensors& from, const AllgatherOptions& options) override {
+    record("all_gather", from);
     auto a = host(to);
     auto b = host(from);
     return pending(gloo->allgather(a, b, options), to[0]);
   }
   WorkPtr gather(std::vector<Tensors>& to, Tensors& from, const GatherOptions& options) override {
+    record("gather", from);
     auto a = host(to);
     auto b = host(from);
     return pending(gloo->gather(a, b, options), {});
   }
   WorkPtr scatter(Tensors& to, std::vector<Tensors>& from, const ScatterOptions& options) override {
+    record("scatter", from.empty() ? Tensors{} : from[0]);
     auto a = host(to);
     auto b = host(from);
     return pending(gloo->scatter(a, b, options), to);
   }
   WorkPtr alltoall_base(Tensor& to, Tensor& from, std::vector<int64_t>& got, std::vector<int64_t>& sent, const AllToAllOptions& options) override {
+    record("all_to_all", {from});
     auto a = host(to).view(to.sizes()), b = host(from).view(from.sizes());
     return pending(gloo->alltoall_base(a, b, got, sent, options), {to});
   }
   WorkPtr broadcast(Tensors& t, const BroadcastOptions& options) override {
+    record("broadcast", t);
     auto views = host(t);
     return pending(gloo->broadcast(views, options), t);
   }
   WorkPtr send(Tensors& t, int peer, int) override {
+    record("send", t);
     auto views = host(t, peer);
     return pending(gloo->send(views, peer, 0), t);
   }
   WorkPtr recv(Tensors& t, int peer, int) override {
+    record("recv", {});
     auto views = host(t, peer);
     return pending(gloo->recv(views, peer, 0), t);
   }
-  WorkPtr barrier(const BarrierOptions& options) override { return count_sync(), pending(gloo->barrier(options), {}); }
+  WorkPtr barrier(const BarrierOptions& options) override {
+    record("barrier", {});
+    return count_sync(), pending(gloo->barrier(options), {});
+  }
 };
 
 // DistributedDataParallel requires a timer for its device, but uses it only for statistics.
@@ -165,6 +192,10 @@ C10_REGISTER_TYPED_CLASS(TimerRegistry, c10::kCUDA, NoTimer)
 }  // namespace
 
 PYBIND11_MODULE(simulated_cuda, module) {
+  module.def("collectives", [] {
+    std::lock_guard guard(history_lock);
+    return history;
+  });
   pybind11::class_<Nccl, c10::intrusive_ptr<Nccl>, Backend>(module, "Nccl")
       .def(pybind11::init<c10::intrusive_ptr<Backend>, std::function<void(int, int)>>());
 }

@@ -1,7 +1,8 @@
 """Gives a CPU build of torch simulated GPUs and NCCL, in every process that has this folder on PYTHONPATH.
 
 tests/support/gpus.py builds the library and sets the variables. ``torch.cuda.simulated_syncs()`` returns how often a
-real host would have waited for its GPU.
+real host would have waited for its GPU. ``torch.cuda.simulated_collectives()`` lists this process's NCCL operations so
+far, each as (name, group size, input bytes). SIMULATED_GPU_CAPABILITY, such as 7.5, sets the compute capability.
 """
 
 import ctypes
@@ -14,6 +15,7 @@ import types
 
 GPUS = int(os.environ.get("SIMULATED_GPUS", 0))
 BYTES = int(os.environ.get("SIMULATED_GPU_BYTES", 16 << 30))
+MAJOR, MINOR = map(int, os.environ.get("SIMULATED_GPU_CAPABILITY", "8.0").split("."))
 LIBRARY = os.environ.get("SIMULATED_CUDA_LIBRARY", "")
 
 
@@ -79,7 +81,7 @@ def replace_cuda(torch, library):
     def properties(device=None):
         lazy_init()
         return types.SimpleNamespace(
-            uuid=uuid(index(device)), name="Simulated GPU", major=8, minor=0, total_memory=BYTES
+            uuid=uuid(index(device)), name="Simulated GPU", major=MAJOR, minor=MINOR, total_memory=BYTES
         )
 
     class DefaultGenerator:
@@ -133,7 +135,7 @@ def replace_cuda(torch, library):
         "_maybe_exchange_device": exchange,
         "get_device_properties": properties,
         "default_generators": tuple(map(DefaultGenerator, range(len(visible())))),
-        "is_bf16_supported": lambda *args, **kwargs: True,
+        "is_bf16_supported": lambda including_emulation=True: including_emulation or MAJOR >= 8,
         "is_current_stream_capturing": lambda: False,
         "utilization": lambda device=None: 0,
         "Stream": Stream,
@@ -195,6 +197,7 @@ def replace_nccl(torch):
     spec = importlib.util.spec_from_file_location("simulated_cuda", LIBRARY)
     extension = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(extension)
+    torch.cuda.simulated_collectives = extension.collectives
 
     def connect(store, rank, world, index, peer):
         """Wait for the other ranks as a new communicator does, and reject a GPU that two of them use."""
