@@ -285,6 +285,17 @@ class Link(ABC):
 
     # Synchronization and control
 
+    def all_reduce_on_stream(self, buffers: Sequence[Tensor], op: Op = "sum") -> None:
+        """Like ``all_reduce``, but with NCCL the host waits only for the buffers in its own memory."""
+        if self.queue is None:
+            self.all_reduce(buffers, op)
+            return
+        self.queue.all_reduce([buffer for buffer in buffers if not buffer.is_cpu], op)
+        on_host = [buffer for buffer in buffers if buffer.is_cpu]
+        if on_host:
+            self.all_reduce(on_host, op)
+        self.queue.join()
+
     def wait_for_gpu(self, event: torch.Event) -> None:
         """Block until the GPU has reached ``event``, with a timeout for any all-reduce of ``queue`` before it."""
         if self.queue is None:

@@ -59,7 +59,7 @@ def make_mesh(world: Link, device: torch.device, sizes: Mapping[str, int]) -> De
 
 
 @contextmanager
-def nccl_groups(world: Link, groups: Mapping[tuple[int, ...], Link], admit: Admit) -> Iterator[None]:
+def nccl_groups(world: Link, groups: Mapping[tuple[int, ...], Link], admit: Admit | None = None) -> Iterator[None]:
     """Create the default process group among the ranks of ``world`` for the duration of the block.
 
     Nested blocks with the same link reuse the group. ``groups`` holds the links of subgroups, keyed by global ranks.
@@ -93,7 +93,7 @@ def nccl_groups(world: Link, groups: Mapping[tuple[int, ...], Link], admit: Admi
 
 
 def _observed(
-    call: Callable[..., Any], sent: Callable[[int], float], links: Mapping[tuple[int, ...], Link], admit: Admit
+    call: Callable[..., Any], sent: Callable[[int], float], links: Mapping[tuple[int, ...], Link], admit: Admit | None
 ) -> Callable[..., Any]:
     """Wrap the collective ``call``, so that it asks ``admit`` first and counts its bytes."""
     signature = inspect.signature(call)
@@ -107,7 +107,7 @@ def _observed(
         link = links.get(tuple(dist.get_process_group_ranks(group)))  # None for a group that a script created
         if link is None or given.is_meta or is_fake(given):  # DTensor infers shapes with fake tensors
             return call(*args, **kwargs)
-        if admit(link, given.nbytes):
+        if admit is None or admit(link, given.nbytes):
             link.traffic.bytes_sent += round(given.nbytes * sent(link.world))
             link.traffic.messages += 1
             return call(*args, **kwargs)

@@ -81,18 +81,23 @@ class ClipNorm(Transform):
 
     def __init__(self, max_norm: float) -> None:
         self.max_norm = max_norm
-        self.norm: float | None = None  # the global norm; set it before each call if the update is a shard
+        self.norm: torch.Tensor | None = None  # the global norm; set it before each call if the update is a shard
 
     def __call__(self, update: Update) -> Update:
-        tensors = update.tensors()
-        if self.norm is None and tensors and not tensors[0].is_cpu:  # reading the norm would wait for the GPU
-            import torch
+        import torch
 
-            factor = (self.max_norm / (_norm(tensors) + EPSILON)).clamp(max=1.0)
-            torch._foreach_mul_(tensors, factor)
+        tensors = update.tensors()
+        if not tensors:
             return update
-        total = norm(tensors) if self.norm is None else self.norm
-        multiply(tensors, min(1.0, self.max_norm / (total + EPSILON)))
+        total = _norm(tensors) if self.norm is None else self.norm
+        if total.is_cpu:
+            multiply(tensors, min(1.0, self.max_norm / (total.item() + EPSILON)))
+            return update
+
+        # Reading the norm would wait for the GPU. The fused kernel needs a factor with the gradients' dtype.
+        factor = (self.max_norm / (total + EPSILON)).clamp(max=1.0)
+        for dtype in dict.fromkeys(tensor.dtype for tensor in tensors):
+            torch._foreach_mul_([tensor for tensor in tensors if tensor.dtype == dtype], factor.to(dtype))
         return update
 
 
@@ -128,7 +133,7 @@ def tensor_norms(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
     norms = list(torch._foreach_norm([blocks[k][0] if k in blocks else t for k, t in enumerate(tensors)]))
     for k, parts in blocks.items():
         norms[k] = _norm(parts)
-    return torch.stack([each.to(tensors[0].device, torch.float64) for each in norms])
+    return torch.stack([each.to(tensors[0].device) for each in norms]).double()
 
 
 def _blocks(tensor: torch.Tensor) -> Sequence[torch.Tensor]:

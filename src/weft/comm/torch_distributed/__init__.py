@@ -26,7 +26,7 @@ from weft.comm.collectives import byte_view, reduce_into
 from weft.comm.framing import Meta
 from weft.comm.link import DEADLINE_S, Link, Op, Traffic, check_op
 from weft.comm.torch_distributed.process_groups import ProcessGroups, Started
-from weft.comm.torch_distributed.stream_queue import QUEUED, StreamQueue, flattened, torch_reduces
+from weft.comm.torch_distributed.stream_queue import QUEUED, StreamQueue, bounded_groups, flattened, torch_reduces
 from weft.cost import SLOT_BYTES, all_reduce_bytes, ring_all_reduce_bytes
 from weft.errors import CommError, ConfigError, DeadlineExceeded, Mismatch
 
@@ -161,19 +161,23 @@ class TorchDistLink(Link):
         self._check_root(root)
         if self.world == 1:
             return
-        with self._call(f"broadcast from {root}", buffers) as call, flattened(buffers) as flats:
-            data = [flat.view(torch.uint8) for flat in flats]
-            num_bytes = sum(d.numel() for d in data)
+        num_bytes = sum(buffer.nbytes for buffer in buffers)
+        with self._call(f"broadcast from {root}", buffers) as call:
             if num_bytes <= INLINE_BYTES:
-                given = self._exchange_slots(call, _concatenated(flats))[root].data
-                for part, got in zip(data, torch.split(given[:num_bytes], [d.numel() for d in data]), strict=True):
-                    part.copy_(got)
+                with flattened(buffers) as flats:
+                    given = self._exchange_slots(call, _concatenated(flats))[root].data[:num_bytes]
+                    for flat, part in zip(flats, torch.split(given, [flat.nbytes for flat in flats]), strict=True):
+                        flat.view(torch.uint8).copy_(part)
                 return
             self._exchange_slots(call)
-            works = [self._groups.broadcast(part, root) for part in data]
             if self.rank == root:  # count the whole tree's traffic on the root
                 self.traffic.sent((self.world - 1) * num_bytes)
-            self._wait(works)
+            for group in bounded_groups(buffers):
+                self._broadcast_group(group, root)
+
+    def _broadcast_group(self, buffers: Sequence[torch.Tensor], root: int) -> None:
+        with flattened(buffers) as flats:
+            self._wait([self._groups.broadcast(byte_view(flat), root) for flat in flats])
 
     def all_reduce_bytes(self, nbytes: int) -> int:
         return all_reduce_bytes(self.transport, nbytes, self.world)

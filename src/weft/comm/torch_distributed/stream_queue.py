@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
-from itertools import groupby
+from itertools import chain, groupby
 from typing import TYPE_CHECKING
 
 from weft.comm.link import GpuQueue, Op, Traffic
@@ -43,7 +43,8 @@ class StreamQueue(GpuQueue):
         import torch
 
         with self._guard():
-            for flat in self._copy_back.enter_context(flattened(buffers)):
+            flats = [self._copy_back.enter_context(flattened(group)) for group in bounded_groups(buffers)]
+            for flat in chain.from_iterable(flats):
                 sent = torch.view_as_real(flat) if flat.is_complex() else flat
                 if not torch_reduces(sent):  # such as bool and int16
                     self._copy_back.callback(flat.copy_, sent := flat.long())
@@ -75,6 +76,20 @@ class StreamQueue(GpuQueue):
 
 
 QUEUED = "an all-reduce on the GPU"
+GROUP_BYTES = 8 << 20
+
+
+def bounded_groups(tensors: Sequence[torch.Tensor]) -> list[list[torch.Tensor]]:
+    """Group ``tensors`` so that ``flattened`` copies at most ``GROUP_BYTES``. A larger tensor forms its own group."""
+    groups: list[list[torch.Tensor]] = []
+    room = -1
+    for tensor in sorted(tensors, key=lambda tensor: tensor.nbytes):
+        if tensor.nbytes > room:
+            groups.append([])
+            room = GROUP_BYTES
+        groups[-1].append(tensor)
+        room -= tensor.nbytes
+    return groups
 
 
 @contextmanager
@@ -94,8 +109,8 @@ def flattened(buffers: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
             copied.append((group, flats[-1]))
     yield flats
     for group, flat in copied:
-        for tensor, part in zip(group, torch.split(flat, [t.numel() for t in group]), strict=True):
-            tensor.copy_(part.view(tensor.shape))
+        parts = flat.split([tensor.numel() for tensor in group])
+        torch._foreach_copy_(group, [part.view_as(tensor) for tensor, part in zip(group, parts, strict=True)])
 
 
 def torch_reduces(flat: torch.Tensor) -> bool:

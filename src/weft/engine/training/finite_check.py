@@ -7,10 +7,9 @@ import math
 import torch
 
 from weft.comm.link import SoloLink, all_gather_object
-from weft.engine.training.flat_buffers import all_finite, local_tensors
+from weft.engine.training.flat_buffers import all_finite, largest_magnitude, local_tensors
 from weft.engine.training.optimizers.elementwise_optimizers import has_hooks
 from weft.engine.training.replica import Replica
-from weft.engine.update import Update
 from weft.errors import TaskError
 
 LOSS, GRADIENT, UPDATE = range(3)  # the phases of a step, in order
@@ -47,7 +46,7 @@ class FiniteCheck:
         self.findings: list[tuple[int, int, str, str]] = []  # step, phase, value, examples
         self.total: torch.Tensor | float = 0.0  # the largest of the latest gradients on a GPU
 
-    def observe(self, update: Update) -> None:
+    def observe(self, gradients: list[torch.Tensor]) -> None:
         """Check the local loss and gradients. A finding makes the loss NaN, which the exchange shows to all ranks."""
         replica = self.replica
         losses = replica.report.losses
@@ -57,9 +56,9 @@ class FiniteCheck:
         if not math.isfinite(losses[0]):
             self._record(LOSS, str(losses[0]))
 
-        gradients = local_tensors(update.tensors()) if self.checks_gradients else []
+        gradients = local_tensors(gradients) if self.checks_gradients else []
         if gradients and replica.ctx.device.type == "cuda":
-            self.total = torch.nn.utils.get_total_norm(gradients, math.inf).to("cpu", non_blocking=True)
+            self.total = largest_magnitude(gradients).to("cpu", non_blocking=True)
         elif not all_finite(gradients):
             self._record(GRADIENT)
         if self.findings:

@@ -5,10 +5,12 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.utils.hooks import RemovableHandle
 
 from weft.codecs.base import Exchanging, Sum
 from weft.comm.link import Link
@@ -71,6 +73,19 @@ class FlatBuffers:
             if own := [name for name in names if self.places[name][0] == k]:
                 slices[k] = buffer.narrow(0, self.places[own[0]][1], sum(self.views[name].numel() for name in own))
         return slices
+
+    def hold_gradients(self, params: Mapping[str, Tensor]) -> list[RemovableHandle]:
+        """Move each gradient into its view as soon as it exists, like DDP's ``gradient_as_bucket_view``."""
+
+        def move(view: Tensor, p: Tensor) -> None:
+            if p.grad is not None and p.grad is not view and not p.grad.is_sparse:
+                p.grad = view.copy_(p.grad.detach())
+
+        return [
+            params[name].register_post_accumulate_grad_hook(partial(move, view))
+            for name, view in self.views.items()
+            if params[name].requires_grad and params[name].stride() == view.stride()
+        ]
 
     def scale_float16(self, name: str, headroom: float) -> None:
         """Divide a gradient that has just been copied by ``float16_divisor``, if it is in ``in_float16``.
@@ -159,6 +174,11 @@ def local_tensors(tensors: Iterable[Tensor]) -> list[Tensor]:
 def all_finite(tensors: Iterable[Tensor]) -> bool:
     """Return True if every element is finite. The sum is checked first, because that is faster."""
     return all(math.isfinite(t.sum().item()) or bool(t.isfinite().all()) for t in tensors)
+
+
+def largest_magnitude(tensors: Iterable[Tensor]) -> Tensor:
+    """Return the largest absolute value of this worker's elements, or NaN, without waiting for a GPU."""
+    return torch.nn.utils.get_total_norm(local_tensors(tensors), math.inf)
 
 
 def movable(params: Mapping[str, nn.Parameter]) -> dict[str, nn.Parameter]:

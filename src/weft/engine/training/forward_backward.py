@@ -96,7 +96,7 @@ class ForwardBackward:
                 if number == last and worker.before_last_backward is not None:
                     worker.before_last_backward()
                 with scaling_gradients(worker.params.values(), fraction if number == last else 1.0):
-                    backward_scaled(loss, weight / (worker.divisor * fraction))
+                    self.backward(loss, weight / (worker.divisor * fraction), is_final=number + 1 == len(microbatches))
 
         # A filler's zeros would make the optimizer step the parameters that no example has used.
         if self.has_local_gradients and not len(indices):
@@ -118,6 +118,10 @@ class ForwardBackward:
                 reloaded, _ = self.data.load(microbatch)
                 self.check_inputs(value, reloaded)
         return LocalLoss(total, total_weight)
+
+    def backward(self, loss: Tensor, scale: float, is_final: bool) -> None:
+        """Add the gradients of ``scale * loss``. ``is_final`` marks a step's last micro-batch, counting fillers."""
+        backward_scaled(loss, scale)
 
     def load_all(self, microbatches: Sequence[Indices]) -> list[tuple[Any, float]]:
         """Return each micro-batch with its weight, and agree on the step's total weight if that is needed."""

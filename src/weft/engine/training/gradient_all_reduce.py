@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
+from torch.utils.hooks import RemovableHandle
 
 from weft.codecs.spec import NONE, parse
 from weft.comm.float16 import sum_dtype
@@ -31,6 +32,7 @@ from weft.engine.training.compressed_buffers import (
 from weft.engine.training.exchange import Exchange, WorkerModel, request_flags
 from weft.engine.training.finite_check import CODEC_ADVICE, GRADIENT_ADVICE, LOSS, MESSAGES
 from weft.engine.training.flat_buffers import Buckets, FlatBuffers, flat_buffer
+from weft.engine.training.replica import Replica
 from weft.engine.training.running_buffers import fill_lowest
 from weft.engine.update import Dense, Entry, SparseEntry, Update, multiply
 from weft.errors import TaskError
@@ -76,8 +78,9 @@ class RunningBuffers:
             else:
                 fill_lowest(buffer)
         self.has_examples = scale > 0
-        for staged, buffer in zip(self.staged, self.floats, strict=True):
-            torch.mul(buffer.to(staged.dtype), scale, out=staged)
+        if self.floats:
+            torch._foreach_copy_(self.staged, self.floats)
+            multiply(self.staged, scale)
         return self.staged
 
     def finish(self, correction: float) -> None:
@@ -90,11 +93,7 @@ class RunningBuffers:
             if not self.has_examples:  # its values are from an earlier step
                 for buffer in self.integers:
                     fill_lowest(buffer)
-            if (queue := self.link.queue) is None:
-                self.link.all_reduce(self.integers, op="max")
-            else:
-                queue.all_reduce(self.integers, op="max")
-                queue.join()
+            self.link.all_reduce_on_stream(self.integers, op="max")
         if self.floats:
             multiply(self.staged, correction)
             torch._foreach_copy_(self.floats, self.staged)
@@ -148,11 +147,16 @@ class GradientAllReduce(Exchange):
         self.flat: FlatBuffers | None = None
         self.compress = compress
         self.took_momentum = False
+        self._gradient_hooks: list[RemovableHandle] = []
         self.divergence_check: DivergenceCheck | None = None  # set if all ranks should make identical updates
+        #: Whether NCCL sums the gradients where they are, without the host waiting for it.
+        self.is_on_stream = link.queue is not None and compress == NONE and isinstance(replica, Replica)
         replica.averaging_link = link
         if link.world == 1:
             return
         self.flat = self._make_buffers()
+        if self.is_on_stream:
+            self._gradient_hooks = self.flat.hold_gradients(replica.params)
         if replica.has_local_means:  # their sum may overflow in float16, so divide first, as DDP does
             self.flat.float16_divisor = link.world
         if compress != NONE:
@@ -185,8 +189,20 @@ class GradientAllReduce(Exchange):
 
     def gradients(self, update: Update) -> Update:
         if self.finite_check is not None:
-            self.finite_check.observe(update)
+            self.finite_check.observe(self._local_values(update))
         return self._join(update) if self.link.world > 1 else self._rescale_local(update)
+
+    def _local_values(self, update: Update) -> list[Tensor]:
+        """Return tensors that are all finite exactly if this rank's own gradients are."""
+        return update.tensors()
+
+    def flush(self) -> None:
+        if self.link.queue is not None:  # whatever reads the parameters next would wait without a timeout
+            self.link.wait_for_gpu(torch.accelerator.current_stream().record_event())
+
+    def close(self) -> None:
+        for hook in self._gradient_hooks:
+            hook.remove()
 
     def _rescale_local(self, update: Update) -> Update:
         """Validate and rescale the gradients of a group that has only one rank."""
@@ -233,6 +249,8 @@ class GradientAllReduce(Exchange):
             self.divergence_check.compare(sums)
         replica.report.losses, replica.report.weights = losses, weights
         replica.report.skew_s = max(seconds) - seconds[rank]
+        if self.is_on_stream:  # the link does not see this time
+            replica.report.exchange_s += max(0.0, (replica.timer.exchange_s or 0.0) - replica.report.skew_s)
         if is_global:
             replica.rebalance(seconds)
         self.agree(flags)
@@ -251,7 +269,10 @@ class GradientAllReduce(Exchange):
 
     def _exchange(self, beside: list[Tensor]) -> None:
         assert self.flat is not None
-        self.flat.all_reduce(self.link, beside, self.replica.step)
+        if self.is_on_stream:
+            self.link.all_reduce_on_stream([*self.flat.buffers, *beside])
+        else:
+            self.flat.all_reduce(self.link, beside, self.replica.step)
 
     def _fill_buffers(self, update: Update) -> None:
         """Copy the gradients into the flat buffers, with zeros for parameters that this rank did not use."""
@@ -264,8 +285,9 @@ class GradientAllReduce(Exchange):
             entry = update.entries.get(name)
             if entry is None:
                 view.zero_()
-            else:
-                assert isinstance(entry, Dense)
+                continue
+            assert isinstance(entry, Dense)
+            if entry.tensor is not view:
                 source.append(entry.tensor)
                 target.append(view)
         if target:

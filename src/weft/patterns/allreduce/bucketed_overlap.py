@@ -24,7 +24,7 @@ from weft.comm.async_all_reduce import AsyncAllReduce, OverlappedTime
 from weft.comm.link import WORLD, Link
 from weft.engine.training.compressed_buffers import CompressedBuffers
 from weft.engine.training.exchange import WorkerModel
-from weft.engine.training.flat_buffers import FlatBuffers
+from weft.engine.training.flat_buffers import FlatBuffers, largest_magnitude
 from weft.engine.training.gradient_all_reduce import GradientAllReduce
 from weft.engine.training.replica import Replica
 from weft.engine.update import Update
@@ -47,6 +47,9 @@ class BucketSender:
         self.bucket_of = {name: number for number, names in enumerate(flat.buckets) for name in names}
         self.num_sent = 0  # number of buckets sent in this step
         self.started: list[tuple[Exchanging, list[Tensor] | None]] = []
+        #: Whether to record the largest value of each early bucket, before the sum overwrites this rank's gradients.
+        self.measures_buckets = False
+        self.magnitudes: list[Tensor] = []
         # Reentrant checkpointing can accumulate a gradient several times in one pass. The first step therefore sends
         # nothing early, and finds out how many buckets are safe to send.
         self.first_step: int | None = None
@@ -73,7 +76,7 @@ class BucketSender:
             return
         # If a later hook may still change the gradient, it is copied after the backward pass.
         if max(p._post_accumulate_grad_hooks or ()) == self.hooks[name].id:
-            self.add(name, p.grad.detach())
+            self.add(name, p.grad)
 
     def add(self, name: str, gradient: Tensor) -> None:
         """Copy a finished gradient, and send any buckets that are now complete."""
@@ -85,7 +88,8 @@ class BucketSender:
                 "happens with reentrant activation checkpointing if the graph changes between steps. Use -o "
                 "overlap=off, or checkpoint with use_reentrant=False."
             )
-        self.flat.views[name].copy_(gradient)
+        if gradient is not self.flat.views[name]:
+            self.flat.views[name].copy_(gradient.detach())
         self.flat.scale_float16(name, self.replica.float16_headroom)
         if name in self.arrived:
             self.num_early = min(self.num_early, number)
@@ -96,6 +100,8 @@ class BucketSender:
             self.first_step = self.replica.step
             return
         while self.num_sent < self.num_early and not self.missing[self.num_sent]:
+            if self.measures_buckets:
+                self.magnitudes.append(largest_magnitude(self.flat.bucket_slices[self.num_sent].values()))
             self._send_next_bucket()
 
     def _send_next_bucket(self) -> None:
@@ -130,6 +136,7 @@ class BucketSender:
             if compresses:
                 self.flat.finish(self.link, [], self.replica.step, self.started)
         self.num_sent, self.started = 0, []
+        self.magnitudes.clear()
         self.arrived.clear()
 
 
@@ -146,9 +153,18 @@ class OverlappedAllReduce(GradientAllReduce):
         self.buckets = assign_buckets(dense, replica.ctx.facts, replica.ctx.config, compress)
         super().__init__(replica, link, compress=compress)
         self.sender = BucketSender(self.flat, replica, link)
+        self.sender.measures_buckets = self.is_on_stream
         replica.before_last_backward = self.sender.watch
         if link.queue is not None and isinstance(replica, Replica):
             replica.background_groups = [WORLD]  # the host's exchange overlaps with the GPU's backward pass
+
+    def _local_values(self, update: Update) -> list[Tensor]:
+        magnitudes = self.sender.magnitudes
+        if not magnitudes:
+            return update.tensors()
+        sent = {name for names in self.buckets[: len(magnitudes)] for name in names}
+        unsent = Update({name: entry for name, entry in update.entries.items() if name not in sent})
+        return [*magnitudes, *unsent.tensors()]
 
     def _exchange(self, beside: list[Tensor]) -> None:
         self.sender.finish(beside)
@@ -165,13 +181,10 @@ class OverlappedAllReduce(GradientAllReduce):
         report.hidden_s = hidden.busy_s + hidden.wait_s
         return joined
 
-    def flush(self) -> None:
-        if self.link.queue is not None:  # whatever reads the parameters next would wait without a timeout
-            self.link.wait_for_gpu(torch.accelerator.current_stream().record_event())
-
     def _to_copy(self, name: str) -> bool:
         return name not in self.sender.arrived
 
     def close(self) -> None:
+        super().close()
         self.sender.watching = False
         self.sender.background.close()

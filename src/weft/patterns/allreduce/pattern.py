@@ -272,7 +272,7 @@ class AllReduce(Pattern):
         if self.combine.robust:
             nbytes = all_gather_bytes(transport, sum(gradients.values()), workers) + bytes_for(running + tail, workers)
             what += f", all-gathered and combined by {self.combine}"
-        elif self.compress == NONE and transport == "nccl" and buckets:
+        elif self.compress == NONE and transport == "nccl":
             nbytes = ring_all_reduce_bytes(sum(gradients.values()) + running - integers, workers) + bytes_for(
                 tail, workers
             )
@@ -400,8 +400,9 @@ class AllReduceCosts(CostModel[AllReduce]):
         pattern = self.pattern
         parts = self.optimizer_shards(facts, workers, transport)
         trained = facts.trainable_bytes
-        copies = 1 if workers == 1 else 2  # autograd's gradients and the flat buffers
         compressed = pattern.compress != NONE and workers > 1
+        is_in_place = workers == 1 or (transport == "nccl" and not compressed)
+        copies = 1 if is_in_place else 2  # autograd's gradients and the flat buffers
         kept = {"error feedback": CompressionPlan(pattern.compress, facts).kept_bytes()} if compressed else {}
         return (
             kept

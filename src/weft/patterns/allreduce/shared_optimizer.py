@@ -12,7 +12,6 @@ partly updated parameters are never used.
 
 from __future__ import annotations
 
-import math
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -225,7 +224,7 @@ class SharedStepAllReduce(GradientAllReduce):
             square = torch.tensor([norm(joined.tensors()) ** 2], dtype=torch.float64)
             self.link.all_reduce([square])
             for clip in self.clips:
-                clip.norm = math.sqrt(square.item())
+                clip.norm = square[0].sqrt()
         return joined
 
     def whole(self, update: Update) -> Iterator[tuple[str, Tensor]]:

@@ -83,7 +83,7 @@ class PeriodicAveraging(PeriodicExchange):
 
     def gradients(self, update: Update) -> Update:
         if self.finite_check is not None:
-            self.finite_check.observe(update)
+            self.finite_check.observe(update.tensors())
         if not self.is_local:
             update = self.warmup.gradients(update)
             self.stop = self.warmup.stop

@@ -213,7 +213,7 @@ class SplitCosts(CostModel[SplitPattern]):
         return link_plans(self.pattern.split(facts, config.workers), config, bytes_for, transport)
 
     def worker_memory(self, facts: Facts, workers: int, transport: str) -> dict[str, int]:
-        return worker_memory(self.pattern.split(facts, workers))
+        return worker_memory(self.pattern.split(facts, workers), transport)
 
     def step_time(
         self, facts: Facts, config: Config, bytes_for: BytesFor, transport: str, tried_s: float = 0.0

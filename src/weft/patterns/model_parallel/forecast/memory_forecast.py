@@ -12,13 +12,13 @@ from weft.patterns.model_parallel.scaled_facts import activation_bytes
 OVERHEAD_BYTES = 32 << 20
 
 
-def worker_memory(split: ModelSplit) -> dict[str, int]:
+def worker_memory(split: ModelSplit, transport: str) -> dict[str, int]:
     """Predict the memory of the worker that needs the most, in bytes per category (parameters, gradients, etc.)."""
-    workers = (_memory_at(split, place) for place in range(len(split.params_by_pipeline_rank)))
+    workers = (_memory_at(split, place, transport) for place in range(len(split.params_by_pipeline_rank)))
     return max(workers, key=lambda purposes: sum(purposes.values()))
 
 
-def _memory_at(split: ModelSplit, place: int) -> dict[str, int]:
+def _memory_at(split: ModelSplit, place: int, transport: str) -> dict[str, int]:
     """Predict the memory of a worker with pipeline rank ``place``, in bytes per category."""
     facts, layout, chosen = split.facts, split.layout, split.chosen
     params = split.params_by_pipeline_rank[place]
@@ -35,7 +35,7 @@ def _memory_at(split: ModelSplit, place: int) -> dict[str, int]:
     return memory | {
         "parameters": split.held_bytes(params),
         "gathered": _gathered_bytes(split) if layout.sharded > 1 else 0,
-        "gradients": trained * (2 if layout.data > 1 else 1),
+        "gradients": trained * (2 if layout.data > 1 and not split.sums_in_place(transport) else 1),
         "optimizer": facts.optimizer.state_bytes * trained // whole,
         "activations": int(activations) // (1 if split.facts.pipeline else split.facts.memory_parts(split.accumulate)),
         "temporaries": temporaries,

@@ -68,6 +68,10 @@ class ModelSplit:
             shared = {p.name for p in facts.params if len(chosen.workers_of(facts.pipeline.uses[p.name])) > 1}
         return shared | {p.name for p in facts.params if self.layout.tensor > 1 and p.name not in cut}
 
+    def sums_in_place(self, transport: str) -> bool:
+        """Return True if there are several replicas, and they sum their gradients without a second copy."""
+        return self.layout.data > 1 and transport == "nccl" and self.codec == NONE
+
     def held_bytes(self, params: Sequence[ParamFact], in_blocks: bool = False) -> int:
         """Return how many bytes of ``params`` one worker holds on average, after sharding and tensor parallelism.
 

@@ -93,7 +93,7 @@ def alternative(
     """
     facts, workers = scaled(split.facts, split.layout.shares / other.layout.shares), other.layout.world
     other = replace(other, facts=facts)
-    purposes = worker_memory(other)
+    purposes = worker_memory(other, transport)
     left, activations, memory = facts.room_for(1), purposes["activations"], sum(purposes.values())
     if workers == 1 and left and memory > left > memory - activations:
         pieces = math.ceil(activations / (left - memory + activations))

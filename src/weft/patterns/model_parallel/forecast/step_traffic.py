@@ -40,9 +40,8 @@ def sent_by_axis(split: ModelSplit, bytes_for: BytesFor, transport: str) -> dict
         sent[TENSOR] = _activations(split, *direct)
     if layout.sharded > 1:
         nbytes, exchanges = _gathered_parameters(split, *direct)
-        checks = exchanges * bytes_for(16, layout.sharded) if transport == "nccl" else 0  # two int64 per collective
         passes = facts.passes_per_step(split.accumulate)
-        sent[SHARDED] = AxisTraffic((nbytes + checks) * passes, exchanges * passes)
+        sent[SHARDED] = AxisTraffic(nbytes * passes, exchanges * passes)
     if layout.data > 1:
         sent[DATA] = max(_gradients(split, params, bytes_for, transport) for params in split.params_by_pipeline_rank)
     return sent
@@ -78,6 +77,8 @@ def _gradients(
     warm-up.
     """
     trained, size = trainable(params), split.layout.data
+    if split.sums_in_place(transport):
+        bytes_for = ring_all_reduce_bytes
     if split.codec == NONE:
         return AxisTraffic(bytes_for(split.held_bytes(trained), size), 1)
     uncompressed = split.held_bytes([p for p in trained if p.name in split.duplicated_params])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, cast
 
 import torch
@@ -12,8 +13,12 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule
 
+from weft.comm.link import Link
+from weft.cost import ring_all_reduce_bytes
 from weft.errors import Mismatch
 from weft.patterns.model_parallel.device_mesh import Layout
+from weft.patterns.model_parallel.replica.collective_order import CollectiveOrder
+from weft.patterns.model_parallel.replica.fsdp_layout import fsdp_groups
 
 SAME_BLOCKS = (
     "Workers gather a block's parameters collectively, so all of them must run the same blocks in each step. Move "
@@ -42,11 +47,19 @@ def gathered_gradient(param: Any) -> Tensor | None:
     return param.unsharded_param.grad if hasattr(param, "_unsharded_param") else None
 
 
+def is_reduced(param: Any) -> bool:
+    """Return True if the next reduction of its block includes FSDP's parameter ``param``."""
+    if not hasattr(param, "_unsharded_param"):
+        return False
+    return param.unsharded_param.requires_grad or param.unsharded_param.grad is not None
+
+
 class GatherLog:
     """Records the order in which FSDP gathers blocks during a step, and which parameters receive a gradient."""
 
     def __init__(self) -> None:
         self.counting = True  # False during a placeholder batch, which has no real examples
+        self.collectives: CollectiveOrder | None = None  # only with NCCL, because a link compares its calls itself
         self.begin()
 
     def begin(self) -> None:
@@ -56,8 +69,19 @@ class GatherLog:
 
     def note(self, block: int) -> None:
         self.order = (self.order * 1_000_003 + block + 1) % (2**31 - 1)
+        if self.collectives is not None:
+            self.collectives.check(block)
 
-    def watch(self, module: FSDPModule) -> None:
+    def note_reduction(self, block: int, params: Sequence[Any]) -> None:
+        if self.counting:
+            self.used.update(id(p.sharded_param) for p in params if gathered_gradient(p) is not None)
+        if self.collectives is None:
+            return
+        reduced = [index for index, p in enumerate(params) if is_reduced(p)]
+        if reduced:
+            self.collectives.check(hash((block, *reduced)))
+
+    def watch(self, module: FSDPModule, block: int) -> None:
         """Wrap FSDP's post-backward hook for ``module`` to record which parameters received a gradient.
 
         This has to happen before the reduction, where FSDP replaces missing gradients with zeros.
@@ -73,8 +97,7 @@ class GatherLog:
             reduce = group.post_backward
 
             def note_used(*unused: Any, group: Any = group, reduce: Callable[..., None] = reduce) -> None:
-                if self.counting:
-                    self.used.update(id(p.sharded_param) for p in group.fsdp_params if gathered_gradient(p) is not None)
+                self.note_reduction(block, group.fsdp_params)
                 reduce(*unused)
                 state._training_state = TrainingState.IDLE
 
@@ -86,7 +109,7 @@ def install_hooks(model: nn.Module, log: GatherLog) -> None:
     scratch = ScratchBuffer() if all(p.is_cpu for p in model.parameters()) else None
     for k, module in enumerate(model.modules()):
         if isinstance(module, FSDPModule):
-            log.watch(module)
+            log.watch(module, k)
             module.set_custom_all_gather(cast(Any, LoggedGather(scratch, log, k)))
             # Each worker's gradient is already weighted by its examples, so the sum is the mean.
             module.set_gradient_divide_factor(1.0)
@@ -96,6 +119,27 @@ def install_hooks(model: nn.Module, log: GatherLog) -> None:
                 # Collectives are synchronous, so prefetching would hide no latency and would hold one more block.
                 # Telling a block to prefetch itself disables prefetching.
                 module.set_modules_to_backward_prefetch([module])
+
+
+def prepare_hybrid(model: nn.Module, replicas: Link) -> None:
+    """Prepare a model whose gradients FSDP also sums over ``replicas``. Call this before ``install_hooks``."""
+
+    def count_bytes(gradients: Tensor) -> None:
+        replicas.traffic.sent(ring_all_reduce_bytes(gradients.nbytes, replicas.world))
+
+    def reduce_all(params: Sequence[Any], reduce: Callable[..., None], *unused: Any) -> None:
+        # FSDP adds a step's micro-batches in one flat tensor, so freezing a parameter must not change its size.
+        for p in params:
+            if hasattr(p, "_unsharded_param") and not is_reduced(p):
+                p.unsharded_param.grad = torch.zeros_like(p.unsharded_param)
+        reduce(*unused)
+
+    for module in model.modules():
+        if isinstance(module, FSDPModule):
+            module.set_all_reduce_hook(count_bytes)
+    for group in fsdp_groups(model):
+        trained = [p for p in group.fsdp_params if p.sharded_param.requires_grad]
+        vars(group)["post_backward"] = partial(reduce_all, trained, group.post_backward)
 
 
 def keep_gathered_during_backward(model: FSDPModule) -> None:

@@ -10,6 +10,7 @@ from torch import Tensor
 from torch.distributed.tensor import DTensor
 
 from weft.comm.link import all_gather_object
+from weft.comm.torch_distributed.stream_queue import bounded_groups
 from weft.config import COMMON_PART, part_of
 from weft.engine.training.compressed_buffers import STATE, CompressedBuffers, make_buffers
 from weft.engine.training.flat_buffers import FlatBuffers
@@ -32,7 +33,7 @@ class SplitMean(GradientAllReduce):
     """Averages the gradient of each shard across the data-parallel replicas, once per step.
 
     It also all-reduces the losses, example counts and stop flags across all workers. Gradients within a replica need no
-    exchange here, because the backward pass has already summed them.
+    exchange here, because the backward pass has already summed them. Under HSDP, it has summed the replicas too.
 
     To involve only the workers ``ranks``, pass the ``position`` on a mesh that consists of them.
     """
@@ -43,11 +44,14 @@ class SplitMean(GradientAllReduce):
         self.mesh_position = position
         self.copies = position.link_on(DATA)
         self.shard_groups = position.layout.groups(SHARDED)
+        self.sums_in_place = replica.split.sums_in_place(position.link.transport)
         super().__init__(replica, position.link, ranks, compress=replica.split.codec)
 
     def _make_buffers(self) -> FlatBuffers:
         replica = self.replica
-        held = {n: local(p.detach()) for n, p in replica.params.items()} if self.copies.world > 1 else {}
+        held = {}
+        if self.copies.world > 1 and not self.sums_in_place:
+            held = {n: local(p.detach()) for n, p in replica.params.items()}
         uncompressed = replica.split.duplicated_params
         steps = replica.ctx.total_steps
         return make_buffers(
@@ -76,7 +80,7 @@ class SplitMean(GradientAllReduce):
         order = torch.zeros(self.link.world, dtype=torch.float64)
         order[self.link.rank] = replica.gather_log.order
         with explain_mismatch(layout):
-            self.link.all_reduce([*beside, order])
+            self.link.all_reduce_on_stream([*beside, order])
         by_rank = order.tolist()
         for group in self.shard_groups:
             if len({by_rank[rank] for rank in group}) > 1:
@@ -86,7 +90,7 @@ class SplitMean(GradientAllReduce):
                     f"{SAME_BLOCKS}.",
                     ranks,
                 )
-        if self.copies.world > 1:
+        if self.flat.views:
             self.flat.all_reduce(self.copies, [], replica.step)
 
     def _combined(self, update: Update, correction: float, presence: list[float]) -> Update:
@@ -99,6 +103,9 @@ class SplitMean(GradientAllReduce):
             entry = update.entries.get(name)
             own = entry.tensor if isinstance(entry, Dense) else placed_like(torch.zeros_like(local(p)), p)
             gradients[name] = placed_like(views[name], own) if views else own
+        if self.sums_in_place and not self.mesh_position.is_hybrid:
+            for bucket in bounded_groups([local(gradient) for gradient in gradients.values()]):
+                self.copies.all_reduce_on_stream(bucket)
         if not views:
             multiply([local(gradient) for gradient in gradients.values()], correction)
         for clip in replica.chain:

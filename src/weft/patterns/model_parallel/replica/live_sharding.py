@@ -47,8 +47,8 @@ class WeightedGatherLog(GatherLog):
 
     weight = 1.0
 
-    def watch(self, module: FSDPModule) -> None:
-        super().watch(module)
+    def watch(self, module: FSDPModule, block: int) -> None:
+        super().watch(module, block)
         for group in module._get_fsdp_state()._fsdp_param_groups:
             vars(group)["post_backward"] = partial(self._weigh, group, group.post_backward)
 

@@ -13,9 +13,11 @@ class MeshPosition:
 
     Args:
         chosen: The pipeline's schedule and stages, or None if the run has no pipeline.
+        is_hybrid: Whether FSDP also sums the gradients along the ``data`` axis, during the backward pass (HSDP).
     """
 
-    def __init__(self, ctx: Context, layout: Layout, chosen: ChosenPipeline | None) -> None:
+    def __init__(self, ctx: Context, layout: Layout, chosen: ChosenPipeline | None, is_hybrid: bool = False) -> None:
+        self.is_hybrid = is_hybrid
         self.rank, self.layout, self.chosen = ctx.rank, layout, chosen
         self.place = layout.place(ctx.rank)  # by axis
         self.pipeline_rank = self.place[PIPELINE]

@@ -12,23 +12,25 @@ from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from typing import cast
 
-import torch
 from msgspec.structs import replace
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 
-from weft.comm.link import Link
 from weft.comm.nccl_groups import make_mesh, nccl_groups
 from weft.comm.process_group_backend import process_groups
 from weft.engine.facts import TensorFacts
-from weft.errors import Mismatch
 from weft.patterns.model_parallel.device_mesh import AXES, DATA, SHARDED, TENSOR
 from weft.patterns.model_parallel.pipeline.executor import drop_unused_parameters
 from weft.patterns.model_parallel.pipeline.schedule_choice import ChosenPipeline
 from weft.patterns.model_parallel.replica.deferred_init import DeferredInit, all_tensors, normalized_weights
-from weft.patterns.model_parallel.replica.fsdp_hooks import GatherLog, install_hooks, keep_gathered_during_backward
+from weft.patterns.model_parallel.replica.fsdp_hooks import (
+    GatherLog,
+    install_hooks,
+    keep_gathered_during_backward,
+    prepare_hybrid,
+)
 from weft.patterns.model_parallel.replica.fsdp_layout import link_requires_grad, shard_module
 from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
 from weft.patterns.model_parallel.tensor.parallelize import parallelize_model, replicate_parameters
@@ -42,20 +44,8 @@ def device_mesh(position: MeshPosition) -> Iterator[DeviceMesh]:
     groups = {
         next(ranks for ranks in layout.groups(axis) if position.rank in ranks): position.link_on(axis) for axis in axes
     }
-    world, sharded = position.link, position.link_on(SHARDED)
-
-    def admit(link: Link, nbytes: int) -> bool:
-        """Compare FSDP's collectives on the host first, because NCCL hangs or corrupts memory if their sizes differ.
-
-        Only the workers on this axis have different examples, which can make them run different blocks.
-        """
-        if link is sharded:
-            link.all_reduce([sizes := torch.tensor([nbytes, -nbytes], device="cpu")], "max")
-            if sizes.sum():
-                raise Mismatch(f"The workers passed between {-sizes[1]} and {sizes[0]} bytes to one collective.")
-        return True
-
-    with nccl_groups(world, groups, admit) if world.transport == "nccl" else process_groups(world, groups):
+    world = position.link
+    with nccl_groups(world, groups) if world.transport == "nccl" else process_groups(world, groups):
         yield make_mesh(world, position.device, {axis: getattr(layout, axis) for axis in axes})
 
 
@@ -109,13 +99,16 @@ class ModelPartitioner:
                 if isinstance(module, nn.RNNBase) and not any(isinstance(p, DTensor) for p in module.parameters()):
                     module.flatten_parameters()  # as Module.to does, for cuDNN
             return
+        mesh = self.mesh[DATA, SHARDED] if self.position.is_hybrid else self.mesh[SHARDED]
         for block in map(model.get_submodule, blocks):
             self._complete(model, block, tensor)
-            shard_module(block, mesh=self.mesh[SHARDED], reshard_after_forward=reshard)
+            shard_module(block, mesh=mesh, reshard_after_forward=reshard)
         self._complete(model, model, tensor)
-        shard_module(model, mesh=self.mesh[SHARDED])
+        shard_module(model, mesh=mesh)
         # Workers may use different parameters of a block, but all must reduce the same set of gradients.
         cast(FSDPModule, model).set_reduce_scatter_unused_params(True)
+        if self.position.is_hybrid:
+            prepare_hybrid(model, self.position.link_on(DATA))
         install_hooks(model, log)
         link_requires_grad(model)
         if not blocks:

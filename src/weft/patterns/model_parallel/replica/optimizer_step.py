@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import math
+from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
@@ -99,18 +99,19 @@ def local_state(optimizer: torch.optim.Optimizer, key: str, value: Any, param: T
     return DTensor.from_local(value, param.device_mesh, everywhere, run_check=False)
 
 
-def gradient_norm(gradients: Mapping[str, Tensor], position: MeshPosition) -> float:
+def gradient_norm(gradients: Mapping[str, Tensor], position: MeshPosition) -> Tensor:
     """Return the global L2 norm of the gradients across all workers, counting replicated shards only once.
 
     All workers must call this function.
     """
     workers_of_stage = position.layout.world // position.layout.pipeline
-    parts = [local(t) for t in gradients.values()]
-    norms = tensor_norms(parts).tolist() if parts else []
-    squares = sum(
-        norm**2 / num_copies(t, workers_of_stage) / len(position.holders(name))
-        for norm, (name, t) in zip(norms, gradients.items(), strict=True)
-    )
-    total = torch.tensor([squares], dtype=torch.float64)
-    position.link.all_reduce([total])
-    return math.sqrt(total.item())
+    by_copies = defaultdict[int, list[Tensor]](list)
+    for name, gradient in gradients.items():
+        copies = num_copies(gradient, workers_of_stage) * len(position.holders(name))
+        by_copies[copies].append(local(gradient))
+
+    squares = torch.zeros(1, dtype=torch.float64, device=position.device)
+    for copies, shards in by_copies.items():
+        squares += tensor_norms(shards).square().sum() / copies
+    position.link.all_reduce_on_stream([squares])
+    return squares[0].sqrt()

@@ -45,9 +45,18 @@ class SplitPasses(ForwardBackward):
             self._skippable = [lists[name] for name in names]
 
     def run(self, indices: Indices) -> LocalLoss:
-        loss = super().run(indices)
+        collectives = self.gather_log.collectives
+        with collectives.training() if collectives else nullcontext():
+            loss = super().run(indices)
         self._complete_partial_gradients()
         return loss
+
+    def backward(self, loss: Tensor, scale: float, is_final: bool) -> None:
+        if self.position.is_hybrid:
+            cast(FSDPModule, self.worker.model).set_requires_all_reduce(is_final)
+        super().backward(loss, scale, is_final)
+        if self.gather_log.collectives is not None:
+            self.gather_log.collectives.end_microbatch()
 
     def _complete_partial_gradients(self) -> None:
         """Reduce the partial sums that torch leaves for parameters between a column- and a row-parallel layer."""

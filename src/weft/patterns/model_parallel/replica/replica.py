@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack, closing, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -29,6 +29,7 @@ from weft.patterns.model_parallel.device_mesh import DATA, PIPELINE, SHARDED, TE
 from weft.patterns.model_parallel.pipeline.executor import PipelineExecutor
 from weft.patterns.model_parallel.pipeline.schedule.schedules import find
 from weft.patterns.model_parallel.pipeline.schedule_choice import AUTO, CHANNEL, ChosenPipeline
+from weft.patterns.model_parallel.replica.collective_order import CollectiveOrder
 from weft.patterns.model_parallel.replica.deferred_init import DeferredInit
 from weft.patterns.model_parallel.replica.fsdp_hooks import GatherLog, explain_mismatch
 from weft.patterns.model_parallel.replica.fsdp_layout import gather_in_bf16
@@ -66,7 +67,10 @@ class SplitReplica(Replica):
     ) -> None:
         self.split = pattern.split(ctx.facts, ctx.world)
         self.layout = self.split.layout
-        self.mesh_position = MeshPosition(ctx, self.layout, self.split.chosen)
+        is_hybrid = (
+            self.split.sums_in_place(ctx.link.transport) and self.layout.sharded > 1 and not self.has_own_optimizer
+        )
+        self.mesh_position = MeshPosition(ctx, self.layout, self.split.chosen, is_hybrid)
         self.sliced_state = SlicedState(self.mesh_position, ctx.facts.params)
         self.gather_log = GatherLog()
         self.pipeline: PipelineExecutor | None = None
@@ -134,6 +138,10 @@ class SplitReplica(Replica):
 
         # Keep only this worker's stages and shards.
         mesh = self.cleanup.enter_context(device_mesh(position))
+        if self.layout.sharded > 1 and self.link.transport == "nccl":
+            shards = position.link_on(SHARDED)
+            order = CollectiveOrder(shards, self.link if position.is_hybrid else shards)
+            self.gather_log.collectives = self.cleanup.enter_context(closing(order))
         partitioner = ModelPartitioner(
             position,
             mesh,
