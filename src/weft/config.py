@@ -145,6 +145,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     task_hooks: bool = False
     # Whether example_length is one of those hooks.
     groups_lengths: bool = False
+    # Whether tensors keep any dtype that autocast accepts. A run that started without it keeps its casts.
+    casts_under_autocast: bool = False
 
     @property
     def pattern_name(self) -> str:
@@ -197,6 +199,7 @@ SETTING_NAMES = tuple(
         "keys_examples",
         "task_hooks",
         "groups_lengths",
+        "casts_under_autocast",
     )
 )
 

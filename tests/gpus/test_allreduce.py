@@ -214,3 +214,28 @@ ThreadPoolExecutor().submit(call, torch.ones(1, device="cuda")).result()
 @pytest.mark.soak
 def test_a_background_thread_waits_for_its_own_gpu():
     assert subprocess.check_output([sys.executable, "-c", FROM_A_THREAD], text=True, timeout=100).split() == ["cuda:1"]
+
+
+class FrozenBase(Regression):
+    """It has 80 MB of frozen weights in float64."""
+
+    def model(self):
+        base = nn.Sequential(*(nn.Linear(500, 500) for _ in range(40))).requires_grad_(False)
+        return nn.Sequential(nn.Linear(6, 500), base, nn.Linear(500, 1))
+
+
+def test_the_first_broadcast_needs_no_copy_of_the_model(tmp_path, monkeypatch):
+    monkeypatch.setenv("SIMULATED_GPU_BYTES", str(130_000_000))
+    assert weft.run(FrozenBase(), run_dir=tmp_path / "run", **RUN | {"steps": 1}).steps == 1
+
+
+class BadLastLayer(Wide):
+    def loss(self, model, batch):
+        if self.progress.step == 2 and self.device.index == 1:
+            model[4].weight.register_hook(lambda gradient: gradient * torch.nan)
+        return super().loss(model, batch)
+
+
+def test_a_bad_gradient_in_an_early_bucket_names_only_its_rank(tmp_path):
+    with pytest.raises(WeftError, match="A gradient is NaN or infinite on rank 1 at step 3"):
+        weft.run(BadLastLayer(), run_dir=tmp_path / "run", restarts=0, **RUN)

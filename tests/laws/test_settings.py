@@ -63,6 +63,7 @@ NOT_SETTINGS = {
     "sampling",
     "grain_bytes",
     "gathers_bf16",
+    "casts_under_autocast",
     "keys_examples",
     "task_hooks",
     "groups_lengths",

@@ -70,6 +70,7 @@ def make_config(
         keys_examples=True,
         task_hooks=True,
         groups_lengths=True,
+        casts_under_autocast=True,
         **settings,
     )
 

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
 from weft.config import Config, PipelineChoice
 from weft.cost import ADD_BYTES_PER_S, SAME_MEMORY, UNMEASURED, BytesFor
 from weft.engine.facts import Facts
+from weft.engine.option_checks import AUTOCAST_DTYPES
 from weft.plan import LinkPlan, StepPlan
 
 if TYPE_CHECKING:
@@ -232,10 +233,18 @@ class Workload(Aspect[P_co]):
         return getattr(inner, "micro_tokens", None)
 
     @property
-    def uses_autocast(self) -> bool:
-        """Whether the pattern, or the one nested in it, runs forward passes under bfloat16 autocast."""
+    def autocast_dtype(self) -> str:
+        """The dtype that the ``autocast`` option of the pattern, or of the one nested in it, selects, or ""."""
         inner = getattr(self.pattern, "within", self.pattern)
-        return getattr(inner, "autocast", "none") == "bf16"
+        return AUTOCAST_DTYPES.get(getattr(inner, "autocast", "none"), "")
+
+    @property
+    def uses_autocast(self) -> bool:
+        return bool(self.autocast_dtype)
+
+    @property
+    def scales_loss(self) -> bool:
+        return self.autocast_dtype == "float16"
 
     @property
     def block_options(self) -> list[str]:

@@ -284,7 +284,8 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     recomputed_bytes: int = 0  # with recompute, the activations of the largest block for a local batch
     sums: dict[str, tuple[int, ...]]  # the shapes of the sums that Task.evaluate returns, by name
     metric_goals: dict[str, str] = {}  # "min", "max" or "" (unknown) for each metric
-    gathered_in_bf16: list[str] = []  # the float32 parameters that FSDP gathers in bfloat16
+    gathered_in_half: list[str] = []  # the float32 parameters that FSDP gathers in gather_dtype
+    gather_dtype: str = "bfloat16"
     schedule_metric: str = ""  # the validation metric that the task's scheduler monitors, if any
     notes: dict[str, float]
     device: str
@@ -359,9 +360,9 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def gathered_params(self) -> list[ParamFact]:
         """The parameters with the dtypes and sizes in which FSDP gathers them."""
-        names = set(self.gathered_in_bf16)
+        names = set(self.gathered_in_half)
         return [
-            msgspec.structs.replace(p, dtype="bfloat16", nbytes=p.nbytes // 2) if p.name in names else p
+            msgspec.structs.replace(p, dtype=self.gather_dtype, nbytes=p.nbytes // 2) if p.name in names else p
             for p in self.params
         ]
 

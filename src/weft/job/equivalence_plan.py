@@ -19,7 +19,7 @@ class LoopOptions(msgspec.Struct, frozen=True):
     """The pattern options that the single reference process must also apply to compute the same gradients."""
 
     accumulate: int
-    autocast: bool
+    autocast: str  # a dtype, or ""
     clip_norm: float | None
 
 
@@ -40,7 +40,7 @@ class EquivalenceRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unkno
             return self.config.tolerance
         dtypes = {p.dtype for p in self.facts.params if p.trainable}
         if self.loop.autocast:
-            dtypes.add("bfloat16")
+            dtypes.add(self.loop.autocast)
         return max(map(self.base_tolerance, dtypes))
 
     def update_tolerance(self, of_gradients: float) -> float:
@@ -68,7 +68,7 @@ def loop_of(pattern: Pattern, microbatches: int = 1) -> LoopOptions:
     inner = getattr(pattern, "within", pattern)
     return LoopOptions(
         max(getattr(inner, "accumulate", 1), microbatches),
-        getattr(inner, "autocast", "none") == "bf16",
+        pattern.workload.autocast_dtype,
         getattr(inner, "clip_norm", None),
     )
 

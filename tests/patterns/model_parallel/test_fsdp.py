@@ -68,12 +68,12 @@ class PureBf16(Regression):
     ],
 )
 @pytest.mark.usefixtures("small_heap")
-def test_only_what_autocast_rounds_is_gathered_in_bf16(task, is_old_run, layers, warning):
+def test_only_what_autocast_rounds_is_gathered_in_half(task, is_old_run, layers, warning):
     stored = msgspec.to_builtins(make_config(task, BF16, "local", {}, {}, 24, 2, partition="shuffle"))
     if is_old_run:
         del stored["gathers_bf16"]
     facts = preflight(task, BF16, msgspec.convert(stored, Config))
-    assert {name.rpartition(".")[0] for name in facts.gathered_in_bf16} == layers
+    assert {name.rpartition(".")[0] for name in facts.gathered_in_half} == layers
     assert [warning in text for text in facts.warnings if "bfloat16" in text] == [True] * bool(warning)
 
 

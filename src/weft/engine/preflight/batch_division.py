@@ -102,7 +102,7 @@ class DivisionProbes:
         task = [self.config.task.options, self.config.task.pickled, f"{self.step.loss:.5g}", self.evaluation.shapes]
         data = [self.data.num_train, self.data.num_test, self.samples]
         layout = [self.config.pattern, self._local_batches, self._is_split, self._chooses_sizes, self.limit]
-        return fingerprint(repr([versions, task, data, layout, self.pattern.workload.uses_autocast, self.checks]))
+        return fingerprint(repr([versions, task, data, layout, self.pattern.workload.autocast_dtype, self.checks]))
 
     def _loss_warning(self) -> str:
         task = self.task

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any
 
@@ -11,7 +11,8 @@ from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map
 
-from weft.engine.training.precision import bf16_autocast, is_full_precision
+from weft.engine.training.precision import autocast_to, is_full_precision
+from weft.errors import Incompatible
 from weft.task import Task
 
 HALF_DTYPES = (torch.bfloat16, torch.float16)
@@ -19,8 +20,8 @@ FORWARD_METHODS = ("loss", "evaluate")
 
 
 @contextmanager
-def autocasting(task: Task, device: torch.device, only_if_needed: bool) -> Iterator[None]:
-    """Run the task's forward passes under bfloat16 autocast, but not its backward passes or optimizer steps.
+def autocasting(task: Task, dtype: str, device: torch.device, only_if_needed: bool) -> Iterator[None]:
+    """Run the task's forward passes under autocast to ``dtype``, but not its backward passes or optimizer steps.
 
     Within ``full_precision``, autocast applies only if the task fails without it, because its rounding hides errors.
     ``only_if_needed`` extends this to all calls.
@@ -31,7 +32,7 @@ def autocasting(task: Task, device: torch.device, only_if_needed: bool) -> Itera
             if only_if_needed or is_full_precision():
                 with suppress(Exception):
                     return method(*args, **kwargs)
-            with bf16_autocast(device):
+            with autocast_to(dtype, device):
                 return method(*args, **kwargs)
 
         return call
@@ -45,6 +46,38 @@ def autocasting(task: Task, device: torch.device, only_if_needed: bool) -> Itera
         for name in FORWARD_METHODS:
             attributes.pop(name, None)
         attributes.update(replaced)
+
+
+def check_master_weights(name: str, params: Mapping[str, Tensor], autocast: str) -> None:
+    """Reject loss scaling for float16 parameters, as ``GradScaler`` does."""
+    for key, p in params.items():
+        if autocast == "float16" and p.dtype == torch.float16:
+            raise Incompatible(
+                f"autocast=fp16 cannot train the float16 parameter {key!r} of {name}, because its gradient would "
+                "underflow when the loss scale is removed. Keep the trainable parameters in float32. Frozen ones may "
+                "stay in float16."
+            )
+
+
+def half_precision_warnings(
+    name: str, params: Mapping[str, Tensor], backward_dtypes: set[torch.dtype], autocast: str, device: torch.device
+) -> Iterator[str]:
+    if any(p.dtype == torch.bfloat16 for p in params.values()):
+        yield (
+            f"{name} trains weights in pure bfloat16, where small updates (below about 0.4% of a weight) are lost to "
+            "rounding. Keep the trainable weights in float32, and compute in bfloat16 with autocast."
+        )
+    if torch.float16 in backward_dtypes and autocast != "float16":
+        yield (
+            f"The backward pass of {name} uses float16 without loss scaling, so gradients below 6e-8 become zero. Keep "
+            "the trainable weights in float32 and use autocast=fp16, or compute in bfloat16."
+        )
+    uses_bfloat16 = autocast == "bfloat16" or torch.bfloat16 in backward_dtypes
+    if uses_bfloat16 and device.type == "cuda" and not torch.cuda.is_bf16_supported(including_emulation=False):
+        yield (
+            f"{torch.cuda.get_device_name()} only emulates bfloat16, without its tensor cores, which is slow. Load the "
+            "model in float32, or its frozen part in float16, and use autocast=fp16."
+        )
 
 
 class Float32Forward(TorchDispatchMode):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import gc
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 import numpy as np
@@ -19,6 +19,7 @@ from weft.engine.pattern import Pattern
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.data import Data
 from weft.engine.preflight.dtypes import choose
+from weft.engine.preflight.mixed_precision import autocasting
 from weft.engine.preflight.parent_weights import check_parent
 from weft.engine.training.batch_placement import place_model
 from weft.engine.training.batches import BatchCollator
@@ -101,11 +102,24 @@ def make_model(
             check_same_model(state, model)
     builder.shrink(task, model)
     place_modules(task, model, device)
-    casting, rounded = choose_casting(
-        task, model.to(device), data, config.dtype, microbatch_size(model, pattern, config)
-    )
+    with casting_precision(task, model, device, pattern, config):
+        casting, rounded = choose_casting(
+            task, model.to(device), data, config.dtype, microbatch_size(model, pattern, config)
+        )
     casting = replace(casting, model=sorted(Abridgement.of(model).extend(casting.model)))
     return place_model(model, None, casting), casting, rounded
+
+
+def casting_precision(
+    task: Task, model: nn.Module, device: torch.device, pattern: Pattern, config: Config
+) -> AbstractContextManager[None]:
+    """Return the context in which to find the tensors that need a cast. Autocast lets them differ in dtype."""
+    dtype = pattern.workload.autocast_dtype
+    trained = {p.dtype for p in model.parameters() if p.requires_grad}
+    needs_one_dtype = pattern.capabilities.splits_model and len(trained) > 1  # FSDP reduces gradients in one tensor
+    if not dtype or not config.casts_under_autocast or needs_one_dtype:
+        return nullcontext()
+    return autocasting(task, dtype, device, only_if_needed=False)
 
 
 def microbatch_size(model: nn.Module, pattern: Pattern, config: Config) -> int:

@@ -33,7 +33,7 @@ from weft.engine.preflight.grouping import GroupingProbe
 from weft.engine.preflight.loading import probe_loading
 from weft.engine.preflight.loss import COUPLED, MAX_PROBE, SINGLE_EXAMPLE_ERROR, min_batch_size
 from weft.engine.preflight.metrics import check_picture, trial_evaluation
-from weft.engine.preflight.mixed_precision import autocasting
+from weft.engine.preflight.mixed_precision import autocasting, check_master_weights, half_precision_warnings
 from weft.engine.preflight.model import (
     ModelBuilder,
     eval_mode_warning,
@@ -185,11 +185,12 @@ def collect_facts(
     if block_options:
         check_not_compiled(model, name, in_place=True)
         prepare_blocks(task, model, block_options, target)
-    autocast = pattern.workload.uses_autocast
+    autocast = pattern.workload.autocast_dtype
     if autocast:
         # A CPU that stands in for a GPU may be over ten times slower in bfloat16 than in float32.
-        stack.enter_context(autocasting(task, device, only_if_needed=device != target))
+        stack.enter_context(autocasting(task, autocast, device, only_if_needed=device != target))
     params = trainable(model, name)
+    check_master_weights(name, params, autocast)
     trainable_ratio = abridgement.trainable_ratio
     pointers = {n: p.data_ptr() for n, p in params.items()}
     before_optimizer = dict(vars(task))
@@ -282,12 +283,8 @@ def collect_facts(
         gradient_hook_warning(model, name, workers),
         max_norm_warning(model, name, workers),
         *dict.fromkeys(data.warnings),
+        *half_precision_warnings(name, params, step.backward_dtypes, autocast, target),
     ]
-    if any(p.dtype == torch.bfloat16 for p in params.values()):
-        messages.append(
-            f"{name} trains weights in pure bfloat16, where small updates (below about 0.4% of a weight) are lost to "
-            "rounding. Keep the trainable weights in float32, and compute in bfloat16 with autocast."
-        )
     is_grouped = grouping.grouping is not None
     is_private = pattern.workload.has_private_data
     repeatable = cache(partial(ProbeLoader, data.train, task, device, casting))

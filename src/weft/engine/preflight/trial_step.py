@@ -47,6 +47,7 @@ class StepFindings(NamedTuple):
 
     loss: float
     activation_bytes: int
+    backward_dtypes: set[torch.dtype]
     sparse: set[str]  # parameters with sparse gradients
     side_effects: SideEffects
     changed_attributes: list[Location]  # plain attributes of the task and the model that the step changed
@@ -110,6 +111,11 @@ def trial_step(
             + (describe_nan(batch) or "check the data and the initial weights.")
         )
     calls_backward = any(p.grad is not None for p in params.values())
+    if calls_backward and pattern.workload.scales_loss:
+        raise Incompatible(
+            f"{name}.loss calls backward() itself, so autocast=fp16 cannot scale those gradients. Return the sum of "
+            "all losses, and let Weft call backward()."
+        )
     if calls_backward and "loss" not in pattern.capabilities.step_may_read:
         if other_batch is not None or pattern.workload.accumulates:
             raise Incompatible(
@@ -181,6 +187,7 @@ def trial_step(
     return StepFindings(
         loss=loss.item(),
         activation_bytes=saved.total,
+        backward_dtypes=saved.dtypes,
         sparse=sparse,
         side_effects=SideEffects(
             writes_parameter=describe_write(name, model, written_params),

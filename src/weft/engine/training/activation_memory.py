@@ -19,12 +19,14 @@ class SavedBytes(torch.autograd.graph.saved_tensors_hooks):
     def __init__(self, model: nn.Module, repeats: Callable[[], int] = lambda: 1) -> None:
         self._repeats = repeats
         self.total = 0
+        self.dtypes: set[torch.dtype] = set()
         self._seen = {local_tensor(t).untyped_storage().data_ptr() for t in (*model.parameters(), *model.buffers())}
         super().__init__(self._count, unpack_unmodified)
 
     def _count(self, tensor: Tensor) -> tuple[Tensor, int]:
         with torch._C.DisableTorchFunction():  # these calls are not part of the model
             mine = local_tensor(tensor)
+            self.dtypes.add(mine.dtype)
             is_stored = mine.layout == torch.strided and not mine.is_meta
             if is_stored and (key := mine.untyped_storage().data_ptr()) not in self._seen:
                 self._seen.add(key)

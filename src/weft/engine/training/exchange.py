@@ -15,6 +15,7 @@ from weft.engine.training.attributes.saved_attributes import ATTRIBUTES, SavedAt
 from weft.engine.training.collected_gradients import dense
 from weft.engine.training.flat_buffers import all_finite, local_tensors
 from weft.engine.training.global_batch.group import BatchGroup
+from weft.engine.training.loss_scaler import LossScaler
 from weft.engine.training.running_buffers import ModelBuffers
 from weft.engine.training.step_timer import StepTimer
 from weft.engine.update import Update
@@ -43,7 +44,7 @@ def needs_exact_weights(ctx: Context) -> bool:
     if any(p.trainable and p.dtype == "float16" for p in ctx.facts.params):
         return True
     has_own_count = isinstance(ctx.task, Task) and type(ctx.task).num_examples is not Task.num_examples
-    return has_own_count and getattr(ctx.pattern, "compress", None) == "fp16"
+    return has_own_count and (ctx.pattern.workload.scales_loss or getattr(ctx.pattern, "compress", None) == "fp16")
 
 
 class WorkerModel:
@@ -74,6 +75,7 @@ class WorkerModel:
         self.averaging_link: Link = SoloLink()  # connects the workers whose gradients are averaged
         self.exact_weight = 0.0  # their total weight in this step, if they have called ``agree_on_weight``
         self.lockstep_link: Link = SoloLink()  # connects the workers of a split model that run each pass together
+        self.scaler = LossScaler(ctx.link, enabled=False)
         self.epoch_ended = False
         self.report = StepReport()
         self.timer = StepTimer(ctx.spans)
@@ -94,6 +96,11 @@ class WorkerModel:
     def divisor(self) -> float:
         """The number by which this step's weighted gradients are divided before they are added."""
         return self.exact_weight or self.total_examples
+
+    @property
+    def needs_finite_loss(self) -> bool:
+        """Whether a non-finite loss is an error. A step that the scaler skips can only have harmed running buffers."""
+        return not self.scaler.has_overflow or bool(self.running)
 
     def agree_on_weight(self, own: float) -> None:
         """Make ``divisor`` the sum of all workers' ``own`` weights. This is a collective on ``averaging_link``."""

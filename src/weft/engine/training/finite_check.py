@@ -40,7 +40,7 @@ class FiniteCheck:
         self.masks = replica.non_finite_parameters()  # a parameter may contain infinity on purpose
         # A hook or a custom optimizer may clean the gradients or skip the step, so only its result is checked.
         optimizers = getattr(replica.optimizer, "parts", [replica.optimizer])
-        self.checks_gradients = all(
+        self.checks_gradients = not replica.scaler.enabled and all(
             type(each).__module__.startswith("torch.") and not has_hooks(each) for each in optimizers
         )
         self.findings: list[tuple[int, int, str, str]] = []  # step, phase, value, examples
@@ -53,7 +53,7 @@ class FiniteCheck:
         self._read_total()
         self.step = replica.step + 1
         self.indices = replica.data.indices
-        if not math.isfinite(losses[0]):
+        if not math.isfinite(losses[0]) and replica.needs_finite_loss:
             self._record(LOSS, str(losses[0]))
 
         gradients = local_tensors(gradients) if self.checks_gradients else []

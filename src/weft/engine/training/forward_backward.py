@@ -13,9 +13,10 @@ from torch import Tensor
 from weft.data.partition import Indices
 from weft.engine.training.batches import check_loss
 from weft.engine.training.exchange import WorkerModel, needs_exact_weights
+from weft.engine.training.flat_buffers import largest_magnitude
 from weft.engine.training.global_batch.batch_norm import GlobalBatchNorm
 from weft.engine.training.global_batch.group import zero_nan_gradients
-from weft.engine.training.precision import without_compilation
+from weft.engine.training.precision import initial_gradient, without_compilation
 from weft.engine.training.rng_state import random_state, seed_everything
 from weft.engine.training.running_buffers import discard_writes
 from weft.engine.training.side_effects import undoing_side_effects
@@ -103,6 +104,7 @@ class ForwardBackward:
             worker.model.zero_grad()
 
         # Read the losses only now, because that waits for a GPU.
+        self.check_overflow()
         timer.wait()
         total = 0.0
         total_weight = 0.0
@@ -121,7 +123,20 @@ class ForwardBackward:
 
     def backward(self, loss: Tensor, scale: float, is_final: bool) -> None:
         """Add the gradients of ``scale * loss``. ``is_final`` marks a step's last micro-batch, counting fillers."""
-        backward_scaled(loss, scale)
+        backward_scaled(loss, scale * self.worker.scaler.scale)
+
+    def check_overflow(self) -> None:
+        """With loss scaling, wait for the backward passes, and agree with the other workers whether to skip the step.
+
+        NCCL may already be summing some gradients in place, but that never makes a non-finite value finite.
+        """
+        worker = self.worker
+        if not worker.scaler.enabled:
+            return
+        gradients = [p.grad for p in worker.params.values() if p.grad is not None]
+        largest = worker.timer.fetch(largest_magnitude(g._values() if g.is_sparse else g for g in gradients))
+        worker.timer.wait()
+        worker.scaler.agree(largest.item())
 
     def load_all(self, microbatches: Sequence[Indices]) -> list[tuple[Any, float]]:
         """Return each micro-batch with its weight, and agree on the step's total weight if that is needed."""
@@ -217,4 +232,4 @@ def backward_scaled(loss: Tensor, scale: float) -> None:
     if scale == 1.0:
         loss.backward()
     else:
-        loss.backward(gradient=torch.full_like(loss, scale))
+        loss.backward(gradient=initial_gradient(loss, scale))

@@ -31,7 +31,7 @@ from weft.engine.training.compressed_buffers import (
 )
 from weft.engine.training.exchange import Exchange, WorkerModel, request_flags
 from weft.engine.training.finite_check import CODEC_ADVICE, GRADIENT_ADVICE, LOSS, MESSAGES
-from weft.engine.training.flat_buffers import Buckets, FlatBuffers, flat_buffer
+from weft.engine.training.flat_buffers import Buckets, FlatBuffers, flat_buffer, local_tensors
 from weft.engine.training.replica import Replica
 from weft.engine.training.running_buffers import fill_lowest
 from weft.engine.update import Dense, Entry, SparseEntry, Update, multiply
@@ -211,7 +211,7 @@ class GradientAllReduce(Exchange):
         if not update.weight and replica.ctx.world > 1:
             return update  # workers outside this group may still have examples
         self._check(replica.report.losses, [update.weight])
-        multiply(update.tensors(), replica.divisor / update.weight)
+        multiply(update.tensors(), replica.divisor / update.weight / replica.scaler.scale)
         return update
 
     def _join(self, update: Update) -> Update:
@@ -219,6 +219,10 @@ class GradientAllReduce(Exchange):
         replica, rank = self.replica, self.link.rank
         if self.took_momentum:
             check_momentum(replica.optimizer)
+        loss_scale = replica.scaler.scale
+        if self.compress != NONE and loss_scale != 1.0:  # a codec's state outlives the current scale
+            multiply(local_tensors(update.tensors()), 1 / loss_scale)
+            loss_scale = 1.0
         self._fill_buffers(update)
         self.tail.zero_()
         stop = request_flags(replica.ctx)
@@ -257,19 +261,24 @@ class GradientAllReduce(Exchange):
         if not sum(weights) and self.link.world < replica.ctx.world:
             return Update({}, 0.0, update.version)  # this island got no examples from a short batch
         self._check(losses, weights)
-        present = self.presence.tolist()
-        if not all(present):
-            self.flat.take_back(n for n, p in zip(self.position, present, strict=True) if not p)
         correction = replica.divisor / sum(weights)  # 1 unless local batches or the task's counts are uneven
-        self.flat.scale_sums(correction)
         self.running.finish(correction)
         if any(late_buffers):
             self.reduce_late_buffers(replica.local_weight / replica.divisor, correction)
-        return self._combined(update, correction, present)
+        if replica.scaler.has_overflow:
+            return Update({}, sum(weights), update.version)
+
+        present = self.presence.tolist()
+        if not all(present):
+            self.flat.take_back(n for n, p in zip(self.position, present, strict=True) if not p)
+        self.flat.scale_sums(correction / loss_scale)
+        return self._combined(update, correction / loss_scale, present)
 
     def _exchange(self, beside: list[Tensor]) -> None:
         assert self.flat is not None
-        if self.is_on_stream:
+        if self.replica.scaler.has_overflow:
+            self.link.all_reduce_on_stream(beside)
+        elif self.is_on_stream:
             self.link.all_reduce_on_stream([*self.flat.buffers, *beside])
         else:
             self.flat.all_reduce(self.link, beside, self.replica.step)
@@ -304,7 +313,7 @@ class GradientAllReduce(Exchange):
         return True
 
     def _check(self, losses: list[float], weights: list[float]) -> None:
-        if math.isfinite(sum(losses)) and sum(weights) > 0:
+        if (math.isfinite(sum(losses)) or not self.replica.needs_finite_loss) and sum(weights) > 0:
             return
         if self.finite_check is not None:
             self.finite_check.verify()

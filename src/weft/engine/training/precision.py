@@ -8,6 +8,7 @@ tasks allow the same for matrix products. Kernels are chosen by shape, so a batc
 from __future__ import annotations
 
 import contextlib
+import math
 import threading
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -73,10 +74,15 @@ def without_compilation() -> Iterator[None]:
         yield
 
 
+def initial_gradient(loss: torch.Tensor, scale: float) -> torch.Tensor:
+    """Return the gradient of ``scale * loss`` with respect to ``loss``. It is infinite if the dtype is too narrow."""
+    return torch.full_like(loss, math.inf if scale > torch.finfo(loss.dtype).max else scale)
+
+
 @contextlib.contextmanager
-def bf16_autocast(device: torch.device) -> Iterator[None]:
+def autocast_to(dtype: str, device: torch.device) -> Iterator[None]:
     """Apply autocast. The fast path of ``nn.TransformerEncoder`` fails under it on CPUs, and any mode disables that."""
     may_take_fast_path = device.type == "cpu" and not torch.is_grad_enabled()
     mode = torch.overrides.BaseTorchFunctionMode() if may_take_fast_path else contextlib.nullcontext()
-    with torch.autocast(device.type, torch.bfloat16), mode:
+    with torch.autocast(device.type, getattr(torch, dtype)), mode:
         yield

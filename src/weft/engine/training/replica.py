@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from functools import partial
@@ -14,6 +15,7 @@ from torch.utils._pytree import tree_leaves
 from weft.comm.link import Link
 from weft.data.seeding import key_int
 from weft.engine.context import Context
+from weft.engine.option_checks import AUTOCAST_DTYPES
 from weft.engine.training.attributes.attribute_state import AttributeState
 from weft.engine.training.attributes.saved_attributes import SavedAttributes
 from weft.engine.training.batch_placement import place_model
@@ -29,12 +31,13 @@ from weft.engine.training.grouping.grouped_data import GroupedTrainingData
 from weft.engine.training.grouping.recheck import recheck_loss
 from weft.engine.training.joint_training_data import JointTrainingData
 from weft.engine.training.loading.dataset_state import DatasetState
+from weft.engine.training.loss_scaler import LOSS_SCALE, LossScaler
 from weft.engine.training.model_state import ModelState, first_names
 from weft.engine.training.optimizers.combined_optimizer import build_optimizer
 from weft.engine.training.optimizers.metric_schedule import make_schedule
 from weft.engine.training.optimizers.optimizer_state import optimizer_state_by_name
 from weft.engine.training.parameters import ParameterWatcher
-from weft.engine.training.precision import bf16_autocast
+from weft.engine.training.precision import autocast_to
 from weft.engine.training.rng_state import optimizer_step_rng, seed_everything, seed_torch
 from weft.engine.training.split_check import SplitCheck
 from weft.engine.training.step_timer import GpuStepTimer
@@ -58,7 +61,7 @@ class Replica(WorkerModel):
 
     Args:
         accumulate: The number of micro-batches in a local batch.
-        autocast: ``"bf16"`` for mixed precision, or ``"none"``.
+        autocast: ``"bf16"`` or ``"fp16"`` for mixed precision, or ``"none"``.
         chain: The transforms, such as clipping, that are applied to the gradients before the optimizer step.
         relabel: Returns the dataset to train on, given the task's. The default simulates label-flipping workers.
 
@@ -93,6 +96,7 @@ class Replica(WorkerModel):
         task_name = type(task).__name__
         self.task = task
         self.chain = list(chain)
+        self.scaler = LossScaler(ctx.link, enabled=autocast == "fp16")
         self.batch_group = BatchGroup(ctx.facts.global_batch, self._batch_links())
         self.epoch = 0  # the number of completed epochs
         self._local_update = Update()  # its entries alias the parameters' gradients
@@ -260,13 +264,19 @@ class Replica(WorkerModel):
     def apply(self, update: Update) -> None:
         """Apply the transforms, such as clipping, and then step the optimizer and the scheduler."""
         with self.timer.phase("optimizer"):
-            if self.chain:
-                update = apply_all(self.chain, update)
-            if update is not self._local_update or self.sparse:
-                assign_gradients(update, self._stepped)
-            self.step_optimizer()
-            self.advance()
+            if self.scaler.has_overflow:
+                self._advance_without_update()
+            else:
+                if self.chain:
+                    update = apply_all(self.chain, update)
+                if update is not self._local_update or self.sparse:
+                    assign_gradients(update, self._stepped)
+                self.step_optimizer()
+                self.advance()
         self.report.compute_s += self.timer.optimizer_s
+        if self.scaler.enabled:
+            self.report.logged.add({LOSS_SCALE: (self.scaler.scale, 1.0)})
+            self.scaler.update(self.step)
 
     def step_optimizer(self) -> None:
         if self.ctx.facts.optimizer.is_random:
@@ -285,7 +295,12 @@ class Replica(WorkerModel):
     def skip_step(self) -> None:
         draw = self.data.feed.next()
         self.epoch = draw.epoch + draw.last
-        self.advance()
+        self._advance_without_update()
+
+    def _advance_without_update(self) -> None:
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", "Detected call of `lr_scheduler.step")
+            self.advance()
 
     def publish_progress(self) -> None:
         has_rounds = self.ctx.pattern.workload.num_clients is not None  # clients have no common epoch
@@ -306,8 +321,8 @@ class Replica(WorkerModel):
 
 
 def precision_for(autocast: str, device: torch.device) -> Precision:
-    if autocast == "bf16":
-        return partial(bf16_autocast, device)
+    if autocast in AUTOCAST_DTYPES:
+        return partial(autocast_to, AUTOCAST_DTYPES[autocast], device)
     return nullcontext
 
 

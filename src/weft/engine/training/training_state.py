@@ -72,7 +72,7 @@ class TrainingState:
         }
         if self.worker.ctx.facts.saves_task_state:
             state[TASK_STATE] = self.hooks.state()
-        return state | self.worker.own_state()
+        return state | self.worker.scaler.state() | self.worker.own_state()
 
     def meta(self) -> dict[str, Any]:
         """Return the JSON data for a checkpoint's manifest."""
@@ -90,6 +90,7 @@ class TrainingState:
         self.model.load_optimizer(state["optimizer"])
         self._load_schedule(state["schedule"])
         load_chain(self.chain, state["chain"])
+        worker.scaler.load(state)
 
         # Restore the position in the data.
         self.data.seek(resume.meta, state.get("stream"))

@@ -271,6 +271,6 @@ def add_loss(replica: Replica, witness: Witness, batch: Any) -> bool:
 def least_precise_dtype(replica: Replica) -> str:
     ctx = replica.ctx
     dtypes = {param.dtype for param in ctx.facts.params if "float" in param.dtype}
-    if ctx.pattern.workload.uses_autocast or ctx.facts.gathered_in_bf16:
-        dtypes.add("bfloat16")
+    if ctx.pattern.workload.uses_autocast:
+        dtypes.add(ctx.pattern.workload.autocast_dtype)
     return max(sorted(dtypes), key=lambda dtype: base_tolerance("same layout", dtype), default="float32")

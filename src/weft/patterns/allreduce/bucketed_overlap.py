@@ -153,7 +153,7 @@ class OverlappedAllReduce(GradientAllReduce):
         self.buckets = assign_buckets(dense, replica.ctx.facts, replica.ctx.config, compress)
         super().__init__(replica, link, compress=compress)
         self.sender = BucketSender(self.flat, replica, link)
-        self.sender.measures_buckets = self.is_on_stream
+        self.sender.measures_buckets = self.is_on_stream and not replica.scaler.enabled
         replica.before_last_backward = self.sender.watch
         if link.queue is not None and isinstance(replica, Replica):
             replica.background_groups = [WORLD]  # the host's exchange overlaps with the GPU's backward pass

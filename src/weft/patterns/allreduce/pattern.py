@@ -27,6 +27,7 @@ from weft.engine.aspects import (
 )
 from weft.engine.facts import Facts
 from weft.engine.option_checks import (
+    AUTOCAST,
     check_accumulate,
     check_autocast,
     check_clip_norm,
@@ -84,7 +85,7 @@ class AllReduce(Pattern):
     Args:
         accumulate: Number of micro-batches per step. More micro-batches use less memory.
         clip_norm: Maximum global L2 norm of the averaged gradient, or None for no clipping.
-        autocast: ``"bf16"`` runs the forward pass under bfloat16 autocast.
+        autocast: ``"bf16"`` or ``"fp16"`` runs the forward pass under autocast. ``"fp16"`` also scales the loss.
         compress: Gradient codec, such as ``"int8"`` or ``"topk:0.01"``, or ``"none"`` or ``"auto"``.
         combine: Robust aggregation rule that replaces the mean, to tolerate Byzantine workers.
         shared_step: Whether workers on one host keep the parameters in shared memory and each update one slice.
@@ -132,7 +133,7 @@ class AllReduce(Pattern):
         1, "Number of micro-batches per step. More use less memory and give the same result."
     )
     clip_norm: float | None = option_field(None, "Maximum global L2 norm of the averaged gradient.")
-    autocast: Literal["none", "bf16"] = option_field("none", "Use bfloat16 autocast for the forward pass.")
+    autocast: Literal["none", "bf16", "fp16"] = option_field("none", AUTOCAST)
 
     compress: str = option_field(NONE, f"Gradient compression: none, auto, {', '.join(usages())}.")
 
@@ -172,6 +173,11 @@ class AllReduce(Pattern):
 
     def check(self, facts: Facts, config: Config) -> None:
         check_autocast(self.autocast, config.dtype)
+        if self.autocast == "fp16" and (self.combine.robust or config.attackers):
+            raise Incompatible(
+                "autocast=fp16 is not supported with Byzantine workers, because any worker could stall training by "
+                "reporting overflows. Use autocast=bf16 or autocast=none."
+            )
         chosen = self.compress not in (NONE, AUTO)  # for auto, candidates_of picks only codecs that suit the optimizer
         if chosen and facts.optimizer.momentum is None and parse(self.compress).choice.needs_momentum:
             raise Incompatible(
@@ -218,6 +224,8 @@ class AllReduce(Pattern):
             return f"compress={self.compress} averages the gradients itself"
         if self.combine.robust:
             return f"combine={self.combine.rule} needs each worker's gradient separately"
+        if self.autocast == "fp16":
+            return "autocast=fp16 may skip the optimizer step"
         return facts.allreduce.why_not_shared_step
 
     def why_not_overlapped(self, facts: Facts, config: Config, transport: str) -> str:
@@ -234,7 +242,11 @@ class AllReduce(Pattern):
             return f"combine={self.combine.rule} needs complete gradients"
         if facts.global_batch.is_used:
             return "weft.gather and SyncBatchNorm use the link during the backward pass"
-        if self.overlap == "on" or (transport == "nccl" and self.compress == NONE):
+        if transport == "nccl" and self.compress == NONE:
+            return ""
+        if self.autocast == "fp16":
+            return "autocast=fp16 must first check all gradients for an overflow"
+        if self.overlap == "on":
             return ""
         if not facts.between_hosts:
             return "all workers run on one host, where it gains nothing"

@@ -220,6 +220,8 @@ class LocalSGD(LocalSGDOptions):
         if start := self.local_start_step(facts):
             why = " (when the learning rate has fallen to half of its peak)" if self.resolver.needs_lr_drop else ""
             result.append(f"Workers all-reduce gradients until step {start}{why}, and then train independently.")
+        if self.workload.scales_loss and self.island < config.workers:
+            result.append("With autocast=fp16, all workers exchange an overflow flag in every step, and wait for it.")
         if facts.running and self.is_streaming:
             result.append("Running buffers (BatchNorm) are averaged once per period, for which the workers wait.")
         elif facts.running:

@@ -33,7 +33,7 @@ from weft.engine.aspects import (
     Workload,
 )
 from weft.engine.facts import Facts
-from weft.engine.option_checks import check_clip_norm, check_micro_tokens, why_codec_not_equivalent
+from weft.engine.option_checks import AUTOCAST, check_clip_norm, check_micro_tokens, why_codec_not_equivalent
 from weft.engine.pattern import CommGroup, Pattern, Role
 from weft.errors import ConfigError
 from weft.internals.feature import Feature
@@ -78,9 +78,7 @@ class SplitPattern(Pattern):
     clip_norm: float | None = field(
         default=None, kw_only=True, metadata={"doc": "Maximum global L2 norm of the averaged gradient."}
     )
-    autocast: Literal["none", "bf16"] = field(
-        default="none", kw_only=True, metadata={"doc": "Use bfloat16 autocast for the forward pass."}
-    )
+    autocast: Literal["none", "bf16", "fp16"] = field(default="none", kw_only=True, metadata={"doc": AUTOCAST})
     recompute: bool = field(default=False, kw_only=True, metadata={"doc": BLOCK_OPTIONS["recompute"]})
     compile: bool = field(default=False, kw_only=True, metadata={"doc": BLOCK_OPTIONS["compile"]})
     micro_tokens: int | None = field(default=None, kw_only=True, metadata={"doc": MICRO_TOKENS})

@@ -1,4 +1,4 @@
-"""Finds the float32 parameters that FSDP can gather in bfloat16, because autocast rounds them before every use."""
+"""Finds the float32 parameters that FSDP can gather in 16 bits, because autocast rounds them before every use."""
 
 from __future__ import annotations
 
@@ -22,15 +22,18 @@ from weft.patterns.model_parallel.parameter_checks import check_results
 from weft.utils.tracebacks import one_line
 
 
-def with_bf16_gathers(tried: TriedTask, facts: Facts, loss: Callable[[], Tensor], share: int, reshards: bool) -> Facts:
-    """Add the parameters to gather in bfloat16 to ``facts``, and update the activation size for ``share`` examples."""
+def with_half_gathers(
+    dtype_name: str, tried: TriedTask, facts: Facts, loss: Callable[[], Tensor], share: int, reshards: bool
+) -> Facts:
+    """Add the parameters to gather in 16 bits to ``facts``, and update the activation size for ``share`` examples."""
     model = tried.model
+    dtype = getattr(torch, dtype_name)
     abridgement = Abridgement.of(model)
     is_only_cast: dict[int, bool] = {}  # by storage, which a parameter shares with its views
 
     class Uses(TorchDispatchMode):
         def __torch_dispatch__(self, func: Any, types: Any, args: Any, kwargs: Any) -> Any:  # type: ignore[override]
-            is_cast = func is torch.ops.aten._to_copy.default and kwargs.get("dtype") == torch.bfloat16
+            is_cast = func is torch.ops.aten._to_copy.default and kwargs.get("dtype") == dtype
             for tensor in tree_leaves((args, kwargs)):
                 if type(tensor) in (Tensor, nn.Parameter) and tensor.layout == torch.strided and not func.is_view:
                     key = tensor.untyped_storage().data_ptr()
@@ -38,7 +41,7 @@ def with_bf16_gathers(tried: TriedTask, facts: Facts, loss: Callable[[], Tensor]
             return func(*args, **kwargs)
 
     def run() -> Tensor:
-        with preserve_model_state(model), torch.autocast(next(model.parameters()).device.type, torch.bfloat16):
+        with preserve_model_state(model), torch.autocast(next(model.parameters()).device.type, dtype):
             result = loss().detach()
             for batch in tried.held_out:
                 first_evaluation(tried.task, model, batch)
@@ -54,7 +57,7 @@ def with_bf16_gathers(tried: TriedTask, facts: Facts, loss: Callable[[], Tensor]
                 if p.dtype == torch.float32 and is_only_cast.get(p.untyped_storage().data_ptr())
             }
             # The trace misses code that reads a parameter's dtype, so try the result.
-            rounded = {id(p): nn.Parameter(p.bfloat16(), p.requires_grad) for p in params.values()}
+            rounded = {id(p): nn.Parameter(p.to(dtype), p.requires_grad) for p in params.values()}
             with replaced_parameters(model, rounded):
                 with abridgement.saved_bytes() as saved:
                     torch.testing.assert_close(run(), expected, rtol=1e-4, atol=0, msg="the loss changes")
@@ -62,10 +65,13 @@ def with_bf16_gathers(tried: TriedTask, facts: Facts, loss: Callable[[], Tensor]
                     check_results(tried.task, model, loss)
     except Exception as error:
         facts.warnings.append(
-            f"Parameters are gathered in float32, which doubles that traffic, because a trial with bfloat16 failed "
+            f"Parameters are gathered in float32, which doubles that traffic, because a trial with {dtype_name} failed "
             f"({one_line(error)}). The result is not affected."
         )
         return facts
     return replace(
-        facts, gathered_in_bf16=abridgement.extend(params), activation_bytes=saved.total * share // tried.microbatch
+        facts,
+        gather_dtype=dtype_name,
+        gathered_in_half=abridgement.extend(params),
+        activation_bytes=saved.total * share // tried.microbatch,
     )

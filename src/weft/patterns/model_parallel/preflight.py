@@ -19,7 +19,7 @@ from weft.engine.training.precision import full_precision
 from weft.errors import Incompatible, TaskError
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.blocks import is_gathered_at_once
-from weft.patterns.model_parallel.gather_precision import with_bf16_gathers
+from weft.patterns.model_parallel.gather_precision import with_half_gathers
 from weft.patterns.model_parallel.optimizer_scope import check_independent_updates
 from weft.patterns.model_parallel.parameter_checks import (
     check_frozen,
@@ -85,7 +85,14 @@ def learn(pattern: SplitPattern, tried: TriedTask, facts: Facts) -> Facts:
         except TaskError:
             learned["sharding"] = replace(sharding, evaluates_outside_blocks=not is_small)
         if pattern.workload.uses_autocast and config.gathers_bf16:
-            facts = with_bf16_gathers(tried, facts, loss, share, pattern.reshard_after_forward and not is_small)
+            facts = with_half_gathers(
+                pattern.workload.autocast_dtype,
+                tried,
+                facts,
+                loss,
+                share,
+                pattern.reshard_after_forward and not is_small,
+            )
     if layout.tensor > 1:
         if pattern.sequence_parallel and not blocks:
             raise Incompatible(

@@ -41,6 +41,8 @@ def compare(handle: ProcessHandle) -> None:
     steps: list[StepComparison] = []
     for step in range(1, request.steps + 1):
         # Compare the gradients.
+        recorded = load_record(folder, GRADIENTS, step)
+        reference.loss_scale = recorded.loss_scale
         reference.draw()
         if not by_shares:
             loss, by_shares = reference.run_global_batch()
@@ -51,7 +53,9 @@ def compare(handle: ProcessHandle) -> None:
             )
         if by_shares:
             loss = reference.run_local_batches()
-        recorded = load_record(folder, GRADIENTS, step)
+        if recorded.has_overflow:
+            reference.advance()
+            continue
         steps.append(compare_gradients(step, reference.gradients(), loss, recorded))
         if steps[-1].difference > tolerance and request.config.tolerance is None:
             rerun = reference.run_local_batches if by_shares else reference.run_global_batch
@@ -71,6 +75,11 @@ def compare(handle: ProcessHandle) -> None:
             break
         for path in folder.glob(f"*-{step}.*"):
             path.unlink()
+    if not steps:
+        raise Incompatible(
+            f"--check-equivalence {request.steps} has nothing to compare, because autocast=fp16 skipped those steps "
+            "while it lowered the loss scale. Check more steps."
+        )
     found = Equivalence(
         tolerance=tolerance,
         update_tolerance=request.update_tolerance(tolerance),

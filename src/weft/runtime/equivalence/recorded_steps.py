@@ -35,6 +35,8 @@ class Record(msgspec.Struct, frozen=True):
     path: str
     names: list[str]
     loss: float
+    loss_scale: float = 1.0
+    has_overflow: bool = False
 
     def tensors(self) -> Iterator[tuple[str, Tensor]]:
         with open(self.path, "rb") as file:
@@ -107,7 +109,8 @@ class StepRecorder:
                 names.append(name)
                 np.save(file, (tensor.float() if tensor.dtype is torch.bfloat16 else tensor).detach().cpu().numpy())
         report = self.replica.report
-        record = Record(str(path), names, loss=sum(report.losses) / sum(report.weights))
+        scaler = self.replica.scaler
+        record = Record(str(path), names, sum(report.losses) / sum(report.weights), scaler.scale, scaler.has_overflow)
         path.with_suffix(".json").write_bytes(msgspec.json.encode(record))
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 
 import numpy as np
 import torch
@@ -65,6 +65,7 @@ class ReferenceLoop:
         self.world = registry.build(config.pattern, config.pattern_options).workload.num_local_batches(config.workers)
         self.facts = request.facts
         self.step = 0
+        self.loss_scale = 1.0  # the workers'
         self.path_length = 0.0  # the sum of the norms of all updates
         self.is_batch_random = request.facts.loading.is_batch_random
         self.least = request.facts.least_examples
@@ -186,10 +187,24 @@ class ReferenceLoop:
         batch, weight = weighted_batch(self.feeds[0], indices, self.task, self.least)
         if weighted and not weight:
             return 0.0, 0.0
-        with torch.autocast(self.device.type, torch.bfloat16) if self.loop.autocast else nullcontext():
+        dtype = self.loop.autocast
+        with torch.autocast(self.device.type, getattr(torch, dtype)) if dtype else nullcontext():
             loss = compute(lambda: self.task.loss(self.model, batch))
-        loss.backward(gradient=torch.full_like(loss, weight if weighted else 1.0))
+        factor = weight if weighted else 1.0
+        if dtype == "float16":
+            self._scaled_backward(loss, factor)
+        else:
+            loss.backward(gradient=torch.full_like(loss, factor))
         return loss.item(), weight
+
+    def _scaled_backward(self, loss: Tensor, factor: float) -> None:
+        """Add the gradients of ``factor * loss``, at about the magnitude that they have in a worker's micro-batch."""
+        scale = self.loss_scale / 2 ** (self.world * self.loop.accumulate).bit_length()
+        with ExitStack() as hooks:
+            for p in self.params.values():
+                if p.requires_grad:
+                    hooks.enter_context(p.register_hook(lambda gradient: gradient * (factor / scale)))
+            (scale * loss.float()).backward()
 
     def gradients(self) -> dict[str, Tensor]:
         return {name: p.grad for name, p in self.params.items() if p.grad is not None}
@@ -219,6 +234,9 @@ class ReferenceLoop:
         # An infinite element, such as a mask in a bias, does not move.
         moves = (before[name].sub_(p.detach().cpu()).nan_to_num_(0.0) for name, p in self.params.items())
         self.path_length += math.sqrt(sum(map(squared_norm, moves)))
+        self.advance()
+
+    def advance(self) -> None:
         self.step += 1
         set_progress(self.task, step=self.step, epoch=self.completed_epochs)
         if self.schedule is not None:

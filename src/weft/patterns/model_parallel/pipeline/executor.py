@@ -17,6 +17,7 @@ from weft.comm.channel import NcclChannel, TensorChannel, close_all, fail_togeth
 from weft.engine.context import Context
 from weft.engine.training.batches import check_loss
 from weft.engine.training.parameter_replacement import replace_parameters
+from weft.engine.training.precision import initial_gradient
 from weft.engine.training.rng_state import preserve_host_rng, seed_everything
 from weft.engine.training.running_buffers import discard_writes
 from weft.errors import CommError, PeerLost
@@ -211,7 +212,7 @@ class PipelineStep:
         else:
             ran = self.ran.pop(key)
             if inputs is None:
-                inputs = [torch.full_like(loss, self.shares[action.microbatch]) for loss in ran.output]
+                inputs = [initial_gradient(loss, self.shares[action.microbatch]) for loss in ran.output]
             # PyTorch's split backward pass assumes a chain of blocks.
             if action.kind == "B" or self.executor.staged.flow.has_side_gradients:
                 output = full_backward(ran.output, inputs, ran.inputs)
@@ -286,7 +287,7 @@ class PipelineStep:
         microbatch, chunk = divmod(piece, self.executor.program.chunks)
         wave = self._wave(stage, microbatch)
         if grads is None:  # the last stage, whose last chunk computed the loss
-            grads = [torch.full_like(loss, self.shares[microbatch]) for loss in wave.output[chunk]]
+            grads = [initial_gradient(loss, self.shares[microbatch]) for loss in wave.output[chunk]]
         back = wave.backward(chunk, grads)
         if chunk == 0:
             del self.waves[stage, microbatch]

@@ -1,7 +1,7 @@
 """A check that all workers issue the same FSDP collectives, without communication in the steady state.
 
 NCCL hangs or corrupts memory if its ranks disagree. The workers therefore compare a collective on the host first,
-unless it is the only one that has ever followed the two before it. All have learned the same successors, so those that
+unless it also followed the two before it the last time they ran. All have learned the same successors, so those that
 skip the comparison issue the same collective. If a worker waits in a comparison that another has skipped, both stall,
 and a thread finds that out through the store.
 """
@@ -32,7 +32,7 @@ class CollectiveOrder:
     def __init__(self, shards: Link, link: Link) -> None:
         self._shards = shards
         self._link = link
-        self._successors: dict[tuple[int, int], set[int]] = {}
+        self._successors: dict[tuple[int, int], int] = {}
         self._latest = (BOUNDARY, BOUNDARY)
         self._is_training = False
         self._progress = (0, 0)  # the collectives that this worker has reached in training, and the compared ones
@@ -62,10 +62,11 @@ class CollectiveOrder:
             compare(self._shards, collective)
             return
 
-        successors = self._successors.setdefault(self._latest, set())
+        expected = self._successors.get(self._latest)
+        self._successors[self._latest] = collective
         self._latest = (self._latest[1], collective)
         reached, compared = self._progress
-        if successors == {collective}:
+        if collective == expected:
             self._progress = (reached + 1, compared)
             return
 
@@ -73,7 +74,6 @@ class CollectiveOrder:
         self._is_comparing = True
         compare(self._link, collective)
         self._is_comparing = False
-        successors.add(collective)
 
     def close(self) -> None:
         self._closed.set()

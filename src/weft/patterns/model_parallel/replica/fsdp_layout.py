@@ -77,10 +77,10 @@ def with_equal_flags(group: Any, flags: list[bool], method: Callable[..., None],
     method(*args, **kwargs)
 
 
-def gather_in_bf16(model: nn.Module, names: list[str]) -> None:
-    """Gather the named parameters in bfloat16. Their shards and the reduction of their gradients stay in float32."""
+def gather_in(dtype: str, model: nn.Module, names: list[str]) -> None:
+    """Gather the named parameters in ``dtype``. Their shards and their reduced gradients stay in float32."""
     chosen = {id(model.get_parameter(name)) for name in names}
-    policy = MixedPrecisionPolicy(torch.bfloat16)
+    policy = MixedPrecisionPolicy(getattr(torch, dtype))
     for group in fsdp_groups(model):
         for param in group.fsdp_params:
             if id(param.sharded_param) in chosen:

@@ -90,7 +90,7 @@ class SplitMean(GradientAllReduce):
                     f"{SAME_BLOCKS}.",
                     ranks,
                 )
-        if self.flat.views:
+        if self.flat.views and not replica.scaler.has_overflow:
             self.flat.all_reduce(self.copies, [], replica.step)
 
     def _combined(self, update: Update, correction: float, presence: list[float]) -> Update:

@@ -118,12 +118,13 @@ class PipelinePasses(SplitPasses):
         assert worker.ctx.facts.pipeline is not None
         size = worker.ctx.facts.pipeline.microbatches
         seed = key_int(worker.seed, "step", self.data.local_batch, worker.step) >> 1
+        shares = [worker.scaler.scale * weight / worker.divisor for weight in weights]
         losses = []
         with worker.timer.phase("pipeline"):
             for start in range(0, len(batches), size):
                 losses += pipeline.step(
                     batches[start : start + size],
-                    shares=[weight / worker.divisor for weight in weights[start : start + size]],
+                    shares=shares[start : start + size],
                     seed=seed + start * pipeline.program.chunks * pipeline.num_items,
                     precision=self.precision,
                     log=worker.report.logged,
@@ -135,6 +136,7 @@ class PipelinePasses(SplitPasses):
 
         self._complete_partial_gradients()
         self._sum_shared_gradients()
+        self.check_overflow()
         total = sum(loss * weight for loss, weight in zip(losses, weights, strict=True))
         return LocalLoss(total, sum(weights))
 

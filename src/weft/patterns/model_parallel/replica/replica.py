@@ -32,7 +32,7 @@ from weft.patterns.model_parallel.pipeline.schedule_choice import AUTO, CHANNEL,
 from weft.patterns.model_parallel.replica.collective_order import CollectiveOrder
 from weft.patterns.model_parallel.replica.deferred_init import DeferredInit
 from weft.patterns.model_parallel.replica.fsdp_hooks import GatherLog, explain_mismatch
-from weft.patterns.model_parallel.replica.fsdp_layout import gather_in_bf16
+from weft.patterns.model_parallel.replica.fsdp_layout import gather_in
 from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
 from weft.patterns.model_parallel.replica.model_partitioner import ModelPartitioner, device_mesh
 from weft.patterns.model_parallel.replica.optimizer_step import OptimizerShards, make_optimizer
@@ -163,7 +163,7 @@ class SplitReplica(Replica):
                 reshard=self.split.reshard_after_forward,
                 log=self.gather_log,
             )
-        gather_in_bf16(model, ctx.facts.gathered_in_bf16)
+        gather_in(ctx.facts.gather_dtype, model, ctx.facts.gathered_in_half)
         release_large_blocks(self.release_bytes)
         if position.chosen is not None:
             self._make_pipeline(model, position.chosen)
