@@ -100,6 +100,7 @@ nav:
       - federated: federated.md
   - Machines and networks:
       - GPUs: gpus.md
+      - Mixed precision: mixed_precision.md
       - Multiple hosts: cluster.md
       - Compression: compression.md
       - Runs in a bucket: buckets.md

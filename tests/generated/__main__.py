@@ -23,6 +23,7 @@ from pathlib import Path
 import torch
 from tests.generated.cases import Case, coverage, generate
 from tests.generated.judge import imports_of, judging
+from tests.generated.runs import Run
 
 from weft.machine.linux import die_with_parent
 
@@ -50,6 +51,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--skip", type=int, default=0, help="leave out the first cases, to continue a stopped round")
     parser.add_argument("--rerun", type=Path, metavar="FILE", help="run the cases that failed in this saved output")
     parser.add_argument("--jobs", type=int, default=1, help="the number of cases that run at once")
+    parser.add_argument("--device", choices=["cpu", "cuda"], default="cpu", help="the device of Weft's runs")
     parser.add_argument("--timeout", type=int, default=240, help="seconds per case")
     parser.add_argument("--keep", type=Path, metavar="FOLDER", help="keep the run folders here, and print tracebacks")
     parser.add_argument("--list", action="store_true", help="print the cases without running them")
@@ -70,6 +72,7 @@ def work(cases: list[Case], arguments: argparse.Namespace, folder: str, taken, r
         raise Timeout(f"The case took more than {arguments.timeout} s.")
 
     die_with_parent(multiprocessing.parent_process().pid)
+    Run.device = arguments.device
     signal.signal(signal.SIGALRM, time_out)
     with judging(Path(tempfile.mkdtemp(prefix="job-", dir=folder)), cases) as judge:
         while True:

@@ -119,7 +119,7 @@ class Padded(Plain):
 
     def loss(self, model, batch):
         lengths = length_of(batch["id"])
-        positions = torch.arange(lengths.max())
+        positions = torch.arange(lengths.max(), device=lengths.device)
         tokens = tokens_of(batch["id"])[:, positions % LENGTH]
         targets = ((tokens + positions) % VOCABULARY).masked_fill(positions >= lengths[:, None], -100)
         return F.cross_entropy(model(tokens).flatten(0, 1), targets.flatten())
@@ -188,7 +188,7 @@ class Derived(Plain):
     def model(self):
         net = super().model()
         self.sharpness = 1 / self.temperature
-        self.prior = torch.linspace(0, self.temperature, VOCABULARY, dtype=torch.float64)
+        self.prior = torch.linspace(0, self.temperature, VOCABULARY, dtype=torch.float64, device=self.device)
         net.register_buffer("offset", self.prior.square(), persistent=False)
         return net
 
@@ -200,7 +200,7 @@ class DropPathBlock(Block):
     def forward(self, x):
         if not self.training:
             return super().forward(x)
-        is_kept = torch.rand(len(x), 1, 1) < 0.5
+        is_kept = torch.rand(len(x), 1, 1, device=x.device) < 0.5
         return x + is_kept * self.branch(x)
 
 
@@ -352,7 +352,7 @@ class Contrastive(Plain):
 
     def loss(self, model, batch):
         outputs = weft.gather(model(tokens_of(batch["id"])).tanh())
-        return F.cross_entropy(outputs[:, 0] @ outputs[:, -1].T, torch.arange(len(outputs)))
+        return F.cross_entropy(outputs[:, 0] @ outputs[:, -1].T, torch.arange(len(outputs), device=self.device))
 
 
 class ContrastiveOwnRows(Plain):
@@ -418,7 +418,7 @@ class TallyNet(nn.Module):
         self.layers = nn.ModuleList(TallyBlock() for _ in range(DEPTH))
 
     def forward(self, ids: Tensor) -> Tensor:
-        total = torch.zeros(len(ids), 1, dtype=torch.float64)
+        total = torch.zeros(len(ids), 1, dtype=torch.float64, device=ids.device)
         for layer in self.layers:
             total = layer(total, ids)
         return total
@@ -502,7 +502,7 @@ MODELS = [
         has_parent=True,
         rejected={
             "ps": "only servers call",
-            **dict.fromkeys((*PIPELINES, "sharded", "to_sharded"), "copies the model"),
+            **dict.fromkeys((*PIPELINES, "sharded", "mesh_sharded", "to_sharded"), "copies the model"),
         },
     ),
     Model("tally", Tally),

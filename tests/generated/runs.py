@@ -69,6 +69,8 @@ class Setup:
 class Run(weft.Observer):
     """A run that starts with ``setup``, and is resumed with ``later``."""
 
+    device = "cpu"
+
     def __init__(self, folder: Path, setup: Setup, later: Setup, parent: weft.RunResult | None = None) -> None:
         self.folder = folder
         self.setup = setup
@@ -110,7 +112,7 @@ class Run(weft.Observer):
                 batch=min(setup.batch, 4 * setup.source.batch),  # enough for all examples of a client
                 partition=setup.partition,
                 loaders=setup.loaders,
-                device="cpu",
+                device=self.device,
                 run_dir=self.folder,
                 observer=self,
                 quiet=True,

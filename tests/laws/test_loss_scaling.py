@@ -131,7 +131,7 @@ class Compressed(Overflowing):
 )
 def test_an_overflow_on_one_rank_reaches_no_other_state(tmp_path, pattern, tolerance):
     """The checkpoint of step 1 precedes the first update, so it has no optimizer state."""
-    settings = {"workers": 2, "batch": BATCH, "steps": STEPS, "save_every": 1}
+    settings = {"workers": 2, "batch": BATCH, "steps": STEPS, "save_every": 1, "restarts": 1}
     whole = weft.run(Compressed(), pattern, run_dir=tmp_path / "whole", **settings)
     killed = weft.run(Compressed(), pattern, run_dir=tmp_path / "killed", faults=[kill(rank=1, step=2)], **settings)
     assert_same(final_parameters(killed.run_dir), final_parameters(whole.run_dir))

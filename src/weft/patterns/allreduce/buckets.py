@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from weft.engine.facts import Facts, ParamFact
 
 DDP_BUCKET_BYTES = 25 << 20  # the default of DistributedDataParallel
+DDP_FIRST_BUCKET_BYTES = 1 << 20  # so that sending starts early
 
 
 def plain_bucket_bytes(config: Config, device: str) -> int:
@@ -48,6 +49,10 @@ def assign_buckets(
     skipped = [name for name, p in params.items() if compress != NONE and not is_compressed(p.shape)]
     names = [name for name, p in params.items() if compress == NONE or is_compressed(p.shape)]
     nbytes = scale_for_codec(plain_bucket_bytes(config, facts.device), facts, compress)
-    parts = cost.split_buckets([params[name].nbytes for name in names], nbytes)
+    sizes = [params[name].nbytes for name in names]
+    parts = cost.split_buckets(sizes, nbytes)
+    if facts.device == "cuda" and compress == NONE and len(parts) > 1:
+        first = cost.split_buckets(sizes, DDP_FIRST_BUCKET_BYTES)[0]
+        parts = [first, *cost.split_buckets(sizes[: min(first)], nbytes)]
     *early, last = [[names[k] for k in part] for part in parts] or [[]]
     return [*early, last + skipped]
