@@ -86,7 +86,7 @@ PATTERNS = [
     Pattern("tensor", "tensor", **SPLIT),
     Pattern("pipeline", "pipeline", **STAGES),
     Pattern("zero_bubble", "pipeline", {"schedule": "interleaved-zb"}, **STAGES),
-    Pattern("mesh_sharded", "mesh", {"sharded": 2}, **MESH),
+    Pattern("mesh_sharded", "mesh", {"sharded": 2}, never=("accumulate3",), **MESH),  # for 4 small local batches
     Pattern("mesh_tensor", "mesh", {"tensor": 2}, **HALVES),
     Pattern("mesh_pipeline", "mesh", {"pipeline": 2}, accumulate="microbatches", **HALVES),
     Pattern("ps", "ps", flagged={"kill": r"Worker \d is gone"}),  # docs/parameter_server.md#failures

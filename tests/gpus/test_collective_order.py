@@ -1,6 +1,7 @@
 """Sharded workers may change their blocks together, and fail if they run different ones."""
 
 import pytest
+import torch
 from tests.support.reference import Regression, distance
 from torch import nn
 
@@ -61,4 +62,21 @@ def test_a_common_change_equals_one_process(tmp_path, compress):
     pattern = Sharded(replicas=2, accumulate=2, clip_norm=0.3, compress=compress)
     actual = weft.run(task, pattern, workers=4, device="cuda", run_dir=tmp_path / "run", **JOB)
     expected = weft.run(task, AllReduce(clip_norm=0.3), workers=1, device="cpu", run_dir=tmp_path / "one", **JOB)
+    assert distance(final_parameters(actual.run_dir), final_parameters(expected.run_dir)) <= 1e-9
+
+
+class RandomlyRouted(Routed):
+    def forward(self, x):
+        route = [index for index in range(3) if not index or not self.training or torch.rand([]) < 0.5]
+        return super().forward(x, route)
+
+
+class LayerDrop(Regression):
+    def model(self):
+        return RandomlyRouted()
+
+
+def test_workers_may_skip_the_last_block_at_random(tmp_path):
+    actual = weft.run(LayerDrop(), Sharded(), workers=2, device="cuda", run_dir=tmp_path / "run", **JOB)
+    expected = weft.run(LayerDrop(), AllReduce(), workers=2, device="cpu", run_dir=tmp_path / "whole", **JOB)
     assert distance(final_parameters(actual.run_dir), final_parameters(expected.run_dir)) <= 1e-9

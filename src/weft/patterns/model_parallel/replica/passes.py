@@ -43,6 +43,9 @@ class SplitPasses(ForwardBackward):
         if names := self.worker.ctx.facts.sharding.skippable_lists:
             lists = block_lists(self.worker.model, find_blocks(self.task, self.worker.model))
             self._skippable = [lists[name] for name in names]
+            # The stand-in for a last block precedes the root's backward pass, which would prefetch that block again.
+            root = cast(FSDPModule, self.worker.model)
+            root.set_modules_to_backward_prefetch([root])
 
     def run(self, indices: Indices) -> LocalLoss:
         collectives = self.gather_log.collectives
