@@ -188,6 +188,9 @@ def replace_kernels(torch, library):
     kernels.impl("_thnn_fused_gru_cell", gru_cell, "AutogradCUDA")
     kernels.impl("_thnn_fused_lstm_cell", lstm_cell, "AutogradCUDA")
     kernels.impl("record_stream", lambda tensor, stream: None, "CUDA")
+    # Without its CUDA backend, bitsandbytes uses kernels that are written in PyTorch. peft imports it if it exists.
+    backend = sys.modules["bitsandbytes.backends.cuda"] = types.ModuleType("bitsandbytes.backends.cuda")
+    backend.ops = None
 
 
 def replace_nccl(torch):
