@@ -71,6 +71,7 @@ class TensorFacts(msgspec.Struct, frozen=True, kw_only=True):
     compute_s: float = 0.0  # one worker's forward and backward time per local batch; 0 if not measured
     activation_bytes: int  # per worker and local batch
     left: dict[str, str] = {}  # weights that stay unsharded, with the reason
+    kernels: list[str] = []  # external kernels that ruled out a better split
     parted: list[str] = []  # blocks with a sharded output, after which a pipeline cannot be split
     spread: list[str] = []  # row-parallel modules whose output is sharded along the sequence dimension (-2)
     entered: list[str] = []  # blocks that may receive a full input and continue with sequence shards
@@ -89,6 +90,13 @@ class TensorFacts(msgspec.Struct, frozen=True, kw_only=True):
             "unpaired": "Split unpaired, with full activations and up to two collectives per weight",
         }
         result = [f"{words[style]}: {summarize_names(names)}." for style, names in by_style.items()]
+        if self.kernels:
+            result.append(
+                f"Some layers are unpaired or replicated, because DTensors cannot pass through "
+                f"{' or '.join(self.kernels)}. To communicate less, use PyTorch's own operations there, such as "
+                'scaled_dot_product_attention (attn_implementation="sdpa"), or wrap the call in '
+                "torch.distributed.tensor.experimental.local_map."
+            )
         if self.spread:
             result.append(
                 f"Sequence-parallel between row and column layers: the outputs of {summarize_names(self.spread)}, "

@@ -66,6 +66,7 @@ TENSOR_PARALLELISM = Feature(
     "Tensor parallelism",
     {
         **COLLECTIVES,
+        "torch._C": "_set_throw_on_mutable_data_ptr",
         "torch._dynamo:config": "automatic_dynamic_shapes",
         "torch._functorch._aot_autograd.runtime_wrappers:AOTDispatchAutograd": "process_runtime_tangent",
         "torch._functorch._aot_autograd.schemas:SubclassCreationMeta": "original_subclass_type",

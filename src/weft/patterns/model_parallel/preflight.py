@@ -35,6 +35,7 @@ from weft.patterns.model_parallel.pipeline.stage_runner import min_microbatch_si
 from weft.patterns.model_parallel.pipeline.time_chunks import learn as learn_chunks
 from weft.patterns.model_parallel.random_skips import check_fixed_blocks, skippable_lists
 from weft.patterns.model_parallel.tensor.dry_run import dry_run
+from weft.patterns.model_parallel.tensor.external_kernels import guard_addresses
 from weft.patterns.model_parallel.tensor.partition_plan import SequenceParallelRequest
 from weft.patterns.model_parallel.tensor.partition_plan import learn as learn_tensor
 from weft.patterns.model_parallel.trial_model import SplitModelBuilder
@@ -63,6 +64,8 @@ def learn(pattern: SplitPattern, tried: TriedTask, facts: Facts) -> Facts:
     if layout.world > layout.data:
         check_optimizer_uses_params(task, model)
         check_hooks(task, model, in_parts=layout.tensor * layout.sharded > 1)
+    if layout.tensor > 1:
+        guard_addresses()  # the optimizer may have kernels too
     if (degree := max(layout.tensor, layout.sharded)) > 1:
         check_sharded_optimizer(task, model, degree)
     if layout.pipeline > 1:

@@ -20,6 +20,7 @@ from torch.distributed.tensor.parallel import loss_parallel
 
 from weft.engine.facts import TensorFacts
 from weft.patterns.model_parallel.tensor import dtensor_patches  # importing it patches DTensor
+from weft.patterns.model_parallel.tensor.external_kernels import explaining_kernel_errors, guard_addresses
 from weft.patterns.model_parallel.tensor.sequence_parallel import as_replicated, install_sequence_hooks
 from weft.patterns.model_parallel.tensor.sharded_ops import use_sharded_ops
 
@@ -38,6 +39,7 @@ def parallelize_model(
     Args:
         before: An optional callback that receives each module just before the module is split.
     """
+    guard_addresses()
     if mesh.device_type == "cuda":
         dtensor_patches.patch_for_gpus()
     places: dict[int, list[tuple[nn.Module, str]]] = {}
@@ -136,7 +138,7 @@ def tensor_parallel_context(facts: TensorFacts | None) -> Iterator[None]:
 
     Plain tensors are treated as replicated DTensors. If the head is split, ``loss_parallel`` is also enabled.
     """
-    with ExitStack() as inside:
+    with explaining_kernel_errors(), ExitStack() as inside:
         inside.enter_context(implicit_replication())
         # torch 2.13 cannot compile a linear layer on DTensors with symbolic shapes.
         inside.enter_context(torch._dynamo.config.patch(automatic_dynamic_shapes=False))

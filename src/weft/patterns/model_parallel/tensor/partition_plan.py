@@ -25,6 +25,7 @@ from weft.engine.training.blocks import find_blocks, kind_of
 from weft.errors import Incompatible, TaskError, WeftError
 from weft.patterns.model_parallel.tensor.dry_run import BufferLost, dry_run
 from weft.patterns.model_parallel.tensor.dtensor_patches import as_another_rank
+from weft.patterns.model_parallel.tensor.external_kernels import failed_kernel
 from weft.patterns.model_parallel.tensor.parallelize import COLUMN, EMBEDDING, HEAD, ROW, UNPAIRED
 from weft.patterns.model_parallel.tensor.weight_trace import Weight, WeightTrace
 from weft.task import Task
@@ -110,13 +111,18 @@ class Planner:
         self.blocks = [f"{name}." for name in find_blocks(task, model, disjoint=False)]
         self.abridgement = Abridgement.of(model)
         self.reasons: dict[Weight, str] = {}  # why a weight was not split
+        self.kernels: set[str] = set()  # the external kernels that ruled out a split
 
     def run(self, plan: TensorFacts, **options: Any) -> TensorFacts:
         """Return ``plan`` with the measurements of a dry run, or raise CannotSplit."""
         try:
             return self._dry_run(plan, **options)
-        except (WeftError, torch.OutOfMemoryError):
-            raise
+        except (WeftError, torch.OutOfMemoryError) as error:
+            kernel = failed_kernel(error.__cause__ or error)
+            if not kernel:
+                raise
+            self.kernels.add(kernel)
+            raise CannotSplit(f"{kernel} needs plain tensors") from None
         except BufferLost as lost:
             raise CannotSplit(f"buffer {lost} would not be updated") from None
         except Exception as error:  # DTensor can raise any exception type
@@ -137,6 +143,7 @@ class Planner:
             degree=self.degree,
             activation_bytes=0,
             left={weight.name: why for weight, why in self.reasons.items() if weight not in sharded},
+            kernels=sorted(self.kernels),
         )
 
     def check_sizes(self, splits: Sequence[Split]) -> None:

@@ -24,7 +24,7 @@ from weft.patterns.model_parallel.tensor.dtensor_patches import ForbidWritesToCo
 SLICES = {"__getitem__", "split", "chunk", "unbind"}
 # __get__ reads a property.
 VIEWS = {*SLICES, "__get__", "t", "transpose", "to", "type", "type_as", "float", "contiguous", "detach"}
-METADATA = {"size", "dim", "numel", "stride", "data_ptr", "element_size", "is_contiguous", "__len__"}
+METADATA = {"size", "dim", "numel", "stride", "element_size", "is_contiguous", "__len__"}
 
 
 class Product(NamedTuple):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import inspect
+import traceback
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -14,6 +16,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.utils.weak import WeakTensorKeyDictionary
 
+from weft.patterns.model_parallel.tensor.external_kernels import kernel_in
 from weft.patterns.model_parallel.tensor.sharded_ops import SLICES, VIEWS, WeightMode, as_product, is_lookup
 from weft.patterns.model_parallel.torch_functions import tensors_of
 
@@ -48,6 +51,8 @@ class WeightTrace(WeightMode):
         self.producers: dict[str, set[str]] = defaultdict(set)
         self._views: Any = WeakTensorKeyDictionary({weight.parameter: weight for weight in self.weights})
         self._sources: Any = WeakTensorKeyDictionary()  # the producers of each activation
+        self._blank: Any = WeakTensorKeyDictionary()  # new tensors, which an external kernel may fill
+        self._addressed: list[Tensor] = []  # the arguments of the external kernel that is being launched
         self._running: list[str] = []
         with ExitStack() as hooks, torch.no_grad(), self:
             for name, module in self.modules.items():
@@ -75,9 +80,14 @@ class WeightTrace(WeightMode):
     def handle(self, func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         output = func(*args, **kwargs)
         name = func.__name__
+        if name in ("data_ptr", "const_data_ptr"):
+            self._record_address(args[0])
         outputs = tensors_of(args[0] if name == "__setitem__" else output)
         if not outputs or func is Tensor.requires_grad_:
             return output
+        self._addressed.clear()
+        if "empty" in name or "zeros" in name:
+            self._blank[outputs[0]] = True
         # x.type_as(y) and similar calls do not read the values of y.
         inputs = tensors_of(args[:1] if name == "to" or name.endswith("_as") else (args, kwargs))
         sources = {source for tensor in inputs for source in self._sources.get(tensor, ())}
@@ -93,6 +103,15 @@ class WeightTrace(WeightMode):
                 self._record_use(tensor, func, args, kwargs)
                 weight.output_numel = max(weight.output_numel, outputs[0].numel())
         return output
+
+    def _record_address(self, tensor: Tensor) -> None:
+        """Take consecutive reads of addresses to be one kernel, which computes its blank arguments from the others."""
+        if tensor in self._views:
+            kernel = kernel_in(traceback.walk_stack(inspect.currentframe()))
+            self._views[tensor].obstacle = f"{kernel} reads it by its address"
+        self._addressed.append(tensor)
+        sources = {source for each in self._addressed for source in self._sources.get(each, ())}
+        self._sources.update({each: sources for each in self._addressed if each in self._blank})
 
     def _record_use(self, view: Tensor, func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         weight = self._views[view]
