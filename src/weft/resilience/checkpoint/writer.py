@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import math
-import zlib
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Protocol
@@ -16,7 +15,8 @@ from torch.utils._pytree import tree_leaves
 
 from weft.config import COMMON_PART
 from weft.errors import CheckpointError
-from weft.resilience.checkpoint.parts import FileContent, describe_file, pieces_of
+from weft.resilience.checkpoint.frozen_checksums import FrozenChecksums
+from weft.resilience.checkpoint.parts import FileContent, describe_file
 from weft.resilience.checkpoint.state import Slice, State, encode
 from weft.resilience.checkpoint_folder import FROZEN, Part, Region, check_name
 
@@ -63,7 +63,7 @@ class PartWriter:
 
     def __init__(self, frozen: Collection[str] = ()) -> None:
         self._frozen_names = set(frozen)
-        self._frozen_keys = {f"model.{name}" for name in frozen}
+        self._checksums = FrozenChecksums()
         self._stored: dict[str, Part] = {}  # the latest file for each set of frozen tensors
 
     def write(
@@ -76,7 +76,10 @@ class PartWriter:
         parts = dict(parts)
         slices = parts.pop(SLICES, [])
         if not slices and self._frozen_names and "model" in parts.get(COMMON_PART, ()):
-            model = as_slices(parts[COMMON_PART]["model"], self._frozen_names, "model", [rank])
+            model = parts[COMMON_PART]["model"]
+            # A quantized weight has entries such as weight.absmax.
+            self._frozen_names |= {name for name in model if name.rpartition(".")[0] in self._frozen_names}
+            model = as_slices(model, self._frozen_names, "model", [rank])
             parts[COMMON_PART] = {**parts[COMMON_PART], "model": model}
             slices = slices_in(model)
 
@@ -86,10 +89,11 @@ class PartWriter:
             written.append(destination.add(*describe_file(name, *encode(name, state))))
 
         # Replicas agree on the files without communication, and take turns in writing them.
+        frozen_keys = {f"model.{name}" for name in self._frozen_names}
         groups: dict[tuple[tuple[int, ...], bool], list[Slice]] = {}
         for each in sorted(slices, key=lambda each: each.key):
             if rank in each.ranks and each.local.numel():
-                groups.setdefault((each.ranks, each.key in self._frozen_keys), []).append(each)
+                groups.setdefault((each.ranks, each.key in frozen_keys), []).append(each)
         for (ranks, is_frozen), group in groups.items():
             writers = [each for each in ranks if not neighbors or each in neighbors]
             for file in _divide(group, len(ranks))[writers.index(rank) :: len(writers)]:
@@ -109,7 +113,7 @@ class PartWriter:
 
     def _write_frozen(self, slices: list[Slice], destination: Destination) -> Part | None:
         """Store those of ``slices`` that have not changed in a file that is named after its content."""
-        crc32 = {each.key: [zlib.crc32(piece) for piece in pieces_of(each.local)] for each in slices}
+        crc32 = self._checksums.of(_tensors(slices))
         group = _digest(_regions(slices))
         stored = self._stored.get(group)
         if stored is not None:  # a frozen tensor may change, as an EMA teacher does
