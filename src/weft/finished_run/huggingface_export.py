@@ -193,12 +193,12 @@ def why_base_differs(model: Pretrained, state: State) -> str:
     """
     source = source_folder(model)
     files = list(source.glob("model*.safetensors")) if source else []
-    if not files or not model.is_builtin:
+    if not files or not model.is_builtin or "quantization_config" in json.loads(model.config):
         return ""
     try:
         weights = SavedWeights(model, base_state(model, state))
         readers = [LazyFile(str(file), FileTensor.read) for file in files]
-    except (Incompatible, TaskError, OSError, KeyError, ValueError):  # a quantized model, for example
+    except (Incompatible, TaskError, OSError, KeyError, ValueError):
         return ""
     dtypes = {tensor.dtype for tensor in weights.tensors.values()}
     originals = (reader.get_tensor(name) for reader in readers for name in reader.offset_keys())

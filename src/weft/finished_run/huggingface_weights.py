@@ -21,6 +21,7 @@ from weft.engine.training.huggingface_meta import Pretrained
 from weft.errors import Incompatible
 from weft.internals.integrations import HUGGING_FACE_EXPORT, WEIGHT_CONVERSION
 from weft.resilience.checkpoint import StoredTensor
+from weft.resilience.checkpoint.same_model import QUANTIZATION_SETTINGS
 
 WITHOUT_EXPORT = "Use --to safetensors, and load that file into your own model."
 
@@ -55,14 +56,20 @@ class SavedWeights:
     def _match(self, skeleton: Any) -> None:
         """Check that ``from_pretrained`` will find all its tensors, and drop those that it restores by itself."""
         expected = skeleton.state_dict()
+        packed = set()
+        if hasattr(skeleton.config, "quantization_config"):  # from_pretrained then loads 4-bit weights and their scales
+            packed = {key.partition(QUANTIZATION_SETTINGS)[0] for key in self.state if QUANTIZATION_SETTINGS in key}
         for key, tensor in expected.items():
+            if key in packed:
+                continue
             if key not in self.state or tuple(self.state[key].shape) != tensor.shape:
                 raise Incompatible(
                     f"The checkpoint has no tensor {key!r} of shape {list(tensor.shape)}, which the config of its "
                     f"{type(skeleton).__name__} requires. A layer was replaced without updating the config, or the run "
                     f"used another version of transformers. {WITHOUT_EXPORT}"
                 )
-        self.unexpected = [key for key in self.state if key not in expected]
+        scales = tuple(f"{key}." for key in packed)
+        self.unexpected = [key for key in self.state if key not in expected and not key.startswith(scales)]
         ties = {} if WEIGHT_CONVERSION.is_too_old else skeleton.all_tied_weights_keys
         tied = [key for key, source in ties.items() if self.state.get(key) is self.state.get(source)]
         for key in [*tied, *(skeleton._keys_to_ignore_on_save or ())]:

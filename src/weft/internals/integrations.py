@@ -30,6 +30,17 @@ WEIGHT_CONVERSION = Feature(
     alternative=SAFETENSORS,
 )
 
+QUANTIZED_LAYERS = Feature(
+    "Training a quantized model",
+    {
+        "bitsandbytes.functional:QuantState": "absmax from_dict nested offset state2",
+        "bitsandbytes.nn:Params4bit": "quant_state",
+        "bitsandbytes.nn:Int8Params": "SCB",
+    },
+    library="bitsandbytes",
+    alternative="load the model without quantization",
+)
+
 #: Without these, a stream would count as one that has no shards and is never reshuffled.
 HUGGING_FACE_STREAMS = Feature(
     "Streaming a Hugging Face dataset",

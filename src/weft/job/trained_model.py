@@ -14,6 +14,7 @@ from weft.config import COMMON_PART, TaskRef, is_reference
 from weft.data.seeding import key_int
 from weft.engine.facts import Casting
 from weft.engine.training.batch_placement import enter_training, place_model
+from weft.engine.training.quantized_layers import load_scales, prevent_repacking
 from weft.engine.training.rng_state import preserve_host_rng, seed_everything
 from weft.errors import CheckpointError, Incompatible, RunFolderError
 from weft.job.pattern_references import earlier_pattern
@@ -61,7 +62,8 @@ def trained_model(folder: RunFolder, task: Task | TaskRef | None, found: Checkpo
     for name, tensor in model.state_dict(keep_vars=True).items():
         if isinstance(tensor, Tensor) and tensor.dtype != state[name].dtype:
             tensor.data = tensor.data.to(state[name].dtype)
-    model.load_state_dict(state)
+    model.load_state_dict(load_scales(model, state))
+    prevent_repacking(model)
     model.eval()
     return model
 

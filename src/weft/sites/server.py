@@ -18,6 +18,7 @@ from weft.engine.training.model_state import first_names
 from weft.engine.training.optimizers.hyperparameters import adopt_hyperparameters
 from weft.engine.training.optimizers.metric_schedule import MetricSchedule, step_on_scores
 from weft.engine.training.optimizers.optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name
+from weft.engine.training.quantized_layers import load_scales
 from weft.engine.training.restored_state import verify_optimizer, verify_weights
 from weft.errors import ConfigError, WeftError
 from weft.job.validation import join_address
@@ -264,7 +265,7 @@ class ServedRun:
     def _load(self, resume: Resume) -> None:
         federation, state = self.federation, resume.parts[COMMON_PART]
         check_same_model(state["model"], federation.model)
-        federation.model.load_state_dict(state["model"])
+        federation.model.load_state_dict(load_scales(federation.model, state["model"]))
         adopt_hyperparameters(resume, federation.optimizer, federation.schedule)
         load_optimizer_state_by_name(federation.optimizer, federation.params, state["optimizer"])
         verifier = self.ctx.verifier

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import textwrap
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -22,6 +23,9 @@ from weft.engine.preflight.dtypes import choose
 from weft.engine.preflight.parent_weights import check_parent
 from weft.engine.training.batch_placement import place_model
 from weft.engine.training.batches import BatchCollator
+from weft.engine.training.device_map import check_device_map
+from weft.engine.training.model_state import load_weights
+from weft.engine.training.quantized_layers import check_not_cast, quantized_layers
 from weft.engine.training.running_buffers import saved_buffers
 from weft.engine.training.task_device import place_modules
 from weft.errors import TaskError
@@ -37,6 +41,11 @@ class ModelBuilder:
     def build(self, task: Task) -> Any:
         """Return the task's model. It may lack values until ``shrink`` is called."""
         return task.model()
+
+    def quantize(self, task: Task, model: nn.Module, device: torch.device) -> None:
+        """Give quantized layers the shapes that checkpoints hold. They are quantized when they are first moved."""
+        for layer in quantized_layers(model).values():
+            layer.to(device)
 
     def shrink(self, task: Task, model: nn.Module) -> None:
         """Reduce ``model`` in place to what the preflight runs."""
@@ -93,6 +102,8 @@ def make_model(
         raise TaskError(f"{name}.model has no parameters, so there is nothing to train.")
     check_lazy(model, name)
     check_complex(model, name)
+    check_device_map(model)
+    builder.quantize(task, model, device)
     if saved and saved.shapes:
         state = {key: torch.empty(shape, device="meta") for key, shape in saved.shapes.items()}
         if saved.is_parent:
@@ -105,6 +116,7 @@ def make_model(
         task, model.to(device), data, config.dtype, microbatch_size(model, pattern, config)
     )
     casting = replace(casting, model=sorted(Abridgement.of(model).extend(casting.model)))
+    check_not_cast(model, casting, name)
     return place_model(model, None, casting), casting, rounded
 
 
@@ -133,6 +145,19 @@ def eval_mode_warning(model: nn.Module, name: str) -> str:
                 "trained without dropout. To enable dropout, return model.train()."
             )
     return ""
+
+
+def loading_warnings(model: nn.Module, name: str, device: torch.device) -> Iterator[str]:
+    """Yield a warning if the model cannot load its own state. Its hooks may change it, so do not use it afterward."""
+    try:
+        load_weights(model, dict(model.state_dict()), device, only_matching=False)
+    except Exception as error:
+        reason = textwrap.shorten(f"{type(error).__name__}: {error}", 300)
+        yield (
+            f"{name}'s model cannot load its own checkpoints ({reason}). A resume, a restart after a failure and "
+            "result.model() depend on that. Make model.load_state_dict(model.state_dict()) work, for example "
+            "with register_load_state_dict_pre_hook."
+        )
 
 
 def check_complex(model: nn.Module, name: str) -> None:

@@ -11,7 +11,9 @@ from torch import nn
 from weft.engine.training.attributes.extra_state import place_extra_state
 from weft.engine.training.exchange import WorkerModel
 from weft.engine.training.optimizers.optimizer_state import load_optimizer_state_by_name
+from weft.engine.training.quantized_layers import load_scales, quantized_layers, scales_of
 from weft.resilience.checkpoint import materialize
+from weft.resilience.checkpoint.same_model import fixed_shape
 
 
 class ModelState:
@@ -37,7 +39,7 @@ class ModelState:
     def broadcast(self) -> None:
         """Copy rank 0's model to all ranks, in case the task initializes it differently despite the shared seed."""
         model = self.worker.model
-        tensors = [*model.parameters(), *model.buffers()]
+        tensors = [*model.parameters(), *model.buffers(), *scales_of(model)]
         self.worker.link.broadcast([tensor.detach() for tensor in tensors])
 
 
@@ -45,7 +47,7 @@ def load_weights(model: nn.Module, state: Mapping[str, Any], device: torch.devic
     """Load a checkpoint's ``state``, whose tensors may still be on disk, into a model that is not split."""
     if only_matching:
         state = matching_state(state, model)
-    placed = place_extra_state(model, materialize(state), device)
+    placed = place_extra_state(model, load_scales(model, materialize(state)), device)
     if only_matching:
         model.load_state_dict(placed, strict=False)
     else:
@@ -54,8 +56,15 @@ def load_weights(model: nn.Module, state: Mapping[str, Any], device: torch.devic
 
 def matching_state(state: Mapping[str, Any], model: nn.Module) -> dict[str, Any]:
     """Return the entries of ``state`` that ``model``, which may be split, has with the same name and shape."""
-    shapes = {name: tuple(getattr(value, "shape", ())) for name, value in model.state_dict().items()}
-    return {name: value for name, value in state.items() if shapes.get(name) == tuple(getattr(value, "shape", ()))}
+    shapes = {name: fixed_shape(name, value) for name, value in model.state_dict().items()}
+    matching = {name: value for name, value in state.items() if shapes.get(name) == fixed_shape(name, value)}
+
+    # A quantized weight and its scales are loaded together or not at all.
+    for weight in quantized_layers(model):
+        names = {name for name in (*shapes, *state) if f"{name}.".startswith(f"{weight}.")}
+        if not names <= matching.keys():
+            matching = {name: value for name, value in matching.items() if name not in names}
+    return matching
 
 
 def first_names(model: nn.Module) -> dict[str, str]:

@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from weft.engine.facts import Casting
 from weft.engine.training.batch_placement import place_model, tensors_in
 from weft.engine.training.object_parts import children_of
+from weft.engine.training.quantized_layers import prevent_repacking
 from weft.engine.training.traversal import MAX_ITEMS
 from weft.task import DEVICE_ATTR, Task
 from weft.utils.name_lists import abbreviate_names
@@ -44,6 +45,8 @@ def place_modules(task: Task, model: nn.Module, device: torch.device) -> None:
     Plain tensors are not moved, because they often hold the dataset or are used to load it.
     """
     if device.type == "cpu":
+        for module in (model, *modules_of(task)):
+            prevent_repacking(module)
         return
     of_model = set(model.modules())
 

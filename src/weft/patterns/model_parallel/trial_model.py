@@ -29,6 +29,7 @@ from weft.engine.training.batch_placement import place_model
 from weft.engine.training.blocks import find_blocks, with_own_parameters
 from weft.engine.training.object_parts import PLAIN, hooks_of
 from weft.engine.training.parameters import check_not_compiled, hooked_parameter
+from weft.engine.training.quantized_layers import check_not_quantized
 from weft.engine.training.rng_state import preserve_host_rng, seed_everything
 from weft.errors import Incompatible, WeftError
 from weft.machine.resource_limits import memory_left
@@ -62,6 +63,7 @@ class SplitModelBuilder(ModelBuilder):
         self._deferred: DeferredInit | None = None  # set until the model has its values
         self._definition = ""  # the file and line of Task.model
         self._whole_bytes = 0  # the size of the full model and its gradients, if the model is abridged
+        self._memory_error = ""  # the error that moved the preflight to the CPU
 
     def build(self, task: Task) -> Any:
         if self.layout.world == self.layout.data:
@@ -87,6 +89,9 @@ class SplitModelBuilder(ModelBuilder):
         no_saving = patch("torch.save", side_effect=deferred_init.CannotDefer("it calls torch.save"))
         with self._deferred, self._deferred.forbidding_threads(), no_saving:
             return deferred_init.build_model(task.model)
+
+    def quantize(self, task: Task, model: nn.Module, device: torch.device) -> None:
+        check_not_quantized(model, type(task).__name__)
 
     def shrink(self, task: Task, model: nn.Module) -> None:
         check_not_compiled(model, type(task).__name__, in_place=self.layout.pipeline > 1)
@@ -143,7 +148,14 @@ class SplitModelBuilder(ModelBuilder):
             return True
         if isinstance(error, torch.OutOfMemoryError) and not self.uses_cpu:
             self.uses_cpu = True
+            self._memory_error = one_line(error)
             return True
+        if self.uses_cpu:
+            error.add_note(
+                f"The preflight ran out of GPU memory ({self._memory_error}), and this error occurred when it tried "
+                "the CPU instead. If the task has kernels that need a GPU, use smaller micro-batches "
+                "(-o accumulate=N), or use PyTorch's own operations when self.device is the CPU."
+            )
         if not whole_bytes:
             return False
         if 0 < memory_left() < whole_bytes:

@@ -29,6 +29,7 @@ from weft.engine.training.optimizers.hyperparameters import adopt_hyperparameter
 from weft.engine.training.optimizers.metric_schedule import make_schedule
 from weft.engine.training.optimizers.optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name
 from weft.engine.training.parameter_replacement import replaced_parameters
+from weft.engine.training.quantized_layers import load_scales, scales_of
 from weft.engine.training.restored_state import verify_optimizer, verify_weights
 from weft.engine.training.rng_state import optimizer_step_rng, seed_everything
 from weft.errors import Incompatible, TaskError
@@ -36,6 +37,7 @@ from weft.patterns.parameter_server.pattern import ParameterServer
 from weft.patterns.parameter_server.tensor_layout import IndexedRows, ShardLayout, pieces_with_widths
 from weft.progress import set_progress
 from weft.resilience.checkpoint import check_same_model
+from weft.resilience.checkpoint.same_model import fixed_shape
 from weft.task import Parameters
 
 BLOCK = 1 << 18  # elements per block, so that aggregation stays in the CPU cache
@@ -43,7 +45,7 @@ BLOCK = 1 << 18  # elements per block, so that aggregation stays in the CPU cach
 
 def describe(model: nn.Module) -> list[tuple[str, list[int], str]]:
     """Return the name, shape and dtype of each parameter and buffer."""
-    return [(n, list(t.shape), str(t.dtype).removeprefix("torch.")) for n, t in tensors_of(model).items()]
+    return [(n, list(fixed_shape(n, t)), str(t.dtype).removeprefix("torch.")) for n, t in tensors_of(model).items()]
 
 
 def untrained(model: nn.Module, facts: Facts) -> list[Tensor]:
@@ -51,7 +53,9 @@ def untrained(model: nn.Module, facts: Facts) -> list[Tensor]:
     running, trained = {b.name for b in facts.running}, {p.name for p in facts.params if p.trainable}
     # Use the facts and not requires_grad, because optimizer() may freeze more parameters on the servers only.
     frozen = [p for n, p in model.named_parameters() if n not in trained]
-    return [t.detach() for t in frozen] + [b for n, b in model.named_buffers() if n not in running]
+    return [t.detach() for t in (*frozen, *scales_of(model))] + [
+        b for n, b in model.named_buffers() if n not in running
+    ]
 
 
 @dataclass
@@ -106,7 +110,7 @@ class FullModel:
             return
         saved = self.resume.parts[COMMON_PART]["model"]
         check_same_model(saved, self.model)
-        self.model.load_state_dict(saved)
+        self.model.load_state_dict(load_scales(self.model, saved))
         verify_weights(self.verifier, self.model.state_dict(), saved, self.first_names)
         self._has_saved_weights = True
 

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from weft.errors import ConfigError
-from weft.resilience.checkpoint.same_model import describe_differences
+from weft.resilience.checkpoint.same_model import QUANTIZATION_SETTINGS, describe_differences
 from weft.resilience.checkpoint.state import materialize
 from weft.resilience.checkpoint.stored_tensor import StoredTensor
 
@@ -43,7 +43,8 @@ def largest_difference(a: Mapping[str, Tensor | StoredTensor], b: Mapping[str, T
             f"The runs have different parameters: {differs}. Compare two runs with the same task and options."
         )
     largest, largest_name, squares = 0.0, "", 0.0
-    blocks = ((name, x, y) for name in a for x, y in zip(_blocks(a[name]), _blocks(b[name]), strict=True))
+    names = [name for name in a if QUANTIZATION_SETTINGS not in name]
+    blocks = ((name, x, y) for name in names for x, y in zip(_blocks(a[name]), _blocks(b[name]), strict=True))
     for name, x, y in blocks:
         squares += float(torch.linalg.vector_norm(x)) ** 2
         gap = (x - y).abs().nan_to_num(nan=math.inf, posinf=math.inf)

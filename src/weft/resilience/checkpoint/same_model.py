@@ -9,6 +9,14 @@ from torch import nn
 
 from weft.errors import CheckpointError
 
+#: Marks the entry in which bitsandbytes stores the settings of a 4-bit weight, as the bytes of a JSON text.
+QUANTIZATION_SETTINGS = ".quant_state.bitsandbytes__"
+
+
+def fixed_shape(name: str, value: Any) -> tuple[int, ...]:
+    """Return the shape of a state_dict's entry, or () if it has none or its length depends on its values."""
+    return () if QUANTIZATION_SETTINGS in name else tuple(getattr(value, "shape", ()))
+
 
 def check_same_model(saved: Mapping[str, Any], model: nn.Module) -> None:
     """Raise a CheckpointError that lists the differences, unless ``saved`` is a state_dict of this model."""
@@ -28,7 +36,7 @@ def describe_differences(a: Mapping[str, Any], b: Mapping[str, Any], first: str,
     """
     found = [f"{name} (only in {first if name in a else second})" for name in sorted(a.keys() ^ b.keys())]
     for name in (name for name in a if name in b):
-        shape, other = (tuple(getattr(each[name], "shape", ())) for each in (a, b))
+        shape, other = (fixed_shape(name, each[name]) for each in (a, b))
         if shape != other:
             found.append(f"{name} has shape {shape} in {first} and {other} in {second}")
     return ", ".join(found[:most]) + (f" and {len(found) - most} more" if len(found) > most else "")

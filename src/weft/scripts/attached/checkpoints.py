@@ -25,6 +25,7 @@ from weft.engine.training.optimizers.optimizer_state import (
     mean_state,
     optimizer_state_by_name,
 )
+from weft.engine.training.quantized_layers import load_scales
 from weft.engine.training.rng_state import generator_state, set_generator_state
 from weft.engine.training.saved_tensors import place_like
 from weft.errors import CheckpointError
@@ -177,7 +178,8 @@ def load(training: Training, prepared: Sequence[Any], path: Path) -> dict[str, A
     first, own = parts[COMMON_PART], parts[part_of(link.rank if alike else 0)]
     others = stateful(training, prepared)
     check_fits(path, first, training, others)
-    training.model.load_state_dict(place_extra_state(training.model, first["model"], training.device))
+    weights = load_scales(training.model, first["model"])
+    training.model.load_state_dict(place_extra_state(training.model, weights, training.device))
     for k, optimizer in enumerate(training.optimizers):
         if INNER in lost:
             state = mean_state([part["optimizers"][k] for part in parts.values()])

@@ -11,6 +11,7 @@ from torch import nn
 from weft.clusters.base import resolve
 from weft.comm.link import Link, all_gather_object
 from weft.engine.training.parameters import max_norm_warning, sync_batch_norm_warning
+from weft.engine.training.quantized_layers import scales_of
 from weft.errors import Incompatible
 from weft.internals.scripts import ATTACHED
 from weft.patterns import registry
@@ -70,7 +71,7 @@ def start_training(
     check_same_models(model, lockstep.link)
     splits = config.pattern == "sharded"
     link = open_model_link(rendezvous, config, facts, setup.device)
-    link.broadcast([each.detach() for each in (*model.parameters(), *model.buffers())])
+    link.broadcast([each.detach() for each in (*model.parameters(), *model.buffers(), *scales_of(model))])
     lockstep.link.close()
     lockstep.use(link)
     for text in (
