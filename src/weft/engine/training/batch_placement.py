@@ -18,6 +18,7 @@ from torch.nn.utils.rnn import PackedSequence
 
 from weft.batch_size import EXAMPLE_COUNT_ATTR, TENSORLESS_BATCHES, recorded_examples
 from weft.engine.facts import Casting
+from weft.engine.training.device_map import check_device_map
 
 MAX_LIST_NAMES = 8  # later list items share the last name, because a list may be as long as the batch
 
@@ -160,6 +161,7 @@ def replace_fields(value: Any, parts: Mapping[Any, Any]) -> Any:
 
 def place_model(model: nn.Module, device: torch.device | None, casting: Casting) -> nn.Module:
     """Cast ``model``, move it to ``device`` unless that is None, and prepare it for training."""
+    check_device_map(model)
     dtype = dtype_of(casting)
     kept = {id(t) for n, t in (*model.named_parameters(), *model.named_buffers()) if n in casting.model}
 
