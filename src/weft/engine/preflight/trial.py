@@ -37,6 +37,7 @@ from weft.engine.preflight.mixed_precision import autocasting
 from weft.engine.preflight.model import (
     ModelBuilder,
     eval_mode_warning,
+    loading_warnings,
     make_model,
     microbatch_size,
     restored_on_error,
@@ -470,6 +471,7 @@ def collect_facts(
         # This check comes last, because it creates new models and the task may store them.
         if text := parameter_write_warning(task, lambda: builder.rebuild(task, device, casting), batch, other()):
             facts.warnings.append(text)
+    facts.warnings.extend(loading_warnings(model, name, device))
     return facts
 
 
