@@ -28,6 +28,8 @@ LIBRARIES = frozenset(
     | {"pandas", "scipy", "sklearn"}
 )
 PRELOADED = frozenset({"torch", "numpy"})  # their submodules are reported only after one of the libraries
+#: These import bitsandbytes, which initializes CUDA if there is a GPU. No import could be shared after that.
+GPU_PROBES = (".bnb", ".bitsandbytes")
 
 
 class ImportReport(msgspec.Struct, frozen=True):
@@ -82,7 +84,7 @@ class ImportReporter(importlib.abc.MetaPathFinder):
         return spec
 
     def _execute(self, execute: Callable[[ModuleType], None], module: ModuleType) -> None:
-        if self._is_watching and self._attributes.find_replaced():
+        if self._is_watching and (initializes_cuda(module.__name__) or self._attributes.find_replaced()):
             self._is_paused = True
         if not self._is_watching:
             execute(module)
@@ -149,6 +151,11 @@ class LibraryAttributes:
         for name, (live, saved) in self._modules.items():
             if len(live) != len(saved) or any(map(operator.is_not, live.values(), saved.values())):
                 yield name, live, saved
+
+
+def initializes_cuda(name: str) -> bool:
+    """Return True if this process uses a GPU, and importing the module ``name`` is known to do so too."""
+    return name.endswith(GPU_PROBES) and "torch" in sys.modules and sys.modules["torch"].cuda.is_initialized()
 
 
 def namespace_of(name: str) -> dict[str, Any]:
