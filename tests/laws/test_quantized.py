@@ -34,6 +34,7 @@ def offline(warm):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
         patch.setenv("HF_HUB_OFFLINE", "1")
+        patch.setenv("TORCHDYNAMO_DISABLE", "1")  # each process would compile the kernels that are written in PyTorch
         yield
 
 
@@ -50,8 +51,8 @@ def run_with_a_kill(task, run, **settings):
     return result
 
 
-def assert_same(found, expected, atol=1e-5):
-    torch.testing.assert_close(found.state_dict(), expected.state_dict(), atol=atol, rtol=0)
+def assert_same(found, expected):
+    torch.testing.assert_close(found.state_dict(), expected.state_dict())
 
 
 @pytest.mark.multiprocess
@@ -63,8 +64,7 @@ def test_a_layer_survives_a_kill_and_a_resume_although_each_process_builds_anoth
     trained = weft.resume(run, task=task, steps=4).model(task=task)
     expected = task.model()
     expected[1] = trained[1]
-    # An 8-bit layer also rounds its input, which magnifies the differences from the order of summation.
-    assert_same(trained, train_plainly(task, 4, expected), atol=1e-5 if bits == 4 else 1e-3)
+    assert_same(trained, train_plainly(task, 4, expected))
     exported = safetensors.torch.load_file(weft.export(run).path)
     torch.testing.assert_close(exported, trained.state_dict())
 
@@ -99,10 +99,10 @@ def test_a_modified_base_is_exported_in_four_bits(tmp_path):
 @pytest.mark.full
 @pytest.mark.multiprocess
 @pytest.mark.gpus(2)
-def test_qlora_restarts_on_gpus_and_loads_on_the_cpu(tmp_path, capfd):
+def test_qlora_restarts_on_gpus_and_loads_on_the_cpu(tmp_path):
     task = QLora(folder=save_llama(tmp_path / "base"))
     result = run_with_a_kill(task, tmp_path / "run", device="cuda")
-    assert "libraries again" not in "".join(capfd.readouterr())
+    assert not any("libraries again" in log.read_text() for log in (tmp_path / "run" / "logs").iterdir())
     expected = task.loss(train_plainly(task, 3), TOKENS)
     torch.testing.assert_close(task.loss(result.model(task=task), TOKENS), expected, atol=1e-3, rtol=0)
 
