@@ -63,7 +63,7 @@ def test_a_layer_survives_a_kill_and_a_resume_although_each_process_builds_anoth
     run_with_a_kill(task, run)
     trained = weft.resume(run, task=task, steps=4).model(task=task)
     expected = task.model()
-    expected[1] = trained[1]
+    expected[1] = trained[1].train()
     assert_same(trained, train_plainly(task, 4, expected))
     exported = safetensors.torch.load_file(weft.export(run).path)
     torch.testing.assert_close(exported, trained.state_dict())

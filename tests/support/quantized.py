@@ -32,9 +32,7 @@ class Quantized(weft.Task):
         else:
             base = bitsandbytes.nn.Linear8bitLt(WIDTH, WIDTH, False, has_fp16_weights=False)
         torch.manual_seed(0)
-        # An 8-bit layer rounds its input, which would magnify the smallest difference in a trained embedding.
-        embedding = nn.Embedding(WIDTH, WIDTH).requires_grad_(self.bits == 4)
-        return nn.Sequential(embedding, base, nn.Linear(WIDTH, WIDTH))
+        return nn.Sequential(nn.Embedding(WIDTH, WIDTH), base, nn.Linear(WIDTH, WIDTH))
 
     def data(self):
         return list(TOKENS), list(TOKENS)
