@@ -13,7 +13,7 @@ from weft.comm.link import Link, SoloLink
 from weft.engine.context import Context, Resume, StepReport
 from weft.engine.training.attributes.saved_attributes import ATTRIBUTES, SavedAttributes
 from weft.engine.training.collected_gradients import dense
-from weft.engine.training.flat_buffers import all_finite, local_tensors
+from weft.engine.training.flat_buffers import all_finite, largest_magnitude, local_tensors
 from weft.engine.training.global_batch.group import BatchGroup
 from weft.engine.training.loss_scaler import LossScaler
 from weft.engine.training.running_buffers import ModelBuffers
@@ -125,6 +125,8 @@ class WorkerModel:
 
     def non_finite_parameters(self) -> list[str]:
         """Return the names of this worker's trainable parameters that contain NaN or infinity."""
+        if self.ctx.device.type == "cuda" and largest_magnitude(self.params.values()).isfinite():
+            return []  # with one wait, instead of one per parameter
         return [n for n, p in self.params.items() if not all_finite(local_tensors([p]))]
 
     @property
