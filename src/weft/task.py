@@ -378,7 +378,8 @@ class Task(ABC):
         collated. Override it if the loss averages over something else, such as non-padding tokens or class weights.
 
         Args:
-            batch: A local batch or a micro-batch.
+            batch: A local batch or a micro-batch. In training, its tensors are on the CPU, so that counting does not
+                wait for a GPU. They are on ``self.device`` in validation, and if this method needs them there.
 
         Returns:
             The count. A batch whose count is 0 is skipped.

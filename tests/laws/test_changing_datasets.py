@@ -262,7 +262,7 @@ def test_the_worker_loads_few_batches_and_a_live_source_keeps_its_loaders(monkey
 
         is_suspect = False
 
-        def __init__(self, produce, timeout_s):
+        def __init__(self, produce, timeout_s, gpu):
             self.take = functools.partial(next, produce())
 
         def close(self):
@@ -273,6 +273,7 @@ def test_the_worker_loads_few_batches_and_a_live_source_keeps_its_loaders(monkey
     monkeypatch.setattr(loaders, "why_no_loaders", lambda *_: "")
     events = []
     ctx = SimpleNamespace(
+        device=torch.device("cpu"),
         facts=SimpleNamespace(loading=SimpleNamespace(why_in_worker="")),
         config=SimpleNamespace(loaders=16, deadline_s=60),
         verifier=Verifier(lambda _, **values: events.append(values["outcome"])),

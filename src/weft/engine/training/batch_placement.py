@@ -15,11 +15,16 @@ from typing import Any, cast
 import torch
 from torch import Tensor, nn
 from torch.nn.utils.rnn import PackedSequence
+from torch.utils.weak import WeakIdKeyDictionary
 
 from weft.batch_size import EXAMPLE_COUNT_ATTR, TENSORLESS_BATCHES, recorded_examples
 from weft.engine.facts import Casting
 
 MAX_LIST_NAMES = 8  # later list items share the last name, because a list may be as long as the batch
+#: Marks a tensor that Weft has pinned. A task may overwrite its own pinned tensors while the GPU is reading them.
+STAGED_ATTR = "_weft_staged"
+#: The host tensor behind each GPU tensor of the latest batch, possibly before its cast.
+HOST_COPIES = WeakIdKeyDictionary()  # type: ignore[no-untyped-call]
 
 
 def dtype_of(casting: Casting) -> torch.dtype:
@@ -35,6 +40,8 @@ class BatchPlacer:
         self._copies = torch.Stream(device) if device.type == "cuda" else None
 
     def __call__(self, batch: Any, examples: int) -> Any:
+        if self._copies is not None:
+            HOST_COPIES.clear()
         placed = self._place(batch, "", (examples, isinstance(batch, Tensor)))
         if recorded_examples(placed) != examples:
             self._record_count(placed, examples)
@@ -49,12 +56,16 @@ class BatchPlacer:
 
     def _prefetch(self, tensor: Tensor, dtype: torch.dtype, copies: torch.Stream) -> Tensor:
         """Copy from pinned memory on a separate stream, while the GPU is still computing the previous step."""
-        pinned = torch.empty_like(tensor, dtype=dtype, pin_memory=True).copy_(tensor)
+        pinned = tensor
+        if not (hasattr(tensor, STAGED_ATTR) and is_dense(tensor)):
+            pinned = torch.empty_like(tensor, dtype=dtype, pin_memory=True).copy_(tensor)
         computes = torch.accelerator.current_stream(self.device)
         with copies:
             moved = pinned.to(self.device, non_blocking=True)
         computes.wait_stream(copies)
         moved.record_stream(computes)
+        moved = moved.to(dtype)
+        HOST_COPIES[moved] = pinned
         return moved
 
     def _place(self, value: Any, name: str, tag: tuple[int, bool]) -> Any:
@@ -103,6 +114,11 @@ class BatchPlacer:
 def is_plain_host_tensor(tensor: Tensor) -> bool:
     is_special = tensor.is_nested or tensor.is_quantized or tensor.requires_grad
     return type(tensor) is Tensor and tensor.is_cpu and tensor.layout == torch.strided and not is_special
+
+
+def is_dense(tensor: Tensor) -> bool:
+    """Return True if ``tensor`` has no gaps or overlaps. torch copies any other to a GPU through pageable memory."""
+    return tensor.is_contiguous() or torch.empty_like(tensor, device="meta").stride() == tensor.stride()
 
 
 def item_name(k: int) -> str:

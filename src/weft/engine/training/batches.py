@@ -16,6 +16,7 @@ from weft.data.shards import Reader
 from weft.engine.facts import Casting
 from weft.engine.training.batch_placement import BatchPlacer, item_name, tensors_in
 from weft.engine.training.fingerprints import shallow_fingerprint
+from weft.engine.training.host_counts import call_num_examples
 from weft.errors import TaskError, WeftError
 from weft.task import Task
 
@@ -160,7 +161,7 @@ def as_tensors(batch: Any) -> Any:
 
 def count_examples(task: Task, batch: Any) -> float:
     """Call ``task.num_examples`` and convert the result to a float, which can be sent to other processes."""
-    count: Any = task.num_examples(batch)
+    count = call_num_examples(task, batch)
     try:
         return float(count)
     except (TypeError, ValueError, RuntimeError) as error:  # torch raises these for a tensor with several elements

@@ -78,10 +78,11 @@ class Loaders:
         self.is_auto = ctx is not None and ctx.config.loaders is None
         self.lanes = math.inf  # more loaders would have nothing to do
         self.processes: list[LoaderProcess] = []
+        self._is_stream = isinstance(sources.get("train"), IterableDataset)
         self._comparison = None  # a stream cannot load the same item twice
         self._handles = None
         self._contents: dict[str, Contents] = {}
-        if ctx is not None and self.is_possible and not isinstance(sources.get("train"), IterableDataset):
+        if ctx is not None and self.is_possible and not self._is_stream:
             self._comparison = BatchComparison(ctx.verifier, name, self.state)
             self._handles = LazyHandles(self.state, ctx.unread)
         self._starts = 0  # with the current count
@@ -175,6 +176,9 @@ class Loaders:
         self._starts += 1
         count = int(min(self.count, self.lanes))
         timeout_s = max(1.0, self.ctx.config.deadline_s / 3)  # before the launcher restarts the run
+        gpu = None
+        if self.ctx.device.type == "cuda" and not self._is_stream:  # a stream's examples are not collated yet
+            gpu = self.ctx.device
         first = []
         if self._comparison is not None:
             self._comparison.unchecked = 0
@@ -182,7 +186,8 @@ class Loaders:
                 first = [(key, load)]
         for number in range(count):
             extra = [] if number == lane % count else first
-            self.processes.append(LoaderProcess(partial(self._produce, extra, upcoming, number, count), timeout_s))
+            produce = partial(self._produce, extra, upcoming, number, count)
+            self.processes.append(LoaderProcess(produce, timeout_s, gpu))
         return list(self.processes) if first else [self.processes[lane % count]]
 
     def _remember(self) -> None:
