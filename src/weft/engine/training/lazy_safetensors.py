@@ -68,14 +68,20 @@ class LazyFile:
         self.load = load
         self._fd = os.open(path, os.O_RDONLY)
         weakref.finalize(self, os.close, self._fd)
+        self._status = os.fstat(self._fd)
         self._data_offset = LENGTH_BYTES + int.from_bytes(os.pread(self._fd, LENGTH_BYTES, 0), "little")
-        if self._data_offset > os.fstat(self._fd).st_size:
+        if self._data_offset > self._status.st_size:
             raise self._damaged()
         try:
             self._entries = json.loads(os.pread(self._fd, self._data_offset - LENGTH_BYTES, LENGTH_BYTES))
         except ValueError:
             raise self._damaged() from None
         self._metadata: dict[str, str] | None = self._entries.pop("__metadata__", None)
+
+    def __repr__(self) -> str:
+        """Identify the file itself, also across the hosts of a network file system. A copy has another identity."""
+        status = self._status
+        return f"LazyFile({self.path}, {status.st_ino}, {status.st_size}, {status.st_mtime_ns}, {status.st_ctime_ns})"
 
     def __enter__(self) -> LazyFile:
         return self

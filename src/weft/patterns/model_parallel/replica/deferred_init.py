@@ -2,8 +2,8 @@
 
 While ``task.model()`` runs, operations on large tensors are recorded. Random operations also run on scratch memory, so
 that the generator advances as usual, and the generator state before each one is saved. A tensor is materialized by
-replaying the operations that it depends on, so each random operation runs twice. The approach follows torchdistx's
-``deferred_init``, but preserves the order of random numbers.
+replaying the operations that it depends on, apart from those whose result was overwritten. The approach follows
+torchdistx's ``deferred_init``, but preserves the order of random numbers.
 
 Reading a tensor from a safetensors file is one more recorded operation. ``from_pretrained`` therefore runs unchanged,
 with its renamings and conversions, but reads no large tensor. If the code needs a value, such as the result of
@@ -34,6 +34,8 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 
+from weft.engine.training.batch_placement import is_dense
+from weft.engine.training.fingerprints import fingerprint
 from weft.engine.training.lazy_safetensors import FileTensor, lazy_safetensors
 from weft.engine.training.object_parts import hooks_of
 from weft.patterns.model_parallel.forecast.plan_notes import LARGE_BYTES
@@ -45,6 +47,8 @@ META = torch.device("meta")
 MAX_EAGER_FRACTION = 0.1  # of the parameters' bytes, in large tensors that were not deferred
 MAX_READS = 32  # how often the preflight recomputes one large tensor for code that reads its values
 MIN_REDUCTION = 4  # the result of an operation is worth keeping if its inputs are more than this many times larger
+#: The operations that set every element of their first argument without reading it.
+OVERWRITING = {"aten::copy_", "aten::fill_", "aten::normal_", "aten::uniform_", "aten::zero_"}
 
 
 class CannotDefer(Exception):
@@ -73,7 +77,7 @@ class RecordedOp(NamedTuple):
     op: Callable[..., Any]
     args: tuple[Any, ...]  # meta tensors as TensorSpec, small tensors as copies
     kwargs: dict[str, Any]
-    reads: frozenset[int]  # storage keys
+    reads: frozenset[int]  # the keys of the storages whose earlier values matter
     writes: frozenset[int]
     makes: tuple[tuple[int, TensorSpec], ...]  # (output index, spec) of each new tensor
     generator: torch.Generator | None = None  # set for random operations
@@ -148,6 +152,10 @@ def with_index_tensors(index: Any) -> Any:
 def deferred_like(like: Tensor, tensor: Tensor) -> Tensor:
     """Return ``tensor`` as a deferred tensor, which ``like`` already is."""
     return tensor if tensor.is_meta else like.new_empty(tensor.shape, dtype=tensor.dtype).copy_(tensor)
+
+
+def covers_storage(tensor: Tensor) -> bool:
+    return tensor.nbytes == tensor.untyped_storage().nbytes() and is_dense(tensor)
 
 
 def is_device(value: object, device: torch.device) -> bool:
@@ -266,7 +274,7 @@ class DeferredInit(TorchDispatchMode):
         largest_bytes = max(storage.nbytes() for storage in self._storages)
         for index in self._needed_for({self._key(tensor)}, len(self.log)):
             done = self.log[index]
-            made = sorted(done.outputs - done.writes)
+            made = sorted(done.outputs - done.reads)
             nbytes = self._bytes_of(made)
             if nbytes >= LARGE_BYTES:
                 self._reads[made[0]] += 1
@@ -322,11 +330,14 @@ class DeferredInit(TorchDispatchMode):
             if max(described.nbytes, described.numel() * 4) < LARGE_BYTES:  # a conversion to float32 may follow
                 return stored.read()
             makes = ((0, self._spec_of(described)),)
-        self._append(RecordedOp(stored.read, (), {}, reads=frozenset(), writes=frozenset(), makes=makes))
+        self._append(RecordedOp(FileTensor.read, (stored,), {}, reads=frozenset(), writes=frozenset(), makes=makes))
         return described
 
     def _note(self, func: Any, args: Any, kwargs: dict[str, Any], result: Any) -> None:
-        reads = {self._key(t) for t in tensors_of((args, kwargs)) if self.is_deferred(t)}
+        inputs = tensors_of((args, kwargs))
+        if func._schema.name in OVERWRITING and covers_storage(inputs[0]):
+            inputs = inputs[1:]
+        reads = {self._key(t) for t in inputs if self.is_deferred(t)}
         before = len(self._storages)
         writes = {self._key(t) for t, written in self._with_writes(func, args, kwargs) if written}
         results = tensors_of(result)
@@ -343,7 +354,7 @@ class DeferredInit(TorchDispatchMode):
             generator = done.kwargs.get("generator") or torch.default_generator
             done = done._replace(generator=generator, began=generator.get_state())
             if self.is_exact:
-                scratch = {key: torch.UntypedStorage(self._storages[key].nbytes()) for key in done.writes}
+                scratch: dict[int, torch.UntypedStorage] = {}
                 for key in done.reads - done.writes:  # such as probabilities
                     scratch |= self._memory({key}, len(self.log))
                 self._replay(done, scratch)  # advance the generator as usual
@@ -377,9 +388,19 @@ class DeferredInit(TorchDispatchMode):
             raise CannotDefer("it uses a conjugate view of a large tensor")
         return TensorSpec(self._key(t), t.dtype, tuple(t.shape), tuple(t.stride()), int(t.storage_offset()))
 
-    def generator_states(self) -> list[Tensor]:
-        """Return the state of the generator before each recorded random operation."""
-        return [done.began for done in self.log if done.began is not None]
+    def recipe(self, tensors: Iterable[Tensor]) -> str:
+        """Return a digest that is equal in two processes only if they give ``tensors`` the same deferred values."""
+
+        def describe(value: Any) -> str:
+            if isinstance(value, torch.Generator):  # its state is recorded
+                return "generator"
+            return value.__qualname__ if inspect.isfunction(value) else repr(value)
+
+        operations = [(done.op, done.args, done.kwargs, done.makes, done.began) for done in self.log]
+        operations = tree_map_only(Tensor, lambda t: repr(t) if t.is_meta else t, operations)
+        specs = [self._spec_of(t) if self.is_deferred(t) else None for t in tensors]
+        rounding = (torch.__version__, torch.backends.cpu.get_cpu_capability(), torch.get_num_threads())
+        return fingerprint([operations, specs, rounding], default=describe)
 
     def skip_values(self, tensors: Iterable[Tensor]) -> None:
         """Leave ``tensors`` uninitialized when they are materialized, because they will be overwritten."""
@@ -448,6 +469,7 @@ class DeferredInit(TorchDispatchMode):
         for index in reversed(range(stop)):
             if wanted & self.log[index].outputs:
                 needed.append(index)
+                wanted -= self.log[index].outputs
                 wanted |= self.log[index].reads
         return needed[::-1]
 
@@ -475,6 +497,8 @@ class DeferredInit(TorchDispatchMode):
         return spec.within(self._memory({spec.key}, len(self.log)))
 
     def _replay(self, done: RecordedOp, memory: dict[int, torch.UntypedStorage]) -> None:
+        for key in done.writes - memory.keys():
+            memory[key] = torch.UntypedStorage(self._storages[key].nbytes())
         args, kwargs = tree_map_only(TensorSpec, lambda spec: spec.within(memory), (done.args, done.kwargs))
         results = tensors_of(done.op(*args, **kwargs))
         for index, output in done.makes:

@@ -24,12 +24,12 @@ from weft.comm.nccl_groups import make_mesh, nccl_groups
 from weft.comm.process_group_backend import process_groups
 from weft.engine.facts import TensorFacts
 from weft.errors import Mismatch
-from weft.patterns.model_parallel.device_mesh import AXES, DATA, SHARDED, TENSOR
+from weft.patterns.model_parallel.device_mesh import AXES, SHARDED, TENSOR
 from weft.patterns.model_parallel.pipeline.executor import drop_unused_parameters
-from weft.patterns.model_parallel.pipeline.schedule_choice import ChosenPipeline
-from weft.patterns.model_parallel.replica.deferred_init import DeferredInit, all_tensors, normalized_weights
+from weft.patterns.model_parallel.replica.deferred_init import all_tensors, normalized_weights
 from weft.patterns.model_parallel.replica.fsdp_hooks import GatherLog, install_hooks, keep_gathered_during_backward
 from weft.patterns.model_parallel.replica.fsdp_layout import link_requires_grad, shard_module
+from weft.patterns.model_parallel.replica.initial_weights import InitialWeights
 from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
 from weft.patterns.model_parallel.tensor.parallelize import parallelize_model, replicate_parameters
 
@@ -59,19 +59,18 @@ def device_mesh(position: MeshPosition) -> Iterator[DeviceMesh]:
         yield make_mesh(world, position.device, {axis: getattr(layout, axis) for axis in axes})
 
 
-def saved_frozen_parameters(model: nn.Module) -> list[nn.Parameter]:
-    """Return the frozen parameters that a checkpoint contains. A model may omit some from its ``state_dict``."""
-    frozen = {name: p for name, p in model.named_parameters() if not p.requires_grad}
+def saved_frozen_parameters(model: nn.Module) -> list[str]:
+    """Name the frozen parameters that a checkpoint contains. A model may omit some from its ``state_dict``."""
+    frozen = {name for name, p in model.named_parameters() if not p.requires_grad}
     if not frozen:
         return []
-    return [frozen[name] for name in model.state_dict() if name in frozen]
+    return [name for name in model.state_dict() if name in frozen]
 
 
 class ModelPartitioner:
     """Initializes a model and splits it over the device mesh, so that this worker keeps only its own shards.
 
     Args:
-        deferred: The recorded initialization of a meta-device model, or None if the model already has values.
         first_names: A map from each parameter name to its canonical name. Tied parameters share one canonical name.
         resumes: Whether a checkpoint will be loaded into the model before it runs.
     """
@@ -80,12 +79,16 @@ class ModelPartitioner:
         self,
         position: MeshPosition,
         mesh: DeviceMesh,
-        deferred: DeferredInit | None,
+        weights: InitialWeights,
         first_names: Mapping[str, str],
         resumes: bool,
     ) -> None:
-        self.position, self.mesh, self.deferred = position, mesh, deferred
-        self.first_names, self.broadcasts = first_names, not resumes
+        self.position = position
+        self.mesh = mesh
+        self.weights = weights
+        self.first_names = first_names
+        self.resumes = resumes
+        self._names: dict[Tensor, str] = {}  # of the tensors that are not initialized yet
         self.completed: set[nn.Module] = set()
 
     def partition(
@@ -98,11 +101,12 @@ class ModelPartitioner:
             tensor: The tensor-parallel plan, or None without tensor parallelism.
             reshard: Whether to free a block's parameters between its forward and backward passes.
         """
-        if self.deferred is not None and not self.broadcasts:
+        if self.resumes:
             # The checkpoint overwrites trainable parameters too, but Task.optimizer may copy their initial values.
-            self.deferred.skip_values(saved_frozen_parameters(model))
+            self.weights.expect_checkpoint(saved_frozen_parameters(model))
         if self.position.chosen is not None:
-            self._keep_stages(model, self.position.chosen)
+            drop_unused_parameters(model, self.position.uses, self.position.chosen, self.position.pipeline_rank)
+        self._names = {tensor: name for name, tensor in all_tensors(model)}
         if self.position.layout.sharded == 1:
             self._complete(model, model, tensor)
             for module in model.modules():
@@ -121,43 +125,14 @@ class ModelPartitioner:
         if not blocks:
             keep_gathered_during_backward(cast(FSDPModule, model))
 
-    def _keep_stages(self, model: nn.Module, chosen: ChosenPipeline) -> None:
-        """Drop other workers' parameters before any of them is materialized or stays on a GPU.
-
-        Tensors that already have values or that several stages hold first get rank 0's values.
-        """
-        position = self.position
-        for name, tensor in all_tensors(model) if self.broadcasts else ():
-            if tensor.is_meta and isinstance(tensor, nn.Parameter) and len(position.holders(name)) <= 1:
-                continue
-            self._materialize(tensor)
-            position.link.broadcast([staged := tensor.detach().to(position.device)])
-            tensor.data = staged.to(tensor.device)
-        drop_unused_parameters(model, position.uses, chosen, position.pipeline_rank)
-
-    def _materialize(self, tensor: Tensor) -> None:
-        if self.deferred is not None:
-            self.deferred.materialize([tensor])
-
     def _initialize(self, module: nn.Module) -> None:
         """Initialize the tensors of ``module`` that are not distributed yet, identically on all workers' devices."""
-        position = self.position
         for _, tensor in all_tensors(module):
-            if isinstance(tensor, DTensor):
-                continue
-            was_deferred = tensor.is_meta
-            self._materialize(tensor)
-            if tensor.is_meta:
-                continue  # it belongs to another worker's stage
-            tensor.data = tensor.data.to(position.device)  # in place, so that tied tensors stay tied
-            if self.broadcasts and position.chosen is None:
-                position.link.broadcast([tensor.detach()])
-            elif self.broadcasts and was_deferred:
-                for axis in (DATA, SHARDED, TENSOR):  # together, these reach all workers of the stage
-                    position.link_on(axis).broadcast([tensor.detach()])
+            if tensor in self._names:
+                self.weights.initialize(self._names.pop(tensor))
         for _, owner, weight in normalized_weights(module):
             if not any(p.is_meta for p in owner.parameters()):
-                self._materialize(weight)
+                self.weights.deferred.materialize([weight])
 
     def _complete(self, model: nn.Module, part: nn.Module, tensor: TensorFacts | None) -> None:
         """Initialize the submodule ``part`` and apply tensor parallelism to it, except for parts completed earlier.
