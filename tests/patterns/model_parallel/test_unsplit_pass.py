@@ -37,7 +37,7 @@ def test_each_block_is_freed_before_the_next_one_runs(autocast):
     )
     x = torch.ones(2, 128)
     with discarding_activations(), torch.autocast("cpu", enabled=autocast):
-        with block_by_block(ctx, model, deferred, 0, lambda: None):
+        with block_by_block(ctx, model, lambda _, tensor: deferred.values(tensor), 0, lambda: None):
             found = model(x)
         assert torch.equal(found, build()(x))
     assert alive == [1, 1, 1, 1]

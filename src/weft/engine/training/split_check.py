@@ -52,6 +52,7 @@ DTYPES = list(TOLERANCES["split"])  # from the most to the least precise
 NOISE_TRIALS = 3
 NOISE_MARGIN = 10  # by which a difference must exceed the noise, which so few trials may underestimate
 PERTURBATION_EPS = 2
+NO_REQUEST = -1
 
 
 def is_new_layout(ctx: Context) -> bool:
@@ -103,25 +104,28 @@ class SplitCheck:
     def measure_reference(
         self,
         model: nn.Module,
-        running: Callable[[Callable[[], None]], AbstractContextManager[Any]] = nullcontext,
-        initialization: object = None,
+        running: Callable[[Callable[..., None]], AbstractContextManager[Any]] = nullcontext,
+        assist: Callable[[int], None] | None = None,
     ) -> None:
         """Compute the loss of the unchanged ``model`` on the first rank, or report why that is impossible.
 
         Args:
             running: Returns the context in which the model can run. It calls its argument after each block.
-            initialization: A value that is equal on all ranks if they would give the model the same weights.
+            assist: Runs on the other ranks whenever ``running`` calls its argument with a number, which it receives.
         """
         if not self.is_due:
             return
-        why_not = why_not_repeatable(self.ctx) or self._load_batch(initialization)
+        why_not = why_not_repeatable(self.ctx) or self._load_batch()
         if not why_not and self.link.rank == 0:
             why_not = self._run_reference(model, running)
             self._share(1, self._expected, DTYPES.index(self._dtype))
         elif not why_not:
-            is_done = 0.0
+            is_done, value, dtype = self._share(0, 0, 0)
             while not is_done:  # each block counts as progress, so a large model does not exceed the timeout
-                is_done, self._expected, dtype = self._share(0, 0, 0)
+                if assist is not None and value != NO_REQUEST:
+                    assist(int(value))
+                is_done, value, dtype = self._share(0, 0, 0)
+            self._expected = value
             self._dtype = DTYPES[int(dtype)]
         self.is_due = math.isfinite(self._expected)
         if not self.is_due and self.link.rank == 0:
@@ -134,7 +138,10 @@ class SplitCheck:
             self.link.all_reduce([shared])
             return shared.tolist()
 
-    def _load_batch(self, initialization: object) -> str:
+    def _notify(self, request: int = NO_REQUEST) -> None:
+        self._share(0, request, 0)
+
+    def _load_batch(self) -> str:
         """Load the same batch on all ranks, or return why that failed."""
         ctx = self.ctx
         dataset, validation_set = self.datasets
@@ -157,13 +164,13 @@ class SplitCheck:
             with DatasetState(**sources).preserved(ctx.facts.loading.counters):
                 seed_everything(self.seed)
                 self._batch = copy.deepcopy(make_batch_loader(dataset, ctx, name)(np.arange(size) % len(dataset)))
-            digest = zlib.crc32(fingerprint([list(tensors_in(self._batch)), initialization], default=repr).encode())
+            digest = zlib.crc32(fingerprint(list(tensors_in(self._batch)), default=repr).encode())
         except Exception as error:  # training reports it, if it ever loads these examples
             why_not = f"Its batch cannot be loaded ({type(error).__name__}: {one_line(error)})."
         extremes = torch.tensor([digest, -digest], device="cpu")
         self.link.all_reduce([extremes], "max")
         if extremes.sum():
-            return why_not or "The workers load other examples or initial weights, despite their common seed."
+            return why_not or "The workers load other examples, despite their common seed."
         return why_not
 
     def _run_reference(self, model: nn.Module, running: Callable[..., AbstractContextManager[Any]]) -> str:
@@ -179,7 +186,7 @@ class SplitCheck:
             with (
                 undoing_side_effects(ctx.task, model),
                 without_compilation(),
-                running(partial(self._share, 0, 0, 0)),
+                running(self._notify),
                 discard_writes([slot for slots in running_slots.values() for slot in slots]),
                 discarding_activations(),
                 self.precision(),

@@ -32,6 +32,7 @@ from weft.patterns.model_parallel.pipeline.schedule_choice import AUTO, CHANNEL,
 from weft.patterns.model_parallel.replica.deferred_init import DeferredInit
 from weft.patterns.model_parallel.replica.fsdp_hooks import GatherLog, explain_mismatch
 from weft.patterns.model_parallel.replica.fsdp_layout import gather_in_bf16
+from weft.patterns.model_parallel.replica.initial_weights import InitialWeights
 from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
 from weft.patterns.model_parallel.replica.model_partitioner import ModelPartitioner, device_mesh
 from weft.patterns.model_parallel.replica.optimizer_step import OptimizerShards, make_optimizer
@@ -121,23 +122,26 @@ class SplitReplica(Replica):
         position = self.mesh_position
 
         # Defer the initialization if possible, so that no worker ever holds the full model.
-        with nullcontext() if ctx.facts.sharding.why_not_deferred else DeferredInit() as deferred:
+        deferred = DeferredInit()
+        with nullcontext() if ctx.facts.sharding.why_not_deferred else deferred:
             model = place_model(self.task.model(), None, ctx.facts.casting)
         convert_batch_norms(self.task, model, ctx.facts.global_batch)
         names = first_names(model)
         release_large_blocks(128 << 10)  # or the freed full tensors would leave holes between the shards in the heap
+        weights = InitialWeights(position, model, deferred, ctx.facts.per_host or ctx.world)
 
-        # Compute the loss that splitting must preserve. Only stages initialize tensors without copying rank 0's.
+        # Compute the loss that splitting must preserve.
         check = self.split_check
-        seeds = deferred.generator_states() if deferred and position.chosen else None
-        check.measure_reference(model, partial(block_by_block, ctx, model, deferred, check.seed), seeds)
+        if check.is_due:
+            weights.read_ahead()
+        check.measure_reference(model, partial(block_by_block, ctx, model, weights.borrow, check.seed), weights.lend)
 
         # Keep only this worker's stages and shards.
         mesh = self.cleanup.enter_context(device_mesh(position))
         partitioner = ModelPartitioner(
             position,
             mesh,
-            deferred,
+            weights,
             names,
             resumes=ctx.resume is not None and not (check.is_due or ctx.facts.optimizer.copied_model),
         )

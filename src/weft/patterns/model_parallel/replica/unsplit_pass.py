@@ -14,26 +14,30 @@ from torch.utils._python_dispatch import _disable_current_modes
 from weft.engine.context import Context
 from weft.engine.training.blocks import find_blocks
 from weft.engine.training.rng_state import seed_everything
-from weft.patterns.model_parallel.replica.deferred_init import DeferredInit
 
 
 @contextmanager
 def block_by_block(
-    ctx: Context, model: nn.Module, deferred: DeferredInit | None, seed: int, after_block: Callable[[], object]
+    ctx: Context, model: nn.Module, borrow: Callable[..., Tensor], seed: int, notify: Callable[..., object]
 ) -> Iterator[None]:
-    """Let ``model`` run on this worker's device, although its tensors are deferred or in host memory."""
+    """Let ``model`` run on this worker's device, although its tensors are deferred or in host memory.
+
+    Args:
+        borrow: ``InitialWeights.borrow``, which returns a tensor's values on the device.
+        notify: Tells the waiting ranks of progress, or passes them a request.
+    """
     blocks = find_blocks(ctx.task, model, disjoint=False).values()
     in_blocks = {module for block in blocks for module in block.modules()}
     running = {id(model.get_buffer(buffer.name)) for buffer in ctx.facts.running}
     held = {block: ExitStack() for block in blocks}
-    hold = partial(holding_values, deferred, ctx.device)
+    hold = partial(holding_values, partial(borrow, notify), ctx.device)
 
     def enter(block: nn.Module, args: Any) -> None:
         held[block].enter_context(hold(block.modules()))
 
     def leave(block: nn.Module, args: Any, output: Any) -> None:
         held[block].close()
-        after_block()
+        notify()
 
     with ExitStack() as stack:
         for parameter in model.parameters():  # the pass may fail while the task has frozen some
@@ -55,7 +59,7 @@ def block_by_block(
 
 @contextmanager
 def holding_values(
-    deferred: DeferredInit | None,
+    values_of: Callable[[Tensor], Tensor],
     device: torch.device,
     modules: Iterable[nn.Module],
     only: Collection[int] | None = None,
@@ -80,18 +84,18 @@ def holding_values(
                     ):
                         continue
                     if id(tensor) not in copies:
-                        copies[id(tensor)] = copy_to(device, tensor, deferred, as_leaves)
+                        copies[id(tensor)] = copy_to(device, tensor, values_of, as_leaves)
                     tensors[name] = copies[id(tensor)]
                     stack.callback(tensors.__setitem__, name, tensor)
         yield
 
 
-def copy_to(device: torch.device, tensor: Tensor, deferred: DeferredInit | None, as_leaf: bool) -> Tensor:
+def copy_to(device: torch.device, tensor: Tensor, values_of: Callable[[Tensor], Tensor], as_leaf: bool) -> Tensor:
     if type(tensor) not in (Tensor, nn.Parameter):
         raise NotImplementedError(f"a copy of a {type(tensor).__name__} may behave differently")
     with _disable_current_modes(), torch.autocast("cpu", enabled=False):
         with torch.no_grad():
-            values = (deferred.values(tensor) if deferred else tensor).to(device)
+            values = values_of(tensor)
         if as_leaf:
             values.requires_grad_(tensor.requires_grad)
         elif tensor.requires_grad:
