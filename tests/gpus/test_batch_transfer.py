@@ -166,7 +166,7 @@ class Masked(Regression):
     def num_examples(self, batch):
         before = synchronizations()
         count = int((batch[1] < 1).sum())
-        assert synchronizations() == before or not 0 < self.progress.step < 4
+        assert synchronizations() == before or self.progress.step not in (2, 3)  # validation may wait
         return count
 
 
