@@ -7,10 +7,9 @@ import math
 import torch
 
 from weft.comm.link import SoloLink, all_gather_object
-from weft.engine.training.flat_buffers import all_finite, local_tensors
+from weft.engine.training.flat_buffers import all_finite, largest_magnitude, local_tensors
 from weft.engine.training.optimizers.elementwise_optimizers import has_hooks
 from weft.engine.training.replica import Replica
-from weft.engine.update import Update
 from weft.errors import TaskError
 
 LOSS, GRADIENT, UPDATE = range(3)  # the phases of a step, in order
@@ -41,25 +40,25 @@ class FiniteCheck:
         self.masks = replica.non_finite_parameters()  # a parameter may contain infinity on purpose
         # A hook or a custom optimizer may clean the gradients or skip the step, so only its result is checked.
         optimizers = getattr(replica.optimizer, "parts", [replica.optimizer])
-        self.checks_gradients = all(
+        self.checks_gradients = not replica.scaler.enabled and all(
             type(each).__module__.startswith("torch.") and not has_hooks(each) for each in optimizers
         )
         self.findings: list[tuple[int, int, str, str]] = []  # step, phase, value, examples
         self.total: torch.Tensor | float = 0.0  # the largest of the latest gradients on a GPU
 
-    def observe(self, update: Update) -> None:
+    def observe(self, gradients: list[torch.Tensor]) -> None:
         """Check the local loss and gradients. A finding makes the loss NaN, which the exchange shows to all ranks."""
         replica = self.replica
         losses = replica.report.losses
         self._read_total()
         self.step = replica.step + 1
         self.indices = replica.data.indices
-        if not math.isfinite(losses[0]):
+        if not math.isfinite(losses[0]) and replica.needs_finite_loss:
             self._record(LOSS, str(losses[0]))
 
-        gradients = local_tensors(update.tensors()) if self.checks_gradients else []
+        gradients = local_tensors(gradients) if self.checks_gradients else []
         if gradients and replica.ctx.device.type == "cuda":
-            self.total = torch.nn.utils.get_total_norm(gradients, math.inf).to("cpu", non_blocking=True)
+            self.total = largest_magnitude(gradients).to("cpu", non_blocking=True)
         elif not all_finite(gradients):
             self._record(GRADIENT)
         if self.findings:

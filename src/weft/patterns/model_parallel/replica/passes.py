@@ -45,9 +45,18 @@ class SplitPasses(ForwardBackward):
             self._skippable = [lists[name] for name in names]
 
     def run(self, indices: Indices) -> LocalLoss:
-        loss = super().run(indices)
+        collectives = self.gather_log.collectives
+        with collectives.training() if collectives else nullcontext():
+            loss = super().run(indices)
         self._complete_partial_gradients()
         return loss
+
+    def backward(self, loss: Tensor, scale: float, is_final: bool) -> None:
+        if self.position.is_hybrid:
+            cast(FSDPModule, self.worker.model).set_requires_all_reduce(is_final)
+        super().backward(loss, scale, is_final)
+        if self.gather_log.collectives is not None:
+            self.gather_log.collectives.end_microbatch()
 
     def _complete_partial_gradients(self) -> None:
         """Reduce the partial sums that torch leaves for parameters between a column- and a row-parallel layer."""
@@ -109,12 +118,13 @@ class PipelinePasses(SplitPasses):
         assert worker.ctx.facts.pipeline is not None
         size = worker.ctx.facts.pipeline.microbatches
         seed = key_int(worker.seed, "step", self.data.local_batch, worker.step) >> 1
+        shares = [worker.scaler.scale * weight / worker.divisor for weight in weights]
         losses = []
         with worker.timer.phase("pipeline"):
             for start in range(0, len(batches), size):
                 losses += pipeline.step(
                     batches[start : start + size],
-                    shares=[weight / worker.divisor for weight in weights[start : start + size]],
+                    shares=shares[start : start + size],
                     seed=seed + start * pipeline.program.chunks * pipeline.num_items,
                     precision=self.precision,
                     log=worker.report.logged,
@@ -126,6 +136,7 @@ class PipelinePasses(SplitPasses):
 
         self._complete_partial_gradients()
         self._sum_shared_gradients()
+        self.check_overflow()
         total = sum(loss * weight for loss, weight in zip(losses, weights, strict=True))
         return LocalLoss(total, sum(weights))
 
