@@ -9,13 +9,14 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection
 
+import psutil
 import torch
 from torch import Tensor, nn
 
 from weft.comm.link import all_gather_object, name_ranks
 from weft.engine.training.fingerprints import fingerprint
 from weft.errors import TaskError
-from weft.machine.resource_limits import memory_left
+from weft.machine.resource_limits import memory_left, memory_limits
 from weft.patterns.model_parallel.device_mesh import DATA, PIPELINE, SHARDED, TENSOR
 from weft.patterns.model_parallel.replica.deferred_init import DeferredInit, all_tensors, swap_values
 from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
@@ -94,8 +95,7 @@ class InitialWeights:
         """Compute the next tensors on all ranks at once. Each fills only the room that its missing shards will take."""
         stage_bytes = sum(self._pending[name].nbytes for name in self._sources if self._is_held(name))
         room_bytes = stage_bytes * self.position.layout.pipeline / self.link.world
-        if free_bytes := memory_left():
-            room_bytes = min(room_bytes, MAX_HOST_FRACTION * free_bytes / self.per_host)
+        room_bytes = min(room_bytes, MAX_HOST_FRACTION * self._free_bytes())
         room_bytes -= sum(values.untyped_storage().nbytes() for values in self._ready.values())
 
         missing = list(filter(self._is_missing, self._pending))
@@ -104,6 +104,13 @@ class InitialWeights:
                 name = missing.pop(0)
                 self._ready[name] = self._values(name)
                 room_bytes -= self._ready[name].untyped_storage().nbytes()
+
+    def _free_bytes(self) -> float:
+        """Return this worker's part of the free host memory, or less if the process has a limit of its own."""
+        free_bytes = memory_left() / self.per_host
+        if limit_bytes := memory_limits().process_bytes:
+            free_bytes = min(free_bytes, limit_bytes - psutil.Process().memory_info().data)
+        return free_bytes
 
     def _is_missing(self, name: str) -> bool:
         return self._sources.get(name) == self.link.rank and name not in self._ready
