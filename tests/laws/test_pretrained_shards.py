@@ -29,7 +29,11 @@ class Adapted(weft.Task):
         self.pid_file = pid_file
 
     def model(self):
-        kind = transformers.LlamaForCausalLM  # import it before the limit applies
+        # Let both libraries import all that they need before the limit applies.
+        kind = transformers.LlamaForCausalLM
+        sizes = {"vocab_size": 8, "hidden_size": 8, "intermediate_size": 8, "num_attention_heads": 2}
+        peft.get_peft_model(kind(transformers.LlamaConfig(**sizes, num_hidden_layers=1)), peft.LoraConfig())
+
         if not self.pid_file.exists():
             self.pid_file.write_text(str(os.getpid()))  # the first process is the preflight, which has no limit
         if self.pid_file.read_text() != str(os.getpid()):
