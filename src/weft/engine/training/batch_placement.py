@@ -24,7 +24,7 @@ MAX_LIST_NAMES = 8  # later list items share the last name, because a list may b
 #: Marks a tensor that Weft has pinned. A task may overwrite its own pinned tensors while the GPU is reading them.
 STAGED_ATTR = "_weft_staged"
 #: The host tensor behind each GPU tensor of the latest batch, possibly before its cast.
-HOST_COPIES = WeakIdKeyDictionary()  # type: ignore[no-untyped-call]
+HOST_COPIES = WeakIdKeyDictionary()
 
 
 def dtype_of(casting: Casting) -> torch.dtype:
