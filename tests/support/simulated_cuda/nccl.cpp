@@ -1,9 +1,11 @@
 // A torch.distributed backend that stands in for NCCL. It checks its tensors as NCCL does, and sends their host memory through Gloo.
 //
 // Operations run in the background. Work::wait blocks the host, whereas NCCL blocks only the current stream. As in NCCL, messages have no tags,
-// and an operation that exceeds the group's timeout aborts the process.
+// and an operation that exceeds the group's timeout aborts the process. Waits use the CPU, an operation with a dead peer hangs, and `shutdown`
+// waits for the other ranks.
 #include <ATen/ops/from_blob.h>
 #include <c10/core/InferenceMode.h>
+#include <pybind11/chrono.h>
 #include <pybind11/functional.h>
 #include <pybind11/pybind11.h>
 #include <pybind11/stl.h>
@@ -17,6 +19,8 @@ extern "C" void count_sync();
 
 namespace {
 using namespace c10d;
+using namespace std::chrono_literals;
+using Clock = std::chrono::steady_clock;
 using at::Tensor;
 using Tensors = std::vector<Tensor>;
 using WorkPtr = c10::intrusive_ptr<Work>;
@@ -24,6 +28,11 @@ constexpr int ALL = -1;
 
 std::mutex history_lock;
 std::vector<std::tuple<std::string, int, size_t>> history;  // (operation, group size, input bytes)
+
+// What torch's flight recorder knows about a group: the numbers of its last enqueued and last completed operations, and the unfinished ones.
+using Progress = std::tuple<long, long, std::map<long, std::string>>;
+auto& progress = *new std::map<int, Progress>;  // guarded by history_lock, and never destroyed, because threads may outlive static objects
+std::atomic<int> groups{0};
 
 struct Pending final : Work {
   Tensors outputs;
@@ -33,7 +42,17 @@ struct Pending final : Work {
   bool isCompleted() override { return std::call_once(counted, count_sync), Work::isCompleted(); }  // polling is waiting
   bool wait(std::chrono::milliseconds timeout) override {
     if (timeout != kNoTimeout) std::call_once(counted, count_sync);
-    return Work::wait(timeout);
+    // CUDA spins all the time. A third of the time, after a short sleep, looks just as busy and leaves the cores to the other ranks.
+    auto begin = Clock::now();
+    for (auto pause = 200ms; !finishes_within(timeout == kNoTimeout ? pause : std::min(pause, timeout)); pause = 2ms) {
+      TORCH_CHECK(timeout == kNoTimeout || Clock::now() < begin + timeout, "Operation timed out!");
+      for (auto until = Clock::now() + 1ms; Clock::now() < until;) {}
+    }
+    return Work::wait(kNoTimeout);
+  }
+  bool finishes_within(std::chrono::milliseconds time) {
+    std::unique_lock lock(mutex_);
+    return cv_.wait_for(lock, time, [&] { return completed_; });
   }
   Tensors result() override { return outputs; }
   c10::intrusive_ptr<c10::ivalue::Future> getFuture() override {
@@ -47,19 +66,28 @@ struct Pending final : Work {
 struct Nccl : Backend {
   c10::intrusive_ptr<Backend> gloo;
   std::function<void(int, int)> connect;  // (device index, peer or ALL); raises if two ranks use the same GPU
+  std::function<void(std::set<int>)> disconnect;  // waits until these peers call it too
+  std::chrono::milliseconds timeout;
+  int id = groups++;
+  const char* latest = "";  // the name of the operation that is being started
   std::set<int> connected;
   std::optional<at::Device> device;
   std::shared_ptr<std::atomic<bool>> aborted = std::make_shared<std::atomic<bool>>(false);
 
-  Nccl(c10::intrusive_ptr<Backend> gloo, std::function<void(int, int)> connect)
-      : Backend(gloo->getRank(), gloo->getSize()), gloo(gloo), connect(connect) {}
+  Nccl(c10::intrusive_ptr<Backend> gloo, std::function<void(int, int)> connect, std::function<void(std::set<int>)> disconnect,
+       std::chrono::milliseconds timeout)
+      : Backend(gloo->getRank(), gloo->getSize()), gloo(gloo), connect(connect), disconnect(disconnect), timeout(timeout) {}
   const std::string getBackendName() const override { return "nccl"; }
   void setSequenceNumberForGroup() override {}
   uint64_t getSequenceNumberForGroup() override { return 0; }
   void abort() override { *aborted = true, gloo.release(); }  // leaked, because destroying it would wait for stuck operations
-  void shutdown() override { gloo.reset(); }
+  void shutdown() override {
+    if (gloo) disconnect(connected);
+    gloo.reset();
+  }
 
   void record(const char* operation, const Tensors& inputs) {
+    latest = operation;
     size_t bytes = 0;
     for (auto& t : inputs) bytes += t.numel() * t.element_size();
     std::lock_guard guard(history_lock);
@@ -82,23 +110,44 @@ struct Nccl : Backend {
   }
   std::vector<Tensors> host(const std::vector<Tensors>& lists) { return lists.empty() ? lists : std::vector<Tensors>(1, host(lists[0])); }
 
+  // `work` is null if Gloo already knows that the peer is dead.
   WorkPtr pending(WorkPtr work, Tensors outputs, Tensors averaged = {}) {
     auto made = c10::make_intrusive<Pending>();
     made->outputs = outputs;
-    std::thread([work, made, averaged, size = getSize(), aborted = aborted]() mutable {
+    std::lock_guard guard(history_lock);
+    long number = ++std::get<0>(progress[id]);
+    std::get<2>(progress[id])[number] = latest;
+    std::thread([work, made, averaged, number, id = id, size = getSize(), aborted = aborted, until = Clock::now() + timeout]() mutable {
       c10::InferenceMode inference;  // the outputs may be inference tensors
       std::exception_ptr failure;
       try {
+        if (!work) throw std::runtime_error("the peer is dead");
         work->wait();
         for (auto& t : averaged) t.is_floating_point() ? t.div_(size) : t.div_(size, "trunc");
       } catch (const std::exception& error) {
-        if (!*aborted && std::string(error.what()).find("Timed out") != std::string::npos) std::abort();  // the watchdog
-        failure = std::make_exception_ptr(std::runtime_error(std::string("NCCL error: ncclRemoteError: ") + error.what()));
+        while (!*aborted && Clock::now() < until) std::this_thread::sleep_for(20ms);
+        if (!*aborted) {
+          fprintf(stderr, "Watchdog caught collective operation timeout (%s)\n", error.what());
+          std::abort();
+        }
+        failure = std::make_exception_ptr(std::runtime_error("NCCL communicator was aborted"));
       }
       work.reset(), averaged.clear();
+      {
+        std::lock_guard guard(history_lock);
+        std::get<1>(progress[id]) = number;
+        std::get<2>(progress[id]).erase(number);
+      }
       made->finish(failure);
     }).detach();
     return made;
+  }
+  template <class Start> static WorkPtr unless_dead(Start start) {
+    try {
+      return start();
+    } catch (const std::runtime_error&) {
+      return {};
+    }
   }
   // Gloo cannot average, so it sums and `pending` divides.
   template <class Options, class Start> WorkPtr reducing(Tensors outputs, Options options, Start start) {
@@ -170,12 +219,12 @@ struct Nccl : Backend {
   WorkPtr send(Tensors& t, int peer, int) override {
     record("send", t);
     auto views = host(t, peer);
-    return pending(gloo->send(views, peer, 0), t);
+    return pending(unless_dead([&] { return gloo->send(views, peer, 0); }), t);
   }
   WorkPtr recv(Tensors& t, int peer, int) override {
     record("recv", {});
     auto views = host(t, peer);
-    return pending(gloo->recv(views, peer, 0), t);
+    return pending(unless_dead([&] { return gloo->recv(views, peer, 0); }), t);
   }
   WorkPtr barrier(const BarrierOptions& options) override {
     record("barrier", {});
@@ -196,6 +245,10 @@ PYBIND11_MODULE(simulated_cuda, module) {
     std::lock_guard guard(history_lock);
     return history;
   });
+  module.def("progress", [] {
+    std::lock_guard guard(history_lock);
+    return progress;
+  });
   pybind11::class_<Nccl, c10::intrusive_ptr<Nccl>, Backend>(module, "Nccl")
-      .def(pybind11::init<c10::intrusive_ptr<Backend>, std::function<void(int, int)>>());
+      .def(pybind11::init<c10::intrusive_ptr<Backend>, std::function<void(int, int)>, std::function<void(std::set<int>)>, std::chrono::milliseconds>());
 }

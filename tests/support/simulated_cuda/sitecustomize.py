@@ -5,12 +5,15 @@ real host would have waited for its GPU. ``torch.cuda.simulated_collectives()`` 
 far, each as (name, group size, input bytes). SIMULATED_GPU_CAPABILITY, such as 7.5, sets the compute capability.
 """
 
+import contextlib
 import ctypes
 import functools
 import importlib.machinery
 import importlib.util
+import json
 import os
 import sys
+import time
 import types
 
 GPUS = int(os.environ.get("SIMULATED_GPUS", 0))
@@ -206,6 +209,27 @@ def replace_nccl(torch):
         if len({store.get(f"gpu/{k}") for k in ranks}) < len(ranks):
             raise RuntimeError("NCCL error: Duplicate GPU detected")
 
+    def disconnect(store, rank, world, peers):
+        """Wait for all ranks with which this one has a communicator. A peer of -1 stands for the whole group."""
+        keys = [f"shutdown/{k}" for k in (range(world) if -1 in peers else peers)]
+        with contextlib.suppress(dist.DistError):  # the store's host may be the first to leave
+            if keys:
+                store.set(f"shutdown/{rank}", "1")
+            while keys and not store.check(keys):
+                time.sleep(0.005)
+
+    def dump_trace(includeCollectives=True, onlyActive=False):
+        """Return the flight recorder's JSON, as torch's FlightRecorderDetail.hpp writes it, without finished entries."""
+        trace = {"pg_status": {}}
+        is_enabled = os.environ.get("TORCH_FR_BUFFER_SIZE") != "0"
+        for group, (enqueued, completed, active) in extension.progress().items() if is_enabled else ():
+            status = {"last_enqueued_collective": str(enqueued), "last_completed_collective": str(completed)}
+            trace["pg_status"][group] = status
+            for number, name in active.items() if includeCollectives else ():
+                entry = {"profiling_name": f"nccl:{name}", "is_p2p": name in ("send", "recv"), "retired": False}
+                trace.setdefault("entries", []).append(entry | {"collective_seq_id": number, "p2p_seq_id": number})
+        return json.dumps(trace).encode()
+
     class ProcessGroupNCCL(extension.Nccl):
         class Options:
             _timeout = dist.default_pg_timeout
@@ -217,7 +241,10 @@ def replace_nccl(torch):
                 dist.ProcessGroupGloo.create_device(interface=os.environ.get("NCCL_SOCKET_IFNAME", "lo").lstrip("="))
             ]
             super().__init__(
-                dist.ProcessGroupGloo(store, rank, world, own), functools.partial(connect, store, rank, world)
+                dist.ProcessGroupGloo(store, rank, world, own),
+                functools.partial(connect, store, rank, world),
+                functools.partial(disconnect, store, rank, world),
+                options._timeout,
             )
             self.options = options
 
@@ -225,6 +252,7 @@ def replace_nccl(torch):
 
     dist.ProcessGroupNCCL = dist.distributed_c10d.ProcessGroupNCCL = ProcessGroupNCCL
     dist.distributed_c10d._NCCL_AVAILABLE = True
+    torch._C._distributed_c10d._dump_nccl_trace_json = dump_trace
     torch.cuda.nccl.version = lambda: (0, 0, 0)
 
 
