@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import socket
 from collections.abc import Mapping, Sequence
@@ -12,6 +13,7 @@ import psutil
 from weft.errors import ConfigError
 
 ROUTES = Path("/proc/net/route")
+SITE_NCCL_CONF = "/etc/nccl.conf"
 
 
 def address_of(wanted: str) -> str:
@@ -103,9 +105,19 @@ def own_address(known: str, environ: Mapping[str, str] = os.environ) -> str:
 
 def nccl_variables(address: str) -> dict[str, str]:
     """Return the environment that makes NCCL use the interface with ``address``, unless the user has chosen one."""
-    if is_loopback(address) or "NCCL_SOCKET_IFNAME" in os.environ:
+    if is_loopback(address) or is_set_for_nccl("NCCL_SOCKET_IFNAME"):
         return {}
     return {"NCCL_SOCKET_IFNAME": f"={name}"} if (name := interface_of(address)) else {}
+
+
+def is_set_for_nccl(name: str) -> bool:
+    """Return True if the environment sets the variable ``name``, or one of the files that NCCL reads on this host."""
+    users_file = os.environ.get("NCCL_CONF_FILE") or os.path.expanduser("~/.nccl.conf")
+    for path in (users_file, SITE_NCCL_CONF):
+        with contextlib.suppress(OSError), open(path, errors="replace") as lines:
+            if any(line.startswith(f"{name}=") for line in lines):
+                return True
+    return name in os.environ
 
 
 def interface_of(address: str) -> str:
