@@ -15,6 +15,7 @@ TRAINING = Feature(
         "torch._ops": "OpOverload",
         "torch._ops:OpOverload": "_schema overloadpacket",
         "torch.autograd:Variable._execution_engine": "queue_callback",
+        "torch.cuda": "_lazy_call",
         "torch.nn:Module": "_apply _backward_hooks _backward_pre_hooks _buffers _forward_hooks _forward_pre_hooks "
         "_modules _non_persistent_buffers_set _parameters",
         "torch.nn:Module.state_dict": "_metadata",

@@ -34,8 +34,10 @@ from weft.job.measurements import (
     trial_group_name,
     with_settled,
 )
+from weft.job.task_loading import load_task
 from weft.machine.resource_limits import memory_left
 from weft.patterns import registry
+from weft.runtime.cuda_start import when_cuda_starts
 from weft.runtime.first_steps import first_steps, groups_of_rank, open_links
 
 SMALL_BYTES = 64 << 10  # up to this size, all ranks send to each other at once
@@ -101,6 +103,9 @@ def time_candidates(handle: ProcessHandle) -> None:
         links = at_end.enter_context(
             open_links(handle, config, dict.fromkeys(at for own in names for at in own.values()))
         )
+        if request.facts.device == "cuda":  # import the task before CUDA starts, as a worker does
+            when_cuda_starts(lambda: worker_device(request.facts, rank))
+            load_task(config.task)
         device = worker_device(request.facts, rank)
 
         def room() -> int:

@@ -38,6 +38,7 @@ from weft.resilience.signaled_faults import install_fault_handlers
 from weft.resilience.task_faults import inject_task_faults
 from weft.runtime.checkpointing import Saver
 from weft.runtime.connections import Connections
+from weft.runtime.cuda_start import when_cuda_starts
 from weft.runtime.heartbeat import Heartbeat
 from weft.runtime.reporter import Reporter
 from weft.runtime.resuming import check_records_pattern, initial_weights, joiner_resume, load_checkpoint
@@ -53,8 +54,8 @@ def learn_facts(handle: ProcessHandle) -> None:
     job = msgspec.convert(handle.spec.payload, Job, strict=False)
     torch.set_num_threads(job.config.threads)
     begun = time.monotonic()
-    if job.gpu and torch.cuda.is_available():
-        torch.cuda.set_device(job.gpu % torch.cuda.device_count())
+    if job.gpu:
+        when_cuda_starts(lambda: torch.cuda.set_device(job.gpu % torch.cuda.device_count()))
     with handle.sharing_imports():
         config, facts = inspect_task(job)
     handle.send(
@@ -204,11 +205,14 @@ def work(handle: ProcessHandle) -> None:
     # Load the task, and the state to start from.
     torch.set_num_threads(config.threads)
     pattern = pattern_of(config).resolver.resolved(job.facts, config)
-    device = device_of(handle.spec, job)
-    reporter = Reporter(handle, Usage(device), config.workers, pattern.leader(config.workers))
+    reporter = Reporter(handle, Usage(), config.workers, pattern.leader(config.workers))
     if config.cluster != "inprocess" and job.joins is None:
         Heartbeat(handle, config.deadline_s, lambda: reporter.step).start()
+    if handle.spec.device == "cuda":
+        when_cuda_starts(lambda: device_of(handle.spec, job))
     task = task_of(config)
+    device = device_of(handle.spec, job)
+    reporter.usage = Usage(device)
     unread: dict[int, Any] = {}
     if rank and job.facts.samples:
         is_shared = pattern.capabilities.splits_model and pattern.workload.local_batch_of(rank, config.workers) == 0
