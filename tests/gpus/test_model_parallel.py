@@ -216,7 +216,7 @@ class Branching(Regression):
     [
         row("different blocks", "soak", Branching(), Sharded(), 2, [], "must run the same blocks"),
         row("frozen shard", "soak", Wide(), Sharded(), 2, [freeze(rank=1, step=3)], "Worker 1 failed"),
-        row("stuck stage", "soak", Stuck(), Pipeline(schedule="1f1b"), 2, [], "Timed out .* waiting for rank 1"),
+        row("stuck stage", "soak", Stuck(), Pipeline(schedule="1f1b"), 2, [], "Worker 1 failed .* DeadlineExceeded"),
     ],
 )
 def test_a_failure_is_reported_by_weft_and_not_by_nccl(tmp_path, task, pattern, workers, faults, message):

@@ -61,7 +61,7 @@ class LinkSpec:
     is_local: bool = False
     group: str = WORLD
     aside: bool = False  # messages are sent in the background during compute, so calls have no timeout
-    gpu_s: float | None = None  # the timeout of NCCL's transfers, if it differs from ``deadline_s``
+    nccl_s: float | None = None  # the timeout of torch's NCCL watchdog, unless it follows from ``deadline_s``
     members: tuple[int, ...] = ()  # process IDs in rank order; if empty, IDs equal ranks
     speed: LinkSpeed | None = None  # speed of the slowest connection, if measured
     collective: str = AUTO  # all-reduce algorithm

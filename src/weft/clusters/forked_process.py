@@ -27,6 +27,7 @@ from weft.clusters.respawn_state import RespawnState
 from weft.comm.flight_recorder import CallBoard, LastCall
 from weft.comm.grace_period import EXTEND, GRACE
 from weft.comm.link import WORLD
+from weft.comm.nccl_teardown import TEARDOWN
 from weft.errors import to_wire
 from weft.machine.child_processes import handle_stop_signals
 from weft.user_code.library_imports import reporting_imports
@@ -129,7 +130,7 @@ def rebuild_thread_pool() -> None:
 
 def run_child(handle: ForkedProcessHandle, namespace: NetworkNamespace | None) -> NoReturn:
     """Run a forked child's entry point. Exit with ``os._exit`` to skip the fork server's exit handlers."""
-    code = 1
+    TEARDOWN.exits_on_error = True
     try:
         sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]
         if handle.spec.device == "cpu":  # otherwise torch's optimizers create a CUDA context in every CPU worker
@@ -140,17 +141,21 @@ def run_child(handle: ForkedProcessHandle, namespace: NetworkNamespace | None) -
                 shared_client(handle.spec.payload["gateway"])
             handle.enter(namespace)
         resolve(handle.spec.entry)(handle)
-        code = 0
-    except Closed:
-        pass  # the fork server is gone, so there is nowhere to report to
     except BaseException as error:
-        with contextlib.suppress(Closed):
-            handle.send({"raised": to_wire(error, traceback.format_exc())})
-    finally:
-        with contextlib.suppress(Exception):
-            sys.stdout.flush()
-            sys.stderr.flush()
-        os._exit(code)
+        try:
+            if not isinstance(error, Closed):  # otherwise the fork server is gone, so there is nowhere to report to
+                handle.send({"raised": to_wire(error, traceback.format_exc())})
+        finally:
+            # Releasing the traceback would close the training loop, whose cleanup may wait for the other ranks.
+            flush_and_exit(1)
+    flush_and_exit(0)
+
+
+def flush_and_exit(code: int) -> NoReturn:
+    with contextlib.suppress(Exception):
+        sys.stdout.flush()
+        sys.stderr.flush()
+    os._exit(code)
 
 
 def run_program(handle: ForkedProcessHandle, namespace: NetworkNamespace | None) -> NoReturn:

@@ -76,7 +76,7 @@ def open_link(spec: LinkSpec, rank: int, store: Store | None = None, shared: Any
                 host=spec.host,
                 deadline_s=spec.deadline_s,
                 call_s=spec.call_s,
-                gpu_s=spec.gpu_s,
+                nccl_s=spec.nccl_s,
             )
     link.deadline_s = spec.call_s
     return link

@@ -7,6 +7,7 @@ import math
 import signal
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 
 from weft.clusters.base import Exited, Frozen, LinkSpec, MemberSpec, Message, ProcessSnapshot, Session, StopRequested
 from weft.clusters.debugger import OUTPUT_S, Prompts
@@ -49,6 +50,7 @@ class ProcessMonitor:
         snapshots: The state and stack of each process, if no error explains a failure.
         last_events: The time and step of each process's last event.
         failed_at: When the first fatal failure was detected, on the monotonic clock.
+        stalled: The failure for which a watchdog has killed the processes, if it has.
         timed_out: Whether the processes were killed because they stayed silent or did not stop.
     """
 
@@ -80,6 +82,7 @@ class ProcessMonitor:
         self.snapshots: dict[int, ProcessSnapshot] = {}
         self.last_events: dict[int, tuple[float, int]] = {}
         self.failed_at = math.inf
+        self.stalled: Failure | None = None
         self.is_stopping = False
         self.killed = False
         self.timed_out = False
@@ -189,14 +192,26 @@ class ProcessMonitor:
         self.exits[exited.member] = exited
         # A script's process may die of the forwarded signal while the others are still saving.
         is_expected = self.killed or (self._is_script and self.is_stopping)
+        failure = failure_of(exited, role, is_frozen=exited.member in self._frozen)
+        if self.killed and self._explains_root_cause(failure):
+            self.record.add(replace(failure, signal=0, signal_name=""), is_tolerated=False)
         if is_expected or not exited.failed:
             return
-        failure = failure_of(exited, role, is_frozen=exited.member in self._frozen)
         if self.record.add(failure, is_tolerated=self.tolerates(failure)):
             logger.debug("Continuing without %s %d: %s", role, failure.member, failure.cause)
             self.handle(failure)
         else:
             self.failed_at = min(self.failed_at, time.monotonic())
+
+    def _explains_root_cause(self, failure: Failure) -> bool:
+        """Return True if ``failure`` is an exception of the process that is blamed for a hang or a lost link.
+
+        A process may take seconds to release its GPU, so the errors that it causes can arrive long before its own.
+        """
+        cause = self.root_cause or self.stalled
+        if cause is None or not failure.kind or failure.is_secondary:
+            return False
+        return cause.is_secondary and cause.member == failure.member
 
     @property
     def root_cause(self) -> Failure | None:

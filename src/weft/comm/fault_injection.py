@@ -253,6 +253,8 @@ class FaultyLink(WrappedLink):
         for fault in due:
             if fault.kind == "delay":
                 self.traffic.wait_s += fault.seconds  # counted as network time, because the other ranks wait too
+            elif fault.kind == "drop" and self.transport == "nccl":  # closing would wait for the other ranks
+                self._link.fail(PeerLost(f"Rank {self.rank} dropped its connections.", (self.rank,)))
             elif fault.kind == "drop":
                 self._link.close()
             elif fault.kind == "corrupt":

@@ -11,6 +11,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeVar
 
@@ -128,6 +129,7 @@ class Link(ABC):
     transport: str  # the value of --link
     purpose: str = ""  # in a sub-link, the enclosing operation, which must match across ranks and appears in errors
     queue: GpuQueue | None = None  # only with NCCL
+    nccl_timeout: timedelta | None = None  # of torch's watchdog, for every NCCL group among these ranks
 
     @property
     def error(self) -> CommError | None:
@@ -344,6 +346,7 @@ class WrappedLink(Link):
         self.traffic = link.traffic
         self.transport = link.transport
         self.queue = link.queue
+        self.nccl_timeout = link.nccl_timeout
         self._link = link
 
     @abstractmethod

@@ -12,3 +12,7 @@ PROCESS_GROUPS = Feature(
     },
     alternative="use --link tcp",
 )
+
+#: The function of ``torch._C._distributed_c10d`` that reads NCCL's flight recorder. Only CUDA builds have it, and Weft
+#: works without it, so it is not part of a feature. `weft doctor` checks it.
+NCCL_TRACE = "_dump_nccl_trace_json"

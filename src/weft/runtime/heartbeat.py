@@ -11,9 +11,12 @@ import time
 import traceback
 from collections.abc import Callable
 
+import torch
+
 from weft.clusters.base import Activity, ProcessHandle
 from weft.clusters.message_pipe import Closed
 from weft.comm.grace_period import EXTEND, GRACE, TICK_S
+from weft.comm.nccl_progress import RECORDER
 from weft.machine.linux import tcp_bytes, thread_usage
 from weft.utils.tracebacks import PACKAGE
 
@@ -23,14 +26,20 @@ MIN_CPU_SHARE = 0.02
 MIN_CPU_S = 0.015
 MIN_BYTES_PER_S = 4096
 
-COMMUNICATION = f"{PACKAGE}/comm/"
+#: The first operation of an NCCL group waits for the other ranks inside torch, before the flight recorder sees it.
+COMMUNICATION = (
+    f"{PACKAGE}/comm/",
+    f"{torch.__path__[0]}/distributed/distributed_c10d.py",
+    f"{torch.__path__[0]}/distributed/_functional_collectives.py",
+)
 STORAGE = (f"{PACKAGE}/storage/", f"{PACKAGE}/resilience/checkpoint", f"{PACKAGE}/clusters/gateway.py")
 
 
 class Heartbeat(threading.Thread):
     """Reports an ``Activity`` at regular intervals, and measures it only while ``step()`` and the calls stand still.
 
-    It reads the threads' stacks and the kernel's counters, so that neither the transports nor the task report anything.
+    It reads the threads' stacks, the kernel's counters and NCCL's flight recorder, so that neither the transports nor
+    the task report anything.
     """
 
     def __init__(self, handle: ProcessHandle, deadline_s: float, step: Callable[[], int]) -> None:
@@ -40,6 +49,8 @@ class Heartbeat(threading.Thread):
         self.interval_s = max(TICK_S, deadline_s / BEATS)
         self.step = step
         self._position: object = None
+        self._nccl_status: dict[str, object] = {}
+        self._nccl_pending = ""
         self._usage: dict[int, tuple[float, int]] = {}
         self._bytes: dict[int, int] = {}
         self._main_clock = time.pthread_getcpuclockid(threading.get_ident())
@@ -49,18 +60,28 @@ class Heartbeat(threading.Thread):
     def run(self) -> None:
         with contextlib.suppress(Closed):
             while True:
-                self.handle.send({"activity": self.measure()})
+                activity = self.measure()
+                self.handle.send({"activity": activity, "nccl": self._nccl_pending})
                 for _ in range(round(self.interval_s / TICK_S)):
                     time.sleep(TICK_S)
                     GRACE.tick(self.deadline_s)
 
-    def measure(self) -> Activity:
+    def _has_advanced(self) -> bool:
         position = (self.step(), self.handle.last_call)
         if position != self._position:
             self._position = position
+            return True
+        old_status = self._nccl_status
+        self._nccl_status = RECORDER.read(with_entries=False).pg_status
+        return self._nccl_status != old_status
+
+    def measure(self) -> Activity:
+        if self._has_advanced():
             self._usage = {}
+            self._nccl_pending = ""
             return "advancing"
 
+        self._nccl_pending = RECORDER.read(with_entries=True).pending
         usage = thread_usage(os.getpid())
         transferred = tcp_bytes()
         old_usage = self._usage or usage
@@ -73,16 +94,18 @@ class Heartbeat(threading.Thread):
             count - old_bytes.get(name, 0) > MIN_BYTES_PER_S * self.interval_s for name, count in transferred.items()
         ):
             return "transferring"
-        if is_inside(threading.main_thread(), COMMUNICATION):
+        if self._nccl_pending or any(is_inside(ident, COMMUNICATION) for ident in training_threads()):
             return "waiting"
-        if is_inside(threading.main_thread(), STORAGE):
+        if is_inside(threading.main_thread().ident, STORAGE):
             return "saving"
 
         # The kernel's I/O counters omit sockets. Pings also reach a stuck process, but do not wake its main thread.
         if transferred != old_bytes and self._main_cpu_s > old_main_cpu_s:
             return "busy"
 
-        polling = {each.native_id for each in threading.enumerate() if each is self or is_inside(each, COMMUNICATION)}
+        polling = {
+            each.native_id for each in threading.enumerate() if each is self or is_inside(each.ident, COMMUNICATION)
+        }
         for thread in usage.keys() - polling:
             cpu_s, io = usage[thread]
             old_cpu_s, old_io = old_usage.get(thread, (0, 0))
@@ -91,7 +114,17 @@ class Heartbeat(threading.Thread):
         return "idle"
 
 
-def is_inside(thread: threading.Thread, paths: str | tuple[str, ...]) -> bool:
+def training_threads() -> set[int]:
+    """Return the identifiers of the main thread and of native threads, on which autograd runs a GPU's backward pass."""
+    helpers = {
+        each.ident
+        for each in threading.enumerate()
+        if each is not threading.main_thread() and not each.name.startswith("Dummy-")  # Python's name for a native one
+    }
+    return sys._current_frames().keys() - helpers
+
+
+def is_inside(ident: int | None, paths: str | tuple[str, ...]) -> bool:
     """Return True if the thread's stack has a frame whose file name starts with one of ``paths``."""
-    top = sys._current_frames().get(thread.ident or 0)
+    top = sys._current_frames().get(ident or 0)
     return top is not None and any(frame.f_code.co_filename.startswith(paths) for frame, _ in traceback.walk_stack(top))

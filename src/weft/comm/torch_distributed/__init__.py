@@ -49,7 +49,8 @@ class TorchDistLink(Link):
         deadline_s: Timeout for connecting, and the default for ``call_s``.
         host: Address that Gloo binds to. If None, Gloo uses GLOO_SOCKET_IFNAME or the hostname.
         call_s: Timeout for each of a call's two exchanges.
-        gpu_s: Timeout for the exchanges over NCCL. Defaults to ``call_s``.
+        nccl_s: Timeout after which torch's NCCL watchdog aborts the process. By default, it is long enough for the
+            link's own error to come first.
     """
 
     def __init__(
@@ -62,7 +63,7 @@ class TorchDistLink(Link):
         deadline_s: float = DEADLINE_S,
         host: str | None = "127.0.0.1",
         call_s: float | None = None,
-        gpu_s: float | None = None,
+        nccl_s: float | None = None,
     ) -> None:
         if backend not in ("gloo", "nccl"):
             raise ConfigError(f"Unknown backend {backend!r}. Use one of: gloo, nccl.")
@@ -74,11 +75,18 @@ class TorchDistLink(Link):
         self._closed = False
         self._seq = 0
         self._current = Meta()
+        self.nccl_timeout: timedelta = timedelta(seconds=nccl_s or 2 * self.deadline_s + 60)
         self._groups = ProcessGroups(
-            rank, world, backend, store=store, host=host, join_s=deadline_s, call_s=self.deadline_s
+            rank,
+            world,
+            backend,
+            store=store,
+            host=host,
+            join_s=deadline_s,
+            call_s=self.deadline_s,
+            nccl_timeout=self.nccl_timeout,
         )
         if backend == "nccl":
-            self.deadline_s = gpu_s or self.deadline_s
             self.queue = StreamQueue(self._groups, self.traffic, world, self.deadline_s, self._guard)
 
     # Collectives

@@ -15,6 +15,8 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 from weft.comm.endpoint import ranks_are
 from weft.comm.grace_period import GRACE
 from weft.comm.link import Op
+from weft.comm.nccl_progress import RECORDER
+from weft.comm.nccl_teardown import TEARDOWN
 from weft.comm.torch_distributed.peers import Peers
 from weft.errors import CommError, DeadlineExceeded
 from weft.internals.links import PROCESS_GROUPS
@@ -36,11 +38,6 @@ class Started(NamedTuple):
     uses_nccl: bool
 
 
-def watchdog_timeout(deadline_s: float) -> timedelta:
-    """Return the timeout for NCCL's watchdog, which aborts the process. Weft's own error has to come first."""
-    return timedelta(seconds=2 * deadline_s + 60)
-
-
 class ProcessGroups:
     """A Gloo process group and, for the "nccl" backend, an NCCL group of the same ranks for GPU tensors.
 
@@ -50,6 +47,7 @@ class ProcessGroups:
     Args:
         join_s: Timeout for all ranks to connect, in seconds.
         call_s: Timeout that Gloo applies to each collective, in seconds.
+        nccl_timeout: Timeout after which torch's NCCL watchdog aborts the process.
     """
 
     def __init__(
@@ -62,6 +60,7 @@ class ProcessGroups:
         host: str | None,
         join_s: float,
         call_s: float,
+        nccl_timeout: timedelta,
     ) -> None:
         PROCESS_GROUPS.require()
         dist = _torch_distributed()
@@ -83,8 +82,9 @@ class ProcessGroups:
                 f"Rank {rank} could not join the group within {join_s:g} s: {who}.", missing
             ) from error
         if backend == "nccl":
+            RECORDER.start()
             options = dist.ProcessGroupNCCL.Options()
-            options._timeout = watchdog_timeout(call_s)
+            options._timeout = nccl_timeout
             self._nccl = dist.ProcessGroupNCCL(dist.PrefixStore("nccl", self._store), rank, world, options)
 
     def _connect_gloo(self, rank: int, world: int, host: str | None, timeout: timedelta) -> Any:
@@ -195,7 +195,7 @@ class ProcessGroups:
         else:
             self._peers.report_closed()
         if self._nccl is not None:
-            self._nccl.abort() if error is not None else self._nccl.shutdown()
+            TEARDOWN.release(self._nccl.shutdown, self._nccl.abort, has_failed=error is not None)
         self._gloo = self._nccl = None  # stops their threads and closes their sockets
 
 

@@ -155,8 +155,8 @@ class Attempt:
         leader = run.prepared.pattern.leader(self.job.config.workers)
         self.log.begin_attempt(len(self.members), leader)
         links = run.prepared.links
-        if self.is_watched and not self.watchdog.is_elastic:  # the watchdog cannot see NCCL's bytes move
-            links = [replace(link, deadline_s=NO_TIMEOUT_S, gpu_s=link.deadline_s) for link in links]
+        if self.is_watched and not self.watchdog.is_elastic:
+            links = [replace(link, deadline_s=NO_TIMEOUT_S, nccl_s=self.watchdog.nccl_s) for link in links]
         failure = self.monitor.run(links)
         if run.interrupts.count > 1 or (self.monitor.timed_out and failure is None):
             raise Interrupted(
@@ -167,7 +167,9 @@ class Attempt:
         if failure is None and not run.is_over:
             # The other processes exited early without an error, so blame the tolerated failures.
             self.monitor.record.failures = self.monitor.record.tolerated
-        return self.watchdog.stall or failed_attempt(self.monitor)
+        if failure is None and self.watchdog.stall is not None:
+            return self.watchdog.stall
+        return failed_attempt(self.monitor)
 
     def handle(self, event: object) -> None:
         if not isinstance(event, Polled | Stopping):  # until a process reports, the cluster may still fail to start it
@@ -175,8 +177,8 @@ class Attempt:
         match event:
             case Message(data={"event": values}):
                 self.on_event(msgspec.convert(values, Event))
-            case Message(member, {"activity": activity}):
-                self.watchdog.on_heartbeat(member, activity)
+            case Message(member, {"activity": activity, "nccl": pending}):
+                self.watchdog.on_heartbeat(member, activity, pending)
             case Output(member, text):
                 self.log.on_output(member, text)
             case Exited():

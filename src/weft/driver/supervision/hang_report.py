@@ -19,6 +19,7 @@ from weft.resilience.failure_policy import Failure
 from weft.utils.tracebacks import PACKAGE
 
 MAX_FRAMES = 12
+IN_NCCL = "unfinished in NCCL"
 STATES = {
     "R": "running",
     "S": "sleeping or waiting",
@@ -72,6 +73,10 @@ def frames_in(text: str, innermost_first: bool = True) -> list[Frame]:
     frames = next((t for t in threads if any(f.file in _OWN for f in t)), threads[-1])
     if not innermost_first:
         frames = frames[::-1]
+    elif frames and "/torch/autograd/" in frames[0].file:
+        # A GPU's backward pass continues on a native thread.
+        native = (t for t in threads if t and t is not frames and not t[-1].file.endswith("/threading.py"))
+        frames = next(native, []) + frames
     ends = [k for k, f in enumerate(frames) if f.file in _OWN]  # frames outside the entry point are not informative
     return frames[: ends[-1] + 1] if ends else frames
 
@@ -85,6 +90,7 @@ class Hang:
         steps: The last step that each process reported.
         silent_s: The seconds since each process's last event.
         roles: The role of each process.
+        in_nccl: The oldest unfinished NCCL operation of each process that has one.
     """
 
     missing: Failure
@@ -94,6 +100,7 @@ class Hang:
     steps: Mapping[int, int]
     silent_s: Mapping[int, float]
     roles: Mapping[int, str] = field(default_factory=dict)
+    in_nccl: Mapping[int, str] = field(default_factory=dict)
 
     def _name(self, member: int) -> str:
         return f"{self.roles.get(member, self.missing.role)} {member}"
@@ -105,6 +112,10 @@ class Hang:
             if snapshot.call and not snapshot.call.ended and member != self.missing.member:
                 return snapshot.call
         return None
+
+    @property
+    def _is_stuck_in_nccl(self) -> bool:
+        return self.missing.is_shared and self.missing.member in self.in_nccl
 
     def _failed(self, member: int) -> Failure | None:
         return next((f for f in self.failures if f.member == member), None)
@@ -127,6 +138,8 @@ class Hang:
             return f"{who} (process {snapshot.pid}) is {STATES[snapshot.state]}{_last(snapshot)}"
         if snapshot.state in ("X", "Z"):
             return f"{who} had already exited{_last(snapshot)}"
+        if self._is_stuck_in_nccl:
+            return f"All workers are waiting, because NCCL's {self.in_nccl[m]} does not finish on {self._name(m)}"
         frames = self._frames(m)
         users = next((f for f in frames if f.is_users), None)
         if snapshot.ended_s is None and snapshot.call is not None and users is None:
@@ -167,6 +180,8 @@ class Hang:
         lines = [f"{self._name(member)}{pid}: {state}; {last_seen}"]
         if snapshot is not None and snapshot.call is not None:
             lines.append(f"  last call: {_call(snapshot)}{_since(snapshot)}")
+        if member in self.in_nccl:
+            lines.append(f"  {IN_NCCL}: {self.in_nccl[member]}")
         frames = self._frames(member)
         if (
             failure.blames if failure else member != self.missing.member
@@ -220,6 +235,12 @@ class Hang:
             )
         if snapshot.state in ("X", "Z"):
             return f"find out why {self.missing.role} {m} exited before the others. It may have had less work to do."
+        if self._is_stuck_in_nccl:
+            return (
+                "compare the workers' unfinished operations. If they differ, look for blocks or collectives that only "
+                "some ranks run. Otherwise a GPU or a connection is stuck or slow, so run `weft doctor` with "
+                "NCCL_DEBUG=WARN, or use a longer --deadline."
+            )
         if snapshot.call is not None and snapshot.ended_s is None and call is not None:
             if not _users(self._frames(m)) and _same(snapshot.call, call):
                 return (

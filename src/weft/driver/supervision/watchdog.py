@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable
+from dataclasses import replace
 
 from weft.clusters.base import Activity
 from weft.clusters.process_monitor import GRACE_S, ProcessMonitor
@@ -16,6 +17,7 @@ from weft.resilience.failure_policy import Failure
 MIN_LIMIT_S = 1.0  # several heartbeats
 MAX_TICK_S = 0.5  # after a longer pause, the launcher was probably suspended
 BUSY_LIMITS = 10  # an endless loop and a hung GPU use the CPU too, so the other workers do not wait forever
+REPORT_S = 5.0  # for collecting the stacks and killing the processes
 
 
 class Watchdog:
@@ -42,12 +44,24 @@ class Watchdog:
         self._asked_at = math.inf  # for the stacks
         self._warned_s = 0.0
         self._beats: dict[int, tuple[Activity, float]] = {}
+        self._in_nccl: dict[int, str] = {}
+
+    @property
+    def limit_s(self) -> float:
+        return max(MIN_LIMIT_S, self.monitor.deadline_s) + self.setup_s
+
+    @property
+    def nccl_s(self) -> float:
+        """The timeout for torch's NCCL watchdog. It is the last resort, because it aborts the workers that wait."""
+        return (BUSY_LIMITS + 1) * self.limit_s + REPORT_S
 
     def on_progress(self) -> None:
         self._progress_at = self._active_at = self._saving_at = self._now
         self._asked_at = math.inf
 
-    def on_heartbeat(self, member: int, activity: Activity) -> None:
+    def on_heartbeat(self, member: int, activity: Activity, pending: str = "") -> None:
+        """Record a heartbeat. ``pending`` is the process's oldest unfinished operation in NCCL, if it has one."""
+        self._in_nccl[member] = pending
         self._beats[member] = (activity, self._now)
         if activity in ("advancing", "transferring"):
             self.on_progress()
@@ -63,7 +77,7 @@ class Watchdog:
         self._now += min(MAX_TICK_S, time.monotonic() - self._polled_at)
         self._polled_at = time.monotonic()
         now = self._now
-        limit_s = max(MIN_LIMIT_S, monitor.deadline_s) + self.setup_s
+        limit_s = self.limit_s
         silent_s = now - self._progress_at
         if silent_s < limit_s:
             return
@@ -94,16 +108,20 @@ class Watchdog:
             self._active_at = now
             is_idle = False
 
+        # A worker that looks busy may only be spinning behind one that is idle.
+        suspects = sorted(awaited, key=lambda member: recent.get(member) != "idle")
+        in_nccl = {member: self._in_nccl[member] for member in workers if self._in_nccl.get(member)}
         failure = Failure(
-            (awaited or workers)[0],
+            (suspects or list(in_nccl) or workers)[0],
             kind="DeadlineExceeded",
             message=f"The run has made no progress for {silent_s:.0f} s.",
             is_shared=awaited in ([], workers),
         )
-        hang = hang_of(monitor, failure)
+        hang = replace(hang_of(monitor, failure), in_nccl=in_nccl)
         monitor.snapshots = {}
         if is_idle or is_overdue:
             self.stall = FailedAttempt(failure, [], hang, time.monotonic())
+            monitor.stalled = failure
             monitor.kill("the run has stalled")
         elif is_warning_due:
             self._warned_s = silent_s
