@@ -7,7 +7,6 @@ the host as they are issued, so that their bytes are added to the traffic of the
 from __future__ import annotations
 
 import inspect
-import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from typing import Any, cast
@@ -23,8 +22,8 @@ from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.distributed.tensor import placement_types
 
 from weft.comm.link import Link
+from weft.comm.nccl_teardown import TEARDOWN
 from weft.comm.process_group_backend import check_no_default_group
-from weft.comm.torch_distributed.process_groups import watchdog_timeout
 from weft.internals.model_parallel import SHARDING
 from weft.internals.versions import is_older
 
@@ -47,7 +46,7 @@ _OWNER: list[Link] = []  # the link whose ranks form the current default group
 
 def _options(link: Link) -> Any:
     options = c10d.ProcessGroupNCCL.Options()
-    options._timeout = watchdog_timeout(link.deadline_s)
+    options._timeout = link.nccl_timeout
     return options
 
 
@@ -71,7 +70,7 @@ def nccl_groups(world: Link, groups: Mapping[tuple[int, ...], Link], admit: Admi
     # Without a device_id, communicators are created on first use, and each pair of pipeline ranks gets its own stream.
     # Since 2.15, torch always binds a device, and would guess it from the rank.
     device = None if is_older("torch", "2.15") else torch.device("cuda", torch.cuda.current_device())
-    timeout = watchdog_timeout(world.deadline_s)
+    timeout = world.nccl_timeout
     dist.init_process_group(
         "nccl", store=world.new_store(), rank=world.rank, world_size=world.world, timeout=timeout, device_id=device
     )
@@ -86,10 +85,7 @@ def nccl_groups(world: Link, groups: Mapping[tuple[int, ...], Link], admit: Admi
             yield
     finally:
         _OWNER.clear()
-        if isinstance(sys.exception(), GeneratorExit | None):
-            dist.destroy_process_group()
-        else:  # destroying would wait for collectives that may never finish
-            c10d._abort_process_group()
+        TEARDOWN.release(dist.destroy_process_group, c10d._abort_process_group)
 
 
 def _observed(
