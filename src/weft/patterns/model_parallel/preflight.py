@@ -39,8 +39,6 @@ from weft.patterns.model_parallel.tensor.partition_plan import SequenceParallelR
 from weft.patterns.model_parallel.tensor.partition_plan import learn as learn_tensor
 from weft.patterns.model_parallel.trial_model import SplitModelBuilder
 
-COMPILE_DEADLINE_S = 600
-
 model_builder = SplitModelBuilder
 
 
@@ -172,11 +170,6 @@ def plan_pipeline(
     known = replace(known, examples=examples, microbatches=microbatches, is_by_size=is_by_size)
     if options:
         known = replace(known, unsplit=f"with {options[0]}=true, each part would repeat the work of a whole block")
-    if pattern.compile and facts.device == "cuda" and config.deadline_s < COMPILE_DEADLINE_S:
-        facts.warnings.append(
-            f"With compile=true, the first step may exceed the timeout of {config.deadline_s:g} s, because each "
-            f"stage waits while the others compile. Use --deadline {COMPILE_DEADLINE_S}."
-        )
     eager = [item.name for item in known.items if kind_of(item.name) in known.flow.opened]
     if pattern.compile and eager:
         facts.warnings.append(
