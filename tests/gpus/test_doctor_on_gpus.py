@@ -40,6 +40,11 @@ def test_every_pattern_runs_on_the_gpus_that_it_can_use(gpus, monkeypatch):
         used = gpus if name == "mesh" else min(gpus, 2)
         is_on_gpus = name in ON_GPUS and (gpus > 1 or name in WORK_ALONE)
         assert found[name] == ("ok", ", ".join(f"cuda:{k}" for k in range(used)) if is_on_gpus else "cpu"), name
+    assert found["bfloat16"][0] in ("ok", "warning")
+    for name, needed in {"sharded replicas": 4, "failing worker": 2, "stuck collective": 2}.items():
+        assert found[name][0] == ("ok" if gpus >= needed else "skipped"), name
+    for name, needed in {"setup memory": 2, "allreduce step": 1, "sharded step": 2}.items():
+        assert found[name][0] in (("ok", "warning") if gpus >= needed else ("skipped",)), name
 
 
 @pytest.mark.soak
@@ -47,7 +52,10 @@ def test_every_pattern_runs_on_the_gpus_that_it_can_use(gpus, monkeypatch):
 def test_faulty_gpu_and_broken_nccl_are_reported_and_not_used(monkeypatch):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,1,2")
     inject(monkeypatch, ["allreduce", "gossip"], gpu="third_gpu_miscalculates", collectives="lost_all_reduce")
+    monkeypatch.setenv("SIMULATED_GPU_CAPABILITY", "7.5")
     found = doctor(status=1)
+    if "SIMULATED_GPUS" in os.environ:
+        assert found["bfloat16"][0] == "warning"
     assert [found[f"GPU {k}"][0] for k in range(3)] == ["ok", "ok", "failed"]
     assert found["NCCL"] == ("failed", "cuda:0, cuda:1")
     assert (found["allreduce"], found["gossip"]) == (("ok", "cuda:0"), ("ok", "cpu"))

@@ -26,7 +26,8 @@ def doctor(
     """Check that this machine can train with every pattern.
 
     Checks versions, the driver, GPUs, NCCL and shared memory, and compares a short run of each pattern with one
-    process. Exits with status 1 if a check fails.
+    process. On GPUs, it also checks how failures end, and compares step times with DDP and FSDP2. Exits with status 1
+    if a check fails.
     """
     import msgspec
 

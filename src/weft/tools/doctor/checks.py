@@ -26,10 +26,19 @@ from weft.clusters.temporary_workers import call, call_all
 from weft.config import Config, TaskRef
 from weft.driver import make_config, start
 from weft.engine.tolerances import TOLERANCES
-from weft.errors import ConfigError, Incompatible, Interrupted, OutdatedLibrary, WeftError
+from weft.errors import ConfigError, Incompatible, Interrupted, MemberFailed, OutdatedLibrary, WeftError
 from weft.patterns.registry import PATTERNS
 from weft.report.exporters import Observer
-from weft.tools.doctor.findings import Driver, Finding, count, judge_driver, judge_shared_memory
+from weft.tools.doctor.findings import (
+    Driver,
+    Finding,
+    count,
+    judge_bfloat16,
+    judge_driver,
+    judge_fault,
+    judge_overhead,
+    judge_shared_memory,
+)
 from weft.utils.safe_text import sanitize
 
 STEPS, EXAMPLES_PER_WORKER = 3, 8
@@ -42,6 +51,24 @@ MASKED_ATTENTION = "masked attention"
 CHANNELS_LAST = "channels_last"
 #: A second model to check under some patterns.
 CASES = {"tensor": MASKED_ATTENTION, "allreduce": CHANNELS_LAST}
+
+# The checks that run only on GPUs.
+REPLICAS = "sharded replicas"
+FAILING_WORKER = "failing worker"
+STUCK_COLLECTIVE = "stuck collective"
+FAULT_STEP = 5  # by then, the workers no longer compare their collectives on the host
+FAULT_BEGINS = "The fault begins."
+SHORT_DEADLINE_S = 1.0
+MEASURED = "measured "  # what the workload prints before its result
+TIMED_STEPS = 20
+BASELINES = {"allreduce": "DDP", "sharded": "FSDP2"}
+MIN_FLOPS = 5e11  # a slower GPU gets a tiny workload, so that it finishes in time
+
+#: The pattern's options and the precision of the cases that need their own.
+VARIANTS: dict[str, tuple[dict[str, Any], str]] = {
+    MASKED_ATTENTION: ({"autocast": "bf16"}, "bfloat16"),
+    REPLICAS: ({"replicas": 2}, "float64"),
+}
 
 REPORT = "If the checks above passed, this is probably a bug in Weft, so please report it with this table."
 FIX_TORCH = 'Check that `python -c "import torch"` works there, and reinstall torch if it does not.'
@@ -78,6 +105,7 @@ def diagnose(
                     gpus[host] = found
                     if len(slots) == 1:
                         one.check_patterns(partial(layout_on_one_host, gpus=found))
+                        one.check_gpu_runs([f"cuda:{index}" for index in range(found)])
         usable = {host: slots[host] for host in gpus}
         if not any(usable.values()):
             findings.append(Finding("skipped", "no machine can run workers", check="patterns"))
@@ -85,6 +113,7 @@ def diagnose(
             with contextlib.closing(examiner(usable)) as together:
                 device = together.check_network(all(gpus[host] >= workers for host, workers in usable.items()))
                 together.check_patterns(lambda _: (sum(usable.values()), device))
+                together.check_gpu_runs([] if device == "cpu" else together.devices)
     return findings
 
 
@@ -128,6 +157,11 @@ class Examiner(Observer):
         self.config = Config(task=TaskRef(name="doctor"), pattern="allreduce", hosts=format_hosts(hosts), env=env)
         self._session: AgentSession | None = None
         self._printed: dict[int, str] = {}  # in the current check, by process
+
+    @property
+    def devices(self) -> list[str]:
+        """The GPU of each worker in a run on all hosts."""
+        return [f"cuda:{index}" for workers in self.hosts.values() for index in range(workers)]
 
     # -- running a check
 
@@ -201,13 +235,14 @@ class Examiner(Observer):
         payload["config"] = msgspec.to_builtins(self.config)
         return call(self.session(), self, f"weft.tools.doctor.probes:{name}", payload, who="check's")
 
-    def collectives(self, transport: str, devices: Sequence[str]) -> Finding:
-        payload = {"config": msgspec.to_builtins(self.config), "devices": devices}
+    def on_all(self, entry: str, transport: str, devices: Sequence[str], doing: str, **payload: Any) -> None:
+        """Run a function of this package in one process per device. The processes share a link."""
+        payload |= {"config": msgspec.to_builtins(self.config), "devices": devices}
         link = LinkSpec(transport, len(devices), self.timeout_s / 2, device=devices[0].partition(":")[0])
-        session = self.session(len(devices))
-        call_all(
-            session, self, "weft.tools.doctor.probes:collectives", payload, [link], lambda _: None, "in a collective"
-        )
+        call_all(self.session(len(devices)), self, f"weft.tools.doctor.{entry}", payload, [link], lambda _: None, doing)
+
+    def collectives(self, transport: str, devices: Sequence[str]) -> Finding:
+        self.on_all("probes:collectives", transport, devices, "in a collective")
         return Finding("ok", f"collectives among {len(devices)} workers are correct")
 
     # -- the checks
@@ -215,6 +250,7 @@ class Examiner(Observer):
     def check_machine(self) -> int | None:
         """Check one machine. Return the number of GPUs to train on, or None if it cannot run processes at all."""
         known: dict[str, Any] = {"torch_gpus": 0}
+        emulating: list[str] = []
 
         def connect() -> Finding:
             self.session()
@@ -230,6 +266,8 @@ class Examiner(Observer):
 
         def gpu(index: int) -> Finding:
             reply = self.probe("gpu", index=index)
+            if not reply["has_bf16"]:
+                emulating.append(f"cuda:{index}")
             if reply["difference"] <= TOLERANCES["gpu"]["float32"]:
                 return Finding("ok", reply["text"])
             return Finding("failed", f"{reply['text']}; its result differs from the CPU's by {reply['difference']:.1e}")
@@ -254,6 +292,8 @@ class Examiner(Observer):
         self.check("driver", driver, "Check that nvidia-smi works, and reinstall the driver if it does not.")
         every = [f"cuda:{index}" for index in range(known["torch_gpus"])]
         gpus = [name for k, name in enumerate(every) if self.check(f"GPU {k}", partial(gpu, k), FIX_GPU, name)]
+        if gpus:
+            self.check("bfloat16", partial(judge_bfloat16, emulating), FIX_GPU, ", ".join(gpus))
         self.check("shared memory", shared_memory, "Free some memory, or train with --link tcp.", "cpu")
         has_nccl = self.check("NCCL", nccl, FIX_NCCL, ", ".join(gpus) * (len(gpus) > 1))
         # Workers take the first GPUs, so those after a broken one cannot be used.
@@ -262,7 +302,7 @@ class Examiner(Observer):
 
     def check_network(self, has_gpus: bool) -> str:
         """Check the links between the hosts, and return the device setting with which to train across them."""
-        devices = [f"cuda:{index}" for workers in self.hosts.values() for index in range(workers)]
+        devices = self.devices
         if sum(map(bool, self.hosts.values())) < 2:
             return "auto" if has_gpus else "cpu"
         self.check("network", partial(self.collectives, "tcp", ["cpu"] * len(devices)), FIX_NETWORK, "cpu")
@@ -284,44 +324,125 @@ class Examiner(Observer):
             if case := CASES.get(pattern):
                 self.check(case, partial(self.train, pattern, *layout(pattern), case), REPORT)
 
-    def train(self, pattern: str, workers: int, device: str, case: str = "") -> Finding:
-        """Train for a few steps, and compare the final parameters with those of a plain float64 loop on the CPU."""
+    def check_gpu_runs(self, gpus: Sequence[str]) -> None:
+        """Check what works differently on GPUs. ``gpus`` has the device of each worker that can have one."""
+        workers = len(gpus)
+        # Each check has a name, the number of GPUs that it needs, and a function.
+        checks: list[tuple[str, int, Callable[[], Finding]]] = [
+            (REPLICAS, 4, partial(self.train, "sharded", workers - workers % 2, "cuda", REPLICAS)),
+            (FAILING_WORKER, 2, partial(self.inject_fault, FAILING_WORKER, workers)),
+            (STUCK_COLLECTIVE, 2, partial(self.inject_fault, STUCK_COLLECTIVE, workers)),
+            ("setup memory", 2, partial(self.measure, "allreduce", gpus, is_memory=True)),
+            ("allreduce step", 1, partial(self.measure, "allreduce", gpus)),
+            ("sharded step", 2, partial(self.measure, "sharded", gpus)),
+        ]
+        for name, needed, examine in checks:
+            if workers >= needed:
+                self.check(name, examine, REPORT)
+            elif workers:
+                self.findings.append(Finding("skipped", f"needs {needed} working GPUs", check=name, host=self.host))
+
+    def inject_fault(self, case: str, workers: int) -> Finding:
+        """Make the last worker fail while the others wait in NCCL, and check how the run ends."""
         options = {"workers": workers, "case": case}
-        in_bf16 = case == MASKED_ATTENTION
-        is_federated = pattern == "federated"  # its batch is that of one client
+        # The short timeout saves time, but it may expire while NCCL is still connecting.
+        for deadline_s in (SHORT_DEADLINE_S, self.timeout_s / 4):
+            settings = {"steps": FAULT_STEP + 2, "deadline_s": deadline_s}
+            with self.run("task:FailsOnLastWorker", options, "sharded", {}, may_fail=True, **settings) as (_, error):
+                if error is None or FAULT_BEGINS in self._printed.get(workers - 1, ""):
+                    return judge_fault(error, workers - 1, is_hang=case == STUCK_COLLECTIVE)
+        assert error is not None
+        raise error
+
+    def measure(self, pattern: str, gpus: Sequence[str], is_memory: bool = False) -> Finding:
+        """Compare a pattern's step time, or its peak memory before the first step, with that of plain PyTorch."""
+        if self.probe("speed")["flops"] < MIN_FLOPS:
+            width = 32
+            depth = 2
+        else:
+            width = 1024
+            depth = 24 if is_memory else 8  # the weights must outweigh the 500 MiB that DDP broadcasts at a time
+        options = {"workers": len(gpus), "width": width, "depth": depth, "is_frozen": is_memory}
+        steps = 1 if is_memory else TIMED_STEPS
+        with self.run("workload:Workload", options, pattern, {"accumulate": 1}, steps=steps):
+            own = self._measured(len(gpus))
+
+        baseline = BASELINES[pattern]
+        self.on_all(
+            "workload:baseline", "nccl", gpus, f"in {baseline}", baseline=baseline, options=options, steps=steps
+        )
+        workload = f"{count(len(gpus), 'worker')}, {depth} blocks of width {width}"
+        return judge_overhead(workload, own, baseline, self._measured(len(gpus)), is_memory)
+
+    def _measured(self, workers: int) -> float:
+        """Return the largest of the values that the workers have printed last."""
+        return max(float(re.findall(f"{MEASURED}(.*)", self._printed[rank])[-1]) for rank in range(workers))
+
+    @contextlib.contextmanager
+    def run(
+        self,
+        task: str,
+        options: dict[str, Any],
+        pattern: str,
+        pattern_options: dict[str, Any],
+        may_fail: bool = False,
+        **settings: Any,
+    ) -> Iterator[tuple[str, MemberFailed | None]]:
+        """Train a task of this package. Yield its temporary run folder, and a worker's failure if it ``may_fail``."""
+        defaults = {
+            "batch": EXAMPLES_PER_WORKER * options["workers"],
+            "device": "cuda",
+            "deadline_s": self.timeout_s / 2,  # so that a worker that hangs is named before the check expires
+        }
         config = make_config(
-            "weft.tools.doctor.task:SelfTest",
+            f"weft.tools.doctor.{task}",
             pattern,
             Hosts() if self.hosts else Local(),
             options,
-            {"autocast": "bf16"} if in_bf16 else options_for(pattern, workers),
-            dtype="float32" if in_bf16 else "auto",
-            batch=EXAMPLES_PER_WORKER // 2 if is_federated else EXAMPLES_PER_WORKER * workers,
-            workers=workers,
+            pattern_options,
+            workers=options["workers"],
             hosts=self.host or self.config.hosts,
-            steps=None if is_federated else STEPS,
             partition="shuffle",
-            device=device,
-            deadline_s=self.timeout_s / 2,  # so that a worker that hangs is named before the check expires
             restarts=0,
             save_every=0,
             insecure=self.insecure,
+            **defaults | settings,
         )
         with tempfile.TemporaryDirectory(prefix="weft-doctor-") as scratch:
-            session, folder = self.session(), str(Path(scratch, "run"))
+            folder = str(Path(scratch, "run"))
+            session = self.session()
             session.is_task_checked = True
+            interrupts = Interrupts()
+            failure = None
             try:
-                start(config, session, self, folder, interrupts := Interrupts())
+                try:
+                    start(config, session, self, folder, interrupts)
+                except MemberFailed as error:
+                    if not may_fail:
+                        raise
+                    failure = error
                 if interrupts.count:  # the signal came too late to stop the run
                     raise Interrupted("Stopped.")
-                payload = {"options": options, "folder": folder, "config": {"device": "cpu"}}
-                reply = call(session.local, self, "weft.tools.doctor.task:compare", payload, who="check's")
-                difference = reply["difference"]
+                yield folder, failure
             except BaseException:
                 self.close()  # stop all writers before the folder is removed
                 raise
+
+    def train(self, pattern: str, workers: int, device: str, case: str = "") -> Finding:
+        """Train for a few steps, and compare the final parameters with those of a plain float64 loop on the CPU."""
+        options = {"workers": workers, "case": case}
+        pattern_options, precision = VARIANTS.get(case, (options_for(pattern, workers), "float64"))
+        settings: dict[str, Any] = {"steps": STEPS}
+        if pattern == "federated":
+            settings = {"batch": EXAMPLES_PER_WORKER // 2}  # that of one client
+        if precision != "float64":
+            settings["dtype"] = "float32"
+        with self.run("task:SelfTest", options, pattern, pattern_options, device=device, **settings) as (folder, _):
+            payload = {"options": options, "folder": folder, "config": {"device": "cpu"}}
+            reply = call(self.session().local, self, "weft.tools.doctor.task:compare", payload, who="check's")
+        difference = reply["difference"]
         who = count(workers, "worker")
-        if difference <= TOLERANCES["script"]["bfloat16" if in_bf16 else "float64"]:
+        if difference <= TOLERANCES["script"][precision]:
             return Finding("ok", f"{who}: same as one process ({difference:.0e})")
         how = f"differs from one process by {difference:.1e}" if math.isfinite(difference) else "is not finite"
         return Finding("failed", f"{who}: the result {how}")

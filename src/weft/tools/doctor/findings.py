@@ -12,11 +12,14 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
+from weft.driver.supervision.hang_report import IN_NCCL
+from weft.errors import MemberFailed
 from weft.report.formatting import format_bytes
 
 Status = Literal["ok", "warning", "failed", "skipped"]
 STYLES = {"ok": "green", "warning": "yellow", "failed": "bold red", "skipped": "dim"}
 MIN_SHM_BYTES = 1 << 30  # what NVIDIA recommends for containers that use NCCL
+MAX_OVERHEAD = 1.1  # of time or memory, relative to plain PyTorch
 HIDE_GPUS = "To train on CPUs instead, set CUDA_VISIBLE_DEVICES to an empty string."
 
 
@@ -82,6 +85,39 @@ def judge_shared_memory(free_bytes: int, gpus: int) -> Finding:
     detail = f"collectives are correct; {format_bytes(free_bytes)} free in /dev/shm"
     if gpus > 1 and free_bytes < MIN_SHM_BYTES:
         return Finding("warning", detail, "NCCL may need 1 GB in /dev/shm. Start containers with --shm-size=2g.")
+    return Finding("ok", detail)
+
+
+def judge_bfloat16(emulating: Sequence[str]) -> Finding:
+    """Judge the support for bfloat16, given the GPUs that only emulate it."""
+    if emulating:
+        return Finding("warning", f"emulated on {', '.join(emulating)}, which is slow", "Train with -o autocast=fp16.")
+    return Finding("ok", "supported by the hardware")
+
+
+def judge_fault(error: MemberFailed | None, rank: int, is_hang: bool) -> Finding:
+    """Judge the ``error`` that ended a run in which worker ``rank`` got stuck or ran out of memory."""
+    kind = "DeadlineExceeded" if is_hang else "OutOfMemoryError"
+    if error is None:
+        return Finding("failed", f"the run did not report the fault of worker {rank}")
+    if error.member != rank or not error.cause.startswith(kind):
+        return Finding("failed", f"expected {kind} on worker {rank}, but got worker {error.member}: {error.cause}")
+    detail = f"the run ended with worker {rank}'s {kind}"
+    if is_hang and IN_NCCL not in error.page:
+        return Finding(
+            "warning",
+            f"{detail}, but torch's flight recorder showed no unfinished collective",
+            "Hangs may take longer to end. Unset TORCH_FR_BUFFER_SIZE and TORCH_NCCL_TRACE_BUFFER_SIZE if they are 0.",
+        )
+    return Finding("ok", detail)
+
+
+def judge_overhead(workload: str, own: float, baseline: str, plain: float, is_memory: bool) -> Finding:
+    """Compare Weft's peak bytes or seconds per step with those of a ``baseline`` in plain PyTorch."""
+    own_text, plain_text = (format_bytes(value) if is_memory else f"{1000 * value:.1f} ms" for value in (own, plain))
+    detail = f"Weft {own_text}, {baseline} {plain_text} ({own / plain:.2f}x); {workload}"
+    if own > MAX_OVERHEAD * plain:
+        return Finding("warning", detail, "If nothing else was using this machine, please report this table.")
     return Finding("ok", detail)
 
 

@@ -7,6 +7,7 @@ import ctypes
 import os
 import platform
 import shutil
+import time
 import warnings
 
 import msgspec
@@ -85,7 +86,21 @@ def gpu(handle: ProcessHandle) -> None:
 
     found, expected = gradient(images.to(device), kernels.to(device)), gradient(images.double(), kernels.double())
     text = f"{about.name} (sm_{about.major}{about.minor}), {format_bytes(free)} of {format_bytes(total)} free"
-    handle.send({"text": text, "difference": float((found - expected).norm() / expected.norm())})
+    difference = float((found - expected).norm() / expected.norm())
+    has_bf16 = torch.cuda.is_bf16_supported(including_emulation=False)
+    handle.send({"text": text, "difference": difference, "has_bf16": has_bf16})
+
+
+def speed(handle: ProcessHandle) -> None:
+    """Report the floating-point operations per second of a matrix product on the first GPU."""
+    matrix = torch.ones(1024, 1024, device="cuda")
+    seconds = []
+    for _ in range(3):
+        begin = time.perf_counter()
+        torch.mm(matrix, matrix)
+        torch.cuda.synchronize()
+        seconds.append(time.perf_counter() - begin)
+    handle.send({"flops": 2 * len(matrix) ** 3 / min(seconds)})
 
 
 def collectives(handle: ProcessHandle) -> None:

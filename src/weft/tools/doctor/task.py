@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import time
 from dataclasses import dataclass
 from typing import Any
 
@@ -15,7 +16,16 @@ from torch.utils.data import TensorDataset
 from weft.clusters.base import ProcessHandle
 from weft.finished_run.difference import final_parameters
 from weft.task import Parameters, Task
-from weft.tools.doctor.checks import CHANNELS_LAST, COMPUTES_ON, EXAMPLES_PER_WORKER, MASKED_ATTENTION, STEPS
+from weft.tools.doctor.checks import (
+    CHANNELS_LAST,
+    COMPUTES_ON,
+    EXAMPLES_PER_WORKER,
+    FAULT_BEGINS,
+    FAULT_STEP,
+    MASKED_ATTENTION,
+    STEPS,
+    STUCK_COLLECTIVE,
+)
 
 WIDTH = 8
 
@@ -28,9 +38,10 @@ def announce(device: torch.device) -> None:
 
 
 class Block(nn.Module):
-    def __init__(self, hidden: int) -> None:
+    def __init__(self, hidden: int, width: int = WIDTH) -> None:
         super().__init__()
-        self.up, self.down = nn.Linear(WIDTH, hidden), nn.Linear(hidden, WIDTH)
+        self.up = nn.Linear(width, hidden)
+        self.down = nn.Linear(hidden, width)
 
     def forward(self, x: Tensor) -> Tensor:
         announce(x.device)
@@ -84,6 +95,22 @@ class SelfTest(Task):
     def optimizer(self, params: Parameters) -> torch.optim.Optimizer:
         # A fused kernel needs each gradient in the memory layout of its parameter.
         return torch.optim.SGD(params, lr=0.1 / self.workers, fused=self.case == CHANNELS_LAST or None)
+
+
+class FailsOnLastWorker(SelfTest):
+    """A sharded task whose last worker runs out of memory or gets stuck in a backward pass, depending on ``case``."""
+
+    def loss(self, model: nn.Module, batch: Any) -> Tensor:
+        loss = super().loss(model, batch)
+        if self.progress.step == FAULT_STEP and torch.distributed.get_rank() == self.workers - 1:  # noqa: TID251
+            loss.register_hook(self._fail)
+        return loss
+
+    def _fail(self, gradient: Tensor) -> None:
+        print(FAULT_BEGINS, flush=True)
+        while self.case == STUCK_COLLECTIVE:
+            time.sleep(60)
+        raise torch.OutOfMemoryError("The check simulates a full GPU.")
 
 
 def compare(handle: ProcessHandle) -> None:
