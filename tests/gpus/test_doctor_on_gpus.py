@@ -41,7 +41,7 @@ def test_every_pattern_runs_on_the_gpus_that_it_can_use(gpus, monkeypatch):
         is_on_gpus = name in ON_GPUS and (gpus > 1 or name in WORK_ALONE)
         assert found[name] == ("ok", ", ".join(f"cuda:{k}" for k in range(used)) if is_on_gpus else "cpu"), name
     assert found["bfloat16"][0] in ("ok", "warning")
-    for name, needed in {"sharded replicas": 4, "failing worker": 2, "stuck collective": 2}.items():
+    for name, needed in {"autocast=fp16": 1, "sharded replicas": 4, "failing worker": 2, "stuck collective": 2}.items():
         assert found[name][0] == ("ok" if gpus >= needed else "skipped"), name
     for name, needed in {"setup memory": 2, "allreduce step": 1, "sharded step": 2}.items():
         assert found[name][0] in (("ok", "warning") if gpus >= needed else ("skipped",)), name

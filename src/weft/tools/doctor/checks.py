@@ -53,6 +53,7 @@ CHANNELS_LAST = "channels_last"
 CASES = {"tensor": MASKED_ATTENTION, "allreduce": CHANNELS_LAST}
 
 # The checks that run only on GPUs.
+FLOAT16 = "autocast=fp16"
 REPLICAS = "sharded replicas"
 FAILING_WORKER = "failing worker"
 STUCK_COLLECTIVE = "stuck collective"
@@ -67,6 +68,7 @@ MIN_FLOPS = 5e11  # a slower GPU gets a tiny workload, so that it finishes in ti
 #: The pattern's options and the precision of the cases that need their own.
 VARIANTS: dict[str, tuple[dict[str, Any], str]] = {
     MASKED_ATTENTION: ({"autocast": "bf16"}, "bfloat16"),
+    FLOAT16: ({"autocast": "fp16"}, "float16"),
     REPLICAS: ({"replicas": 2}, "float64"),
 }
 
@@ -329,6 +331,7 @@ class Examiner(Observer):
         workers = len(gpus)
         # Each check has a name, the number of GPUs that it needs, and a function.
         checks: list[tuple[str, int, Callable[[], Finding]]] = [
+            (FLOAT16, 1, partial(self.train, "allreduce", workers, "cuda", FLOAT16)),
             (REPLICAS, 4, partial(self.train, "sharded", workers - workers % 2, "cuda", REPLICAS)),
             (FAILING_WORKER, 2, partial(self.inject_fault, FAILING_WORKER, workers)),
             (STUCK_COLLECTIVE, 2, partial(self.inject_fault, STUCK_COLLECTIVE, workers)),

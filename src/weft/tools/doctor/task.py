@@ -22,6 +22,7 @@ from weft.tools.doctor.checks import (
     EXAMPLES_PER_WORKER,
     FAULT_BEGINS,
     FAULT_STEP,
+    FLOAT16,
     MASKED_ATTENTION,
     STEPS,
     STUCK_COLLECTIVE,
@@ -71,6 +72,11 @@ class SelfTest(Task):
     workers: int = 2
     case: str = ""
 
+    @property
+    def loss_factor(self) -> float:
+        """In float16, this factor makes the gradients underflow without loss scaling, and never overflow with it."""
+        return 2.0**-20 if self.case == FLOAT16 else 1.0
+
     def model(self) -> nn.Module:
         torch.manual_seed(0)
         model = nn.Sequential(*(Block(4 * self.workers) for _ in range(2 * self.workers)))
@@ -90,11 +96,12 @@ class SelfTest(Task):
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
         output = model(batch[0])
         announce(output.device)  # the last pipeline stage may have no block
-        return F.mse_loss(output, batch[1])
+        return F.mse_loss(output, batch[1]) * self.loss_factor
 
     def optimizer(self, params: Parameters) -> torch.optim.Optimizer:
+        lr = 0.1 / self.workers / self.loss_factor
         # A fused kernel needs each gradient in the memory layout of its parameter.
-        return torch.optim.SGD(params, lr=0.1 / self.workers, fused=self.case == CHANNELS_LAST or None)
+        return torch.optim.SGD(params, lr=lr, fused=self.case == CHANNELS_LAST or None)
 
 
 class FailsOnLastWorker(SelfTest):
