@@ -221,7 +221,7 @@ class Branching(Regression):
 )
 def test_a_failure_is_reported_by_weft_and_not_by_nccl(tmp_path, task, pattern, workers, faults, message):
     with pytest.raises(MemberFailed, match=message) as caught:
-        train(tmp_path / "run", task, pattern, workers, device="cuda", faults=faults, deadline_s=10.0)
+        train(tmp_path / "run", task, pattern, workers, device="cuda", faults=faults, deadline_s=10.0, restarts=0)
     assert "SIGABRT" not in str(caught.value)
 
 
