@@ -45,7 +45,7 @@ _OWNER: list[Link] = []  # the link whose ranks form the current default group
 
 
 def _options(link: Link) -> Any:
-    options = c10d.ProcessGroupNCCL.Options()
+    options: Any = c10d.ProcessGroupNCCL.Options()
     options._timeout = link.nccl_timeout
     return options
 

@@ -88,7 +88,7 @@ class SplitReplica(Replica):
             settings["accumulate"] = ctx.facts.pipeline.microbatches
 
         # Build the model and the optimizer. If that fails, close the process groups and channels that were opened.
-        with ExitStack() as on_error:
+        with ExitStack() as on_error, explain_mismatch(self.layout):
             on_error.callback(self.cleanup.close)
             super().__init__(ctx, **settings)
             if self.link.world > 1:
