@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
 from weft.config import Config, PipelineChoice
 from weft.cost import ADD_BYTES_PER_S, SAME_MEMORY, UNMEASURED, BytesFor
 from weft.engine.facts import Facts
-from weft.engine.option_checks import AUTOCAST_DTYPES
 from weft.plan import LinkPlan, StepPlan
 
 if TYPE_CHECKING:
@@ -26,6 +25,8 @@ BLOCK_OPTIONS = {
     "recompute": "Apply activation checkpointing to each block. This uses less memory and more time.",
     "compile": "Apply torch.compile to each block.",
 }
+AUTOCAST = "Mixed precision with torch.autocast. fp16 also scales the loss, and suits GPUs without bfloat16."
+AUTOCAST_DTYPES = {"bf16": "bfloat16", "fp16": "float16"}
 MICRO_TOKENS = "Maximum padded size of a micro-batch (examples times length), for a task with example_length."
 
 

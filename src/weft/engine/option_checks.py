@@ -37,10 +37,6 @@ OTHER_WRITES = (
 USE_SCHEDULE = "set it in schedule(self, optimizer, total_steps), or use --pattern allreduce."
 
 
-AUTOCAST = "Mixed precision with torch.autocast. fp16 also scales the loss, and suits GPUs without bfloat16."
-AUTOCAST_DTYPES = {"bf16": "bfloat16", "fp16": "float16"}
-
-
 def check_autocast(autocast: str, dtype: str) -> None:
     if autocast != "none" and dtype == "float64":
         raise Incompatible(f"autocast={autocast} would override --dtype float64. Remove one of them.")

@@ -14,8 +14,8 @@ from torch.utils._pytree import tree_leaves
 
 from weft.comm.link import Link
 from weft.data.seeding import key_int
+from weft.engine.aspects import AUTOCAST_DTYPES
 from weft.engine.context import Context
-from weft.engine.option_checks import AUTOCAST_DTYPES
 from weft.engine.training.attributes.attribute_state import AttributeState
 from weft.engine.training.attributes.saved_attributes import SavedAttributes
 from weft.engine.training.batch_placement import place_model

@@ -15,6 +15,7 @@ from weft.codecs.spec import AUTO, NONE, parse, usages
 from weft.config import Config
 from weft.cost import BytesFor, all_gather_bytes, ring_all_reduce_bytes
 from weft.engine.aspects import (
+    AUTOCAST,
     BLOCK_OPTIONS,
     HELD_BACK,
     MICRO_TOKENS,
@@ -27,7 +28,6 @@ from weft.engine.aspects import (
 )
 from weft.engine.facts import Facts
 from weft.engine.option_checks import (
-    AUTOCAST,
     check_accumulate,
     check_autocast,
     check_clip_norm,

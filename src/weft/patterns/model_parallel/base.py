@@ -20,6 +20,7 @@ from weft.config import Config, PipelineChoice
 from weft.cost import BytesFor
 from weft.data.partition import parse as parse_partitioner
 from weft.engine.aspects import (
+    AUTOCAST,
     BLOCK_OPTIONS,
     HELD_BACK,
     MICRO_TOKENS,
@@ -33,7 +34,7 @@ from weft.engine.aspects import (
     Workload,
 )
 from weft.engine.facts import Facts
-from weft.engine.option_checks import AUTOCAST, check_clip_norm, check_micro_tokens, why_codec_not_equivalent
+from weft.engine.option_checks import check_clip_norm, check_micro_tokens, why_codec_not_equivalent
 from weft.engine.pattern import CommGroup, Pattern, Role
 from weft.errors import ConfigError
 from weft.internals.feature import Feature
