@@ -17,6 +17,7 @@ from torch import nn
 
 import weft
 from weft import AllReduce, Gossip
+from weft.comm.nccl_progress import RECORDER
 from weft.errors import WeftError
 from weft.events import read_events
 from weft.finished_run.difference import final_parameters
@@ -76,6 +77,7 @@ class Normalized(Regression):
             id="summed-buckets",
         ),
         pytest.param(OnlySparse(), AllReduce(), {}, id="no-buckets"),
+        pytest.param(OnlySparse(), AllReduce(), {"batch": len(Odd().data()[0]) - 1}, id="sparse-empty-batch"),
     ],
 )
 def test_equals_one_process(tmp_path, task, pattern, settings):
@@ -239,3 +241,30 @@ class BadLastLayer(Wide):
 def test_a_bad_gradient_in_an_early_bucket_names_only_its_rank(tmp_path):
     with pytest.raises(WeftError, match="A gradient is NaN or infinite on rank 1 at step 3"):
         weft.run(BadLastLayer(), run_dir=tmp_path / "run", restarts=0, **RUN)
+
+
+class WaitsForItsBuckets(Regression):
+    """Its backward pass waits for NCCL, as a device-wide synchronization does. Step 3 has one example."""
+
+    def model(self):
+        return nn.Sequential(nn.Linear(6, 2600), nn.Linear(2600, 2600), nn.Linear(2600, 1))
+
+    def data(self):
+        return [torch.utils.data.Subset(each, range(5)) for each in super().data()]
+
+    def loss(self, model, batch):
+        def wait(gradient):
+            deadline = time.monotonic() + 30
+            while RECORDER.read(with_entries=True).pending:
+                assert time.monotonic() < deadline, "the other rank does not send its buckets"
+                time.sleep(0.05)
+
+        hidden = model[0](batch[0])
+        if hidden.requires_grad:
+            hidden.register_hook(wait)
+        return model[1:](hidden).float().square().mean()
+
+
+def test_a_rank_without_examples_sends_its_buckets_before_the_overflow_check(tmp_path):
+    settings = RUN | {"dtype": "float32", "batch": 2, "steps": 3, "restarts": 0}
+    assert weft.run(WaitsForItsBuckets(), AllReduce(autocast="fp16"), run_dir=tmp_path / "run", **settings).steps == 3

@@ -48,6 +48,12 @@ class Stashing(Regression):
         return self.mask.sum()
 
 
+class Caching(Regression):
+    def num_examples(self, batch):
+        self.cache["mask"] = batch["y"] > 0
+        return self.cache["mask"].sum()
+
+
 class Writing(Regression):
     def num_examples(self, batch):
         return (batch["y"].add_(1) > 1).sum()
@@ -87,6 +93,10 @@ def count_batches():
     task = Stashing()
     counted(task)
     assert task.mask.device == GPU
+    task = Caching()
+    task.cache = {}
+    counted(task)
+    assert task.cache["mask"].device == GPU
     task = WithModule()
     task.activation = nn.PReLU()
     place_modules(task, nn.Identity(), GPU)

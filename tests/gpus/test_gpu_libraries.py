@@ -1,5 +1,6 @@
 """``device_map``, kernels that exist only for GPUs, and the cost of saving a frozen base."""
 
+import re
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from unittest.mock import patch
@@ -16,7 +17,8 @@ from weft.comm.link import SoloLink
 from weft.config import COMMON_PART
 from weft.engine.facts import Casting
 from weft.engine.training.batch_placement import place_model
-from weft.errors import Incompatible, WeftError
+from weft.engine.training.task_device import assign_device
+from weft.errors import Incompatible
 from weft.resilience.checkpoint import frozen_checksums, store
 from weft.resilience.checkpoint.writer import PartWriter
 
@@ -42,9 +44,14 @@ class Mapped(QLora):
 def try_device_maps():
     with TemporaryDirectory() as folder:
         task = Mapped(folder=save_llama(folder))
-        for task.device_map in ("auto", {"model": 0, "lm_head": 1}, {"model": 0, "lm_head": "cpu"}, {"": 1}):
+        for task.device_map in ("auto", {"model": 0, "lm_head": 1}, {"model": 0, "lm_head": "cpu"}):
             with pytest.raises(Incompatible, match="cuda:" + REMEDY):
                 prepare(task, weft.AllReduce(), 2, batch=8)
+
+        quantized = QLora(folder=task.folder)
+        assign_device(quantized, torch.device("cuda", 1))
+        with pytest.raises(Incompatible, match="onto cuda:1" + REMEDY):
+            place_model(quantized.model(), torch.device("cuda", 0), Casting())
 
     # Other modules are simply moved.
     assert place_model(nn.Linear(2, 2).cuda(1), torch.device("cuda", 0), Casting()).weight.device.index == 0
@@ -55,11 +62,12 @@ def test_the_preflight_rejects_a_device_map_with_other_devices():
     in_new_process(try_device_maps)
 
 
-def test_a_worker_rejects_a_device_map_that_names_the_first_gpu(tmp_path):
+def test_a_worker_warns_about_a_device_map_that_names_the_first_gpu(tmp_path):
     pytest.importorskip("accelerate")
     task = Mapped(folder=save_llama(tmp_path / "base"))
-    with pytest.raises(WeftError, match="onto cuda:0, but this worker's GPU is cuda:1" + REMEDY):
-        weft.run(task, workers=2, batch=8, steps=1, device="cuda", run_dir=tmp_path / "run")
+    assert weft.run(task, workers=2, batch=8, steps=1, device="cuda", run_dir=tmp_path / "run").steps == 1
+    log = (tmp_path / "run" / "logs" / "worker-1.log").read_text()
+    assert re.search("onto cuda:0, but this worker's GPU is cuda:1" + REMEDY, log)
 
 
 class NeedsMoreGpu(Quantized):

@@ -173,6 +173,12 @@ class NeverFinite(Regression):
         return super().loss(model, batch) * (math.nan if self.progress.step > 1 else 1.0)
 
 
+def test_a_falling_scale_warns_and_then_fails(tmp_path):
+    with pytest.raises(WeftError, match="even with a loss scale"):
+        weft.run(NeverFinite(), AllReduce(**FP16), workers=1, steps=40, run_dir=tmp_path / "run", restarts=0)
+    assert (tmp_path / "run" / "events.jsonl").read_text().count("loss scale is below 1") == 1
+
+
 class HalfWeights(Regression):
     def model(self):
         return super().model().half()
@@ -187,7 +193,6 @@ class OwnBackward(Regression):
 @pytest.mark.parametrize(
     ("task", "settings", "message"),
     [
-        (NeverFinite(), {}, "even with a loss scale"),
         (HalfWeights(), {}, "cannot train the float16 parameter '0.weight'"),
         (OwnBackward(), {}, "cannot scale those gradients"),
         (Regression(), {"dtype": "float64"}, "would override"),

@@ -55,7 +55,7 @@ def dense(entry: Entry) -> Tensor:
 
 def sparse_rows(name: str, p: nn.Parameter) -> SparseEntry:
     if p.grad is None:
-        grad = torch.sparse_coo_tensor(torch.zeros(1, 0, dtype=torch.int64), p.new_zeros(0, *p.shape[1:]), p.shape)
+        grad = torch.sparse_coo_tensor(p.new_zeros(1, 0, dtype=torch.int64), p.new_zeros(0, *p.shape[1:]), p.shape)
     elif p.grad.is_sparse:
         grad = p.grad.coalesce()
     else:

@@ -80,6 +80,7 @@ class WorkerModel:
         self.report = StepReport()
         self.timer = StepTimer(ctx.spans)
         self.before_last_backward: Callable[[], None] | None = None  # called before a step's final backward pass
+        self.before_overflow_check: Callable[[], None] | None = None  # called before the loss scaler communicates
         #: Buffers that this worker wrote to for the first time, and has not yet announced to the others.
         self.late_buffers: Sequence[str] = ()
 

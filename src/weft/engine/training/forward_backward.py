@@ -135,6 +135,8 @@ class ForwardBackward:
             return
         gradients = [p.grad for p in worker.params.values() if p.grad is not None]
         largest = worker.timer.fetch(largest_magnitude(g._values() if g.is_sparse else g for g in gradients))
+        if worker.before_overflow_check is not None:
+            worker.before_overflow_check()
         worker.timer.wait()
         worker.scaler.agree(largest.item())
 

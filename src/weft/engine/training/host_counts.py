@@ -17,6 +17,7 @@ from torch.nn.modules.module import register_module_forward_pre_hook
 
 from weft.batch_size import recorded_examples
 from weft.engine.facts import Casting
+from weft.engine.training.attributes.attribute_state import AttributeState
 from weft.engine.training.batch_placement import HOST_COPIES, BatchPlacer, tensors_in
 from weft.engine.training.fingerprints import shallow_fingerprint
 from weft.engine.training.object_parts import children_of
@@ -55,10 +56,14 @@ def call_num_examples(task: Task, batch: Any) -> Any:
         return task.num_examples(batch)
 
     # The first call gets clones, because it may write to memory that the GPU is still reading.
-    place = HostPlacer(clones=kind not in _counts_on_host)
+    is_first = kind not in _counts_on_host
+    place = HostPlacer(clones=is_first)
     attributes = dict(vars(task))
     with suppress(Exception):  # a real error is raised again below
+        nested = AttributeState(task, torch.nn.Identity()) if is_first else None  # too slow for every call
         count = _count_only(task, place(batch, examples), attributes)
+        if nested is not None and any(tensors_in([changed.value for changed in nested.places()])):
+            raise NeedsDevice
         _counts_on_host[kind] = True
         return count
 

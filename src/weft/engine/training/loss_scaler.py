@@ -19,6 +19,10 @@ INITIAL_SCALE = 2.0**16
 GROWTH_INTERVAL = 2000  # steps without an overflow
 MIN_SCALE = 2.0**-14  # the smallest normal float16
 LOSS_SCALE = "loss_scale"  # the name in checkpoints and among the logged values
+LOW_SCALE = (
+    "autocast=fp16 has skipped so many steps that the loss scale is below 1, so small gradients are lost. Look for "
+    "batches with a non-finite loss, or use autocast=bf16 or autocast=none."
+)
 
 
 class LossScaler:

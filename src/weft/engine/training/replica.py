@@ -31,7 +31,7 @@ from weft.engine.training.grouping.grouped_data import GroupedTrainingData
 from weft.engine.training.grouping.recheck import recheck_loss
 from weft.engine.training.joint_training_data import JointTrainingData
 from weft.engine.training.loading.dataset_state import DatasetState
-from weft.engine.training.loss_scaler import LOSS_SCALE, LossScaler
+from weft.engine.training.loss_scaler import LOSS_SCALE, LOW_SCALE, LossScaler
 from weft.engine.training.model_state import ModelState, first_names
 from weft.engine.training.optimizers.combined_optimizer import build_optimizer
 from weft.engine.training.optimizers.metric_schedule import make_schedule
@@ -277,6 +277,8 @@ class Replica(WorkerModel):
         if self.scaler.enabled:
             self.report.logged.add({LOSS_SCALE: (self.scaler.scale, 1.0)})
             self.scaler.update(self.step)
+            if self.scaler.has_overflow and self.scaler.scale < 1 and self.ctx.rank == 0:
+                self.ctx.emit("warning", text=LOW_SCALE, once=True)
 
     def step_optimizer(self) -> None:
         if self.ctx.facts.optimizer.is_random:

@@ -22,6 +22,7 @@ from weft.codecs.base import Exchanging, Sum
 from weft.codecs.spec import NONE
 from weft.comm.async_all_reduce import AsyncAllReduce, OverlappedTime
 from weft.comm.link import WORLD, Link
+from weft.engine.training.collected_gradients import collect_gradients
 from weft.engine.training.compressed_buffers import CompressedBuffers
 from weft.engine.training.exchange import WorkerModel
 from weft.engine.training.flat_buffers import FlatBuffers, largest_magnitude
@@ -114,6 +115,12 @@ class BucketSender:
             self.started.append((exchanging, answer))
         self.num_sent += 1
 
+    def send_rest(self) -> None:
+        """Send the remaining buckets, which the caller has filled."""
+        self.arrived.update(self.flat.views)
+        while self.num_sent < len(self.flat.buckets):
+            self._send_next_bucket()
+
     def release_link(self) -> None:
         """Wait for the buckets in flight, so that the caller can use the link within the backward pass."""
         if self.started and isinstance(self.background, AsyncAllReduce):
@@ -128,8 +135,9 @@ class BucketSender:
             self.hidden = self.background.join()
             self.flat.finish(self.link, beside, self.replica.step, self.started)
         else:
-            if not (compresses := isinstance(self.flat, CompressedBuffers)):
-                self._send_next_bucket()
+            compresses = isinstance(self.flat, CompressedBuffers)
+            if not compresses:
+                self.send_rest()
             self.background.all_reduce([t for t in beside if not t.is_cpu])
             self.link.all_reduce([t for t in beside if t.is_cpu])
             self.background.join()
@@ -155,8 +163,16 @@ class OverlappedAllReduce(GradientAllReduce):
         self.sender = BucketSender(self.flat, replica, link)
         self.sender.measures_buckets = self.is_on_stream and not replica.scaler.enabled
         replica.before_last_backward = self.sender.watch
+        replica.before_overflow_check = self._send_rest
         if link.queue is not None and isinstance(replica, Replica):
             replica.background_groups = [WORLD]  # the host's exchange overlaps with the GPU's backward pass
+
+    @torch.no_grad()
+    def _send_rest(self) -> None:
+        """Match the buckets that other ranks have started, because their GPUs may stall until those finish."""
+        dense = {name: self.replica.params[name] for name in self.flat.views}
+        self._fill_buffers(collect_gradients(dense, (), Update()))
+        self.sender.send_rest()
 
     def _local_values(self, update: Update) -> list[Tensor]:
         magnitudes = self.sender.magnitudes

@@ -51,7 +51,7 @@ def assign_buckets(
     nbytes = scale_for_codec(plain_bucket_bytes(config, facts.device), facts, compress)
     sizes = [params[name].nbytes for name in names]
     parts = cost.split_buckets(sizes, nbytes)
-    if facts.device == "cuda" and compress == NONE and len(parts) > 1:
+    if facts.device == "cuda" and compress == NONE and sum(sizes) > nbytes:
         first = cost.split_buckets(sizes, DDP_FIRST_BUCKET_BYTES)[0]
         parts = [first, *cost.split_buckets(sizes[: min(first)], nbytes)]
     *early, last = [[names[k] for k in part] for part in parts] or [[]]

@@ -99,6 +99,7 @@ class PeriodicAveraging(PeriodicExchange):
         if not self.is_local:
             if step >= self.start:
                 self.is_local = True
+                self.warmup.close()
                 self._start_period()
             return
         self.local_steps += 1

@@ -19,6 +19,7 @@ from weft.errors import Mismatch
 
 BOUNDARY = -1  # stands for the start or the end of a micro-batch
 STALL_S = 0.4
+VERSION = "version"  # the key that counts the writes to the store
 
 
 class CollectiveOrder:
@@ -38,6 +39,7 @@ class CollectiveOrder:
         self._progress = (0, 0)  # the collectives that this worker has reached in training, and the compared ones
         self._is_comparing = False
 
+        self._inspected = (0, 0)
         self._store = link.new_store()
         self._publish(self._progress)
         self._closed = threading.Event()
@@ -72,7 +74,7 @@ class CollectiveOrder:
 
         self._progress = (reached + 1, compared + 1)
         self._is_comparing = True
-        compare(self._link, collective)
+        compare(self._link, hash((reached, collective)))  # a host may be far ahead of its GPU
         self._is_comparing = False
 
     def close(self) -> None:
@@ -93,8 +95,15 @@ class CollectiveOrder:
 
     def _publish(self, progress: tuple[int, int]) -> None:
         self._store.set(str(self._link.rank), " ".join(map(str, progress)))
+        self._store.add(VERSION, 1)
 
     def _interrupt_if_skipped(self, reached: int, compared: int) -> None:
+        # Constant reading of all keys would look like a transfer in progress to the watchdog.
+        version = (self._store.add(VERSION, 0), reached)
+        if version == self._inspected:
+            return
+        self._inspected = version
+
         keys = [str(rank) for rank in range(self._link.world)]
         if not self._store.check(keys):
             return

@@ -21,9 +21,10 @@ from weft.patterns.model_parallel.replica.collective_order import CollectiveOrde
 from weft.patterns.model_parallel.replica.fsdp_layout import fsdp_groups
 
 SAME_BLOCKS = (
-    "Workers gather a block's parameters collectively, so all of them must run the same blocks in each step. Move "
-    "random or data-dependent choices into the block's forward (return x + keep * f(x)), have the task's "
-    "blocks(model) return the modules that contain experts instead of the experts, or use --pattern allreduce"
+    "Workers gather a block's parameters collectively, so all of them must run the same blocks in each step, in "
+    "every replica. Move random or data-dependent choices into the block's forward (return x + keep * f(x)), have "
+    "the task's blocks(model) return the modules that contain experts instead of the experts, or use --pattern "
+    "allreduce"
 )
 
 
