@@ -213,13 +213,19 @@ def reduce_scatter_bytes(transport: str, nbytes: int, world: int, all_reduce: By
     return all_reduce(nbytes, world)
 
 
+def slot_bytes(world: int) -> int:
+    """Return the size of one rank's slot. From 16 to 1,024 ranks, it shrinks so that all slots take at most 64 KiB."""
+    return max(64, min(SLOT_BYTES, 16 * SLOT_BYTES // world // 8 * 8))
+
+
 def _after_slots(nbytes: int, then: int, world: int) -> int:
     """Return the bytes that a rank sends in one torch.distributed collective.
 
     Each call first all-gathers a fixed-size header slot. A payload of ``nbytes`` is sent inside that slot if it fits,
     and otherwise costs another ``then`` bytes.
     """
-    return (world - 1) * SLOT_BYTES + (0 if nbytes <= SLOT_BYTES - SLOT_HEAD_BYTES else then)
+    slot = slot_bytes(world)
+    return (world - 1) * slot + (0 if nbytes <= slot - SLOT_HEAD_BYTES else then)
 
 
 def all_reduce_bytes(

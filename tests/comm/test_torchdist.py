@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -11,9 +13,9 @@ import torch.distributed as dist
 from tests.support.links import TRANSPORTS
 
 from weft.comm.link import Link
-from weft.comm.torch_distributed import INLINE_BYTES, TorchDistLink
+from weft.comm.torch_distributed import TorchDistLink
 from weft.comm.torch_distributed.process_groups import poll_gpu
-from weft.cost import SLOT_BYTES
+from weft.cost import SLOT_BYTES, SLOT_HEAD_BYTES
 from weft.errors import CommError, ConfigError, DeadlineExceeded, PeerLost
 from weft.testing.conformance import assert_reduced, contribution
 
@@ -39,7 +41,7 @@ def test_the_users_own_group_is_left_alone(tmp_path: Path) -> None:
 def test_dtypes_that_gloo_does_not_know() -> None:
     def fn(link: Link) -> None:
         for dtype in (torch.int16, torch.bool):
-            for nbytes in (INLINE_BYTES, INLINE_BYTES + 2):
+            for nbytes in (SLOT_BYTES - SLOT_HEAD_BYTES, SLOT_BYTES):
                 shape = (nbytes // dtype.itemsize,)
                 buffer = contribution(shape, dtype, link.rank)
                 link.all_reduce([buffer], "max")
@@ -59,6 +61,27 @@ def test_uneven_all_gather_sends_no_padding() -> None:
 
     sent = [outcome.get() for outcome in TRANSPORTS["gloo"](3)(fn)]
     assert sent == [2 * SLOT_BYTES + 2 * 4 * n for n in (0, 100_000, 30_000)]
+
+
+@pytest.mark.full
+def test_many_ranks_use_smaller_slots():
+    world = 19
+    store = dist.HashStore()
+
+    def work(rank):
+        with closing(TorchDistLink(rank, world, store=store)) as link:
+            for numel in (1, 500):  # the second would fit into a slot of 16 ranks
+                before = link.traffic.bytes_sent
+                values = torch.full((numel,), 2**rank)
+                link.all_reduce([values])
+                assert values.tolist() == [2**world - 1] * numel
+                assert link.traffic.bytes_sent - before == link.all_reduce_bytes(values.nbytes)
+            assert link.all_reduce_bytes(8) < 16 * SLOT_BYTES
+            assert [len(part) for part in link.all_gather(torch.zeros(rank))] == list(range(world))
+            link.barrier()
+
+    with ThreadPoolExecutor(world) as pool:
+        list(pool.map(work, range(world)))
 
 
 @pytest.mark.full

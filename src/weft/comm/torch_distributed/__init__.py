@@ -27,7 +27,7 @@ from weft.comm.framing import Meta
 from weft.comm.link import DEADLINE_S, Link, Op, Traffic, check_op
 from weft.comm.torch_distributed.process_groups import ProcessGroups, Started
 from weft.comm.torch_distributed.stream_queue import QUEUED, StreamQueue, bounded_groups, flattened, torch_reduces
-from weft.cost import SLOT_BYTES, all_reduce_bytes, ring_all_reduce_bytes
+from weft.cost import SLOT_BYTES, all_reduce_bytes, ring_all_reduce_bytes, slot_bytes
 from weft.errors import CommError, ConfigError, DeadlineExceeded, Mismatch
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from torch._C._distributed_c10d import Store
 
 _SLOT_HEAD = struct.Struct("=16sq")  # digest of the call, and this rank's number of rows
-INLINE_BYTES = SLOT_BYTES - _SLOT_HEAD.size
+MAX_SEQUENTIAL = 16  # the most ranks whose values are reduced one by one
 
 
 class TorchDistLink(Link):
@@ -98,11 +98,11 @@ class TorchDistLink(Link):
         if self.world == 1:
             return
         with self._call(f"all_reduce {op}", buffers) as call, flattened(buffers) as flats:
-            if sum(flat.nbytes for flat in flats) <= INLINE_BYTES:
+            if sum(flat.nbytes for flat in flats) <= self._inline_bytes:
                 slots = self._exchange_slots(call, _concatenated(flats))
                 start = 0
                 for flat in flats:
-                    parts = [slot.data[start : start + flat.nbytes].clone().view(flat.dtype) for slot in slots]
+                    parts = slots.data[:, start : start + flat.nbytes].contiguous().view(flat.dtype)
                     flat.copy_(_reduced(parts, op))
                     start += flat.nbytes
                 return
@@ -116,7 +116,7 @@ class TorchDistLink(Link):
             for flat in flats:
                 if not torch_reduces(flat):
                     parts = self._gather_bytes(flat.view(torch.uint8))
-                    flat.copy_(_reduced([part.view(flat.dtype) for part in parts], op))
+                    flat.copy_(_reduced(parts.view(flat.dtype), op))
             self._wait(works)
 
     def all_gather(self, tensor: torch.Tensor) -> list[torch.Tensor]:
@@ -127,26 +127,26 @@ class TorchDistLink(Link):
         num_rows = len(tensor) if tensor.dim() else 1
         mine = byte_view(tensor.detach().contiguous())
         with self._call("all_gather", [tensor], ragged=True) as call:
-            slots = self._exchange_slots(call, mine if mine.numel() <= INLINE_BYTES else mine[:0], num_rows)
-            lengths = [slot.num_rows * row_bytes for slot in slots]
-            if max(lengths) <= INLINE_BYTES:
-                padded = [slot.data for slot in slots]
+            slots = self._exchange_slots(call, mine if mine.numel() <= self._inline_bytes else mine[:0], num_rows)
+            lengths = [count * row_bytes for count in slots.num_rows]
+            if max(lengths) <= self._inline_bytes:
+                padded = list(slots.data)
             elif len(set(lengths)) == 1:
-                padded = self._gather_bytes(mine)
+                padded = list(self._gather_bytes(mine))
             else:
                 padded = self._gather_uneven(mine, lengths)
         parts = [data[:length].clone() for length, data in zip(lengths, padded, strict=True)]
-        shapes = [(slot.num_rows, *row_shape) if tensor.dim() else () for slot in slots]
+        shapes = [(count, *row_shape) if tensor.dim() else () for count in slots.num_rows]
         return [
             part.view(tensor.dtype).view(shape).to(tensor.device) for part, shape in zip(parts, shapes, strict=True)
         ]
 
-    def _gather_bytes(self, mine: torch.Tensor) -> list[torch.Tensor]:
-        """All-gather a flat uint8 tensor that has the same length on every rank."""
+    def _gather_bytes(self, mine: torch.Tensor) -> torch.Tensor:
+        """All-gather a flat uint8 tensor that has the same length on every rank, into one row per rank."""
         gathered = mine.new_empty(self.world, len(mine))
         self.traffic.sent((self.world - 1) * len(mine))
         self._wait([self._groups.all_gather(gathered.view(-1), mine)])
-        return list(gathered)
+        return gathered
 
     def _gather_uneven(self, mine: torch.Tensor, lengths: Sequence[int]) -> list[torch.Tensor]:
         """All-gather ``lengths[r]`` bytes from each rank r, using one broadcast per rank.
@@ -171,9 +171,9 @@ class TorchDistLink(Link):
             return
         num_bytes = sum(buffer.nbytes for buffer in buffers)
         with self._call(f"broadcast from {root}", buffers) as call:
-            if num_bytes <= INLINE_BYTES:
+            if num_bytes <= self._inline_bytes:
                 with flattened(buffers) as flats:
-                    given = self._exchange_slots(call, _concatenated(flats))[root].data[:num_bytes]
+                    given = self._exchange_slots(call, _concatenated(flats)).data[root, :num_bytes]
                     for flat, part in zip(flats, torch.split(given, [flat.nbytes for flat in flats]), strict=True):
                         flat.view(torch.uint8).copy_(part)
                 return
@@ -198,24 +198,26 @@ class TorchDistLink(Link):
 
     # The slot that begins every call
 
-    def _exchange_slots(self, call: Meta, data: torch.Tensor | None = None, num_rows: int = 0) -> list[_Slot]:
+    @property
+    def _inline_bytes(self) -> int:
+        return slot_bytes(self.world) - _SLOT_HEAD.size
+
+    def _exchange_slots(self, call: Meta, data: torch.Tensor | None = None, num_rows: int = 0) -> _Slots:
         """Exchange slots with all ranks, and raise Mismatch if their calls differ. A slot may carry a small payload."""
         import torch
 
         begin = time.monotonic()
-        mine = torch.zeros(SLOT_BYTES, dtype=torch.uint8)
+        mine = torch.zeros(slot_bytes(self.world), dtype=torch.uint8)
         digest = hashlib.blake2b(call.encode(), digest_size=16).digest()
         mine[: _SLOT_HEAD.size] = _from_bytes(_SLOT_HEAD.pack(digest, num_rows))
         if data is not None:
             mine[_SLOT_HEAD.size : _SLOT_HEAD.size + data.numel()] = data
-        slots = []
-        for slot in self._gather_bytes(mine):
-            their_digest, their_rows = _SLOT_HEAD.unpack(_to_bytes(slot[: _SLOT_HEAD.size]))
-            slots.append(_Slot(their_digest, their_rows, slot[_SLOT_HEAD.size :]))
+        slots = self._gather_bytes(mine)
         self.traffic.waited(begin, time.monotonic())
-        if any(slot.digest != digest for slot in slots):
-            raise self._mismatch(call, [slot.digest for slot in slots])
-        return slots
+        words = slots.view(torch.int64)  # two for the digest, and one for the number of rows
+        if (words[:, :2] != words[self.rank, :2]).any():
+            raise self._mismatch(call, [_to_bytes(slot[: len(digest)]) for slot in slots])
+        return _Slots(words[:, 2].tolist(), slots[:, _SLOT_HEAD.size :])
 
     def _mismatch(self, call: Meta, digests: list[bytes]) -> Mismatch:
         """Exchange call descriptions with all ranks, and return a Mismatch error that lists them."""
@@ -349,10 +351,9 @@ def prefixed_store(prefix: str, store: Store) -> Store:
     return PrefixStore(prefix, store)
 
 
-class _Slot(NamedTuple):
-    digest: bytes
-    num_rows: int  # length of this rank's tensor in an all_gather
-    data: torch.Tensor  # (INLINE_BYTES,) uint8
+class _Slots(NamedTuple):
+    num_rows: list[int]  # the length of each rank's tensor in an all_gather
+    data: torch.Tensor  # (ranks, inline bytes) uint8
 
 
 def _concatenated(flats: Sequence[torch.Tensor]) -> torch.Tensor:
@@ -364,8 +365,12 @@ def _concatenated(flats: Sequence[torch.Tensor]) -> torch.Tensor:
     return torch.cat([flat.view(torch.uint8).cpu() for flat in flats])
 
 
-def _reduced(parts: Sequence[torch.Tensor], op: Op) -> torch.Tensor:
-    """Reduce ``parts`` in rank order into the first one, and return it."""
+def _reduced(parts: torch.Tensor, op: Op) -> torch.Tensor:
+    """Reduce the rows of ``parts`` into the first one, and return it. The order is the same on every processor."""
+    while len(parts) > MAX_SEQUENTIAL:
+        half = len(parts) // 2
+        reduce_into(op, parts[:half], parts[-half:], out=parts[:half])
+        parts = parts[:-half]
     total, *rest = parts
     for part in rest:
         reduce_into(op, total, part, out=total)
