@@ -39,7 +39,7 @@ def guard_addresses() -> None:
 
     def data_ptr(self: DTensor) -> int:
         frame: Any = inspect.currentframe()
-        if package_of(frame.f_back) == "torch":  # deepcopy and pickle recognize a wrapper by its address
+        if package_of(frame.f_back) in ("torch", "weft"):  # they only compare addresses, as deepcopy does
             return 0
         raise RuntimeError("Cannot access data pointer of a DTensor, because it is split across workers.")
 
