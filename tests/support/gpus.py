@@ -43,7 +43,7 @@ def environment(count: int) -> dict[str, str]:
 
 
 def torch_folder() -> Path:
-    return Path(importlib.util.find_spec("torch").submodule_search_locations[0])
+    return Path(importlib.util.find_spec("torch").submodule_search_locations[0]).resolve()
 
 
 def has_cuda_build() -> bool:
