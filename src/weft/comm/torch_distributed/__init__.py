@@ -371,7 +371,7 @@ def _reduced(parts: torch.Tensor, op: Op) -> torch.Tensor:
         half = len(parts) // 2
         reduce_into(op, parts[:half], parts[-half:], out=parts[:half])
         parts = parts[:-half]
-    total, *rest = parts
+    total, *rest = parts.unbind()
     for part in rest:
         reduce_into(op, total, part, out=total)
     return total
