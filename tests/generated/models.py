@@ -465,7 +465,7 @@ class Model(Entry):
 
 PIPELINES = ("pipeline", "mesh_pipeline")
 BERT = ("transformers.models.bert.modeling_bert",)
-PEFT = ("transformers.models.gpt2.modeling_gpt2", "peft")
+PEFT = ("transformers.models.gpt2.modeling_gpt2", "peft", "bitsandbytes")  # peft imports it late
 #: Where no call of the loss can see the global batch (docs/recipes.md).
 NO_GLOBAL_BATCH = ("accumulate3", "mesh_pipeline", "ps", "localsgd", "gossip", "federated", "custom")
 NO_GATHER = dict.fromkeys(NO_GLOBAL_BATCH, "calls weft.gather")

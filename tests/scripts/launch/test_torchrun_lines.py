@@ -47,6 +47,7 @@ def parsed(*words):
     return command.make_context("launch", list(words)).params
 
 
+@pytest.mark.smoke
 def test_every_spelling_of_every_option_of_the_installed_torchrun_is_accepted():
     actions = [each for each in get_args_parser()._actions if each.option_strings and each.dest != "help"]
     assert len(actions) > 20
