@@ -165,15 +165,21 @@ def test_the_model_need_not_fit_on_one_gpu(tmp_path, monkeypatch, task, pattern,
     ],
 )
 def test_sent_bytes_match_the_plan(tmp_path, task, pattern, workers, groups):
-    job = JOB | {"batch": 96, "steps": 2}
-    weft.run(task, pattern, workers=workers, run_dir=tmp_path / "run", device="cuda", save_every=0, **job)
-    ticks = [e.values["sent"] for e in read_events(tmp_path / "run" / "events.jsonl") if e.kind == "ticks"]
+    """Two runs differ by one steady step. The first steps also send checks."""
+    ticks = {}
+    for steps, folder in ((2, tmp_path / "shorter"), (3, tmp_path / "run")):
+        job = JOB | {"batch": 64, "steps": steps}
+        weft.run(task, pattern, workers=workers, run_dir=folder, device="cuda", save_every=0, **job)
+        ticks[steps] = [e.values["sent"] for e in read_events(folder / "events.jsonl") if e.kind == "ticks"]
+
+    def sent_in(steps, group):
+        links = [item for tick in ticks[steps] for item in tick.items()]
+        return sum(n for name, n in links if name == group or (group == "pipeline" and ">" in name))
+
     for group in groups:
-        sent = sum(
-            n for tick in ticks for name, n in tick.items() if name == group or (group == "pipeline" and ">" in name)
-        )
+        sent = sent_in(3, group) - sent_in(2, group)
         planned = fmean(link["bytes_per_step"] for link in plan_of(tmp_path / "run")["links"] if link["group"] == group)
-        assert sent / job["steps"] / workers == pytest.approx(planned, rel=0.05), group
+        assert sent / workers == pytest.approx(planned, rel=0.05, abs=1024), group  # the plan omits message headers
 
 
 @pytest.mark.parametrize(
