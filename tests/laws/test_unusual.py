@@ -204,7 +204,7 @@ class DynamicBlocks(Stacked):
 def test_workers_that_gather_different_blocks_fail(tmp_path: Path, how: str) -> None:
     """The blocks have equal sizes, so the mismatched all-gathers would succeed silently."""
     with pytest.raises(
-        MemberFailed, match="must run the same blocks in each step. Move random or data-dependent choices"
+        MemberFailed, match="must run the same blocks in each step, in every replica. Move random or data-dependent"
     ):
         train(tmp_path / "run", DynamicBlocks(how), Sharded(), 2, steps=20)
 

@@ -182,7 +182,7 @@ def test_a_run_that_cannot_be_planned_again_keeps_its_newest_snapshot(tmp_path, 
 
 def test_snapshots_go_to_the_copy_while_the_run_cannot_write_checkpoints(tmp_path, unplug):
     run = tmp_path / "run"
-    watch = AtSteps({20: lambda _: unplug(run / "checkpoints"), 70: send(signal.SIGKILL, 1)})
+    watch = AtSteps({1: lambda _: unplug(run / "checkpoints"), 70: send(signal.SIGKILL, 1)})
     with pytest.raises(MemberFailed):
         weft.run(Slow(), **JOB, restarts=0, checkpoint_copy=tmp_path / "copy", run_dir=run, observer=watch)
-    assert weft.resume(tmp_path / "copy", task=Slow()).resumed_at > 20
+    assert weft.resume(tmp_path / "copy", task=Slow()).resumed_at > 1  # only the first snapshot has a fixed time
