@@ -38,17 +38,18 @@ from weft.clusters.base import (
     ProcessSnapshot,
 )
 from weft.clusters.debugger import Debugger
-from weft.clusters.forked_process import DUMP_STACK, STOP, ForkedProcessHandle, run_child, run_program
+from weft.clusters.forked_process import STOP, ForkedProcessHandle, run_child, run_program
 from weft.clusters.links import GroupTransport, namespace_for
 from weft.clusters.message_pipe import Closed, Pipe
 from weft.clusters.network_namespace import NetworkNamespace
 from weft.clusters.respawn_state import RespawnState
+from weft.clusters.stack_dumps import collect_stacks, ignore_stack_requests
 from weft.clusters.warm_server import WarmServer, importing, repeat_imports
 from weft.clusters.worker_output import Capture, open_captures
 from weft.comm.flight_recorder import CallBoard
 from weft.errors import WeftError, to_wire
 from weft.machine.child_processes import handle_stop_signals, kill_trees, survive_sigterm
-from weft.machine.descriptors import nonblocking_pipe, wait_ready
+from weft.machine.descriptors import nonblocking_pipe
 from weft.machine.linux import adopt_orphans, die_with_parent, process_state
 from weft.settings.options import load_validator
 from weft.user_code.import_watch import when_imported
@@ -56,8 +57,6 @@ from weft.user_code.library_imports import ImportReport
 from weft.user_code.pinned_sources import PINNED, pin
 from weft.utils.python_versions import default_to_fork
 
-DUMP_S = 0.5  # timeout for stack dumps
-QUIET_S = 0.05  # a stack dump counts as complete after this long without new output
 FROZEN_S, FROZEN_POLL_S = 1.5, 0.1  # how long a child may be suspended, and how often that is checked
 BARE = "bare"
 PARENT_DIED = signal.SIGPWR  # unlike SIGKILL, it leaves time to kill the processes that a task has started
@@ -96,8 +95,8 @@ class ForkServer:
         self.selector = selectors.DefaultSelector()
         self.wake_read, wake_write = nonblocking_pipe()
         signal.signal(signal.SIGCHLD, lambda *_: None)
-        signal.signal(DUMP_STACK, signal.SIG_IGN)  # inherited, because ASK may arrive before a child's handler is set
-        signal.pthread_sigmask(signal.SIG_BLOCK, {STOP})  # also inherited: STOP stays pending until then
+        ignore_stack_requests()
+        signal.pthread_sigmask(signal.SIG_BLOCK, {STOP})  # it stays pending in a child until that handles it
         signal.set_wakeup_fd(wake_write, warn_on_full_buffer=False)
         self.selector.register(launcher, selectors.EVENT_READ, self._on_launcher)
         self.selector.register(self.wake_read, selectors.EVENT_READ, self._on_child_ended)
@@ -344,36 +343,15 @@ class ForkServer:
             self.selector.register(capture.fd, selectors.EVENT_READ, partial(self._on_output, child, capture))
 
     def _dump_stacks(self) -> None:
-        """Send a stack trace of each child to the launcher.
-
-        This waits at most ``DUMP_S`` seconds, because a stopped child cannot respond.
-        """
-        states = {pid: process_state(pid) for pid in self.children}  # first, because the signal wakes them
-        self.signal(DUMP_STACK)
-
-        # Read until every child has responded and all are quiet.
-        members = {child.stack_fd: child.member for child in self.children.values()}
-        stacks = dict.fromkeys(members.values(), b"")
-        until = time.monotonic() + DUMP_S
-        while members and time.monotonic() < until:
-            timeout_s = until - time.monotonic()
-            if all(stacks[member] for member in members.values()):
-                timeout_s = min(timeout_s, QUIET_S)
-            ready = wait_ready(members, timeout_s)
-            if not ready:
-                break
-            for fd in ready:
-                data = os.read(fd, 1 << 16)
-                stacks[members[fd]] += data
-                if not data:  # the child has exited
-                    del members[fd]
-
+        """Send the state and the stacks of each child to the launcher."""
+        states = {pid: process_state(pid) for pid in self.children}  # first, because a signal wakes them
+        stacks = collect_stacks({child.stack_fd: pid for pid, child in self.children.items()})
         for member, pid in self.pids.items():
             snapshot = ProcessSnapshot.take(
                 member,
                 pid,
                 state=states.get(pid, "X"),
-                stack=stacks.get(member, b"").decode(errors="replace"),
+                stack=stacks.get(pid, ""),
                 call=self.board.read(member),
             )
             self.launcher.send(snapshot)

@@ -24,6 +24,7 @@ from weft.clusters.links import GroupTransport
 from weft.clusters.message_pipe import Closed, Pipe
 from weft.clusters.network_namespace import NetworkNamespace
 from weft.clusters.respawn_state import RespawnState
+from weft.clusters.stack_dumps import serve_stacks
 from weft.comm.flight_recorder import CallBoard, LastCall
 from weft.comm.grace_period import EXTEND, GRACE
 from weft.comm.link import WORLD
@@ -36,9 +37,7 @@ if TYPE_CHECKING:
     from weft.comm.endpoint import Endpoint
     from weft.comm.link import Link
 
-# Schedulers and users' scripts use SIGUSR1 and SIGUSR2, so these are real-time signals.
-STOP = signal.SIGRTMIN
-DUMP_STACK = signal.SIGRTMAX  # makes a process dump its stack, even inside a call that never returns
+STOP = signal.SIGRTMIN  # schedulers and users' scripts use SIGUSR1 and SIGUSR2
 
 
 class ForkedProcessHandle(ProcessHandle):
@@ -63,7 +62,7 @@ class ForkedProcessHandle(ProcessHandle):
         deadline_s = max((transport.spec.deadline_s for transport in transports), default=0.0)
         signal.signal(EXTEND, lambda *_: GRACE.extend(deadline_s))
         signal.siginterrupt(EXTEND, False)  # a script's native code may not expect EINTR
-        faulthandler.register(DUMP_STACK, stack_fd, all_threads=True)
+        serve_stacks(stack_fd, in_thread=spec.streams is None)  # a script starts with one thread, as under torchrun
         if spec.streams is None:
             faulthandler.enable(stack_fd)
 

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import faulthandler
 import os
 from pathlib import Path
 from typing import Any
 
 from weft.clusters.base import MemberSpec
-from weft.clusters.forked_process import DUMP_STACK
 from weft.clusters.gateway import GatewayClient
+from weft.clusters.stack_dumps import serve_stacks
 from weft.comm.flight_recorder import PAGE, CallBoard, LastCall
 
 GATEWAY = "WEFT_GATEWAY"  # the environment variable that names the launcher's socket
@@ -31,9 +30,9 @@ class NodeHandle:
         self._call = call
         self._board = call_board(scratch, rank)
         # The launcher sends the signal only once the file has its final name.
-        stack = (scratch / f"new-{rank}").open("w")
-        faulthandler.register(DUMP_STACK, stack, all_threads=True)
-        os.rename(stack.name, stack_file(scratch, rank))
+        path = scratch / f"new-{rank}"
+        serve_stacks(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600))
+        os.rename(path, stack_file(scratch, rank))
 
     def send(self, message: dict[str, Any]) -> None:
         self._call("send", rank=self.spec.member, data=message)

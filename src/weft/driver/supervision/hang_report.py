@@ -13,6 +13,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from weft.clusters import stack_dumps
 from weft.clusters.base import ProcessSnapshot
 from weft.comm.flight_recorder import LastCall
 from weft.resilience.failure_policy import Failure
@@ -66,7 +67,8 @@ def frames_in(text: str, innermost_first: bool = True) -> list[Frame]:
     """
     threads: list[list[Frame]] = [[]]
     for line in text.splitlines():
-        if found := _FRAME.match(line):
+        found = _FRAME.match(line)
+        if found and found["file"] != stack_dumps.__file__:
             threads[-1].append(Frame(found["file"], int(found["line"]), found["name"]))
         elif line.startswith(("Thread ", "Current thread ", "Stack ")):
             threads.append([])

@@ -21,9 +21,9 @@ from typing import Any
 import msgspec
 
 from weft.clusters.base import Exited, Message, ProcessSnapshot
-from weft.clusters.forked_process import DUMP_STACK
 from weft.clusters.gateway import Gateway
 from weft.clusters.process_monitor import POLL_S, failure_of
+from weft.clusters.stack_dumps import ANSWER_S, STACK_SIGNALS
 from weft.driver.supervision.failures import FailedAttempt, log_failure
 from weft.driver.supervision.hang_report import Hang
 from weft.errors import WeftError
@@ -38,7 +38,6 @@ from weft.scripts.spec import DEADLINE_S, ScriptSpec
 from weft.storage.run_folder import RunFolder
 
 Report = Message | Exited | ProcessSnapshot
-DUMP_S = 0.3  # how long the workers get to write their stacks
 STACKS_S = 3.0  # how long a failed worker waits for the stacks of all nodes, because its exit ends the others
 FROZEN_POLLS = 20
 STORE_S = 10.0
@@ -196,9 +195,11 @@ class NodeAttempt:
     def _take_snapshots(self) -> list[ProcessSnapshot]:
         states = {rank: process_state(pid) for rank, pid in self.pids.items()}  # first, because the signal wakes them
         ready = [rank for rank in states if stack_file(self._scratch, rank).exists()]
-        for rank in ready:
-            self._signal(rank, DUMP_STACK)
-        time.sleep(DUMP_S)
+        for number in STACK_SIGNALS:
+            for rank in ready:
+                if not stack_file(self._scratch, rank).stat().st_size:
+                    self._signal(rank, number)
+            time.sleep(ANSWER_S)
         stacks = {rank: stack_file(self._scratch, rank).read_text(errors="replace") for rank in ready}
         calls = {rank: call_board(self._scratch, rank).read(rank) for rank in ready}
         return [
