@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
@@ -170,10 +171,10 @@ def root_cause(
         if not failure.is_secondary:
             return failure
     reported = {f.member for f in failures}
-    all_blamed = [rank for f in failures for rank in f.blames]
+    all_blamed = Counter(rank for f in failures for rank in f.blames)
     quiet = [rank for rank in all_blamed if rank not in reported]
     if blamed := sorted(stopped) or quiet or all_blamed:
-        most = max(dict.fromkeys(blamed), key=all_blamed.count)  # ties go to the one blamed first
+        most = max(blamed, key=lambda rank: all_blamed[rank])  # ties go to the one blamed first
         witness = next((f for f in failures if most in f.blames), None)
         role = (roles or {}).get(most, failures[0].role)
         if witness is None:
@@ -237,8 +238,9 @@ def decide(
 
     # Set aside the smallest unit that explains the repeated failures.
     on_host = [each for each in stalled if each.host == failure.host and not (each.lost or each.is_shared)]
-    if {each.place for each in crashes} == {failure.place} and len(crashes) > len(on_host):
-        on_host = list(crashes)
+    own_crashes = [each for each in crashes if each.place == failure.place]
+    if len(own_crashes) >= SHRINK_AFTER:
+        on_host = own_crashes
     suspects: list[tuple[Unit, str, int]] = [
         ("gpu", f"GPU {failure.gpu}{failure.where}", sum(each.gpu == failure.gpu for each in on_host)),
         ("host", f"host {failure.host}", len(on_host)),
