@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeVar
 import msgspec
 
 from weft.errors import CommError, DeadlineExceeded, Incompatible, Mismatch
+from weft.utils.name_lists import format_ranges
 
 if TYPE_CHECKING:
     import torch
@@ -32,7 +33,8 @@ WORLD = "world"  # name of the group of all processes
 
 def name_ranks(ranks: Sequence[int]) -> str:
     """Return a phrase such as "rank 2" or "ranks 1, 3"."""
-    return f"rank{'s' if len(ranks) > 1 else ''} {', '.join(map(str, ranks))}"
+    listed = format_ranges(ranks) if len(ranks) > 4 else ", ".join(map(str, ranks))
+    return f"rank{'s' if len(ranks) > 1 else ''} {listed}"
 
 
 def timeout_error(

@@ -2,11 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 
-def abbreviate_names(names: Sequence[str]) -> str:
-    shown = ", ".join(names[:3])
-    if len(names) > 3:
-        return f"{shown} and {len(names) - 3} more"
+def abbreviate_names(names: Sequence[str], most: int = 3) -> str:
+    shown = ", ".join(names[:most])
+    if len(names) > most:
+        return f"{shown} and {len(names) - most} more"
     return shown
+
+
+def format_ranges(numbers: Iterable[int]) -> str:
+    """Format numbers compactly: [1, 2, 3, 5] -> "1-3, 5"."""
+    ranges: list[list[int]] = []
+    for number in sorted(numbers):
+        if ranges and number == ranges[-1][1] + 1:
+            ranges[-1][1] = number
+        else:
+            ranges.append([number, number])
+    return ", ".join(f"{first}" if first == last else f"{first}-{last}" for first, last in ranges)

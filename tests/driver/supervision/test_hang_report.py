@@ -23,6 +23,7 @@ from weft.errors import MemberFailed
 from weft.resilience.failure_policy import Failure, root_cause
 from weft.tasks.digits import DigitsMLP
 from weft.testing import skip
+from weft.utils.tracebacks import PACKAGE
 
 pytestmark = pytest.mark.warm
 
@@ -292,3 +293,20 @@ def test_out_of_memory_is_an_isolated_failure(kind: str, message: str, spared: b
     failure = Failure(3, "server", kind=kind, message=message)
     assert failure.is_isolated() is spared
     assert failure.cause == f"{kind}: {message or 'out of memory'}"
+
+
+def test_equal_stacks_are_listed_once():
+    def waiting(rank):
+        inner = f'  File "{PACKAGE}/comm/tcp.py", line {rank} in poll\n'
+        stack = f'Thread {rank:#x}\n{inner}  File "/loop.py", line 7 in step\n'
+        return asked(rank, 9, 4, ended=False, state="RS"[rank % 2], stack=stack)
+
+    stuck = asked(517, 8, 3, ended=True, stack='  File "/task.py", line 3 in loss\n')
+    report = hang(*map(waiting, range(1024)), stuck, missing=517, failed=())
+    assert report.line() == "1,023 workers wait at /loop.py:7 in step. Worker 517 is at /task.py:3 in loss"
+    assert "1,023 workers (0-516, 518-1023) are in the same place" in report.page()
+    assert len(report.page().splitlines()) < 25
+
+    also_stuck = asked(900, 8, 3, ended=True, stack='  File "/task.py", line 5 in data\n')
+    page = hang(*map(waiting, range(1024)), stuck, also_stuck, missing=517, failed=()).page()
+    assert page.index("worker 900 (") < page.index("1,022 workers (")

@@ -14,6 +14,7 @@ from weft.events import Event
 from weft.report.run_log import RunLog
 from weft.resilience.failure_policy import Failure
 from weft.storage.run_folder import HANG, RunFolder
+from weft.utils.name_lists import format_ranges
 from weft.utils.shell_commands import weft_command
 from weft.utils.tracebacks import for_user
 
@@ -102,8 +103,8 @@ def error_of(failed: FailedAttempt, reason: str, folder: RunFolder, step: int) -
 
 
 def fold(failures: Sequence[Failure]) -> list[str]:
-    """Group failures of the same kind into phrases such as "worker 0, 2, 3: PeerLost"."""
+    """Group failures of the same kind into phrases such as "worker 0, 2-5: PeerLost"."""
     alike: dict[tuple[str, str], list[int]] = {}
     for f in failures:
         alike.setdefault((f.role, f.kind or f.cause), []).append(f.member)
-    return [f"{role} {', '.join(map(str, sorted(members)))}: {what}" for (role, what), members in alike.items()]
+    return [f"{role} {format_ranges(members)}: {what}" for (role, what), members in alike.items()]

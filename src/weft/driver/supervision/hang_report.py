@@ -11,15 +11,18 @@ import re
 import sysconfig
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from pathlib import Path
 
 from weft.clusters import stack_dumps
 from weft.clusters.base import ProcessSnapshot
 from weft.comm.flight_recorder import LastCall
 from weft.resilience.failure_policy import Failure
+from weft.utils.name_lists import format_ranges
 from weft.utils.tracebacks import PACKAGE
 
 MAX_FRAMES = 12
+MANY = 3  # this many processes in the same place are listed once
 IN_NCCL = "unfinished in NCCL"
 STATES = {
     "R": "running",
@@ -32,6 +35,7 @@ STATES = {
 }
 _FRAME = re.compile(r'^\s*File "(?P<file>[^"]+)", line (?P<line>\d+),? in (?P<name>.+)$')
 _OWN = (str(PACKAGE / "runtime" / "main.py"), str(PACKAGE / "scripts" / "worker.py"))  # the entry points
+_COMM = f"{PACKAGE}/comm/"
 _LIBRARIES = ("<frozen", "site-packages/", "dist-packages/", sysconfig.get_path("stdlib") + "/")
 
 
@@ -120,7 +124,39 @@ class Hang:
         return self.missing.is_shared and self.missing.member in self.in_nccl
 
     def _failed(self, member: int) -> Failure | None:
-        return next((f for f in self.failures if f.member == member), None)
+        return self._first_failures.get(member)
+
+    @cached_property
+    def _first_failures(self) -> dict[int, Failure]:
+        return {failure.member: failure for failure in reversed(self.failures)}
+
+    @cached_property
+    def _groups(self) -> list[list[int]]:
+        """The other processes, grouped by where they are. Small groups come first, because they explain the most."""
+        groups: dict[object, list[int]] = {}
+        for member in sorted({*self.snapshots, *self.steps} - {self.missing.member}):
+            groups.setdefault(self._position(member), []).append(member)
+        return sorted(groups.values(), key=len)
+
+    def _position(self, member: int) -> object:
+        snapshot = self.snapshots.get(member)
+        failure = self._failed(member)
+        call = snapshot and snapshot.call
+        return (
+            self.roles.get(member),
+            failure and (failure.kind or failure.cause),
+            snapshot and snapshot.state.replace("R", "S"),  # a waiting process alternates between the two
+            call and (call.number, call.what, call.step, not call.ended),
+            self.in_nccl.get(member),
+            tuple(self._callers(member)),
+        )
+
+    def _callers(self, member: int) -> list[Frame]:
+        """Return the frames outside the link's call, outermost first."""
+        return list(itertools.takewhile(lambda frame: not frame.file.startswith(_COMM), reversed(self._frames(member))))
+
+    def _count(self, members: Sequence[int]) -> str:
+        return f"{len(members):,} {self.roles.get(members[0], self.missing.role)}s"
 
     def _frames(self, member: int) -> list[Frame]:
         if failure := self._failed(member):
@@ -129,7 +165,14 @@ class Hang:
         return frames_in(snapshot.stack) if snapshot is not None else []
 
     def line(self) -> str:
-        """Return a one-line summary of what the process that the others were waiting for is doing."""
+        """Return a one-line summary of where the awaited process is, and where most of the others are."""
+        most = self._groups[-1] if self._groups else []
+        callers = self._callers(most[0]) if len(most) >= MANY else []
+        if not callers or self.missing.is_shared:
+            return self._describe_missing()
+        return f"{self._count(most)} wait at {callers[-1]}. {self._describe_missing()}"
+
+    def _describe_missing(self) -> str:
         m, snapshot = self.missing.member, self.snapshots.get(self.missing.member)
         who = self._name(m).capitalize()
         if self._failed(m) is not None:
@@ -164,8 +207,14 @@ class Hang:
                 f"{self.missing.role.capitalize()} {m} did not reach call {call.number} of group {call.group!r}, "
                 f"{call.what} (step {call.step}), within {self.deadline_s:g} s"
             )
-        order = [m, *(k for k in sorted({*self.snapshots, *self.steps}) if k != m)]
-        parts = [title, self.line() + ".", *(self._member(k) for k in order), "What to do: " + self.advice()]
+        parts = [title, self.line() + ".", self._member(m)]
+        for members in self._groups:
+            if len(members) < MANY:
+                parts += map(self._member, members)
+            else:
+                heading = f"{self._count(members)} ({format_ranges(members)}) are in the same place. The first is"
+                parts.append(f"{heading}\n{self._member(members[0])}")
+        parts.append("What to do: " + self.advice())
         return "\n\n".join(parts) + "\n"
 
     def _member(self, member: int) -> str:
@@ -188,7 +237,7 @@ class Hang:
         if (
             failure.blames if failure else member != self.missing.member
         ):  # the process was only waiting, so hide the link's internals
-            frames = [f for f in frames if not Path(f.file).is_relative_to(PACKAGE / "comm")]
+            frames = [f for f in frames if not f.file.startswith(_COMM)]
         if users := _users(frames):
             lines.append("  task frames, innermost first:")
             for frame in users[:MAX_FRAMES]:
@@ -207,8 +256,12 @@ class Hang:
         In a correct run, all ranks make a group's k-th call in the same training step, and a later call never belongs
         to an earlier step.
         """
-        newest = [(k, a.call) for k, a in sorted(self.snapshots.items()) if a.call is not None]
-        for (k, one), (other_k, other) in itertools.combinations(newest, 2):
+        distinct: dict[object, tuple[int, LastCall]] = {}
+        for member, snapshot in sorted(self.snapshots.items()):
+            call = snapshot.call
+            if call is not None:
+                distinct.setdefault((call.group, call.number, call.step), (member, call))
+        for (k, one), (other_k, other) in itertools.combinations(distinct.values(), 2):
             calls, steps = one.number - other.number, one.step - other.step
             if one.group == other.group and ((calls == 0 and steps != 0) or calls * steps < 0):
                 return (k, one), (other_k, other)
