@@ -43,7 +43,7 @@ spec:
             - sh
             - -c
             - |
-              timeout 300 sh -c 'until getent hosts $MASTER_ADDR; do sleep 1; done'
+              timeout 600 sh -c 'until getent hosts $MASTER_ADDR; do sleep 1; done'
               export RANK=$JOB_COMPLETION_INDEX
               # NCCL needs --insecure, because it does not encrypt its traffic.
               exec weft run digits --workers 4 --device cuda --insecure --key /etc/weft/key --run-dir /runs/$WEFT_JOB_ID

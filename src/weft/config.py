@@ -91,6 +91,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     hosts: str = ""  # the machines to reach through ssh, with their numbers of workers, as in "a:1,b:4"
     env: list[str] | None = None  # the names of additional environment variables that those machines get
     min_workers: int = 1  # the run never continues with fewer workers
+    start_timeout_s: float | None = None  # the wait for late hosts (see clusters/agents/startup.py)
     max_workers: int = 0  # the limit on concurrent workers; 0 disables joining
     join_at: str = ""  # the HOST or HOST:PORT that listens for joining workers
     steps: int | None = None

@@ -209,3 +209,15 @@ def test_ending_the_launcher_ends_everything_and_the_run_resumes(hosts, number, 
     assert "Host b runs worker" in output_of(a.weft("resume", "run"))
     assert_undisturbed(run.folder)
     assert_clean(*hosts)
+
+
+def test_a_run_starts_without_a_late_host_and_grows_when_it_arrives(hosts):
+    a, _, c = hosts
+    c.connect(False)
+    run = training(a, "allreduce --start-timeout 1 --min-workers 2")
+    assert any("2 of 3 workers, because host c" in each["text"] for each in run.events("warning"))
+    c.connect(True)
+    run.wait_until(lambda: run.events("resized"))
+    run.finish()
+    assert [each["workers"] for each in run.events("resized")] == [3]
+    assert_undisturbed(run.folder)

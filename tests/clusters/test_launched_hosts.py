@@ -6,6 +6,7 @@ import json
 import re
 import shlex
 import signal
+import time
 
 import pytest
 from tests.support.reference import distance
@@ -13,6 +14,7 @@ from tests.support.ssh_hosts import ssh_hosts
 from tests.support.torchrun import finished, on_host, wait_for
 
 import weft
+from weft.clusters.channel import MIN_SILENCE_S
 from weft.comm.tls import make_key
 from weft.events import read_events
 from weft.finished_run.difference import final_parameters
@@ -150,6 +152,16 @@ def test_a_follower_prints_how_to_resume_when_rank_0_is_lost(pair, tmp_path):
     assert code != 0
     found = re.search(r"run this on 10.213.0.2: weft (resume \S+)", " ".join(out.split()))
     assert found, out
+    assert "no heartbeat for 5 s" in " ".join(out.split())
     wait_for(lambda: not pair[1].processes())
     command = shlex.split(found[1])
     job.finish([pair[1].weft(*command)], pair[1].path(command[1]))
+
+
+def test_a_follower_waits_while_rank_0_cannot_send_heartbeats(pair, tmp_path):
+    job = PlainJob(pair, tmp_path)
+    job.processes[0].send_signal(signal.SIGSTOP)
+    time.sleep(MIN_SILENCE_S + 3)
+    job.processes[0].send_signal(signal.SIGCONT)
+    job.finish(job.processes)
+    assert not job.events("failed")

@@ -7,7 +7,7 @@ import socket
 import pytest
 
 from weft.clusters import launchers, network_interfaces
-from weft.clusters.launchers import first_host, launched_by, torchrun_variables
+from weft.clusters.launchers import expand_nodes, launched_by, torchrun_variables
 from weft.clusters.network_interfaces import matching, outward_address
 from weft.clusters.torchrun import TorchrunEnv
 from weft.errors import ConfigError
@@ -100,10 +100,11 @@ def test_processes_of_mpirun_on_several_hosts_need_an_address() -> None:
 
 
 @pytest.mark.parametrize(
-    ("names", "first"), [("a", "a"), ("a,b", "a"), ("n[3,5-9]x,b", "n3x"), ("r[1-2]n[04-07]", "r1n04")]
+    ("names", "nodes"),
+    [("a", "a"), ("a,b", "a b"), ("n[3,9-10]x,b", "n3x n9x n10x b"), ("r[1-2]n[09-10]", "r1n09 r1n10 r2n09 r2n10")],
 )
-def test_the_first_host_of_a_list(names: str, first: str) -> None:
-    assert first_host(names) == first
+def test_slurm_node_lists(names: str, nodes: str) -> None:
+    assert expand_nodes(names) == nodes.split()
 
 
 def test_hosts_are_told_apart_where_each_process_has_local_rank_0() -> None:

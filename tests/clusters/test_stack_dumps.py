@@ -18,7 +18,7 @@ pytestmark = pytest.mark.multiprocess
 
 def compute():
     while True:
-        any(frame is None for frame, _ in traceback.walk_stack(sys._getframe()))
+        any(frame.f_code.co_filename.startswith("x") for frame, _ in traceback.walk_stack(sys._getframe()))
         sorted(range(5), key=lambda number: -number)
 
 

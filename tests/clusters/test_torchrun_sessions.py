@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import socket
 import sys
 from contextlib import ExitStack, closing
@@ -107,8 +108,17 @@ def test_the_leader_admits_each_rank_of_its_run_once_and_records_its_torchrun(le
 
 
 def test_the_leader_names_a_rank_that_does_not_join(leader) -> None:
-    with pytest.raises(DeadlineExceeded, match="Rank 1 did not join within 0.1 s"):
-        leader.join({}, config(deadline_s=0.1))
+    leader.launched.place = dataclasses.replace(place(0), host_names=("n1", "n2"))
+    with pytest.raises(DeadlineExceeded, match="rank 1 on n2 did not join within 0.1 s"):
+        leader.join({}, config(start_timeout_s=0.1, min_workers=2))
+
+
+def test_a_rank_that_misses_the_start_must_pass_a_check(leader, hello) -> None:
+    assert leader.join({}, config(start_timeout_s=0.1))
+    assert leader.started_without == "rank 1"
+    assert hello()
+    wait_for(lambda: not leader.poll(0) and len(leader.nodes) == 2)
+    assert [node.state for node in leader.nodes] == ["ready", "new"]
 
 
 def test_a_lost_follower_is_reported_and_can_be_replaced_by_one_with_the_same_settings(leader, hello) -> None:

@@ -523,6 +523,7 @@ TESTED_ELSEWHERE = {
     "skip_bad_steps": test_replays.test_bad_steps_are_named_and_then_skipped_as_in_a_plain_loop,
     "loaders": test_loaders.test_two_workers_with_loaders_equal_a_plain_loop,
     "hosts": test_hosts_faults.test_a_run_survives_the_loss_of_a_host_and_its_disk,
+    "start_timeout_s": test_hosts_faults.test_a_run_starts_without_a_late_host_and_grows_when_it_arrives,
     "env": test_agents_edge_cases.test_hosts_get_the_code_and_variables_of_the_launcher_and_wait_while_it_is_suspended,
     "insecure": test_torchrun.test_two_hosts_end_with_the_parameters_of_local,
     "metrics_port": test_exporters.test_prometheus_scrapes_a_running_job,

@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import resource
 import socket
+import subprocess
+import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
@@ -55,3 +57,13 @@ def test_a_pipe_works_on_a_high_descriptor(tmp_path: Path, encrypted: bool) -> N
 def test_no_source_file_calls_select() -> None:
     source = Path(__file__).parents[2] / "src"
     assert [path for path in source.rglob("*.py") if "select.select(" in path.read_text()] == []
+
+
+@pytest.mark.multiprocess
+@pytest.mark.parametrize(("limits", "expected"), [("40:", ""), ("80:80", "but the hard limit is 80")])
+def test_a_run_raises_the_soft_limit_or_names_the_hard_one(tmp_path, limits, expected):
+    command = ["prlimit", f"--nofile={limits}", sys.executable, "-m", "weft", "run", "digits-mlp"]
+    command += ["--workers", "10", "--steps", "1", "--link", "gloo", "--restarts", "0"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=200)
+    assert bool(done.returncode) == bool(expected), done.stderr
+    assert expected in " ".join(done.stderr.split())

@@ -27,7 +27,9 @@ OPTION_SECTIONS = {
     ),
     "Output": "--track --tensorboard --metric --metrics-port --trace --json --verbose --help -h",
     "Performance": "--compress --threads --loaders --balance --link --collective --port",
-    "Several machines": "--hosts --env --cluster --min-workers --max-workers --join-at --key --insecure",
+    "Several machines": (
+        "--hosts --env --cluster --min-workers --start-timeout --max-workers --join-at --key --insecure"
+    ),
     "Testing": "--check-equivalence --tolerance --attack --attackers",
 }
 MAX_UNGROUPED = 10

@@ -18,6 +18,7 @@ from weft.clusters.message_pipe import Closed, Pipe
 from weft.comm.tls import SecureSocket
 from weft.errors import WeftError, from_wire, to_wire
 from weft.machine.descriptors import nonblocking_pipe
+from weft.machine.linux import unacknowledged_s
 
 HEARTBEAT_S, MIN_SILENCE_S = 0.5, 5.0
 CALL_S = 86_400.0  # a call may write a large checkpoint, and it fails much earlier if the connection is lost
@@ -111,9 +112,12 @@ class Channel:
 
     Attributes:
         lost: Why the connection has ended, or "" while it is open.
+        patience_s: The longer silence to accept over TCP while the other host's kernel acknowledges our heartbeats.
+            It does so even while the other process cannot run a thread.
     """
 
     def __init__(self, pipe: Pipe, inbox: Inbox[Any], handle: Handler, silence_s: float = MIN_SILENCE_S) -> None:
+        self.patience_s = 0.0
         self.pipe, self.inbox, self.handle, self.silence_s, self.lost = pipe, inbox, handle, silence_s, ""
         self._outbox = Inbox[bytes]()
         self._calls: dict[int, Future[dict[str, Any]]] = {}
@@ -176,8 +180,9 @@ class Channel:
                 silent_s = 0.0
                 for message in self.pipe.read():
                     self._receive(message)
-            elif silent_s > self.silence_s:
-                raise TimeoutError(f"no heartbeat for {self.silence_s:g} s")
+            elif silent_s > self.silence_s and not self._is_only_busy(silent_s):
+                waited_s = self.patience_s if silent_s >= self.patience_s > 0 else self.silence_s
+                raise TimeoutError(f"no heartbeat for {waited_s:g} s")
             unsent += map(memoryview, filter(None, self._outbox.take()))
             if not unsent and begun >= beat_at:
                 beat_at = begun + HEARTBEAT_S
@@ -187,6 +192,9 @@ class Channel:
                     unsent[0] = unsent[0][sock.sendmsg([unsent[0]]) :]
                     if not unsent[0]:
                         unsent.popleft()
+
+    def _is_only_busy(self, silent_s: float) -> bool:
+        return silent_s < self.patience_s and unacknowledged_s(self.pipe.fileno()) < self.silence_s
 
     def _receive(self, message: dict[str, Any]) -> None:
         if CALL in message:

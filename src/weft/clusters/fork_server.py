@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import importlib
+import itertools
 import os
 import selectors
 import signal
@@ -49,7 +50,7 @@ from weft.clusters.worker_output import Capture, open_captures
 from weft.comm.flight_recorder import CallBoard
 from weft.errors import WeftError, to_wire
 from weft.machine.child_processes import handle_stop_signals, kill_trees, survive_sigterm
-from weft.machine.descriptors import nonblocking_pipe
+from weft.machine.descriptors import allow_open_files, nonblocking_pipe, require_open_files
 from weft.machine.linux import adopt_orphans, die_with_parent, process_state
 from weft.settings.options import load_validator
 from weft.user_code.import_watch import when_imported
@@ -58,6 +59,7 @@ from weft.user_code.pinned_sources import PINNED, pin
 from weft.utils.python_versions import default_to_fork
 
 FROZEN_S, FROZEN_POLL_S = 1.5, 0.1  # how long a child may be suspended, and how often that is checked
+FILES_PER_CHILD = 4  # for its messages, output, stacks and listening socket
 BARE = "bare"
 PARENT_DIED = signal.SIGPWR  # unlike SIGKILL, it leaves time to kill the processes that a task has started
 
@@ -148,6 +150,9 @@ class ForkServer:
                 continue
             match command:
                 case {"do": "start", "members": members, "links": links}:
+                    for previous, member in itertools.pairwise(members):
+                        if member["payload"] is None:
+                            member["payload"] = previous["payload"]
                     self._start(msgspec.convert(members, list[MemberSpec]), msgspec.convert(links, list[LinkSpec]))
                 case {"do": "respawn", "members": [member]}:
                     self._respawn(msgspec.convert(member, MemberSpec))
@@ -266,6 +271,7 @@ class ForkServer:
         self.close_transports()
         self.transports = [GroupTransport(link, self.namespaces) for link in links]
         try:
+            require_open_files(FILES_PER_CHILD * len(members), f"Running {len(members)} processes on one host")
             for transport in self.transports:
                 transport.allocate()
         except Exception as error:
@@ -449,6 +455,7 @@ def main() -> None:
     is_bare = BARE in sys.argv[3:]
     die_with_parent(parent, by=PARENT_DIED)
     adopt_orphans()
+    allow_open_files()  # for the children too, whose process groups each connect to all ranks
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the launcher decides what Ctrl-C means
     launcher = Pipe(socket.socket(fileno=fd))
     pid = os.getpid()

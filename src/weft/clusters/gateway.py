@@ -93,14 +93,23 @@ class LauncherStore:
         self._client = GatewayClient(self._gateway)
 
     def set(self, key: str, value: str) -> None:
-        self._call("set", key, value=value)
+        self._call("set", key=f"{self._prefix}/{key}", value=value)
 
     def get(self, key: str) -> bytes:
-        while (value := self._call("get", key, wait_s=self.deadline_s)) is None:
+        return self.multi_get([key])[0]
+
+    def multi_get(self, keys: list[str]) -> list[bytes]:
+        while (values := self._get(keys, self.deadline_s)) is None:
             if GRACE.is_over:
                 raise RuntimeError("it has not published its address")
-        return str(value).encode()
+        return [value.encode() for value in values]
 
-    def _call(self, op: str, key: str, **args: Any) -> Any:
+    def check(self, keys: list[str]) -> bool:
+        return self._get(keys, wait_s=0) is not None
+
+    def _get(self, keys: list[str], wait_s: float) -> Any:
+        return self._call("get", keys=[f"{self._prefix}/{key}" for key in keys], wait_s=wait_s)
+
+    def _call(self, op: str, **args: Any) -> Any:
         with nullcontext(self._client) if self._client else closing(GatewayClient(self._gateway)) as call:
-            return call(op, key=f"{self._prefix}/{key}", **args)
+            return call(op, **args)

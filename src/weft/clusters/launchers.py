@@ -19,6 +19,7 @@ from weft.utils.run_origin import Launch
 
 MARK = "TORCHELASTIC_RUN_ID"  # set in every process that torchrun starts
 WHO = "who started it"  # extra key in torchrun_variables(), whose value is srun, mpirun or PLAIN
+NAMES = "host names"  # another extra key, which lists the host of each rank under srun
 PLAIN = "the launcher"  # one that sets only RANK, WORLD_SIZE and MASTER_ADDR, as Kubernetes operators do
 JOB_ID = "WEFT_JOB_ID"  # lets such a job recognize its own run after a restart
 #: The names of the rank, world size, local rank and local world size variables of each MPI launcher.
@@ -117,8 +118,12 @@ def _of_srun(environ: Mapping[str, str]) -> Mapping[str, str]:
         )
     job = f"{batch_job(environ)}.{environ.get('SLURM_STEP_ID', '0')}"
     names = environ.get("SLURM_STEP_NODELIST") or environ.get("SLURM_JOB_NODELIST", "")
-    address = first_host(names) if len(hosts) > 1 else "127.0.0.1"
-    return _variables(environ, "srun", job, rank, hosts, node, environ.get("MASTER_ADDR", address))
+    nodes = expand_nodes(names)
+    address = "".join(nodes[:1]) if len(hosts) > 1 else "127.0.0.1"
+    variables = _variables(environ, "srun", job, rank, hosts, node, environ.get("MASTER_ADDR", address))
+    if len(nodes) != len(hosts):
+        return variables
+    return {**variables, NAMES: " ".join(name for name, count in zip(nodes, hosts) for _ in range(count))}
 
 
 def _variables(
@@ -156,9 +161,18 @@ def ancestor_id(variable: str) -> str:
     return ""
 
 
-def first_host(names: str) -> str:
-    """Return the first host of a Slurm node list, such as "node07" for "node[07-09,12],big1"."""
-    return re.sub(r"\[([^\],-]+)[^\]]*\]", r"\1", names).partition(",")[0]
+def expand_nodes(names: str) -> list[str]:
+    """Expand a Slurm node list, such as "n[07-08,12],big" to n07, n08, n12 and big."""
+    nodes = []
+    for name in re.findall(r"(?:[^,\[]|\[[^\]]*\])+", names):
+        found = re.search(r"\[([\d,-]+)\]", name)
+        if found is None:
+            nodes.append(name)
+            continue
+        for first, last in re.findall(r"(\d+)(?:-(\d+))?", found[1]):
+            for number in range(int(first), int(last or first) + 1):
+                nodes += expand_nodes(name.replace(found[0], str(number).zfill(len(first)), 1))
+    return nodes
 
 
 def _tasks_per_host(text: str) -> list[int]:

@@ -18,6 +18,7 @@ from weft.resilience.failure_policy import Failure, FailureRecord, root_cause
 logger = logging.getLogger(__name__)
 
 POLL_S = 0.1
+MANY = 32  # the work after each poll grows with the processes, so the events of this many are handled in batches
 GRACE_S = 1.0  # how long to wait for the root cause after secondary failures
 SCRIPT_GRACE_S = 3.0  # how long a script's processes may take to exit after one has failed
 STOP_S = 30.0  # how long a script may take to stop, and how long a task may stay silent beyond its timeout
@@ -102,6 +103,8 @@ class ProcessMonitor:
         logger.debug("Starting %d process(es) at %s", len(self.members), self.members[0].entry)
         self.session.start(self.members, links)
         while self.alive or self._awaits_stacks:
+            if len(self.members) >= MANY:
+                time.sleep(POLL_S * min(1.0, len(self.members) / 1024))
             self._poll(POLL_S)
             if self._prompts.waiting and self._prompts.quitter is None and not self.killed:
                 self._serve_prompts()
@@ -208,10 +211,10 @@ class ProcessMonitor:
 
         A process may take seconds to release its GPU, so the errors that it causes can arrive long before its own.
         """
-        cause = self.root_cause or self.stalled
-        if cause is None or not failure.kind or failure.is_secondary:
+        if not failure.kind or failure.is_secondary:
             return False
-        return cause.is_secondary and cause.member == failure.member
+        cause = self.root_cause or self.stalled
+        return cause is not None and cause.is_secondary and cause.member == failure.member
 
     @property
     def root_cause(self) -> Failure | None:

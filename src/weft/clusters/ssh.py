@@ -23,6 +23,7 @@ from typing import Any
 
 from weft.clusters import heartbeat_relay, network_interfaces
 from weft.clusters.agents.session import AgentSession, Node
+from weft.clusters.agents.startup import Startup
 from weft.clusters.agents.versions import GREETING, versions
 from weft.clusters.base import Cluster
 from weft.clusters.channel import Channel, silence_for
@@ -33,8 +34,10 @@ from weft.comm.tls import key_in_memory, new_key
 from weft.config import Config
 from weft.errors import ConfigError, WeftError
 from weft.machine.child_processes import handle_stop_signals
+from weft.machine.descriptors import require_open_files
 from weft.machine.linux import die_with_parent
 from weft.user_code.pinned_sources import read_sources
+from weft.utils.name_lists import abbreviate_names
 from weft.utils.run_origin import ProcessEnvironment
 from weft.utils.safe_text import escape_controls
 
@@ -53,8 +56,12 @@ REMEDIES = {
     "Permission denied": "Weft cannot enter a password. Set up a key, for example with `ssh-copy-id {name}`",
     NOT_INSTALLED: f"Install it there, or set {REMOTE_PYTHON} to a Python that has it",
     "No module named": "Install this version of Weft there, with its dependencies",
-    "": "Check that `ssh {name}` works",
 }
+FILES_PER_HOST = 4
+
+
+class HostDown(ConfigError):
+    """A host does not answer, which may change once it has booted."""
 
 
 def remote_command() -> str:
@@ -87,6 +94,16 @@ def resolve(name: str) -> tuple[tuple[str, ...], bool]:
     is_own = network_interfaces.is_loopback(host) or host in network_interfaces.addresses().values()
     is_here = is_own and port == "22" and not proxy and options.get("user") in (None, getpass.getuser())
     return ("here",) if is_here else (host, port, proxy), is_here
+
+
+def address_toward(others: Sequence[str]) -> str:
+    """Return the address at which the hosts ``others`` can reach this one."""
+    known = "127.0.0.1"
+    if not others:
+        return known
+    with contextlib.suppress(OSError):  # the name of a host that has not booted may be unknown
+        known = network_interfaces.route_to(others[0])
+    return network_interfaces.own_address(known)
 
 
 def start_helper(command: list[str], **streams: Any) -> subprocess.Popen[Any]:
@@ -135,8 +152,11 @@ class SshProcess:
         self._errors.seek(0)
         lines = self._errors.read(1 << 16).decode(errors="replace").strip().splitlines()
         detail = lines[-1].strip() if lines else f"The agent did not start within {START_S:g} s"
-        remedy = next(remedy for phrase, remedy in REMEDIES.items() if phrase in detail)
-        raise ConfigError(f"{escape_controls(detail).rstrip('.')}. {remedy.format(name=self.name)}.")
+        detail = escape_controls(detail).rstrip(".")
+        for phrase, remedy in REMEDIES.items():
+            if phrase in detail:
+                raise ConfigError(f"{detail}. {remedy.format(name=self.name)}.")
+        raise HostDown(f"{detail}. Check that `ssh {self.name}` works.")
 
     def end(self, wait_s: float = 0.0) -> None:
         """Wait for ssh to exit, which it does after the agent, and kill it after ``wait_s``."""
@@ -156,6 +176,8 @@ class SshSession(AgentSession):
         self._clients: dict[int, SshProcess] = {}  # the latest one of each host
         self._closing = threading.Event()
         self._setup: dict[str, object] = {}
+        self._listed: list[str] = []
+        self._errors: dict[str, BaseException] = {}  # why each host's latest connection has failed
 
     def join(self, request: Mapping[str, str], config: Config) -> bool:
         if self._setup:  # a comparison uses one session for many runs
@@ -173,26 +195,50 @@ class SshSession(AgentSession):
         }
         self.sources = read_sources(config.task)
         nodes = [Node(rank, rank, name, slots) for rank, (name, slots) in enumerate(hosts.items())]
+        self._listed = list(hosts)
+        require_open_files(FILES_PER_HOST * len(hosts), f"Connecting to {len(hosts)} hosts")
         pool = ThreadPoolExecutor(AT_ONCE, "ssh")
         self.cleanup.callback(pool.shutdown, cancel_futures=True)
         seen: dict[tuple[str, ...], str] = {}
         own = None
+        targets = []
         for node, (target, is_here) in zip(nodes, pool.map(resolve, hosts), strict=True):
             if seen.setdefault(target, node.name) != node.name:
                 raise ConfigError(f"The hosts {seen[target]} and {node.name} are the same machine. List it only once.")
-            own = node if is_here else own
+            if is_here:
+                own = node
+            else:
+                targets.append(target[0])
+
+        # A host that does not answer is usually a typo, so wait for it only if the user expects late hosts.
+        if config.start_timeout_s or config.min_workers > 1:
+            self.startup = Startup(config)
         started = {node: pool.submit(self._connect, node) for node in nodes if node is not own}
-        problems = [f"  {node.name}: {error}" for node, each in started.items() if (error := each.exception())]
+        failed = {node: error for node, each in started.items() if (error := each.exception())}
         self.nodes = [node for node in started if node.channel is not None]  # so that they are closed in any case
-        if problems:
+        if not all(self.startup and isinstance(error, HostDown) for error in failed.values()):
+            problems = [f"  {node.name}: {error}" for node, error in failed.items()]
             raise ConfigError("\n".join([f"Cannot use {len(problems)} of {len(nodes)} hosts:", *problems]))
+
         if own is not None:
-            other = next((each.result() for each in started.values()), None)
-            address = network_interfaces.own_address(network_interfaces.route_to(other)) if other else "127.0.0.1"
+            address = address_toward([started[node].result() for node in self.nodes] or targets)
             self._env = network_interfaces.nccl_variables(address)
             self.add_own_agent(own, address, self.cleanup.enter_context(key_in_memory(key)))
+        for node, error in failed.items():
+            self._errors[node.name] = error
+            self.on_lost(node)
+        if failed:
+            self.wait_for_hosts(config.min_workers)
         self.restore_environment(ProcessEnvironment())
         return True
+
+    def describe_missing(self) -> str:
+        connected = {node.name for node in self.nodes}
+        names = [name for name in self._listed if name not in connected]
+        if not names:
+            return ""
+        reason = str(self._errors.get(names[0], "it was lost")).rstrip(".")
+        return f"host {abbreviate_names(names, most=16)} ({reason})"
 
     def _connect(self, node: Node) -> str:
         """Start an agent on the node's host, and return the host's address."""
@@ -220,9 +266,12 @@ class SshSession(AgentSession):
                 self._clients[node.rank].end()
                 if self._closing.wait(RETRY_S):
                     return
-                with contextlib.suppress(WeftError, OSError, ValueError):  # the latter if the session closes the client
-                    self._connect(replacement := Node(node.rank, node.host, node.name, node.slots))
+                replacement = Node(node.rank, node.host, node.name, node.slots)
+                try:
+                    self._connect(replacement)
                     return self.inbox.put((replacement, None))
+                except (WeftError, OSError, ValueError) as error:  # the latter if the session closes the client
+                    self._errors[node.name] = error
 
         threading.Thread(target=reconnect, name="ssh", daemon=True).start()
 

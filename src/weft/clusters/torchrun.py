@@ -25,6 +25,7 @@ import msgspec
 from weft.clusters import network_interfaces
 from weft.clusters.agents.agent import RemoteAgent
 from weft.clusters.agents.session import AgentSession, LocalSession, Node
+from weft.clusters.agents.startup import Startup
 from weft.clusters.base import Cluster, ProcessHandle, Session
 from weft.clusters.channel import Channel, Inbox, silence_for
 from weft.clusters.fork_server_client import ForkServerClient
@@ -35,8 +36,9 @@ from weft.clusters.torchrun_env import TorchrunEnv
 from weft.comm.tcp import listen
 from weft.comm.tls import secured
 from weft.errors import AddressInUse, CommError, ConfigError, DeadlineExceeded, MemberFailed, from_wire
-from weft.machine.descriptors import allow_open_files, wait_ready
+from weft.machine.descriptors import require_open_files, wait_ready
 from weft.machine.linux import die_with_parent
+from weft.utils.name_lists import abbreviate_names, format_ranges
 from weft.utils.run_origin import ProcessEnvironment
 from weft.utils.safe_text import escape_controls
 
@@ -48,7 +50,9 @@ LINGER_S = 2.0  # how long rank 0 waits for followers to receive the outcome
 RETRY_S = 0.1
 MAX_HELLO = 1 << 20
 MAX_UNIDENTIFIED = 64
-OTHER_FILES = 1024  # descriptors that rank 0 may need besides those for each rank
+FILES_PER_AGENT = 3
+BUSY_SILENCES = 12  # how much longer a follower waits for rank 0 while that host is reachable
+MAX_RETRY_S = 1.0
 
 _opened = itertools.count(1)  # numbers this program's runs, which repeat in the same order after a restart
 
@@ -140,11 +144,12 @@ class Leader(AgentSession):
         self.launched.check_network(config)
         self.add_own_agent(self._node(0, place.group, address), address, config.key and os.path.abspath(config.key))
         if place.world > 1:
+            self.startup = Startup(config)
             self._listen(config)
-            self._gather(config.deadline_s)
-        if words := differences(request, self._requests):
-            raise ConfigError(words)
+            self.wait_for_hosts(config.min_workers)
         self._is_gathering = False
+        if words := differences(request, dict(self._requests)):
+            raise ConfigError(words)
         self.restore_environment(ProcessEnvironment())  # the user may have set the hash seed on one host only
         return True
 
@@ -153,7 +158,7 @@ class Leader(AgentSession):
 
     def _listen(self, config: Config) -> None:
         place, address = self.launched.place, self.launched.address
-        allow_open_files(2 * place.world + OTHER_FILES)
+        require_open_files(FILES_PER_AGENT * place.world, f"Coordinating {place.world} processes")
         anywhere = "::" if ":" in address else "0.0.0.0"  # MASTER_ADDR may belong to another interface
         at = (address, 0) if place.agent_store else (address if place.on_one_host else anywhere, place.master_port)
         try:
@@ -205,17 +210,16 @@ class Leader(AgentSession):
         self.inbox.put((self._node(hello.rank, hello.group, escape_controls(hello.address), channel), None))
         return True
 
-    def _gather(self, deadline_s: float) -> None:
-        place, until = self.launched.place, time.monotonic() + deadline_s
-        while missing := sorted(set(range(place.world)) - {node.rank for node in self.nodes}):
-            if (left := until - time.monotonic()) <= 0:
-                raise DeadlineExceeded(
-                    f"Rank{'s' * (len(missing) > 1)} {', '.join(map(str, missing))} did not join within "
-                    f"{deadline_s:g} s (the world size is {place.world}). Check the output of {place.launcher} and "
-                    "that all hosts have the same --key, or use a longer --deadline.",
-                    tuple(missing),
-                )
-            self.poll(left)
+    def describe_missing(self) -> str:
+        place = self.launched.place
+        ranks = set(range(place.world)) - {node.rank for node in self.nodes}
+        if not ranks:
+            return ""
+        noun = "rank" if len(ranks) == 1 else "ranks"
+        text = f"{noun} {format_ranges(ranks)}"
+        if place.host_names:
+            text += f" on {abbreviate_names(sorted({place.host_names[rank] for rank in ranks}), most=16)}"
+        return text
 
     def finish(self, outcome: dict[str, Any]) -> None:
         self.announce({"do": "end", "outcome": outcome})
@@ -236,7 +240,8 @@ class Follower(LocalSession):
 
     def join(self, request: Mapping[str, str], config: Config) -> bool:
         self.launched.check_network(config)
-        place, until = self.launched.place, time.monotonic() + config.deadline_s
+        place = self.launched.place
+        startup = Startup(config)
         hello = Hello(
             self.launched.number,
             place.rank,
@@ -246,18 +251,22 @@ class Follower(LocalSession):
             self.agents,
             dict(request),
         )
+        retry_s = RETRY_S
         while True:
             try:
-                self._connect(hello, config, max(RETRY_S, until - time.monotonic()))
+                self._connect(hello, config, max(RETRY_S, startup.left_s))
                 return False
             except (OSError, CommError) as error:
-                if time.monotonic() >= until:
+                if startup.left_s <= 0:
                     raise DeadlineExceeded(
-                        f"Rank {place.rank} could not reach rank 0 within {config.deadline_s:g} s ({error}). Check "
-                        "that rank 0 is running, is reachable and has the same --key, or use a longer --deadline.",
+                        f"Rank {place.rank} could not reach rank 0 within {startup.timeout_s:g} s ({error}). Check "
+                        "that rank 0 is running, is reachable and has the same --key, or use a longer --start-timeout.",
                         (0,),
                     ) from error
-                time.sleep(RETRY_S)
+                if place.local_rank == 0:
+                    startup.show(f"rank 0 at {place.master_addr} ({error})")
+                time.sleep(retry_s)
+                retry_s = min(MAX_RETRY_S, 1.1 * retry_s)
 
     def _connect(self, hello: Hello, config: Config, left_s: float) -> None:
         host, port = self.launched.leader_address(self, left_s)
@@ -266,7 +275,8 @@ class Follower(LocalSession):
         sock = socket.create_connection((host, port), timeout=HELLO_S)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         pipe = Pipe(secured(sock, config.key, server_side=False))
-        channel = Channel(pipe, Inbox(), lambda *_: None, silence_for(config.deadline_s))
+        silence_s = silence_for(config.deadline_s)
+        channel = Channel(pipe, Inbox(), lambda *_: None, silence_s)
         agent = RemoteAgent(
             self.fork_server, channel, hello.address, config.key and os.path.abspath(config.key), task=None
         )
@@ -276,6 +286,7 @@ class Follower(LocalSession):
         except BaseException:
             agent.close()
             raise
+        channel.patience_s = BUSY_SILENCES * silence_s
         self._remote_agent = agent
 
     def follow(self, task: dict[str, Any], stop_asked: Callable[[], bool]) -> dict[str, Any]:
@@ -306,7 +317,7 @@ def differences(mine: Mapping[str, str], theirs: Mapping[int, Mapping[str, str]]
                 found.setdefault(f"{name}: {there} (rank 0: {here})", []).append(rank)
     if not found:
         return ""
-    values = "; ".join(f"rank {', '.join(map(str, ranks))} has {what}" for what, ranks in found.items())
+    values = "; ".join(f"rank {format_ranges(ranks)} has {what}" for what, ranks in found.items())
     return (
         f"The processes were started with different settings: {values}. Start all of them with the same command and "
         "the same code, or use --cluster local to train in each independently."

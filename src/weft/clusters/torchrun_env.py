@@ -10,7 +10,7 @@ from datetime import datetime
 import psutil
 
 from weft.clusters import network_interfaces
-from weft.clusters.launchers import MARK, PLAIN, WHO
+from weft.clusters.launchers import MARK, NAMES, PLAIN, WHO
 from weft.errors import ConfigError
 
 NUMBERS = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_PORT", "TORCHELASTIC_RESTART_COUNT")
@@ -36,6 +36,7 @@ class TorchrunEnv:
     job: str
     group: int = 0
     launcher: str = "torchrun"  # or srun, mpirun, or PLAIN
+    host_names: tuple[str, ...] = ()  # by rank, if the launcher provides them
 
     @classmethod
     def read(cls, environ: Mapping[str, str]) -> TorchrunEnv:
@@ -79,7 +80,7 @@ class TorchrunEnv:
         group = environ.get("GROUP_RANK", "")
         host = int(group) if group.isdecimal() else rank - local_rank
         known = (rank, world, local_rank, local_world, environ["MASTER_ADDR"], port, restart, agent_store, job, host)
-        return cls(*known, environ.get(WHO, "torchrun"))
+        return cls(*known, environ.get(WHO, "torchrun"), tuple(environ.get(NAMES, "").split()))
 
     @property
     def process_count_hint(self) -> str:

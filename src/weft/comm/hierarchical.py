@@ -10,6 +10,8 @@ rank at fault and not a rank that is waiting for it.
 
 from __future__ import annotations
 
+import bisect
+import contextlib
 import os
 import time
 from collections.abc import Iterator, Sequence
@@ -33,6 +35,10 @@ class Store(Protocol):
     def set(self, key: str, value: str, /) -> None: ...
 
     def get(self, key: str, /) -> bytes: ...
+
+    def multi_get(self, keys: list[str], /) -> list[bytes]: ...
+
+    def check(self, keys: list[str], /) -> bool: ...
 
 
 class HierarchicalLink(Link):
@@ -262,18 +268,36 @@ def endpoint_by_store(
     """Listen at ``at``, and connect to the other processes of ``group``. A respawned process keeps its address."""
     from weft.comm.tcp import TcpEndpoint, listen
 
-    def address_of(other: int) -> Address:
-        host, port = _published_by(other, f"address/{other}", store, deadline_s).split()
-        return host, int(port)
-
-    listener = listen(*(address_of(member) if incarnation else at), insecure=True)  # the session has checked that
+    if incarnation:
+        at = _parse_address(_published_by(member, f"address/{member}", store, deadline_s))
+    listener = listen(*at, insecure=True)  # the session has checked that
     try:
         store.set(f"address/{member}", f"{at[0]} {listener.getsockname()[1]}")
-        addresses = {other: address_of(other) for other in group}
+        addresses = _all_addresses(member, group, store, deadline_s)
     except BaseException:
         listener.close()
         raise
     return TcpEndpoint(member, listener, addresses, deadline_s, incarnation, dials=not incarnation, key=key)
+
+
+def _all_addresses(member: int, group: Sequence[int], store: Store, deadline_s: float) -> dict[int, Address]:
+    """Return each process's address. The first process collects them, so that the store's work is linear."""
+    keys = [f"address/{other}" for other in group]
+    try:
+        if member == group[0]:
+            store.set("addresses", b",".join(store.multi_get(keys)).decode())
+        listed = store.get("addresses").decode().split(",")
+    except RuntimeError as error:
+        late = 0
+        with contextlib.suppress(RuntimeError):  # the store may be lost
+            late = bisect.bisect_left(range(len(keys)), True, key=lambda k: not store.check(keys[: k + 1]))
+        raise _did_not_join(group[late % len(group)], deadline_s, error) from error
+    return dict(zip(group, map(_parse_address, listed), strict=True))
+
+
+def _parse_address(text: str) -> Address:
+    host, port = text.split()
+    return host, int(port)
 
 
 def torch_store_by_store(rank: int, first: int, store: Store, address: str, deadline_s: float) -> Any:
@@ -282,8 +306,8 @@ def torch_store_by_store(rank: int, first: int, store: Store, address: str, dead
     from weft.comm.torch_distributed import connect_store
 
     if rank:
-        host, port = _published_by(first, "store", store, deadline_s).split()
-        return connect_store(host, int(port), prefix="weft", deadline_s=deadline_s)
+        host, port = _parse_address(_published_by(first, "store", store, deadline_s))
+        return connect_store(host, port, prefix="weft", deadline_s=deadline_s)
     listener = listen(address, insecure=True)
     own = listener.getsockname()[1]
     hosted = connect_store(address, own, prefix="weft", deadline_s=deadline_s, serve=True, listener=listener)
@@ -295,8 +319,12 @@ def _published_by(member: int, key: str, store: Store, deadline_s: float) -> str
     try:
         return store.get(key).decode()
     except RuntimeError as error:
-        raise DeadlineExceeded(
-            f"Rank {member} did not join within {deadline_s:g} s ({str(error).splitlines()[0]}). Check that it "
-            "is running, or use a longer --deadline.",
-            (member,),
-        ) from error
+        raise _did_not_join(member, deadline_s, error) from error
+
+
+def _did_not_join(member: int, deadline_s: float, error: RuntimeError) -> DeadlineExceeded:
+    return DeadlineExceeded(
+        f"Rank {member} did not join within {deadline_s:g} s ({str(error).splitlines()[0]}). Check that it "
+        "is running, or use a longer --deadline.",
+        (member,),
+    )

@@ -25,9 +25,10 @@ from weft.comm.link import DEADLINE_S
 from weft.comm.tcp_connection import Queued, TcpConnection, flush, is_from, reset_on_invalid_data
 from weft.comm.tls import secured
 from weft.errors import AddressInUse, CommError, ConfigError, DeadlineExceeded, Incompatible, PeerLost
+from weft.machine.descriptors import require_open_files
 
 GLANCE_S = 0.25  # interval for reading slow connections below their wake-up threshold; any data counts as a heartbeat
-MAX_UNIDENTIFIED = 64  # maximum number of connections that have not sent HELLO yet
+MAX_UNIDENTIFIED = 64  # maximum number of connections that have not sent HELLO yet, beyond one per peer
 SO_MAX_PACING_RATE = 47  # Linux 3.13 and later; missing from Python 3.11's socket module
 READ, WRITE = selectors.EVENT_READ, selectors.EVENT_WRITE
 
@@ -51,7 +52,7 @@ def listen(host: str = "127.0.0.1", port: int = 0, *, insecure: bool = False) ->
     try:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         sock.bind((host, port))
-        sock.listen(128)
+        sock.listen(socket.SOMAXCONN)
     except OSError as error:
         sock.close()
         if error.errno == errno.EADDRINUSE:
@@ -134,6 +135,7 @@ class TcpEndpoint(Endpoint):
         listener.setblocking(False)
         self._selector.register(listener, READ, None)
         try:
+            require_open_files(len(addresses), f"Connecting {len(addresses)} processes")
             if dials:
                 self._join(addresses, rejoin)
         except BaseException:
@@ -205,8 +207,9 @@ class TcpEndpoint(Endpoint):
 
     def _add_connection(self, sock: socket.socket, expected: int | None) -> None:
         """Register a new connection and send HELLO. Both sides do this without waiting for the other."""
-        if len(self._unidentified) == MAX_UNIDENTIFIED:
-            self._drop(next(iter(self._unidentified)), "too many unidentified connections")
+        if len(self._unidentified) >= MAX_UNIDENTIFIED + len(self._members):
+            oldest = next(each for each in self._unidentified if each.expected is None)
+            self._drop(oldest, "too many unidentified connections")
         connection = TcpConnection(secured(sock, self._key, server_side=expected is None), expected)
         self._unidentified[connection] = None
         self._selector.register(connection.sock, READ, connection)

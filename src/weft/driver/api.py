@@ -74,6 +74,7 @@ def run(
     hosts: str | Sequence[str] = "",
     env: str | Sequence[str] | None = None,
     min_workers: int = 1,
+    start_timeout_s: float | None = None,
     max_workers: int = 0,
     join_at: str = "",
     key: str = "",
@@ -130,6 +131,7 @@ def run(
         hosts: Machines to train on through ssh, such as "a,b:4". The task must then be given by name or file.
         env: The names of additional environment variables to forward to ``hosts``.
         min_workers: The fewest workers to continue with. With ``max_workers``, the run waits for others to join.
+        start_timeout_s: How long to wait for all hosts at the start. The default is 600 s.
         max_workers: Let workers join with ``weft.join``, up to this many in total. 0 disables joining.
         join_at: The "HOST" or "HOST:PORT" that joining workers connect to. Defaults to the loopback address.
         key: A key file from ``weft key``, which encrypts and authenticates traffic between hosts.
@@ -212,6 +214,7 @@ def resume(
     restarts: int | None = None,
     skip_bad_steps: int | None = None,
     min_workers: int | None = None,
+    start_timeout_s: float | None = None,
     max_workers: int | None = None,
     join_at: str | None = None,
     key: str | None = None,
@@ -301,7 +304,7 @@ def resume(
 
 def follow_resume(task: Task | None, settings: Mapping[str, Any], interrupts: Interrupts | None) -> RunResult:
     """Act as an agent of a resumed run, on a host that does not have its folder."""
-    own = {name: settings[name] for name in ("deadline_s", "insecure", "key") if name in settings}
+    own = {name: settings[name] for name in ("deadline_s", "start_timeout_s", "insecure", "key") if name in settings}
     ref = TaskRef(name="") if task is None else make_task_ref(task, {})
     config = Config(task=ref, pattern="", cluster="torchrun", **own)
     this_launch()  # keeps this program's runs numbered as on the first host

@@ -22,7 +22,7 @@ RUNS = Path("runs")
 #: Fingerprint entries that may change while a job waits in the queue.
 MAY_CHANGE = ("weft", "torch", "python", "task source")
 #: Settings that may change when a run in a bucket continues on other machines.
-MACHINES = ("cluster", "hosts", "key", "env")
+MACHINES = ("cluster", "hosts", "key", "env", "start_timeout_s")
 
 
 def command_of(request: Mapping[str, str], config: Config) -> dict[str, str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
@@ -77,6 +78,8 @@ def resumed_config(
         )
     if cluster != config.cluster and ("cluster" in changed or HOSTS in (cluster, config.cluster)):
         changed.setdefault("link", "auto")  # the saved transport may not suit the new cluster
+    if cluster not in WITH_AGENTS:
+        changed.setdefault("start_timeout_s", None)
     if changed.get("device") == "cpu" and config.link == "nccl":
         changed.setdefault("link", "auto")
     if changed.get("workers") == 1:  # reset the settings that require several workers
@@ -107,6 +110,14 @@ def with_task_options(config: Config, options: Mapping[str, Any]) -> Config:
 def resized_config(config: Config, workers: int, **settings: Any) -> Config:
     """Return the config for another number of workers. Raise ConfigError if the pattern's layout does not allow it."""
     return resumed_config(config, config.cluster, None, None, {}, {"workers": workers, **settings})[0]
+
+
+def largest_config(config: Config, most: int) -> Config | None:
+    """Return the config with the most workers that the layout and --min-workers allow, up to ``most``."""
+    for workers in range(min(most, config.workers), config.min_workers - 1, -1):
+        with contextlib.suppress(ConfigError):
+            return resized_config(config, workers)
+    return None
 
 
 def tracking(config: Config, settings: Mapping[str, Any]) -> dict[str, Any]:

@@ -84,6 +84,8 @@ def check(config: Config) -> None:
         raise ConfigError(
             f"deadline={config.deadline_s} is invalid. Use {MIN_DEADLINE_S:g} seconds or more (--deadline)."
         )
+    if config.start_timeout_s is not None:
+        _check_start_timeout(config.start_timeout_s, config.cluster)
 
     # Settings that depend on the pattern.
     pattern = registry.build(config.pattern, config.pattern_options)
@@ -183,6 +185,16 @@ def _check_processes(config: Config, pattern: Pattern) -> None:
         raise ConfigError(
             f"The run would have {sum(counts.values())} processes ({named}), but one launcher can start at most "
             f"{MAX_PROCESSES}. Use fewer processes."
+        )
+
+
+def _check_start_timeout(timeout_s: float, cluster: str) -> None:
+    if not 0 < timeout_s < math.inf:
+        raise ConfigError(f"start-timeout={timeout_s} is invalid. Use a positive number of seconds.")
+    if cluster not in WITH_AGENTS:
+        raise Incompatible(
+            "--start-timeout applies only to a run that waits for other hosts. Use --hosts or a launcher such as srun, "
+            "or remove the option."
         )
 
 

@@ -8,11 +8,14 @@ import select
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, TypeVar
 
+from weft.errors import ConfigError
+
 if TYPE_CHECKING:
     from _typeshed import FileDescriptorLike
 
 File = TypeVar("File", bound="FileDescriptorLike")
 MAX_POLL_MS = 2**31 - 1  # poll() takes a C int
+USUAL_FILES = 64  # standard streams, logs, checkpoints and the like
 
 
 def wait_ready(files: Iterable[File], timeout_s: float, write: bool = False) -> list[File]:
@@ -35,8 +38,21 @@ def nonblocking_pipe() -> tuple[int, int]:
     return read, write
 
 
-def allow_open_files(count: int) -> None:
+def allow_open_files(count: int = 1 << 16) -> None:
     """Raise this process's soft limit on open files to ``count``, as far as the hard limit permits."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft < count:
         resource.setrlimit(resource.RLIMIT_NOFILE, (min(count, hard), hard))
+
+
+def require_open_files(count: int, purpose: str) -> None:
+    """Make room for ``count`` descriptors besides the usual ones. Raise ConfigError if the hard limit is too low."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    needed = count + USUAL_FILES
+    if hard < needed:
+        raise ConfigError(
+            f"{purpose} takes about {needed:,} open files in one process, but the hard limit is {hard:,}. Raise it "
+            "(ulimit -Hn, LimitNOFILE in systemd, or --ulimit nofile in Docker), or use fewer processes."
+        )
+    if soft < 2 * needed:
+        allow_open_files()

@@ -20,6 +20,7 @@ import os
 import re
 import signal
 import stat
+import struct
 import tempfile
 import threading
 import time
@@ -349,6 +350,14 @@ def tcp_bytes() -> dict[int, int]:
                 with contextlib.suppress(OSError):  # it may have been closed since
                     counts[os.fstat(fd).st_ino] = sum(info[15:])
     return counts
+
+
+def unacknowledged_s(fd: int) -> float:
+    """Return the time since the last acknowledgment if the TCP socket ``fd`` is retrying, and 0 otherwise."""
+    info = ctypes.create_string_buffer(60)  # struct tcp_info, up to tcpi_last_ack_recv
+    _getsockopt(fd, IPPROTO_TCP, TCP_INFO, info, ctypes.byref(ctypes.c_uint32(len(info))))
+    retransmits, probes, last_ack_ms = struct.unpack("2x2B52xI", info.raw)
+    return last_ack_ms / 1000 if retransmits or probes > 1 else 0.0
 
 
 def memory_counters(file: str = "status") -> dict[str, int]:

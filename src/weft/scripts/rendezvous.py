@@ -44,6 +44,12 @@ class Prefixed:
     def get(self, key: str, /) -> bytes:
         return self.store.get(f"{self.prefix}/{key}")
 
+    def multi_get(self, keys: list[str], /) -> list[bytes]:
+        return self.store.multi_get([f"{self.prefix}/{key}" for key in keys])
+
+    def check(self, keys: list[str], /) -> bool:
+        return self.store.check([f"{self.prefix}/{key}" for key in keys])
+
 
 class Rendezvous:
     """Connects the processes that `weft launch`, torchrun, srun or mpirun started together.
@@ -91,7 +97,8 @@ class Rendezvous:
         serve = self.rank == 0 and not place.agent_store
         store = connect_store(place.master_addr, place.master_port, prefix="weft", deadline_s=deadline_s, serve=serve)
         self._store = Prefixed(store, self._name_attempt(store, place.group, call))
-        by_host = itertools.groupby(range(self.world), key=lambda rank: self._store.get(f"host/{rank}"))
+        host_of = self._store.multi_get([f"host/{rank}" for rank in range(self.world)])
+        by_host = itertools.groupby(range(self.world), key=lambda rank: host_of[rank])
         self.hosts = [list(ranks) for _, ranks in by_host]
 
     def _connect_nodes(self, spec: ScriptSpec, place: TorchrunEnv) -> None:
@@ -113,21 +120,27 @@ class Rendezvous:
 
         Each rank posts a fresh random token, and rank 0 replies with its own token, which becomes the prefix.
         """
-        word, name = secrets.token_hex(8), ""
+        word = secrets.token_hex(8)
+        name = ""
         store.set(f"asks/{self.rank}", word)
-        until, missing = time.monotonic() + self.deadline_s, [0]
+        until = time.monotonic() + self.deadline_s
+        missing = list(range(self.world))
         while time.monotonic() < until:
-            for rank in missing if self.rank == 0 else ():
-                if store.check([f"asks/{rank}"]):
-                    store.set(f"answer/{store.get(f'asks/{rank}').decode()}", word)
+            if self.rank == 0:  # only one rank polls the keys of all
+                missing = [rank for rank in missing if not store.check([f"{word}/host/{rank}"])]
+                for rank in missing:
+                    if store.check([f"asks/{rank}"]):
+                        store.set(f"answer/{store.get(f'asks/{rank}').decode()}", word)
+                if not missing:
+                    store.set(f"{word}/complete", "1")
             if not name and store.check([f"answer/{word}"]):
                 name = str(store.get(f"answer/{word}").decode())
                 store.set(f"{name}/host/{self.rank}", str(host))
-                missing = list(range(self.world))
-            if name and not (missing := [rank for rank in missing if not store.check([f"{name}/host/{rank}"])]):
+            if name and store.check([f"{name}/complete"]):
                 return name
             time.sleep(POLL_S)
-        raise timeout_error(missing, self.deadline_s, f"{call}()")
+        absent = [rank for rank in missing if name and not store.check([f"{name}/host/{rank}"])]
+        raise timeout_error(absent or [0], self.deadline_s, f"{call}()")
 
     def link(self, device: torch.device, nbytes: int = 0, messages: bool = False) -> Link:
         """Open a new link between all workers.

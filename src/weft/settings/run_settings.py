@@ -107,7 +107,12 @@ SETTINGS: dict[str, RunSetting] = {
     ),
     "env": RunSetting("With --hosts, forward this environment variable. Can be repeated.", metavar="NAME"),
     "min_workers": RunSetting(
-        "The fewest workers to continue with. With --max-workers, the run waits for others to join."
+        "The fewest workers to start or continue with. With --max-workers, the run waits for others to join."
+    ),
+    "start_timeout_s": RunSetting(
+        "Seconds to wait for all hosts at the start. The run then starts without them, if --min-workers allows.",
+        unset="600",
+        flags=("--start-timeout",),
     ),
     "max_workers": RunSetting("Let workers join with `weft join`, up to this many in total. 0 disables joining."),
     "join_at": RunSetting(

@@ -22,7 +22,7 @@ from weft.clusters.fork_server_client import ForkServerClient, here
 from weft.clusters.gateway import Call, Gateway
 from weft.config import TaskRef
 from weft.errors import MemberFailed, WeftError
-from weft.machine.descriptors import wait_ready
+from weft.machine.descriptors import require_open_files, wait_ready
 from weft.storage.run_folder import DATA, SPANS
 from weft.user_code.pinned_sources import read_pattern_sources, read_sources
 from weft.utils.run_origin import ProcessEnvironment
@@ -31,6 +31,11 @@ from weft.utils.safe_text import escape_controls
 logger = logging.getLogger(__name__)
 
 WAKE_S = 0.5  # the interval at which an agent checks for a stop signal
+
+
+def payloads_of(command: dict[str, Any]) -> list[dict[str, Any]]:
+    """Return a command's payloads. A process whose payload is None has that of the previous one."""
+    return [member["payload"] for member in command.get("members", ()) if member["payload"] is not None]
 
 
 class Agent(contextlib.ExitStack):
@@ -53,9 +58,11 @@ class Agent(contextlib.ExitStack):
             link["gateway"] = self.gateway.name
             if not link["is_local"]:
                 link.update(host=self.address, key=self.key)
-        for member in command.get("members", ()):
-            if "gateway" in member["payload"]:
-                member["payload"].update(gateway=self.gateway.name, key=self.key)
+        for payload in payloads_of(command):
+            if "gateway" in payload:
+                payload.update(gateway=self.gateway.name, key=self.key)
+        count = len(command.get("members", ()))
+        require_open_files(2 * count, f"Running {count} processes on one host")  # their connections to the gateway
         logger.debug("The agent at %s executes %r", self.address, command["do"])
         self.fork_server.send(command)
 
@@ -130,13 +137,13 @@ class RemoteAgent(Agent):
                 print(escape_controls(note), file=sys.stderr)
         else:
             if self.task and "members" in command:  # an agent that the user has started runs only its own code
-                for pattern in {member["payload"]["config"]["pattern"] for member in command["members"]}:
+                for pattern in {payload["config"]["pattern"] for payload in payloads_of(command)}:
                     self._sources = read_pattern_sources(pattern) | self._sources
                 command["sources"] = self._sources
             if indexes := command.pop("indexes", b""):
                 (self.scratch / DATA).write_bytes(indexes)
-            for member in command.get("members", ()):
-                self._localize(member["payload"], command["sources"])
+            for payload in payloads_of(command):
+                self._localize(payload, command["sources"])
             super().execute(command)
 
     def _localize(self, payload: dict[str, Any], sources: dict[str, bytes]) -> None:

@@ -20,7 +20,7 @@ from weft.storage.run_folder import ORIGIN, RunFolder
 CODE = "code"  # the folder in a copy with the user's source files
 #: The settings of a copy. It resumes on its own host, unless the user names others.
 ON_ONE_HOST = {"cluster": "local", "hosts": "", "key": "", "insecure": False, "checkpoint_copy": "", "faults": []}
-ON_ONE_HOST |= {"link": AUTO, "port": 0, "collective": AUTO, "min_workers": 1, "env": None}
+ON_ONE_HOST |= {"link": AUTO, "port": 0, "collective": AUTO, "min_workers": 1, "env": None, "start_timeout_s": None}
 
 
 def path_of_copy(original: str, run_id: str) -> Path:

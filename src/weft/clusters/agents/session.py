@@ -9,7 +9,6 @@ import logging
 import os
 import signal
 import sys
-import threading
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -19,14 +18,16 @@ from typing import Any, Literal
 import msgspec
 
 from weft.clusters.agents import placement
+from weft.clusters.agents.address_store import AddressStore
 from weft.clusters.agents.agent import Agent
 from weft.clusters.agents.remote_storage import receive_file
+from weft.clusters.agents.startup import Startup
 from weft.clusters.base import Exited, Frozen, LinkSpec, MemberSpec, Message, Session, SessionEvent, StopRequested
 from weft.clusters.channel import Channel, Inbox
 from weft.clusters.fork_server_client import ForkServerClient, here
 from weft.clusters.forked_process import STOP
 from weft.clusters.network_namespace import NetworkNamespace
-from weft.errors import CommError, MemberFailed, from_wire
+from weft.errors import CommError, DeadlineExceeded, MemberFailed, from_wire
 from weft.machine.descriptors import wait_ready
 from weft.storage.run_folder import DATA, RunFolder
 from weft.utils.run_origin import ProcessEnvironment, hash_seed_for
@@ -74,7 +75,8 @@ class AgentSession(Session):
     """Places a run's processes on agents, and relays commands and events. Subclasses find the agents.
 
     Attributes:
-        nodes: The agents that are connected, in order of rank.
+        startup: The wait for the hosts, if they may be late.
+        started_without: The hosts that were missing when that wait ended, if any.
         shares_stdin: Whether process 0 reads the launcher's standard input, if it runs on this machine.
         keeps_copy: Whether another host keeps a copy of each run.
     """
@@ -85,7 +87,9 @@ class AgentSession(Session):
     _is_aborted = False
 
     def __init__(self, preload: Sequence[str] | None = None, env: Mapping[str, str] | None = None) -> None:
-        self.nodes: list[Node] = []
+        self.nodes = []
+        self.startup: Startup | None = None
+        self.started_without = ""
         self.inbox = Inbox[tuple[Any, Any]]()
         self.hash_seed = hash_seed_for(os.environ)
         self.cleanup = contextlib.ExitStack()
@@ -96,11 +100,46 @@ class AgentSession(Session):
         self._started: list[Node] = []
         self._lost: list[SessionEvent] = []
         self._storage: tuple[SnapshotHandler, RunFolder] | None = None
-        self._store, self._changed = dict[str, str](), threading.Condition()
+        self._store = AddressStore()
         self._starts = itertools.count()
         self._announcements: dict[str, dict[str, Any]] = {}  # the latest commands that every new agent needs too
 
     # The agents
+
+    @property
+    def nodes(self) -> list[Node]:
+        """The agents that are connected, in order of rank. Other threads read the list, so replace it to change it."""
+        return self._nodes
+
+    @nodes.setter
+    def nodes(self, nodes: list[Node]) -> None:
+        self._by_channel = {node.channel: node for node in nodes}
+        self._first_on_host = {node.host: node for node in reversed(nodes)}
+        self._nodes = nodes
+
+    def describe_missing(self) -> str:
+        """Name the agents that are expected but not connected, or return "" if there are none."""
+        return ""
+
+    def wait_for_hosts(self, needed: int) -> None:
+        """Wait until all hosts have joined, or until ``startup`` allows a start with ``needed`` or more workers."""
+        startup = self.startup
+        assert startup is not None
+        self.started_without = ""
+        while missing := self.describe_missing():
+            decision = startup.decide(self.capacity, needed)
+            if decision == "fail":
+                raise DeadlineExceeded(
+                    f"The run cannot start, because {missing} did not join within {startup.timeout_s:g} s, and "
+                    f"{self.capacity} of {startup.config.workers} workers are too few. Check that the hosts are up and "
+                    "have the same --key, or use a longer --start-timeout or a lower --min-workers."
+                )
+            if decision == "start":
+                self.started_without = missing
+                self.change = f"{missing} did not join"
+                return
+            startup.show(missing)
+            self.poll(min(1.0, startup.left_s))
 
     @cached_property
     def fork_server(self) -> ForkServerClient:
@@ -170,7 +209,7 @@ class AgentSession(Session):
 
     @property
     def connected_hosts(self) -> list[int]:
-        return sorted({node.host for node in self.nodes})
+        return sorted(self._first_on_host)
 
     @property
     def own_host(self) -> int | None:
@@ -182,7 +221,7 @@ class AgentSession(Session):
 
     def call_keeper(self, host: int, method: str, args: dict[str, Any]) -> Any:
         """Call the keeper of the first agent on ``host``, from any thread. Raise ConnectionError if it is lost."""
-        node = next((node for node in self.nodes if node.host == host), None)
+        node = self._first_on_host.get(host)
         if node is None:
             raise ConnectionError(0, "its host is lost")
         if node.channel is not None:
@@ -264,19 +303,15 @@ class AgentSession(Session):
             self._storage = None
 
     def handle(self, channel: Channel | None, op: str, args: dict[str, Any]) -> Any:
-        if op not in ("set", "get"):
-            if self._storage is None:
-                return None
-            snapshots, folder = self._storage
-            client = channel, args.pop("client")
-            return receive_file(folder.path, **args) if op == "put" else snapshots(client, op, args)
-        with self._changed:
-            store = self._store
-            if op == "set":
-                store[args["key"]] = args["value"]
-                self._changed.notify_all()
-            self._changed.wait_for(lambda: args["key"] in store or store is not self._store, args.get("wait_s"))
-            return store.get(args["key"])
+        client = channel, args.pop("client", None)
+        if op == "set":
+            return self._store.set(**args)
+        if op == "get":
+            return self._store.get(**args)
+        if self._storage is None:
+            return None
+        snapshots, folder = self._storage
+        return receive_file(folder.path, **args) if op == "put" else snapshots(client, op, args)
 
     # Commands and events
 
@@ -291,8 +326,13 @@ class AgentSession(Session):
         for spec in members:
             by_node.setdefault(self.node_of(spec.member), []).append(spec)
         self._started = list(by_node)
+        groups: dict[Node, list[dict[str, Any]]] = {node: [] for node in by_node}
+        for link in links:
+            encoded = msgspec.to_builtins(link)
+            for node in set(map(self.node_of, link.member_ids)) & by_node.keys():
+                groups[node].append(dict(encoded))
         for node, own in by_node.items():
-            self._start_on(node, "start", own, links)
+            self._start_on(node, "start", own, groups[node])
 
     def respawn_process(self, member: MemberSpec) -> bool:
         self._start_on(self.node_of(member.member), "respawn", [member], [])
@@ -303,29 +343,34 @@ class AgentSession(Session):
             return self.nodes[0]
         return self._placement[max(0, member)]  # a preflight has a negative ID, and runs next to the first worker
 
-    def _start_on(self, node: Node, action: str, members: Sequence[MemberSpec], links: Sequence[LinkSpec]) -> None:
+    def _start_on(self, node: Node, action: str, members: Sequence[MemberSpec], links: list[dict[str, Any]]) -> None:
         node.running.update(spec.member for spec in members)
-        command = msgspec.to_builtins({"do": action, "members": members, "links": links})
-        command["sources"] = self.sources
         if node not in self.nodes:
             return self._lose(node, "the connection was closed")
+        command: dict[str, Any] = {"do": action, "members": [], "links": links, "sources": self.sources}
+
+        # A payload describes every tensor, so an agent gets it once for all processes that share it.
         is_attended = node.channel is None and (self.shares_stdin or not self.runs_trials)
-        for member in command["members"]:
-            member["can_prompt"] = is_attended and member["member"] != CHECK
-        for member in command["members"] if node.channel is not None else ():
-            payload = member["payload"]
-            task = payload["config"]["task"]
-            task["pickled"] = b""  # unpickling can run any code, so an agent uses its own instance
-            if member["member"] < 0 and payload.get("run_dir"):
-                with contextlib.suppress(FileNotFoundError):
-                    command["indexes"] = Path(payload["run_dir"], DATA).read_bytes()
+        previous = None
+        for spec in members:
+            member = vars(spec) | {"payload": None, "can_prompt": is_attended and spec.member != CHECK}
+            if spec.payload is not previous:
+                member["payload"] = msgspec.to_builtins(spec.payload)
+                if node.channel is not None:  # unpickling can run any code, so an agent uses its own instance
+                    member["payload"]["config"]["task"]["pickled"] = b""
+            previous = spec.payload
+            command["members"].append(member)
+
+        first = members[0]
+        if node.channel is not None and first.member < 0 and first.payload.get("run_dir"):
+            with contextlib.suppress(FileNotFoundError):
+                command["indexes"] = Path(first.payload["run_dir"], DATA).read_bytes()
         self._send(node, command)
 
     def _reset(self) -> None:
         """Forget the previous processes' addresses."""
-        with self._changed:
-            self._store = {}
-            self._changed.notify_all()
+        self._store.close()
+        self._store = AddressStore()
 
     def restore_environment(self, wanted: ProcessEnvironment) -> list[str]:
         self.hash_seed = self.hash_seed if wanted.hash_seed is None else wanted.hash_seed
@@ -392,10 +437,10 @@ class AgentSession(Session):
         events: list[SessionEvent] = []
         for sender, message in [*own, *self.inbox.take()]:
             if isinstance(sender, Node):
-                sender.is_on_probation = self._storage is not None
+                sender.is_on_probation = self._storage is not None or bool(self.started_without)
                 sender.state = "new" if sender.is_on_probation else "ready"
                 self.add(sender)
-            elif (node := next((each for each in self.nodes if each.channel is sender), None)) is None:
+            elif (node := self._by_channel.get(sender)) is None:
                 continue
             elif message is None:
                 self._drop(node, sender.lost)

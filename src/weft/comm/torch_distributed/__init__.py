@@ -29,6 +29,7 @@ from weft.comm.torch_distributed.process_groups import ProcessGroups, Started
 from weft.comm.torch_distributed.stream_queue import QUEUED, StreamQueue, bounded_groups, flattened, torch_reduces
 from weft.cost import SLOT_BYTES, all_reduce_bytes, ring_all_reduce_bytes, slot_bytes
 from weft.errors import CommError, ConfigError, DeadlineExceeded, Mismatch
+from weft.machine.descriptors import require_open_files
 
 if TYPE_CHECKING:
     import torch
@@ -69,6 +70,7 @@ class TorchDistLink(Link):
             raise ConfigError(f"Unknown backend {backend!r}. Use one of: gloo, nccl.")
         if backend == "nccl" and not has_nccl():
             raise ConfigError("This build of torch has no NCCL. Use backend='gloo', or install a CUDA build of torch.")
+        require_open_files(2 * world, f"Connecting {world} ranks")  # rank 0 also serves the store
         self.rank, self.world, self.transport, self.deadline_s = rank, world, backend, call_s or deadline_s
         self.traffic = Traffic()
         self._error: CommError | None = None

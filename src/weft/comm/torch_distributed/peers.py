@@ -21,7 +21,6 @@ from weft.machine.linux import pid_namespace_id, process_state
 if TYPE_CHECKING:
     from torch._C._distributed_c10d import Store
 
-ANY = -1  # in place of a rank, so that a poll costs one small request
 GRACE_S = 1.0  # how long a failing rank waits for the other ranks' reports
 
 
@@ -30,14 +29,15 @@ class Peers:
 
     def __init__(self, store: Store, rank: int, world: int) -> None:
         self._store, self._rank, self._world = store, rank, world
-        self._others = [k for k in range(world) if k != rank]
+        self._others = set(range(world)) - {rank}
         self._pids: dict[int, int] = {}  # ranks on this host only
 
     def rendezvous(self) -> None:
         """Exchange host IDs and PIDs with all ranks through the store. Raise RuntimeError if the store times out."""
         here = pid_namespace_id()
         self._store.set(f"process/{self._rank}", f"{here} {os.getpid()}")
-        names = [self._store.get(f"process/{k}").decode().split() for k in range(self._world)]
+        values = self._store.multi_get([f"process/{k}" for k in range(self._world)])
+        names = [value.decode().split() for value in values]
         self._pids = {k: int(pid) for k, (host, pid) in enumerate(names) if host == here and k != self._rank}
 
     @property
@@ -46,20 +46,19 @@ class Peers:
         return tuple(k for k in range(self._world) if not self._store.check([f"process/{k}"]))
 
     def report_error(self, error: CommError) -> None:
-        self._note("error", msgspec.json.encode(to_wire(error)).decode())
+        """Record ``error``, unless another rank has reported one first."""
         with suppress(RuntimeError):
-            self._store.set(f"error/{ANY}", "1")
+            self._store.compare_set("error", "", msgspec.json.encode(to_wire(error)).decode())
 
     def report_closed(self) -> None:
         """Record that this rank closed its link without an error."""
-        self._note("left", "")
+        self._add_to("left")
 
     def find_lost(self, doing: str) -> CommError | None:
         """Return an error if another rank has reported a failure or a rank on this host has exited, or else None."""
         dead = self._in_state("XZ")  # checked first, because a rank reports its error before it exits
-        for k in self._others if self._noted("error", ANY) else ():
-            if text := self._noted("error", k):
-                return _error_in(text)
+        if report := self._read("error"):
+            return _error_in(report)
         return PeerLost(f"{doing}: {ranks_are(dead)} gone (the process has exited).", dead) if dead else None
 
     def blame(self, error: RuntimeError, doing: str, deadline_s: float) -> CommError:
@@ -68,19 +67,19 @@ class Peers:
         This waits up to ``GRACE_S`` for the other ranks' reports.
         """
         late = any(word in str(error).lower() for word in ("timed out", "timeout"))
-        self._note("failing", "")
+        self._add_to("failing")
         until = time.monotonic() + GRACE_S
         while True:
             dead, stopped = self._in_state("XZ"), self._in_state("T")  # first, as in find_lost
-            if reports := [text for k in self._others if (text := self._noted("error", k))]:
-                return _error_in(reports[0])
-            if left := tuple(k for k in self._others if self._noted("left", k) is not None):
+            if report := self._read("error"):
+                return _error_in(report)
+            if left := tuple(sorted(self._others & self._ranks_in("left"))):
                 return PeerLost(f"{doing}: {ranks_are(left)} gone (it closed its link while it was needed).", left)
             if dead:
                 return PeerLost(f"{doing}: {ranks_are(dead)} gone (the process has exited).", dead)
             if stopped:
                 return timeout_error(stopped, deadline_s, doing, "the process is stopped")
-            missing = tuple(k for k in self._others if self._noted("failing", k) is None)
+            missing = tuple(sorted(self._others - self._ranks_in("failing")))
             if time.monotonic() >= until or not missing:
                 break
             time.sleep(0.01)
@@ -97,16 +96,19 @@ class Peers:
     def _in_state(self, letters: str) -> tuple[int, ...]:
         return tuple(k for k, pid in self._pids.items() if process_state(pid) in letters)
 
-    def _note(self, what: str, text: str) -> None:
+    def _add_to(self, key: str) -> None:
+        """Add this rank to a list. It has one key, so that a poll costs the same for any number of ranks."""
         with suppress(RuntimeError):  # the store may have died with its host
-            self._store.set(f"{what}/{self._rank}", text)
+            self._store.append(key, f"{self._rank} ")
 
-    def _noted(self, what: str, rank: int) -> bytes | None:
-        key = f"{what}/{rank}"
+    def _ranks_in(self, key: str) -> set[int]:
+        return set(map(int, self._read(key).split()))
+
+    def _read(self, key: str) -> bytes:
         try:
-            return self._store.get(key) if self._store.check([key]) else None
+            return self._store.get(key) if self._store.check([key]) else b""
         except RuntimeError:
-            return None
+            return b""
 
 
 def _error_in(note: bytes) -> CommError:

@@ -2,12 +2,29 @@
 
 from __future__ import annotations
 
+from weft.clusters.agents.session import AgentSession
 from weft.clusters.base import Session
 from weft.config import Config
+from weft.driver.resume_request import largest_config
 from weft.engine.pattern import enumerate_processes
 from weft.errors import Incompatible
 from weft.patterns import registry
 from weft.report.formatting import format_members
+
+MAX_HOST_NOTES = 8
+
+
+def without_late_hosts(config: Config, session: Session) -> tuple[Config, list[str]]:
+    """Return the config for the hosts that have joined in time, and a warning about the others."""
+    while isinstance(session, AgentSession) and session.started_without and not session.hosts:
+        smaller = largest_config(config, session.capacity)
+        if smaller is not None:
+            return smaller, [
+                f"Starting with {smaller.workers} of {config.workers} workers, because {session.started_without} did "
+                "not join. The run grows when more hosts arrive."
+            ]
+        session.wait_for_hosts(needed=session.capacity + 1)
+    return config, []
 
 
 def place_processes(config: Config, session: Session) -> tuple[list[str], list[str]]:
@@ -29,6 +46,8 @@ def place_processes(config: Config, session: Session) -> tuple[list[str], list[s
         f"Host {name} runs {' and '.join(format_members(*each) for each in own.items())}."
         for name, own in on_host.items()
     ]
+    if len(notes) > MAX_HOST_NOTES:
+        notes[2:-1] = [f"{len(notes) - 3} more hosts run the workers in between."]
     if session.is_local and config.key and not config.max_workers:
         notes.append("The key is not needed, because all processes are on this host.")
     if session.spans_hosts:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -18,12 +18,12 @@ from weft.driver.planning.auto_choices import Resolved, resolve
 from weft.driver.planning.evaluations import changed_metric_notes, with_evaluations
 from weft.driver.planning.facts import learn_facts
 from weft.driver.planning.memory import Shortage, host_memory_of, shortage_of
-from weft.driver.planning.placement import place_processes
+from weft.driver.planning.placement import place_processes, without_late_hosts
 from weft.driver.planning.plan_builder import make_plan
 from weft.driver.planning.schedule_trial import decide, pays
 from weft.driver.planning.transport import TransportChoice, choose_transport
 from weft.driver.restart_limit import RestartLimit
-from weft.driver.resume_request import resized_config
+from weft.driver.resume_request import largest_config
 from weft.driver.run_changes import Changes
 from weft.engine.facts import Facts, SavedModel
 from weft.engine.pattern import Pattern
@@ -83,6 +83,7 @@ def prepare(
         session.sources = {**read_pattern_sources(name), **session.sources}
 
     # 1. Preflight: run one step of the task in a temporary worker.
+    config, late_warnings = without_late_hosts(config, session)
     limit = RestartLimit(config)
     weights = found or parent
     saved = SavedModel(weights.model, is_parent=not found) if weights else None
@@ -130,7 +131,7 @@ def prepare(
         choices,
         shown,
         notes=[*notes, *choices.notes, *placement_notes],
-        warnings=[*warnings, *placement_warnings],
+        warnings=[*warnings, *late_warnings, *placement_warnings],
     )
     observer.on_plan(prepared.plan)
     if folder is None:  # otherwise the supervisor reports and logs them
@@ -143,13 +144,7 @@ def config_to_retry(
     error: MemberFailed, config: Config, session: Session, limit: RestartLimit, observer: Observer
 ) -> Config:
     """Return the config for another preflight, without a GPU or host that keeps failing, or raise ``error``."""
-
-    def largest(most: int) -> Config | None:
-        for workers in range(min(most, config.workers), config.min_workers - 1, -1):
-            with contextlib.suppress(ConfigError):
-                return resized_config(config, workers)
-        return None
-
+    largest = partial(largest_config, config)
     failure = error.failure
     uses_gpus = failure and (failure.is_device_fault or config.device == "cuda")
     if not failure or (session.is_local and not uses_gpus):  # there is no other hardware to try

@@ -42,6 +42,8 @@ class Resizer:
         self.hosts = HostCheck(session, prepared, log)
         self.config, self.folder, self.session, self.log, self.listener = config, folder, session, log, listener
         self.own = config.workers  # the workers that the run has without any that joined
+        if session.startup is not None and session.started_without:
+            self.own = session.startup.config.workers
         self.reservations: list[Pipe] = []
         self._rejected: dict[int, str] = {}  # the sizes that the pattern's layout does not allow, with the reason
         self._configs: dict[int, Config] = {}
