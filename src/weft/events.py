@@ -26,6 +26,21 @@ import msgspec
 from weft.storage.bounded_json import decode_json, read_json_lines
 
 VERSION = 1
+#: The role of a stored event that combines those of a large run's workers, except for worker 0 and the leader.
+GROUP = "workers"
+#: The values of a "ticks" event that add up.
+TICK_SUMS = (
+    "examples",
+    "compute_s",
+    "exchange_s",
+    "wait_s",
+    "skew_s",
+    "hidden_s",
+    "data_s",
+    "bytes_sent",
+    "bytes_between",
+    "messages",
+)
 
 
 class Event(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -33,7 +48,7 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
     Attributes:
         time: Seconds since the Unix epoch.
-        member: The process that sent the event. The driver is -1.
+        member: The process that sent the event. The driver and ``GROUP`` are -1.
         step: The number of updates applied so far.
     """
 
@@ -112,10 +127,14 @@ class TicksPayload(TypedDict):
     A process that knows only its local loss sends ``own_loss`` and ``own_weight`` instead of ``loss``. It sends neither
     if another process reports the loss. An unmodified script reports an averaging round between two steps with
     ``first = last + 1``.
+
+    An event of ``GROUP`` has the sums over its workers, and no losses or examples.
     """
 
     first: int
     last: int
+    workers: NotRequired[int]  # the size of ``GROUP``
+    steps: NotRequired[float]  # the sum of its workers' steps
     loss: NotRequired[Losses]  # of the global batch
     loss_steps: NotRequired[list[int]]  # the steps of those losses, if the log has merged events (also "loss" events)
     own_loss: NotRequired[Losses]
@@ -167,6 +186,7 @@ class LoadersPayload(TypedDict):
 
     dataset: str  # "training" or "validation"
     count: int
+    senders: NotRequired[str]  # as in a warning
 
 
 class BalancePayload(TypedDict):
@@ -177,7 +197,7 @@ class BalancePayload(TypedDict):
 
 
 class UsagePayload(TypedDict):
-    """A process's resource usage, sent about once a second."""
+    """A process's resource usage, sent up to once a second. ``GROUP`` has means, the highest peaks, and pid 0."""
 
     pid: int
     cpu_percent: float  # 100 is one core
@@ -186,6 +206,15 @@ class UsagePayload(TypedDict):
     gpu_bytes: NotRequired[int]
     peak_gpu_bytes: NotRequired[int]
     gpu_percent: NotRequired[float]
+
+
+class OutliersPayload(TypedDict):
+    """The workers of a large run that exceeded the median in the last interval. Observers do not receive this event.
+
+    The measures are "work_s" (compute and data loading per step), "peak_rss_bytes" and "peak_gpu_bytes".
+    """
+
+    rows: list[Any]  # (measure, worker, value, median)
 
 
 class MemoryPayload(TypedDict):
@@ -225,6 +254,7 @@ class WarningPayload(TypedDict):
 
     text: str
     once: NotRequired[bool]  # the launcher drops the event if it has already logged the same text
+    senders: NotRequired[str]  # the workers of ``GROUP`` that have repeated an earlier event
 
 
 class VerifiedPayload(TypedDict):
@@ -557,6 +587,23 @@ def read_recent_events(path: Path) -> Iterable[Event]:
         if start > 0:
             return [decode_json(line, Event) for line in data[start:].split(b"\n")[1:-1]]
     return read_events(path)
+
+
+def steps_of(ticks: Event) -> float:
+    """Return the number of steps that the amounts of a "ticks" event belong to."""
+    values = cast(TicksPayload, ticks.values)
+    return values.get("steps", values["last"] - values["first"] + 1)
+
+
+def per_worker(ticks: Event) -> Event:
+    """Return a "ticks" event of ``GROUP`` with means instead of sums, and any other one unchanged."""
+    if ticks.role != GROUP:
+        return ticks
+    values = dict(ticks.values)
+    for key in (*TICK_SUMS, "steps"):
+        values[key] /= values["workers"]
+    values["sent"] = {group: sent / values["workers"] for group, sent in values.get("sent", {}).items()}
+    return msgspec.structs.replace(ticks, values=values)
 
 
 def losses_of(event: Event) -> Iterator[tuple[int, float]]:

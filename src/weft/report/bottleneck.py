@@ -94,11 +94,12 @@ def diagnose(workers: Sequence[MemberTotals], setup: RunSetup) -> Diagnosis:
 
 def _step_profiles(workers: Sequence[MemberTotals], setup: RunSetup) -> list[_StepProfile]:
     own = [(w.compute_s + w.data_s) / w.steps for w in workers]
+    slowest_s = max(own)
     result = []
     for rank, (w, own_s) in enumerate(zip(workers, own, strict=True)):
         wait_s = w.wait_s / w.steps
         # Patterns that do not exchange every step do not report skew per step, so estimate it from the totals.
-        skew_s = min(max(w.skew_s / w.steps, max(own) - own_s), wait_s) if len(workers) > 1 else 0.0
+        skew_s = min(max(w.skew_s / w.steps, slowest_s - own_s), wait_s) if len(workers) > 1 else 0.0
         saving_s = min(setup.saving_s / w.steps, wait_s - skew_s) if rank else setup.saving_s / w.steps
         under_way_s = wait_s - skew_s - (saving_s if rank else 0.0)
         busy_s = w.exchange_s / w.steps

@@ -11,8 +11,10 @@ from weft.events import Event, losses_of
 from weft.report.totals import TRAIN_LOSS_STEPS
 
 FREQUENT = ("ticks", "loss", "usage", "log", "logged", "saved", "privacy", "sites", "mixed", "agreed")
+#: The events between two attempts or memberships.
+BOUNDARIES = ("plan", "restarted", "resumed", "resized", "view", "failed", "stopped", "finished")
 #: Readers rely on the order of these events relative to the frequent ones.
-ORDERED = ("plan", "started", "restarted", "resumed", "resized", "view", "failed", "stopped", "finished", "totals")
+ORDERED = (*BOUNDARIES, "started", "totals")
 
 
 def merge(earlier: Event, later: Event) -> Event:

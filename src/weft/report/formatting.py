@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 from weft.codecs.selection import scale_to_unit
-from weft.events import number
+from weft.events import GROUP, number
 from weft.plan import Plan
 
 Formatter = Callable[[float], str]
@@ -103,7 +103,7 @@ def format_members(role: str, members: Iterable[int]) -> str:
     """
     ids = sorted(members)
     if ids == [-1]:
-        return role
+        return "other workers" if role == GROUP else role
     ranges: list[list[int]] = []
     for i in ids:
         if ranges and i == ranges[-1][1] + 1:
@@ -112,6 +112,17 @@ def format_members(role: str, members: Iterable[int]) -> str:
             ranges.append([i, i])
     numbers = ", ".join(f"{first}" if first == last else f"{first}-{last}" for first, last in ranges)
     return f"{role}{'s' if len(ids) > 1 else ''} {numbers}"
+
+
+def count_members(role: str, members: Collection[int], max_ranges: int = 4) -> str:
+    """Format any number of processes briefly, as in "1,023 workers (0-516, 518-1023)"."""
+    text = format_members(role, members)
+    if len(members) == 1:
+        return text
+    ranges = text.removeprefix(f"{role}s ").split(", ")
+    if len(ranges) > max_ranges:
+        ranges[max_ranges:] = ["..."]
+    return f"{len(members):,} {role}s ({', '.join(ranges)})"
 
 
 def plan_size(plan: Plan) -> str:

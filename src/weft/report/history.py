@@ -12,7 +12,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from weft.events import Event, logged_values_of, number
+from weft.events import GROUP, Event, logged_values_of, number, per_worker, steps_of
 from weft.report.formatting import (
     format_bytes,
     format_members,
@@ -41,12 +41,12 @@ class Tick:
     end: float
     seconds: dict[str, float]
     num_bytes: float
-    steps: int
+    steps: float
 
 
 @dataclass
 class Member(MemberTotals):
-    """The totals and the individual reports of one process."""
+    """The totals and the individual reports of one process, or of the mean worker of ``GROUP``."""
 
     ticks: list[Tick] = field(default_factory=list)
     usage: list[tuple[float, dict[str, Any]]] = field(default_factory=list)
@@ -60,6 +60,26 @@ class Member(MemberTotals):
 
 
 Members = dict[MemberKey, Member]
+
+
+@dataclass
+class Outlier:
+    """The intervals in which one of a worker's measures exceeded the median of all workers."""
+
+    first_step: int
+    last_step: int = 0
+    intervals: int = 0
+    excess: float = 0.0
+    highest: float = 0.0
+    median: float = 0.0  # in the interval with the highest value
+
+    def add(self, step: int, value: float, median: float) -> None:
+        self.last_step = step
+        self.intervals += 1
+        self.excess += value - median
+        if value > self.highest:
+            self.highest = value
+            self.median = median
 
 
 @dataclass(frozen=True)
@@ -104,6 +124,7 @@ class History(RunState):
         self.evals: dict[str, StepSeries] = {}  # by metric
         self.logged: dict[str, StepSeries] = {}  # the values of a script's run.log or of Task.log, by name
         self.members = defaultdict[MemberKey, Member](Member)
+        self.outliers = defaultdict[str, dict[int, Outlier]](dict)  # by measure and worker
         self.marks: list[Mark] = []
         self.started_at: float | None = None  # wall-clock time
         self.launches = 0
@@ -124,7 +145,10 @@ class History(RunState):
             case "started":
                 self.members[sender].reported_s = self.event_s
             case "ticks":
-                self._add_ticks(self.members[sender], event)
+                self._add_ticks(self.members[sender], per_worker(event))
+            case "outliers" if event.role == GROUP:
+                for measure, member, value, median in values["rows"]:
+                    self.outliers[measure].setdefault(member, Outlier(event.step)).add(event.step, value, median)
             case "usage":
                 self.members[sender].usage.append((self.event_s, values))
             case "memory":
@@ -148,7 +172,7 @@ class History(RunState):
                 time=self.event_s,
                 step=event.step,
                 kind=event.kind,
-                who=format_members(event.role, [event.member]),
+                who=values["senders"] if event.role == GROUP else format_members(event.role, [event.member]),
                 text=text,
             )
             self.marks.append(mark)
@@ -167,7 +191,7 @@ class History(RunState):
             end=end,
             seconds=seconds,
             num_bytes=values.get("bytes_sent") or 0,
-            steps=values["last"] - values["first"] + 1,
+            steps=steps_of(event),
         )
         member.add(event)
         member.ticks.append(tick)

@@ -13,7 +13,7 @@ from markupsafe import Markup, escape
 
 from weft.config import Config
 from weft.errors import RunFolderError, reject_urls
-from weft.events import Event, read_events
+from weft.events import GROUP, Event, read_events
 from weft.plan import Plan
 from weft.report.formatting import (
     describe_mean,
@@ -27,6 +27,7 @@ from weft.report.history import History, Members
 from weft.report.html_elements import PageSection, html_table, note
 from weft.report.page.event_table import event_table
 from weft.report.page.learning_curves import learning_curves
+from weft.report.page.outliers import outliers
 from weft.report.page.pattern_sections import pattern_sections, render_section
 from weft.report.page.plan_tables import plan_tables
 from weft.report.page.resource_usage import resource_usage
@@ -184,7 +185,7 @@ class RunPage:
             ("steps", self._progress),
             ("total time", format_seconds(h.seconds)),
         ]
-        workers = [member for (role, _), member in self.members.items() if role == "worker"]
+        workers = [member for (role, _), member in self.members.items() if role in ("worker", GROUP)]
         if training_s := max((sum(member.seconds.values()) for member in workers), default=0.0):
             rows.append(("training time", format_seconds(training_s)))
         for name, series in h.evals.items():
@@ -222,11 +223,13 @@ class RunPage:
         found = [
             PageSection("curves", "Learning curves", learning_curves(h)),
             PageSection("time", "Time breakdown", time_shares(self.members, timeline)),
-            PageSection("traffic", "Communication", traffic(self.members, links, timeline)),
+            PageSection("traffic", "Communication", traffic(self.members, links, timeline, h.total.bytes_sent)),
             PageSection("usage", "CPU and memory", resource_usage(self.members, timeline)),
             PageSection("events", "Events", event_table(h)),
             PageSection("plan", "Plan", plan_tables(self.plan, self.members)),
         ]
+        if (GROUP, -1) in self.members:
+            found.insert(1, PageSection("outliers", "Outliers", outliers(h)))
         if any(mark.kind == "fault" for mark in h.marks):
             found.insert(0, PageSection("faults", "Faults", fault_timeline(self.members, timeline)))
         stand_in = self.folder.origin().stand_in
@@ -241,6 +244,7 @@ def fault_timeline(members: Members, timeline: Timeline) -> Markup:
     lines = [
         timeline.rate_line(format_members(role, [number]), [(t.begin, t.end, t.steps) for t in member.ticks])
         for (role, number), member in members.items()
+        if member.ticks or (GROUP, -1) not in members
     ]
     return timeline.mark_legend() + timeline.chart("fault-timeline", "Steps per second", lines, format_count)
 

@@ -12,7 +12,7 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
-from weft.events import Event, TicksPayload, payload_of, read_events
+from weft.events import GROUP, Event, TicksPayload, payload_of, per_worker, read_events
 from weft.plan import Plan
 from weft.report.run_state import MemberKey, activity_seconds, discard_after
 from weft.report.summary import Summary
@@ -157,6 +157,7 @@ class TrialReader(Summary):
     def __init__(self, events: Iterable[Event] = ()) -> None:
         super().__init__()
         self.progress: dict[MemberKey, list[Cumulative]] = {}
+        self._group_size = 1  # the workers that the reports of GROUP stand for
         for event in events:
             self.add(event)
 
@@ -164,8 +165,9 @@ class TrialReader(Summary):
         super().add(event)
         if ticks := payload_of(event, TicksPayload):
             reports = self.progress.setdefault((event.role, event.member), [Cumulative()])
+            self._group_size = ticks.get("workers", self._group_size)
             _, seconds, examples, sent = reports[-1]
-            seconds += training_seconds(event)
+            seconds += training_seconds(per_worker(event))
             examples += ticks.get("examples", 0)
             sent += ticks["bytes_sent"] - ticks.get("bytes_between", 0)
             reports.append(Cumulative(ticks["last"], seconds, examples, sent))
@@ -178,7 +180,9 @@ class TrialReader(Summary):
     @property
     def workers(self) -> list[list[Cumulative]]:
         """The reports of the workers that have any training time."""
-        return [reports for (role, _), reports in self.progress.items() if role == "worker" and reports[-1].seconds]
+        return [
+            reports for (role, _), reports in self.progress.items() if role in ("worker", GROUP) and reports[-1].seconds
+        ]
 
     def trial(self, run_dir: str = "") -> Trial:
         """Return the measurements so far. At least one worker must have reported its training time."""
@@ -192,7 +196,7 @@ class TrialReader(Summary):
             examples=round(reporter[-1].examples),
             seconds=seconds,
             examples_per_s=reporter[-1].examples / seconds,
-            bytes_per_worker=sum(reports[-1].sent for reports in workers) / len(workers),
+            bytes_per_worker=sum(reports[-1].sent for reports in workers) / (len(workers) + self._group_size - 1),
             peak_memory=max(self.memory.values(), default=0),
             time=self.total.shares,
             evaluations=[

@@ -38,6 +38,7 @@ class RunDisplay:
         from weft.report.notebook import NotebookView
         from weft.report.terminal import LiveView, render_plan
 
+        self.printout.flush()
         console = self.console
         console.print(render_plan(plan, self.brief))
         self.view = NotebookView(plan, console) if self.notebook else LiveView(plan, console, console.is_terminal)
@@ -82,6 +83,8 @@ class RunDisplay:
             self.console.print(closing_summary(result, view.summary, view.plan))
 
     def leave(self, error: BaseException | None) -> None:
+        if "printout" in vars(self):  # otherwise, do not import the terminal's modules
+            self.printout.flush()
         if self.view is not None:
             self.view.__exit__(type(error) if error else None, error, None)
             self.view = None

@@ -7,20 +7,23 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from io import FileIO
 from typing import Any
 
 from weft.errors import remedy_for
-from weft.events import Event, EventLog, LossAggregator, read_recent_events
+from weft.events import GROUP, Event, EventLog, LossAggregator, read_recent_events
 from weft.plan import Plan
-from weft.report.event_merging import FREQUENT, ORDERED, merge
+from weft.report.event_merging import BOUNDARIES, FREQUENT, ORDERED, merge
 from weft.report.exporters import Observer
+from weft.report.intervals import MANY_WORKERS
 from weft.report.logged_values import LoggedValues
+from weft.report.summary import MAX_WARNINGS
 from weft.report.totals import RunTotals
+from weft.report.worker_group import WorkerGroup
+from weft.report.worker_logs import WorkerLogs
 from weft.storage.run_folder import RunFolder
 
 MAX_UNWRITTEN = 100_000
-DETAIL_BYTES = 2_000_000  # per worker; a larger log merges its frequent events
+DETAIL_BYTES = 2_000_000  # per worker, up to MANY_WORKERS; a larger log merges its frequent events
 MERGE_S = 60.0
 TOTALS_BYTES = 500_000  # the distance between "totals" events, and so the most that a resume reads
 TOTALS_LOSSES = 200
@@ -36,7 +39,8 @@ class RunLog:
         self.folder, self.observer, self.totals = folder, observer, totals
         self._events = EventLog(folder.events)
         self.listeners: list[Callable[[Event], None]] = []
-        self._outputs: dict[int, FileIO] = {}
+        self._outputs = WorkerLogs()
+        self._group = WorkerGroup()
         self._losses = LossAggregator(0)
         self._logged = LoggedValues()
         self._has_write_failed = False
@@ -51,10 +55,10 @@ class RunLog:
         return self
 
     def __exit__(self, *exc: object) -> None:
+        self._write_output(everything=True)
+        self._store(self._group.finish())
         self._flush()
         self._events.close()
-        for file in self._outputs.values():
-            file.close()
 
     def begin_attempt(self, processes: int, lead: int) -> None:
         """Prepare for a new attempt with ``processes`` processes. The run's progress is read from process ``lead``."""
@@ -74,7 +78,11 @@ class RunLog:
         if event.kind == "warning":
             if event.values.get("once") and event.values["text"] in self._warnings:
                 return
+            if len(self._warnings) >= MAX_WARNINGS:
+                self._warnings.clear()
             self._warnings.add(event.values["text"])
+        if event.kind in BOUNDARIES:
+            self._write_output(everything=True)
         if event.kind == "verified" and self.totals.findings.has(event.values["check"], event.values["outcome"]):
             return
         logged = self._logged.take(event) if event.kind == "ticks" else None
@@ -103,13 +111,21 @@ class RunLog:
             self.on_event(logged)
 
     def _record(self, event: Event) -> None:
-        """Write ``event``, or merge it into the next event of its kind that is written."""
         if event.kind == "plan":
-            self._detail_bytes = DETAIL_BYTES * self.folder.config().workers
+            self._group.workers = self.folder.config().workers
+            self._detail_bytes = DETAIL_BYTES * min(MANY_WORKERS, self._group.workers)
+        self._store(self._group.add(event, time.monotonic()))
 
+    def _store(self, events: list[Event]) -> None:
+        for event in events:
+            self._write_or_merge(event)
+
+    def _write_or_merge(self, event: Event) -> None:
+        """Write ``event``, or merge it into the next event of its kind that is written."""
         if event.kind in ORDERED or time.monotonic() > self._flushed_s + MERGE_S:
             self._flush()
-        if event.kind in FREQUENT and self._events.nbytes > self._detail_bytes:
+        if event.kind in FREQUENT and event.role != GROUP and self._events.nbytes > self._detail_bytes:
+            self._group.min_interval_s = MERGE_S
             # A script may log different metrics at different steps.
             key = event.kind, event.member, event.kind == "log" and tuple(event.values)
             earlier = self._merged.pop(key, None)
@@ -130,13 +146,17 @@ class RunLog:
                 self._unwritten.popleft()
 
     def on_output(self, member: int, text: str) -> None:
-        with self._writing():
-            if member not in self._outputs:
-                self._outputs[member] = (self.folder.logs / f"worker-{member}.log").open("ab", buffering=0)
-            self._outputs[member].write(text.encode())
+        self._outputs.add(member, text)
+        self._write_output()
         self.observer.on_output(member, text)
 
+    def _write_output(self, everything: bool = False) -> None:
+        with self._writing():
+            self._outputs.write(self.folder.logs, everything)
+
     def on_idle(self) -> None:
+        self._write_output()
+        self._store(self._group.poll(time.monotonic()))
         if time.monotonic() > self._flushed_s + MERGE_S:
             self._flush()
         self.observer.on_idle()

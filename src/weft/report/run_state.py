@@ -6,7 +6,7 @@ from collections.abc import MutableSequence
 from dataclasses import dataclass
 from typing import Any
 
-from weft.events import Event, Payload, RestartedPayload, ResumedPayload, kind_of, losses_of, payload_of
+from weft.events import Event, Payload, RestartedPayload, ResumedPayload, kind_of, losses_of, payload_of, steps_of
 from weft.resilience.scoreboard import none_to_nan
 
 MemberKey = tuple[str, int]  # role, member
@@ -128,7 +128,7 @@ class MemberTotals:
         skew_s: The part of ``wait_s`` during which the slowest worker was still computing.
     """
 
-    steps: int = 0
+    steps: float = 0
     compute_s: float = 0.0
     data_s: float = 0.0
     exchange_s: float = 0.0
@@ -139,7 +139,7 @@ class MemberTotals:
 
     def add(self, ticks: Event) -> None:
         values = ticks.values
-        self.steps += values["last"] - values["first"] + 1
+        self.steps += steps_of(ticks)
         for key in (*SHARES.values(), "skew_s", "bytes_sent", "messages"):
             vars(self)[key] += max(0, values.get(key) or 0)
 
@@ -153,6 +153,10 @@ class MemberTotals:
         """Each activity's fraction of the time, or zeros if no time was recorded."""
         total_s = sum(self.seconds.values()) or 1.0
         return {name: seconds / total_s for name, seconds in self.seconds.items()}
+
+    @property
+    def waiting_share(self) -> float:
+        return self.wait_s / (self.compute_s + self.data_s + self.exchange_s + self.wait_s or 1.0)
 
     @property
     def bytes_per_step(self) -> float:

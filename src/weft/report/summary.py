@@ -40,6 +40,9 @@ VERIFIED_KEYS = ("verified", "weft/verified")
 #: Decay per step of the smoothed loss, which averages over about 50 steps.
 SMOOTHING = 0.98
 
+MAX_WARNINGS = 10_000  # after this many distinct texts, earlier ones may be shown again
+KEPT_SAVES = 100
+
 
 def verified_key(result: Mapping[str, Any]) -> str:
     """Return the key that holds the findings in a stored result, or "" if it has none."""
@@ -95,10 +98,14 @@ class Curve:
 
 
 class Summary(RunState):
-    """The state of a run, with the statistics that the terminal shows."""
+    """The state of a run, with the statistics that the terminal shows.
 
-    def __init__(self) -> None:
+    ``kept_evals`` limits the number of evaluations in memory. With 0, all are kept.
+    """
+
+    def __init__(self, kept_evals: int = 0) -> None:
         super().__init__()
+        self.kept_evals = kept_evals
         self.first_step = 0  # 0, or the step at which the run was resumed
         self.curve = Curve()  # training loss from first_step on
         #: The bias-corrected exponential moving average of the loss, or the latest loss if that is non-finite.
@@ -109,7 +116,8 @@ class Summary(RunState):
         self.memory: dict[MemberKey, int] = {}  # peak bytes of each process during its first steps
         self.balances: list[tuple[int, list[int]]] = []  # (step, local batch sizes from that step on)
         self.restarts: list[int] = []  # the step that each restart rolled back to
-        self.saves: list[Event] = []
+        self.saves = deque[Event](maxlen=KEPT_SAVES)
+        self.num_saves = 0
         self.warnings = Counter[str]()  # by text
         self.missing_workers = 0  # training is paused until this many more have joined
         self._smooth_sum = self._smooth_weight = 0.0
@@ -128,18 +136,22 @@ class Summary(RunState):
                 self.memory[sender] = values["peak_bytes"]
             case "eval":
                 self.evals.append((event.step, none_to_nan(values)))
+                del self.evals[: -self.kept_evals]
             case "quorum":
                 if self.missing_workers:
                     self._step_times.clear()  # the wait must not count toward the time left
                 self.missing_workers = max(0, values["needed"] - values["present"])
             case "saved":
                 self.saves.append(event)
+                self.num_saves += 1
             case "balance":
                 self.balances.append((event.step, list(values["shares"])))
             case "restarted":
                 self.restarts.append(self.step)
                 self.missing_workers = 0
             case "warning":
+                if len(self.warnings) >= MAX_WARNINGS:
+                    self.warnings.clear()
                 self.warnings[values["text"]] += 1
 
     def _advance(self, event: Event, step: int) -> None:

@@ -6,10 +6,12 @@ refresh thread and redraws only about four times per second.
 
 from __future__ import annotations
 
+import heapq
 import math
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
+from itertools import islice
 from pathlib import Path
 from typing import Any, Self, TypeVar
 
@@ -23,8 +25,9 @@ from rich.text import Text
 from weft.cost import SAME_MEMORY
 from weft.errors import Interrupted, MemberFailed, WeftError
 from weft.events import AgreedPayload, Event, ParticipationPayload, PrivacyPayload, SitesPayload, number
-from weft.plan import Plan
+from weft.plan import MemberPlan, Plan
 from weft.report.formatting import (
+    count_members,
     describe_mean,
     format_bytes,
     format_bytes_range,
@@ -40,9 +43,11 @@ from weft.report.formatting import (
     plan_length,
     plan_size,
 )
+from weft.report.intervals import MANY_WORKERS
 from weft.report.lines import LineBuffer
+from weft.report.repeated_lines import MergedLine, RepeatedLines
 from weft.report.run_state import SHARES
-from weft.report.summary import RESULT_KEYS, Summary, verified_key
+from weft.report.summary import MAX_WARNINGS, RESULT_KEYS, Summary, verified_key
 from weft.report.totals import TRAIN_LOSS_STEPS
 from weft.report.widgets import SHARE_STYLES, CurvePlot, LabeledRows, ProgressBar, share_bar
 from weft.utils.safe_text import sanitize
@@ -58,6 +63,7 @@ Rows = list[tuple[str, RenderableType]]  # (label, content)
 REFRESH_S = 0.25
 LINE_EVERY_S = 5.0
 MAX_ROWS = 8  # processes listed individually in the live view
+KEPT_EVALS = 1000  # the latest one is shown, also after a rollback
 TIER_STYLE = {"stable": "green", "beta": "yellow", "contrib": "magenta", "custom": "cyan"}
 
 
@@ -96,12 +102,17 @@ def render_plan(plan: Plan, brief: bool = False) -> RenderableType:
     )
 
 
+def _who(role: str, members: list[MemberPlan]) -> str:
+    numbers = [m.member for m in members]
+    return count_members(role, numbers, max_ranges=2) if len(numbers) > MANY_WORKERS else format_members(role, numbers)
+
+
 def _member_facts(plan: Plan) -> Rows:
     """Return the plan's rows about processes. Processes with the same role, device and workload share a row."""
     groups = _group_by(plan.members, lambda m: (m.role, m.device, m.does, m.examples_per_step))
     return [
         (
-            format_members(role, [m.member for m in members]),
+            _who(role, members),
             " · ".join([device, *([f"{examples:,} examples per step"] if examples else []), does]),
         )
         for (role, device, does, examples), members in groups.items()
@@ -127,7 +138,7 @@ def _link_facts(plan: Plan, brief: bool) -> Rows:
 def _memory_facts(plan: Plan, brief: bool) -> Rows:
     groups = _group_by(plan.members, lambda m: (m.role, tuple(m.memory.items())))
     users = [
-        ("per process" if len(groups) == 1 else format_members(role, [m.member for m in members]), memory)
+        ("per process" if len(groups) == 1 else _who(role, members), memory)
         for (role, memory), members in groups.items()
     ]
     if plan.host_memory:
@@ -168,12 +179,15 @@ class LiveView:
         self, plan: Plan, console: Console, interactive: bool, clock: Callable[[], float] = time.monotonic
     ) -> None:
         self.plan = plan
-        self.summary = Summary()
+        self.summary = Summary(KEPT_EVALS)
         self._console = console
         self._clock = clock
         self._start = self._shown = clock()
         self._saved = Text()
         self._lines = LineBuffer()
+        self._output = RepeatedLines(clock)
+        self._warnings = RepeatedLines(clock)
+        self._warned: dict[str, int] = {}  # a bit for each worker that has sent the text
         self._live = Live(console=console, auto_refresh=False, transient=True) if interactive else None
 
     def __enter__(self) -> Self:
@@ -186,12 +200,18 @@ class LiveView:
     def __exit__(self, kind: type[BaseException] | None, *exc: object) -> None:
         for member, line in self._lines.finish().items():
             self._print_output(member, line)
+        self._print_merged(everything=True)
         if self._live:
             self._draw()
             self._live.transient = kind is None
             self._live.stop()
 
     def on_event(self, event: Event) -> None:
+        if event.kind == "warning" and self._is_one_of_many(event.member) and event.role == "worker":
+            self._hold_warning(event.member, event.values["text"])
+            return
+        if event.kind == "failed":  # the output may explain it
+            self._print_merged(everything=True)
         message = self._message_for(event)
         self.summary.add(event)
         if message is None:
@@ -213,11 +233,37 @@ class LiveView:
             self._print_output(member, line)
 
     def _print_output(self, member: int, line: str) -> None:
-        shown = output_line(member, line)
-        print_unwrapped(shown if self._live else Text(shown.plain), self._console)
+        if self._is_one_of_many(member):
+            self._output.add(member, line)
+        else:
+            self._print(output_line(member, line))
+
+    def _is_one_of_many(self, member: int) -> bool:
+        return member >= 0 and max(len(self.plan.members), len(self.summary.started)) > MANY_WORKERS
+
+    def _hold_warning(self, member: int, text: str) -> None:
+        if len(self._warned) >= MAX_WARNINGS:
+            self._warned.clear()
+        senders = self._warned.get(text, 0)
+        if not senders & (1 << member):
+            self._warned[text] = senders | (1 << member)
+            self._warnings.add(member, text)
+
+    def _print_merged(self, everything: bool = False) -> None:
+        if everything or self._output.is_due:
+            for line in self._output.take():
+                self._print(merged_output_line(line))
+        if everything or self._warnings.is_due:
+            for line in self._warnings.take():
+                origin = f" from {line.senders}" if len(line.members) > 1 else ""
+                self._print(Text(f"warning{origin}: {Text.from_ansi(line.text).plain}", "yellow"))
+
+    def _print(self, line: Text) -> None:
+        print_unwrapped(line if self._live else Text(line.plain), self._console)
 
     def on_idle(self) -> None:
         """Refresh the display if enough time has passed. Call this periodically while no events arrive."""
+        self._print_merged()
         waited = self._clock() - self._shown
         if self._live and waited >= REFRESH_S:
             self._draw()
@@ -354,7 +400,7 @@ class LiveView:
 
     def _unfinished(self) -> list[Text]:
         """Return the unterminated lines of the processes, such as progress bars."""
-        return [unfinished_line(member, line) for member, line in self._lines.unfinished.items()][:MAX_ROWS]
+        return [unfinished_line(member, line) for member, line in islice(self._lines.unfinished.items(), MAX_ROWS)]
 
 
 def output_line(member: int, line: str) -> Text:
@@ -363,6 +409,12 @@ def output_line(member: int, line: str) -> Text:
     The launcher's output (``member`` is -1) gets no prefix.
     """
     return Text.assemble((f"{member}| " if member >= 0 else "", "dim"), AnsiDecoder().decode_line(line))
+
+
+def merged_output_line(line: MergedLine) -> Text:
+    if len(line.members) == 1:
+        return output_line(line.members[0], line.text)
+    return Text.assemble((f"{line.senders}| ", "dim"), output_line(-1, line.text))
 
 
 def unfinished_line(member: int, line: str) -> Text:
@@ -380,13 +432,25 @@ def print_unwrapped(line: Text, console: Console) -> None:
 class Printout:
     """An observer that prints a task's output before the live view starts.
 
-    In a terminal, the task's progress bars are redrawn in place.
+    In a terminal, the task's progress bars are redrawn in place. The lines of all but the first workers are merged.
     """
 
     def __init__(self, console: Console) -> None:
         self._console, self._lines = console, LineBuffer()
+        self._other_lines = LineBuffer()
+        self._repeated = RepeatedLines(time.monotonic)
+
+    def flush(self) -> None:
+        for line in self._repeated.take():
+            print_unwrapped(merged_output_line(line), self._console)
 
     def on_output(self, member: int, text: str) -> None:
+        if self._repeated.is_due:
+            self.flush()
+        if member >= MANY_WORKERS:
+            for line in self._other_lines.add(member, text):
+                self._repeated.add(member, line)
+            return
         lines = self._lines.add(member, text)
         if self._console.is_terminal:
             self._console.control(Control(ControlType.CARRIAGE_RETURN, (ControlType.ERASE_IN_LINE, 2)))
@@ -414,7 +478,7 @@ class _MemberShares:
         rows: list[tuple[str, dict[str, float]]] = []
         if len(members) > MAX_ROWS:
             rows.append((f"mean of {len(members)}", self.summary.total.shares))
-            members = sorted(members, key=lambda item: item[1].shares["waiting"])[: MAX_ROWS - 1]
+            members = heapq.nsmallest(MAX_ROWS - 1, members, key=lambda item: item[1].waiting_share)
         rows += [(f"{role} {member}", totals.shares) for (role, member), totals in members]
         margin = max(len(label) for label, _ in rows) + 2
         bar_width = max(10, min(options.max_width - margin - sum(len(name) + 2 for name in SHARES), 60))
@@ -538,7 +602,10 @@ def _memory(summary: Summary, plan: Plan) -> str:
     """Describe the highest peak memory of any process, next to the plan's prediction for that process."""
     who, most = max(summary.memory.items(), key=lambda item: item[1])
     predicted = next((sum(m.memory.values()) for m in plan.members if (m.role, m.member) == who), 0)
-    return f"{format_bytes(most)} peak per process during a step · {format_bytes(predicted)} predicted"
+    text = f"{format_bytes(most)} peak per process during a step · {format_bytes(predicted)} predicted"
+    if len(summary.memory) > MANY_WORKERS:
+        text += f" · highest on {who[0]} {who[1]}"
+    return text
 
 
 def _shares_of_batch(summary: Summary) -> str:
@@ -551,7 +618,7 @@ def _shares_of_batch(summary: Summary) -> str:
 
 def _checkpoints(summary: Summary) -> str:
     saves = summary.saves
-    text = f"{len(saves)} saved"
+    text = f"{summary.num_saves} saved"
     if saves:
         last = max(saves, key=lambda save: save.step)  # a background save may finish after a later one
         text += f", the last at step {last.step} ({format_bytes(last.values['bytes'])})"

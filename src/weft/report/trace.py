@@ -17,7 +17,7 @@ import msgspec
 
 from weft.comm.trace_spans import BESIDE, Clock, Span, TraceHeader
 from weft.errors import RunFolderError
-from weft.events import Event, read_events
+from weft.events import GROUP, Event, read_events
 from weft.plan import Plan
 from weft.storage.bounded_json import read_json_lines
 
@@ -172,7 +172,7 @@ def _records(sources: list[tuple[TraceHeader, Path]], events: Iterable[Event]) -
 def _event_records(event: Event, ts: float, numbers: Mapping[tuple[str, int], int]) -> Iterator[dict[str, Any]]:
     """Convert an event to trace records: counters for a "usage" event, or a marker for the kinds in ``MARKED``."""
     number = numbers.get((event.role, event.member), 0)
-    if event.kind == "usage":
+    if event.kind == "usage" and event.role != GROUP:
         for key, value in event.values.items():
             if key in COUNTERS:
                 yield {"ph": "C", "name": key, "ts": ts, "pid": number, "tid": 1, "args": {key: value}}

@@ -18,9 +18,9 @@ from weft.clusters.message_pipe import Closed
 from weft.comm.grace_period import EXTEND, GRACE, TICK_S
 from weft.comm.nccl_progress import RECORDER
 from weft.machine.linux import tcp_bytes, thread_usage
+from weft.report.intervals import BEATS
 from weft.utils.tracebacks import PACKAGE
 
-BEATS = 10  # per --deadline
 #: Less than this is the noise of polling loops and keep-alive messages. The kernel counts CPU time in steps of 0.01 s.
 MIN_CPU_SHARE = 0.02
 MIN_CPU_S = 0.015
@@ -61,7 +61,7 @@ class Heartbeat(threading.Thread):
         with contextlib.suppress(Closed):
             while True:
                 activity = self.measure()
-                self.handle.send({"activity": activity, "nccl": self._nccl_pending})
+                self.handle.send({"activity": activity, "nccl": self._nccl_pending, "step": self.step()})
                 for _ in range(round(self.interval_s / TICK_S)):
                     time.sleep(TICK_S)
                     GRACE.tick(self.deadline_s)

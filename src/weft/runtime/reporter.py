@@ -13,29 +13,26 @@ import msgspec
 
 from weft.clusters.base import ProcessHandle
 from weft.engine.context import SafePoint, StepReport
-from weft.events import Event
+from weft.events import TICK_SUMS, Event
 from weft.machine.resource_usage import Usage
+from weft.report.intervals import quiet_s
 from weft.task_log import LoggedSums
 
 TICK_S = 0.2
-SUMS = (
-    "examples",
-    "compute_s",
-    "exchange_s",
-    "wait_s",
-    "skew_s",
-    "hidden_s",
-    "data_s",
-    "bytes_sent",
-    "bytes_between",
-    "messages",
-)
 USAGE_S = 1.0
+
+
+def tick_interval_s(workers: int, leads: bool) -> float:
+    return max(TICK_S, quiet_s(workers, leads))
+
+
+def usage_interval_s(workers: int, leads: bool) -> float:
+    return max(USAGE_S, 2 * quiet_s(workers, leads))
 
 
 def sum_reports(reports: list[StepReport]) -> dict[str, float]:
     """Return the additive values of a "ticks" event."""
-    return {name: float(sum(getattr(report, name) for report in reports)) for name in SUMS}
+    return {name: float(sum(getattr(report, name) for report in reports)) for name in TICK_SUMS}
 
 
 def summarize_rates(reports: list[StepReport]) -> dict[str, Any]:
@@ -63,6 +60,7 @@ class Reporter:
         self.rank, self.world, self.leads = handle.spec.member, world, handle.spec.member == lead
         self._flushed_s = self._sampled_s = clock()
         self._has_global_loss, self.saved_step = True, 0
+        self._begun_step = 0
         self._clear()
 
     def _clear(self) -> None:
@@ -75,7 +73,7 @@ class Reporter:
         self.handle.send({"event": msgspec.to_builtins(event)})
 
     def begin(self, step: int) -> None:
-        self.step = self.saved_step = step
+        self.step = self.saved_step = self._begun_step = step
         self._clear()
         self.send("started", pid=os.getpid())
         self.sample()
@@ -99,17 +97,23 @@ class Reporter:
         if r.memory is not None:
             self.send("memory", peak_bytes=r.memory[0], held_bytes=r.memory[1])
         # The first step after a save is reported at once, so that a restart has a loss to compare with.
-        if self.clock() - self._flushed_s >= TICK_S or self.step == self.saved_step + 1:
+        urgent_step = 1 + (self.saved_step if self._reports_losses else self._begun_step)
+        if self.clock() - self._flushed_s >= tick_interval_s(self.world, self.leads) or self.step == urgent_step:
             self.flush()
+
+    @property
+    def _reports_losses(self) -> bool:
+        """False in a large run if the leader reports the same losses."""
+        return not (self._has_global_loss and quiet_s(self.world, self.leads))
 
     def flush(self) -> None:
         if reports := self._reports:
-            weights = [sum(r.weights) for r in reports]
-            losses = [
-                sum(r.losses) / weight if weight else math.nan for r, weight in zip(reports, weights, strict=True)
-            ]
             values: dict[str, Any] = {}
-            if any(r.losses for r in reports):
+            if self._reports_losses and any(r.losses for r in reports):
+                weights = [sum(r.weights) for r in reports]
+                losses = [
+                    sum(r.losses) / weight if weight else math.nan for r, weight in zip(reports, weights, strict=True)
+                ]
                 values["loss" if self._has_global_loss else "own_loss"] = [
                     x if math.isfinite(x) else None for x in losses
                 ]
@@ -129,7 +133,7 @@ class Reporter:
             values |= sum_reports(reports)
             self.send("ticks", first=min(self._first, self.step), last=self.step, **values)
         self._flushed_s = self.clock()
-        if self._flushed_s - self._sampled_s >= USAGE_S:
+        if self._flushed_s - self._sampled_s >= usage_interval_s(self.world, self.leads):
             self.sample()
         self._clear()
 

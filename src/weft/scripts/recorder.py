@@ -24,7 +24,7 @@ from weft.patterns import registry
 from weft.plan import MemberPlan, Plan
 from weft.report.trackers import check_trackers
 from weft.resilience import checkpoint
-from weft.runtime.reporter import TICK_S, USAGE_S, sum_reports, summarize_rates
+from weft.runtime.reporter import sum_reports, summarize_rates, tick_interval_s, usage_interval_s
 from weft.scripts.process import Process
 from weft.scripts.rendezvous import Rendezvous
 from weft.scripts.script_log import Begin, ScriptLog, Warnings
@@ -138,7 +138,7 @@ class Recorder:
         self._end_if_spent(report)
         self.step = step
         self._reports.append(report)
-        if step == 1 or time.monotonic() - self._ticked >= TICK_S:
+        if step == 1 or time.monotonic() - self._ticked >= tick_interval_s(self.config.workers, self.rank == 0):
             self.flush()
 
     def add_to_last_step(self, report: StepReport) -> None:
@@ -164,7 +164,7 @@ class Recorder:
         if reports:
             rates = summarize_rates(reports) if self.rank == 0 else {}
             self.emit("ticks", first=self.step - len(reports) + 1, last=self.step, **sum_reports(reports), **rates)
-            if self._ticked - self._sampled >= USAGE_S:
+            if self._ticked - self._sampled >= usage_interval_s(self.config.workers, self.rank == 0):
                 self._sampled = self._ticked
                 self.emit("usage", **self._usage.sample())
 

@@ -128,13 +128,14 @@ class ScriptLog(RunLog):
         if Path(begin.folder) != self.folder.path:
             self.__exit__()
             self.folder = RunFolder(Path(begin.folder))
-            self._events, self._outputs = EventLog(self.folder.events), {}
+            self._events = EventLog(self.folder.events)
             self.folder.logs.mkdir(exist_ok=True)
         os.environ.update(begin.trackers)
         self.observer = self._exporters.enter_context(exported(begin.config, self.folder, self._main))
 
     def on_event(self, event: Event) -> None:
         if self._early is not None:
+            self._write_output(everything=event.kind == "failed")  # the error message quotes it
             self._early.append(event)
             return
         if self._offset and event.role == "worker" and event.kind != "failed":

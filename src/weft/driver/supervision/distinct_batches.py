@@ -5,7 +5,7 @@ The launcher compares their fingerprints, so no worker waits for another, and as
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
+from collections import OrderedDict, defaultdict, deque
 from collections.abc import Hashable
 from typing import Any
 
@@ -37,7 +37,7 @@ class DistinctBatches:
             length += 3
         self.length = min(MAX_SEQUENCE, length)
         self._sequences = defaultdict[int, deque[str]](lambda: deque(maxlen=self.length))  # by process
-        self._earliest: dict[Hashable, dict[str, Any]] = {}  # the first report with each key
+        self._earliest = OrderedDict[Hashable, dict[str, Any]]()  # the first report with each key
         self._is_decided = False
 
     def on_event(self, event: Event) -> None:
@@ -101,7 +101,7 @@ class DistinctBatches:
         """Return the first report with ``key``, if it is for another local batch."""
         earliest = self._earliest.setdefault(key, report)
         if len(self._earliest) > self.limit:
-            del self._earliest[next(iter(self._earliest))]
+            self._earliest.popitem(last=False)
         return earliest if earliest["part"] != report["part"] else None
 
     def _decide(self, problem: str) -> None:

@@ -12,6 +12,7 @@ from weft.clusters.process_monitor import GRACE_S, ProcessMonitor
 from weft.comm.grace_period import EXTEND
 from weft.driver.supervision.failures import FailedAttempt, hang_of
 from weft.driver.supervision.hang_report import Hang
+from weft.report.intervals import BEATS
 from weft.resilience.failure_policy import Failure
 
 MIN_LIMIT_S = 1.0  # several heartbeats
@@ -43,6 +44,7 @@ class Watchdog:
         self._progress_at = self._active_at = self._saving_at = 0.0
         self._asked_at = math.inf  # for the stacks
         self._warned_s = 0.0
+        self._extend_at = -math.inf  # on the monotonic clock
         self._beats: dict[int, tuple[Activity, float]] = {}
         self._in_nccl: dict[int, str] = {}
 
@@ -69,7 +71,9 @@ class Watchdog:
             self._active_at = self._saving_at = self._now
         elif activity == "busy":
             self._active_at = self._now
-        if self.is_elastic and activity in ("saving", "transferring"):
+        if self.is_elastic and activity in ("saving", "transferring") and time.monotonic() >= self._extend_at:
+            # The signal goes to all processes, so one for each heartbeat would be quadratic.
+            self._extend_at = time.monotonic() + self.monitor.deadline_s / BEATS / 2
             self.monitor.session.signal(EXTEND)
 
     def poll(self) -> None:
@@ -103,7 +107,7 @@ class Watchdog:
 
         # A process sends no heartbeats before it has started, or while native code holds the GIL to compute
         # (state R) or to wait for a disk (state D).
-        running = [member for member, snapshot in monitor.snapshots.items() if snapshot.state in ("R", "D")]
+        running = {member for member, snapshot in monitor.snapshots.items() if snapshot.state in ("R", "D")}
         if any(member in running or member not in self._beats for member in awaited):
             self._active_at = now
             is_idle = False

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
+from itertools import groupby
 
 from markupsafe import Markup
 
@@ -11,6 +13,7 @@ from weft.report.charts import GLYPHS
 from weft.report.formatting import format_members, format_seconds
 from weft.report.history import History, Mark
 from weft.report.html_elements import html_table, markup, note
+from weft.report.intervals import MANY_WORKERS
 from weft.utils.tracebacks import for_user
 
 MAX_EVENTS = 300
@@ -18,7 +21,7 @@ ROUTINE = ("saved", "started")  # omitted first if there are too many events
 
 
 def event_table(history: History) -> Markup:
-    marks = [m for m in history.marks if m.kind != "eval"]
+    marks = _merge_starts([m for m in history.marks if m.kind != "eval"])
     if not marks:
         return note("No events yet.")
     shown = _select(marks)
@@ -26,6 +29,19 @@ def event_table(history: History) -> Markup:
     if left_out := len(marks) - len(shown):
         table += note(f"{left_out} routine or older events are omitted. See events.jsonl for the full list.")
     return table + _traceback(history.failure)
+
+
+def _merge_starts(marks: Sequence[Mark]) -> list[Mark]:
+    """Replace the consecutive "started" events of many processes with one."""
+    merged = []
+    for kind, group in groupby(marks, key=lambda mark: mark.kind):
+        alike = list(group)
+        if kind == "started" and len(alike) > MANY_WORKERS:
+            last = alike[-1]
+            text = f"within {format_seconds(max(0.0, last.time - alike[0].time))}, {last.who} last"
+            alike = [replace(last, who=f"{len(alike):,} processes", text=text)]
+        merged += alike
+    return merged
 
 
 def _select(marks: Sequence[Mark]) -> list[Mark]:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from markupsafe import Markup
 
-from weft.plan import Plan
-from weft.report.formatting import format_bytes, format_members, plan_examples, plan_length, plan_size
+from weft.plan import MemberPlan, Plan
+from weft.report.formatting import count_members, format_bytes, format_members, plan_examples, plan_length, plan_size
 from weft.report.history import Member, Members
 from weft.report.html_elements import html_table, note
+from weft.report.intervals import MANY_WORKERS
 
 MAX_ROWS = 300
 MEMORY_NOTE = (
@@ -38,23 +39,35 @@ def _answers(plan: Plan) -> Markup:
     return html_table(["", ""], rows, f"{plan.task} with {plan.pattern} ({plan.tier})")
 
 
+def _alike(plan: Plan) -> list[list[MemberPlan]]:
+    """Return the processes of each row. In a large run, those with the same work and memory share one."""
+    groups: dict[object, list[MemberPlan]] = {}
+    for m in plan.members:
+        key = (m.role, m.does, m.examples_per_step, *m.memory.items())
+        groups.setdefault(key if len(plan.members) > MANY_WORKERS else m.member, []).append(m)
+    return list(groups.values())[:MAX_ROWS]
+
+
 def _roles(plan: Plan) -> Markup:
-    rows = [
-        (format_members(m.role, [m.member]), m.device, m.does, m.examples_per_step or "")
-        for m in plan.members[:MAX_ROWS]
-    ]
+    rows = []
+    for group in _alike(plan):
+        first = group[0]
+        who = count_members(first.role, [m.member for m in group])
+        device = first.device if len(group) == 1 else first.device.partition(":")[0]
+        rows.append((who, device, first.does, first.examples_per_step or ""))
     return html_table(["process", "device", "responsibility", "examples per step"], rows, "Processes")
 
 
 def _memory(plan: Plan, members: Members) -> Markup:
-    rows = [
-        (
-            format_members(planned.role, [planned.member]),
-            *_predicted_memory(planned.memory),
-            *_measured_memory(members.get((planned.role, planned.member))),
-        )
-        for planned in plan.members[:MAX_ROWS]
-    ]
+    peaks = {who: member.memory.get("peak_bytes", 0) for who, member in members.items()}
+    rows = []
+    for group in _alike(plan):
+        planned = max(group, key=lambda m: peaks.get((m.role, m.member), 0))
+        who = format_members(planned.role, [planned.member])
+        if len(group) > 1:
+            who += f", the highest of {len(group):,}"
+        measured = _measured_memory(members.get((planned.role, planned.member)))
+        rows.append((who, *_predicted_memory(planned.memory), *measured))
     if plan.host_memory:
         rows.append(("host", *_predicted_memory(plan.host_memory), *_measured_memory(None)))
     columns = ["process", "predicted", "predicted breakdown", "step peak", "between steps", "process peak"]

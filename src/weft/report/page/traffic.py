@@ -13,7 +13,7 @@ from weft.report.html_elements import html_table, note
 from weft.report.page.timeline import Timeline
 
 
-def traffic(members: Members, links: Sequence[LinkPlan], timeline: Timeline) -> Markup:
+def traffic(members: Members, links: Sequence[LinkPlan], timeline: Timeline, total_bytes: float) -> Markup:
     """Render the measured traffic, and compare it with the planned ``links``."""
     labelled = {format_members(role, [n]): member for (role, n), member in members.items() if member.ticks}
     if not any(member.bytes_sent for member in labelled.values()):
@@ -25,7 +25,7 @@ def traffic(members: Members, links: Sequence[LinkPlan], timeline: Timeline) -> 
     return (
         timeline.chart("traffic", "Bytes sent per second", lines, lambda rate: f"{format_bytes(rate)}/s")
         + (_links_table(links, list(labelled.values())) if links else Markup(""))
-        + _members_table(labelled)
+        + _members_table(labelled, total_bytes)
     )
 
 
@@ -39,9 +39,10 @@ def _links_table(links: Sequence[LinkPlan], members: Sequence[Member]) -> Markup
     return html_table(columns, rows, "Bytes per process per step, by link")
 
 
-def _members_table(labelled: Mapping[str, Member]) -> Markup:
+def _members_table(labelled: Mapping[str, Member], total_bytes: float) -> Markup:
     rows: list[tuple[object, ...]] = [
-        (label, format_bytes(m.bytes_sent), format_bytes(m.bytes_per_step), m.steps) for label, m in labelled.items()
+        (label, format_bytes(m.bytes_sent), format_bytes(m.bytes_per_step), round(m.steps))
+        for label, m in labelled.items()
     ]
-    rows.append(("total", format_bytes(sum(m.bytes_sent for m in labelled.values())), "", ""))
+    rows.append(("total", format_bytes(total_bytes), "", ""))
     return html_table(["process", "total sent", "sent per step", "steps"], rows, "Bytes by process")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from weft.events import Event, learning_rates_of, logged_values_of, number
+from weft.events import GROUP, Event, learning_rates_of, logged_values_of, number, per_worker
 from weft.report.run_state import RunState, activity_seconds
 
 
@@ -53,10 +53,11 @@ class Scalars(RunState):
 
 
 def _values(event: Event) -> dict[str, float | None]:
-    values, who = event.values, f"{event.role}-{event.member}"
+    values = event.values
+    who = "other-workers" if event.role == GROUP else f"{event.role}-{event.member}"
     match event.kind:
         case "ticks":
-            seconds = {f"time/{name}/{who}": value for name, value in activity_seconds(event).items()}
+            seconds = {f"time/{name}/{who}": value for name, value in activity_seconds(per_worker(event)).items()}
             rates = {f"train/lr_group_{group}": rate for group, rate in values.get("group_lrs", ())}
             return {**seconds, **rates, f"bytes_sent/{who}": values.get("bytes_sent", 0.0)}
         case "usage":

@@ -11,6 +11,7 @@ from weft.events import Event
 from weft.plan import Plan
 from weft.report.trackers.scalars import Scalars
 from weft.report.trackers.settings import settings_of
+from weft.report.worker_group import WorkerGroup
 from weft.storage.run_folder import TENSORBOARD, RunFolder
 
 try:
@@ -40,10 +41,12 @@ class TensorBoardWriter(Scalars):
         self._folder, self._config = folder, config
         self._writer: EventFileWriter | None = None
         self._plan: Plan | None = None
+        self._group = WorkerGroup()
 
     def on_plan(self, plan: Plan) -> None:
         self._writer = EventFileWriter(str(self._folder.path / TENSORBOARD))
         self._plan = plan
+        self._group.workers = sum(member.role == "worker" for member in plan.members)
 
     def _write_settings(self) -> None:
         settings = settings_of(self._config, self._plan, self._folder.origin().record)
@@ -58,6 +61,10 @@ class TensorBoardWriter(Scalars):
     def on_event(self, event: Event) -> None:
         if event.kind == "plan":  # the run's record is complete by now
             self._write_settings()
+        for each in self._group.add(event, time.monotonic()):
+            self._write_scalars(each)
+
+    def _write_scalars(self, event: Event) -> None:
         for row in self.rows(event):
             shown = [Summary.Value(tag=tag, simple_value=v) for tag, v in row.values.items() if not math.isnan(v)]
             self._write(Record(wall_time=row.time, step=row.step, summary=Summary(value=shown)))
@@ -72,6 +79,8 @@ class TensorBoardWriter(Scalars):
             self._writer.add_event(record)
 
     def close(self) -> None:
+        for event in self._group.finish():
+            self._write_scalars(event)
         if self._writer is not None:
             self._writer.close()
             self._writer = None
