@@ -110,6 +110,8 @@ def test_totals_are_exact_and_outliers_are_named(simulate, monkeypatch, detail_b
     assert (history.total.steps, history.total.bytes_sent) == (64 * 40, 64 * 40 * 420e9)
     assert history.total.compute_s == pytest.approx(sum(event.values.get("compute_s", 0) for event in sent), rel=1e-12)
     assert sum(history.members[GROUP, -1].seconds.values()) == pytest.approx(20)
+    for tick in history.members[GROUP, -1].ticks:  # otherwise the charts over time would have false peaks
+        assert tick.end - tick.begin == pytest.approx(0.5 * tick.steps)
     assert history.loss.values == pytest.approx([2 + 9 / step**0.5 for step in range(1, 41)])
     assert history.logged["train_kl"].values == [31.5 + step for step in range(1, 41)]
 

@@ -61,4 +61,4 @@ class LoggedValues:
                 series[name].append([step, mean if math.isfinite(mean) else None])
         if not series:
             return None
-        return Event(kind="logged", role="driver", step=step, values={"series": dict(series)})
+        return Event(kind="logged", time=ticks.time, role="driver", step=step, values={"series": dict(series)})

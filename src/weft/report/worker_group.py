@@ -33,7 +33,7 @@ class WorkerGroup:
         self.workers = workers
         self.min_interval_s = MIN_INTERVAL_S
         self._lead = 0
-        self._present: set[int] = set()
+        self._present: dict[int, float] = {}  # the time up to which each worker has reported its steps
         self._mixed: dict[int, Event] = {}
         self._clear()
 
@@ -83,9 +83,9 @@ class WorkerGroup:
     def _follow_membership(self, event: Event) -> None:
         match event.kind:
             case "started" | "ticks" if event.role == "worker":
-                self._present.add(event.member)
+                self._present[event.member] = event.time
             case "left":
-                self._present.discard(event.values["member"])
+                self._present.pop(event.values["member"], None)
             case "view":
                 self._lead = event.values["lead"]
             case "resized":
@@ -140,15 +140,16 @@ class WorkerGroup:
                 sums.setdefault(key, Counter()).update(values[key])
 
     def _end_interval(self) -> list[Event]:
-        payloads = {"ticks": self._ticks, "usage": self._mean_usage(), "outliers": self._outliers()}
+        events = []
         if self._ticks:
-            self._ticks["workers"] = len(self._present - {0, self._lead})
-            self._ticks["examples"] = 0.0  # the leader reports those of all ranks
-        events = [
-            Event(kind=kind, time=self._time, role=GROUP, step=self._step, values=values)
-            for kind, values in payloads.items()
-            if values
-        ]
+            times = [self._present[member] for member in self._present.keys() - {0, self._lead}]
+            values = self._ticks | {"workers": len(times), "examples": 0.0}  # the leader reports all examples
+            events.append(
+                Event(kind="ticks", time=statistics.fmean(times), role=GROUP, step=values["last"], values=values)
+            )
+        for kind, values in (("usage", self._mean_usage()), ("outliers", self._outliers())):
+            if values:
+                events.append(Event(kind=kind, time=self._time, role=GROUP, step=self._step, values=values))
         for first, members in self._repeats.values():
             if members:
                 values = first.values | {"senders": count_members("worker", members)}

@@ -32,6 +32,7 @@ from weft.storage.run_folder import ORIGIN, PLAN, RESULT, RunFolder
 from weft.utils.run_origin import Origin
 from weft.utils.run_record import CodeVersion, RunRecord
 
+KEPT_CHECKSUMS = 1000
 DIVERGED = (
     "The workers' parameters differ, although DistributedDataParallel should keep them equal. Look for a backward "
     "pass that bypasses the wrapper, a last backward pass inside no_sync(), or an update that depends on the rank."
@@ -92,6 +93,8 @@ class ScriptLog(RunLog):
     def _compare(self, optimizer: int, step: int, checksum: float) -> None:
         """Warn once if two workers report different checksums of their parameters."""
         first = self._checksums.setdefault((optimizer, step), checksum)
+        if len(self._checksums) > KEPT_CHECKSUMS:
+            del self._checksums[next(iter(self._checksums))]
         if not math.isclose(first, checksum, rel_tol=1e-6):
             self.emit("warning", text=DIVERGED, once=True)
 
