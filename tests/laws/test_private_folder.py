@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.full, pytest.mark.filterwarnings("ignore")]
 #: The fields that may differ. The report and the trackers are rendered from the same files.
 ALLOWED = [
     r"checkpoints/[^/]+/parts/worker-0/model/.*",  # covered by epsilon
-    r"checkpoints/[^/]+/manifest.json/(crc32|parts/0/crc32/model\..*)",
+    r"checkpoints/[^/]+/manifest.json/(crc32|parts/0/header_crc32)",
     r"result.json/loss|events.jsonl/eval/values/loss",  # validation metrics
     r"result.json/(seconds|whole_seconds|examples_per_s|bottleneck)",  # timing and memory
     r"events.jsonl/(\w+/(time|values/(seconds|\w+_s))|usage/.*|saved/values/bytes)",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import tempfile
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -14,7 +15,7 @@ import torch
 from tests.support.state_equality import assert_same
 
 from weft.clusters.agents.keeper import Keeper
-from weft.clusters.agents.routes import DISK, RoutedStore
+from weft.clusters.agents.routes import DISK
 from weft.driver.supervision.snapshots import Snapshots
 from weft.errors import CheckpointError
 from weft.job.saving import Saving
@@ -76,8 +77,9 @@ def parts_at(step):
 
 
 def assert_holds(snapshots, snapshot, step):
-    store = RoutedStore(snapshots.locate(snapshot, 0)["routes"], lambda op, **args: snapshots.handle(0, op, args), "")
-    assert_same(checkpoint.load_from(store, snapshot.manifest, Path()).parts, parts_at(step))
+    with tempfile.TemporaryDirectory() as root:
+        snapshots.call(0, "publish", **snapshots.locate(snapshot).arguments_for(0), root=root, keep=1, spare=[])
+        assert_same(checkpoint.newest_good(Path(root))[0].parts, parts_at(step))
 
 
 def test_an_unfinished_snapshot_does_not_count(snapshots):

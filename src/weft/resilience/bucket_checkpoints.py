@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import chain, islice
 from pathlib import Path
-
-import msgspec
 
 from weft.errors import BucketError, CheckpointError, DamagedCheckpoint
 from weft.resilience.checkpoint_copies import copy_checkpoint
-from weft.resilience.checkpoint_files import PartReader, folder_store, verified_manifest, write_checksummed
+from weft.resilience.checkpoint_files import Checksummer, PartReader, folder_store
 from weft.resilience.checkpoint_folder import (
     FROZEN,
     MANIFEST,
@@ -31,45 +30,54 @@ from weft.resilience.checkpoint_folder import (
 from weft.resilience.deletion import Incomplete, Superseded, delete_checkpoint, delete_frozen
 from weft.resilience.inventory import best_step_of, current_checkpoints, is_users, leftovers, unused_frozen
 from weft.resilience.publishing import prune
+from weft.resilience.resumable import resumable_manifest
 from weft.storage.bucket import UPLOADS, BucketPath, Location
 from weft.storage.bucket_claim import Claim
 from weft.storage.run_folder import CHECKPOINTS, EVENTS
-from weft.storage.stores import Buffer, Store
+from weft.storage.stores import Store
 from weft.utils.background import in_parallel
 
 logger = logging.getLogger(__name__)
+
+Upload = Callable[[Part, BucketPath], Part]
 
 
 def upload_part(source: Store, part: Part, checkpoint: BucketPath) -> Part:
     """Upload one file of a checkpoint, and return its entry for the manifest."""
     target = path_of(checkpoint, part.file)
 
-    def put(chunks: Iterable[Buffer]) -> None:
-        target.write_chunks(chunks, part.bytes)
+    def upload() -> Part:
+        # An upload cannot return to the header, so a snapshot's checksums take a pass of their own.
+        reader = PartReader(source, part, checkpoint)
+        checksummer = Checksummer(reader.pieces())
+        tensors = (piece for _, piece in islice(reader.pieces(), 1, None))
+        target.write_chunks(chain([checksummer.final_header()], tensors), part.bytes)
+        return checksummer.final_entry(part)
 
-    return target.retry(lambda: write_checksummed(part, PartReader(source, part, checkpoint).pieces(), put))
+    return target.retry(upload)
 
 
 def publish_upload(
-    manifest: Manifest, upload: Callable[[Part, BucketPath], Part], claim: Claim, keep: int, hosts: int = 1
+    manifest: Manifest, upload: Upload, claim: Claim, keep: int, shares: Sequence[list[Part]] = ()
 ) -> list[str]:
     """Call ``upload`` for each file that the bucket lacks, commit the checkpoint, and delete what is outdated.
 
-    Return the outcomes of ``delete_checkpoint``.
+    ``shares`` has the files of each host, if several upload at once. Return the outcomes of ``delete_checkpoint``.
     """
-    return _prune_bucket(_commit(manifest, upload, claim, hosts), claim, keep, manifest.best_step)
+    return _prune_bucket(_commit(manifest, upload, claim, shares), claim, keep, manifest.best_step)
 
 
-def _commit(manifest: Manifest, upload: Callable[[Part, BucketPath], Part], claim: Claim, hosts: int = 1) -> BucketPath:
+def _commit(manifest: Manifest, upload: Upload, claim: Claim, shares: Sequence[list[Part]] = ()) -> BucketPath:
     root = claim.url / CHECKPOINTS
     path = free_name(root, manifest.step, claim.number)  # a replaced launcher may still be writing under its name
     frozen = (root / FROZEN).entries()
-    parts = in_parallel(
-        lambda part: part if frozen.get(part.file) == part.bytes else upload(part, path),
-        manifest.parts,
-        UPLOADS * hosts,
-    )
-    manifest = msgspec.structs.replace(manifest, parts=parts)
+
+    def upload_share(parts: list[Part]) -> list[Part]:
+        missing = [part for part in parts if frozen.get(part.file) != part.bytes]
+        return in_parallel(lambda part: upload(part, path), missing, UPLOADS)
+
+    shares = list(shares) or [manifest.parts]
+    manifest = manifest.updated(chain.from_iterable(in_parallel(upload_share, shares, len(shares))))
     problems = wrong_files(path, manifest)
     if problems:
         raise BucketError(f"The upload to {path} is incomplete: {problems[0]}.")
@@ -121,7 +129,7 @@ def download_checkpoints(claim: Claim, root: Path) -> list[str]:
             continue
         try:
             if isinstance(path, Path):
-                manifest = verified_manifest(path)
+                manifest = resumable_manifest(path)
             else:
                 manifest = read_encoded_manifest(path)
                 logger.warning("Downloading %s (%.1f MB).", path, manifest.bytes / 1e6)

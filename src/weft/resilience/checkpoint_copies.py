@@ -9,8 +9,6 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-import msgspec
-
 from weft.errors import CheckpointError
 from weft.machine.linux import drop_cached_pages
 from weft.resilience.checkpoint_files import THREADS, PartReader, Staging, folder_store
@@ -38,7 +36,7 @@ def publish_copy(
     with _LOCKS.setdefault(root, threading.Lock()):
         staging = begin(root, manifest.step)
         try:
-            manifest = msgspec.structs.replace(manifest, parts=copy_files(Staging(staging)))
+            manifest = manifest.updated(copy_files(Staging(staging)))
             return replace(publish(staging, manifest, keep, spare), seconds=time.perf_counter() - begun)
         except BaseException:
             delete_checkpoint(staging, Incomplete())

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import math
 import zlib
-from collections.abc import Callable, Iterable, Iterator
-from functools import cached_property, partial
+from collections.abc import Iterable, Iterator, Mapping
+from functools import cached_property
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -14,11 +16,14 @@ from weft.errors import DamagedCheckpoint
 from weft.resilience.checkpoint_folder import (
     Manifest,
     Part,
+    Region,
     checked_manifest,
     damaged,
+    is_frozen,
     path_of,
     wrong_files,
 )
+from weft.resilience.checkpoint_header import CRC32, OFFSETS, STATE, lacks_checksums, with_checksums
 from weft.resilience.disk import writing
 from weft.storage.bounded_json import decode_json
 from weft.storage.bucket import BucketPath, Location
@@ -26,11 +31,15 @@ from weft.storage.multipart import PART_BYTES
 from weft.storage.stores import Buffer, FileStore, RemoteStore, Store
 from weft.utils.background import in_parallel
 
-PIECE_BYTES = 4 << 20  # each checksum of format 2 covers this much of one tensor
+PIECE_BYTES = 4 << 20  # since format 2, each checksum covers this much of one tensor
 THREADS = 8  # for files that are verified or copied at the same time
 
 #: A file's content as pairs of a tensor's name and a piece of it. The header comes first, with the name None.
 Pieces = Iterable[tuple[str | None, Buffer]]
+
+
+def count_pieces(nbytes: int) -> int:
+    return math.ceil(nbytes / PIECE_BYTES)
 
 
 def folder_store(checkpoint: Location) -> Store:
@@ -58,14 +67,54 @@ class PartReader:
         return bytes(header)
 
     @cached_property
+    def _decoded_header(self) -> dict[str, Any]:
+        return dict(self._decode(self.header[8:], dict[str, Any]))
+
+    @property
+    def _metadata(self) -> dict[str, str]:
+        return dict(self._decoded_header.get("__metadata__", {}))
+
+    @cached_property
     def table(self) -> dict[str, Any]:
         """The dtype, shape and byte range of each tensor, in file order."""
+        return {name: entry for name, entry in self._decoded_header.items() if name != "__metadata__"}
+
+    @property
+    def state(self) -> Any:
+        """The tree of a process's state, with {"$tensor": name} in place of each tensor."""
+        if self.part.state is not None:
+            return self.part.state
+        return self._decode(self._metadata.get(STATE, "null").encode(), Any)
+
+    @property
+    def slices(self) -> dict[str, Region]:
+        """The slice table, by name in the file."""
+        if not self.part.keys:
+            return self.part.slices
+        positions = self._decode(self._metadata.get(OFFSETS, "").encode(), list[tuple[int, ...]])
+        return {
+            name: Region(name, offsets, tuple(entry["shape"]))
+            for (name, entry), offsets in zip(self.table.items(), positions)
+        }
+
+    @cached_property
+    def _checksums(self) -> Mapping[str, list[int] | int]:
+        """The CRC of each piece of each tensor, or of each whole tensor in format 1."""
+        digits = self._metadata.get(CRC32)
+        if digits is None or lacks_checksums(self.header):
+            return self.part.crc32
+        values = (int(digits[start : start + 8], 16) for start in range(0, len(digits), 8))
+        checksums = {}
+        for name, entry in self.table.items():
+            first, end = entry["data_offsets"]
+            checksums[name] = list(islice(values, count_pieces(end - first)))
+        return checksums
+
+    def _decode(self, data: bytes, kind: Any) -> Any:
         try:
-            table = decode_json(self.header[8:], dict[str, Any])
+            return decode_json(data, kind)
         except msgspec.DecodeError as error:
             raise self._damaged(f"the header of {self.part.file} cannot be read ({error})") from error
-        table.pop("__metadata__", None)
-        return table
 
     def read_into(self, name: str, start: int, buffer: memoryview) -> None:
         """Read the bytes of tensor ``name`` from ``start``, and verify every piece that they touch."""
@@ -74,7 +123,7 @@ class PartReader:
         stop = start + len(buffer)
         self._read(start, buffer)
 
-        checksums = self.part.crc32.get(name)
+        checksums = self._checksums.get(name)
         if checksums is None or start == stop:  # a snapshot has no checksums
             return
         size = PIECE_BYTES
@@ -154,20 +203,32 @@ def verified_manifest(path: Location) -> Manifest:
     return checked_manifest(path, problems_of)
 
 
-def write_checksummed(part: Part, pieces: Pieces, put: Callable[[Iterable[Buffer]], None]) -> Part:
-    """Pass a file's content to ``put``, and return its entry with the checksums."""
-    # Frozen tensors and copied files have checksums already. Only those of format 1 must be replaced.
-    known = {name: each for name, each in part.crc32.items() if isinstance(each, list)}
-    crc32 = dict(known)
+class Checksummer:
+    """Iterates over a file's content once, and computes the checksums on the way if its header lacks them."""
 
-    def checksummed() -> Iterator[Buffer]:
-        for name, piece in pieces:
-            if name is not None and name not in known:
-                crc32.setdefault(name, []).append(zlib.crc32(piece))
+    def __init__(self, pieces: Pieces) -> None:
+        self._pieces = iter(pieces)
+        self._header = bytes(next(self._pieces)[1])
+        self._checksums: list[int] = []
+        self._is_needed = lacks_checksums(self._header)
+
+    def __iter__(self) -> Iterator[Buffer]:
+        yield self._header
+        for _, piece in self._pieces:
+            if self._is_needed:
+                self._checksums.append(zlib.crc32(piece))
             yield piece
 
-    put(checksummed())
-    return msgspec.structs.replace(part, crc32=crc32)
+    def final_header(self) -> bytes:
+        """Return the header with all checksums. This reads the rest of the content if necessary."""
+        if self._is_needed:
+            self._checksums += (zlib.crc32(piece) for _, piece in self._pieces)
+            self._header = with_checksums(self._header, self._checksums)
+            self._is_needed = False
+        return self._header
+
+    def final_entry(self, part: Part) -> Part:
+        return msgspec.structs.replace(part, header_crc32=zlib.crc32(self.final_header()))
 
 
 class Staging:
@@ -179,6 +240,8 @@ class Staging:
         self.path = path
 
     def has(self, part: Part) -> bool:
+        if not is_frozen(part.file):
+            return False
         file = path_of(self.path, part.file)
         try:
             status = file.stat()
@@ -192,7 +255,9 @@ class Staging:
 
     def add(self, part: Part, pieces: Pieces) -> Part:
         with writing(self.path / part.file, part.bytes):
-            return write_checksummed(part, pieces, partial(FileStore(self.path.joinpath).put, part.file, durable=True))
+            content = Checksummer(pieces)
+            FileStore(self.path.joinpath).put(part.file, content, durable=True, header=content.final_header)
+            return content.final_entry(part)
 
     def copy(self, part: Part, source: Store, shown: Location) -> Part:
         """Add a file from ``source``, unless it is stored already. Errors call the source ``shown``."""

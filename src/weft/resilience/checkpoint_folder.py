@@ -9,7 +9,7 @@ import contextlib
 import os
 import re
 import zlib
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any, TypeVar
@@ -22,7 +22,9 @@ from weft.storage.bounded_json import decode_json
 from weft.storage.bucket import BucketPath, Location
 from weft.utils.shell_commands import weft_command
 
-VERSION = 2  # format 1 has no slices and no frozen files, and one checksum per tensor
+# Format 2 has the states, slice tables and checksums in the manifest, instead of in the files' headers. Format 1 also
+# has no slices and no frozen files, and one checksum per tensor. A copy keeps the entries and files of its original.
+VERSION = 3
 MANIFEST = "manifest.json"
 FROZEN = "frozen"  # the folder beside the checkpoints with the files that they share, and the prefix of those files
 PRUNED = ".pruned"  # marks the folder of a deleted checkpoint that still holds the user's files
@@ -30,6 +32,8 @@ ABANDONED = ".abandoned"  # marks a checkpoint that the run skipped, to continue
 #: Files without value, which go with their folder: Weft's marks, and what file managers leave behind.
 LITTER = re.compile(rf"\{PRUNED}|\{ABANDONED}|\.DS_Store|\._.+|\.directory|Thumbs\.db|[Dd]esktop\.ini")
 L = TypeVar("L", Path, BucketPath, Location)
+#: Selects a part of a tensor of any shape. Each (dim, index, count) keeps one of ``count`` chunks, as in torch.chunk.
+Cuts = tuple[tuple[int, int, int], ...]
 
 
 class Region(msgspec.Struct, frozen=True, array_like=True):
@@ -47,9 +51,18 @@ class Part(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     bytes: int  # the size of the file
     header_bytes: int
     header_crc32: int
-    crc32: dict[str, list[int] | int] = {}  # of each piece of each tensor
-    state: Any  # the state's tree, with {"$tensor": name} in place of each tensor
-    slices: dict[str, Region] = {}  # by name in the file
+    keys: tuple[str, str] | None = None  # the lowest and the highest key of its slices
+    cuts: list[Cuts] = []  # the distinct ones among its slices
+    patch: str = ""  # for a frozen file, the part with newer values of some of its slices
+
+    # Only in formats 1 and 2. ``PartReader`` provides these for all formats.
+    crc32: dict[str, list[int] | int] = {}
+    state: Any = None
+    slices: dict[str, Region] = {}
+
+    @property
+    def has_slices(self) -> bool:
+        return bool(self.keys or self.slices)
 
     @property
     def file(self) -> str:
@@ -93,6 +106,11 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     @property
     def bytes(self) -> int:
         return sum(part.bytes for part in self.parts)
+
+    def updated(self, entries: Iterable[Part]) -> Manifest:
+        """Return the manifest with new ``entries`` for some of its files."""
+        by_name = {part.name: part for part in entries}
+        return msgspec.structs.replace(self, parts=[by_name.get(part.name, part) for part in self.parts])
 
     @property
     def best_step(self) -> int:

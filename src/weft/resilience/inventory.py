@@ -102,7 +102,7 @@ def is_copy_of(copy: Location, path: Location) -> bool:
     except CheckpointError:
         return False
 
-    # A copy of format 1 gets new checksums.
+    # Earlier releases gave a copy of format 1 new checksums.
     if any(isinstance(crc32, int) for each in manifests for part in each.parts for crc32 in part.crc32.values()):
         for each in manifests:
             each.parts[:] = [msgspec.structs.replace(part, crc32={}) for part in each.parts]
@@ -142,7 +142,7 @@ def abandon_later(root: Location, resumed: Path) -> None:
         for path in list_checkpoints(root):
             if path.name == resumed.name and isinstance(path, Path) and is_abandoned(path) and path.samefile(resumed):
                 (path / ABANDONED).unlink()  # the user has restored it
-            elif step_of(path) > step_of(resumed) and not is_users(path):
+            elif step_of(path) > step_of(resumed) and not is_users(path) and not is_abandoned(path):
                 (path / ABANDONED).write_bytes(b"")
 
 

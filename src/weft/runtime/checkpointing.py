@@ -187,8 +187,7 @@ class Saver:
         @explained()
         def write() -> list[checkpoint.Part]:
             destination = SnapshotDestination(partial(launcher, sequence=sequence, member=self.member), self.mapped)
-            neighbors = next((ranks for ranks in self.job.hosts if link.rank in ranks), ())
-            return self.writer.write(parts, destination, link.rank, neighbors)
+            return self.writer.write(parts, destination, link.rank, self.job.hosts)
 
         @explained()
         def commit(written: list[checkpoint.Part]) -> Any:
@@ -206,7 +205,7 @@ class Saver:
         sequence = together(link, begin)[0]
         if not sequence:
             return False, None
-        return True, write_and_commit(link, parts, write, commit, share_outcome=not to_disk)
+        return True, write_and_commit(link, self.writer, write, commit, share_outcome=not to_disk)
 
     def _stop_using_memory(self, why: str) -> None:
         if self.timer is not None:

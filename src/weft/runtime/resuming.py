@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from weft.clusters.agents.routes import Route, RoutedStore
+from weft.clusters.agents.host_store import HostStore
 from weft.clusters.gateway import shared_client
 from weft.config import COMMON_PART, part_of
 from weft.engine.aspects import HELD_BACK, INNER
@@ -18,15 +18,15 @@ from weft.engine.checkpoint_conversion import Parts, drop_extra_state
 from weft.engine.context import Resume
 from weft.engine.pattern import Pattern, dropped_state
 from weft.engine.training.compressed_buffers import STATE
+from weft.engine.training.rng_state import HOST_RANDOM
 from weft.engine.training.task_hooks import OWNERS, PART_PREFIX, TASK_STATE, state_part
-from weft.errors import BucketError, CheckpointError, PeerLost
+from weft.errors import BucketError, CheckpointError
 from weft.job.spec import LOST_PARENT, SNAPSHOT, AttemptStart, Job
 from weft.patterns import registry
 from weft.resilience import checkpoint
 from weft.resilience.checkpoint_files import folder_store
-from weft.resilience.checkpoint_folder import read_encoded_manifest, wrong_files
+from weft.resilience.checkpoint_folder import checked_manifest
 from weft.storage.bucket import BucketPath, Location
-from weft.storage.stores import Store
 from weft.utils.run_origin import changed_since
 from weft.utils.urls import is_url
 
@@ -50,19 +50,11 @@ def open_saved_state(job: Job, member: int) -> Iterator[Callable[..., checkpoint
     """Yield a function like ``checkpoint.load`` for the snapshot or checkpoint that the job resumes from."""
     path = Path(job.resume_from)
     if not job.is_spread and job.resume_from != SNAPSHOT:
-        yield partial(checkpoint.load, path)
+        yield partial(checkpoint.load_from, folder_store(path), checked_manifest(path), path)
         return
     launcher = shared_client(job.gateway)
-    try:
-        found = launcher("locate", member=member, path=job.resume_from)
-    except OSError as error:
-        raise PeerLost(f"Cannot find the state to restart from: {error.strerror}.") from error
-    manifest = msgspec.json.decode(found["manifest"], type=checkpoint.Manifest)
-    store: Store = RoutedStore(msgspec.convert(found["routes"], dict[str, Route]), launcher, job.key)
-    with contextlib.suppress(CheckpointError):
-        if read_encoded_manifest(path) == manifest and not wrong_files(path, manifest):  # this host has the folder
-            store = folder_store(path)
-    yield partial(checkpoint.load_from, store, manifest, path)
+    store = HostStore(launcher, member, job.resume_from)
+    yield partial(checkpoint.load_from, store, store.manifest, path)
     # A split model reads its shards later. That is safe, because the next snapshot needs all of its workers.
     launcher("close")
 
@@ -88,7 +80,8 @@ def load_checkpoint(job: Job, pattern: Pattern, rank: int) -> Resume:
         was_split = saved.capabilities.splits_model
         only = (COMMON_PART, part_of(own)) if alike or (was_split and INNER not in lost) else None
         is_lazy = pattern.capabilities.splits_model or (was_split and INNER in lost)
-        found = load(only=only, lazy=checkpoint.LARGE_STATE if is_lazy else (TASK_STATE,))
+        lazy = checkpoint.LARGE_STATE if is_lazy else (TASK_STATE,)
+        found = load(only=only, lazy=(*lazy, HOST_RANDOM))
         parts: Parts = {name: part for name, part in found.parts.items() if not name.startswith(PART_PREFIX)}
 
         # A worker continues with its own task state if it has the same place in the run.
@@ -102,6 +95,11 @@ def load_checkpoint(job: Job, pattern: Pattern, rank: int) -> Resume:
                 common[TASK_STATE]["replaces_others"] = True
         if TASK_STATE in common and not is_lazy:
             common[TASK_STATE] = checkpoint.materialize(common[TASK_STATE])
+
+        # The generators of the other ranks stay unread.
+        generators = common.get(HOST_RANDOM, [])
+        if rank < len(generators):
+            generators[rank] = checkpoint.materialize(generators[rank])
 
         if lost:
             parts = drop_extra_state(parts, lost)

@@ -23,6 +23,10 @@ class Store(ABC):
     def read_some(self, name: str, offset: int, buffer: memoryview) -> int:
         """Read into the start of ``buffer``, and return the number of bytes read, which is 0 at the end of the file."""
 
+    def is_local(self, name: str) -> bool:
+        """Return True if this store has a file on this host, while others may be remote."""
+        return False
+
     def read_into(self, name: str, offset: int, buffer: memoryview) -> None:
         while len(buffer):
             count = self.read_some(name, offset, buffer)
@@ -47,8 +51,13 @@ class FileStore(Store):
         with open(self.path_of(name), "rb", buffering=0) as file:
             return read_into(file.fileno(), buffer, offset)
 
-    def put(self, name: str, chunks: Iterable[Buffer], durable: bool = False) -> None:
-        """Write a file. An existing one is overwritten in place, which saves allocating its memory again."""
+    def put(
+        self, name: str, chunks: Iterable[Buffer], durable: bool = False, header: Callable[[], bytes] | None = None
+    ) -> None:
+        """Write a file. An existing one is overwritten in place, which saves allocating its memory again.
+
+        ``header`` is called after the last chunk, and its result replaces the start of the file.
+        """
         with open(os.open(self.path_of(name), os.O_WRONLY | os.O_CREAT, 0o666), "wb") as file:
             start = end = 0
             for chunk in chunks:
@@ -57,6 +66,10 @@ class FileStore(Store):
                     start_writeback(file.fileno(), start, end - start)
                     start = end
             file.truncate()
+            if header is not None:
+                file.seek(0)
+                file.write(header())
+                file.flush()
             if durable:
                 os.fsync(file.fileno())
 

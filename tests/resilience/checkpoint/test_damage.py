@@ -177,8 +177,7 @@ def test_an_additional_file_is_ignored(tmp_path: Path) -> None:
 def test_a_part_of_another_step_is_detected(tmp_path: Path) -> None:
     first, second = save_steps(tmp_path, 3, 4)
     shutil.copy(first / "worker-0.safetensors", second / "worker-0.safetensors")
-    assert_damaged(second, "worker-0.safetensors", "'model.weight'")
-    assert len(verify(second)) == 2, "weight and step differ, half and mask are the same"
+    assert_damaged(second, "worker-0.safetensors", "header")
 
 
 def test_another_programs_safetensors_in_place_of_ours_is_detected(saved: Path) -> None:
@@ -212,14 +211,14 @@ def test_another_programs_manifest_is_refused(tmp_path: Path, content: bytes) ->
 def test_a_newer_format_is_refused_as_such(saved: Path) -> None:
     file = saved / "manifest.json"
     body = b'"something": "new"}'
-    newer = b'{"weft_checkpoint": 3, "crc32": "%08x",\n' % zlib.crc32(body, 3) + body
+    newer = b'{"weft_checkpoint": 4, "crc32": "%08x",\n' % zlib.crc32(body, 4) + body
     with (
         changed(file, newer),
-        pytest.raises(CheckpointError, match="has format 3, but this version of Weft reads formats 1 to 2") as e,
+        pytest.raises(CheckpointError, match="has format 4, but this version of Weft reads formats 1 to 3") as e,
     ):
         load(saved)
     assert not isinstance(e.value, DamagedCheckpoint)
-    relabelled = file.read_bytes().replace(b'"weft_checkpoint": 2', b'"weft_checkpoint": 1', 1)
+    relabelled = file.read_bytes().replace(b'"weft_checkpoint": 3', b'"weft_checkpoint": 1', 1)
     with changed(file, relabelled):
         assert_damaged(saved, "manifest.json")
 

@@ -15,35 +15,49 @@ import socket
 import subprocess
 import sys
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
 from io import FileIO
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
-from weft.clusters.agents.routes import Address, Route, RoutedStore, serve_store
+from weft.clusters.agents.chunk_cache import ChunkCache
+from weft.clusters.agents.host_store import HostView
+from weft.clusters.agents.routes import Address, Fetcher, Route, Sender, serve_hosts
 from weft.clusters.channel import Channel, Inbox
-from weft.clusters.gateway import Call
+from weft.clusters.gateway import Call, Gateway
 from weft.clusters.message_pipe import Pipe
-from weft.errors import BucketError, WeftError
+from weft.errors import BucketError, CheckpointError, WeftError
 from weft.machine.child_processes import STOP_SIGNALS
 from weft.machine.descriptors import allow_open_files
 from weft.machine.linux import descriptor_path, memory_file, unnamed_file
+from weft.machine.resource_limits import memory_left
 from weft.resilience.bucket_checkpoints import upload_part
 from weft.resilience.checkpoint_copies import publish_copy
-from weft.resilience.checkpoint_files import PartReader, Staging
-from weft.resilience.checkpoint_folder import Manifest, Part
+from weft.resilience.checkpoint_files import THREADS, PartReader, Staging, problems_of
+from weft.resilience.checkpoint_folder import (
+    Manifest,
+    Part,
+    is_frozen,
+    path_of,
+    read_encoded_manifest,
+    step_of,
+    wrong_files,
+)
+from weft.resilience.inventory import current_checkpoints
 from weft.storage.bucket import BucketPath
-from weft.storage.stores import FileStore
+from weft.storage.stores import FileStore, Store
+from weft.utils.background import in_parallel
 
 SNAPSHOT = Path("snapshot")  # how error messages name one
 EXIT_S = 10.0
 FROZEN_S = 30.0  # a keeper without heartbeats for this long is replaced
+CACHE_SHARE = 0.5  # of the free memory or disk space, for what the workers load from other hosts
 
 # msgspec analyzes a type on its first use, and crashes if another thread decodes that type in the meantime. The
 # launcher and the keeper both decode these in many threads, and both import this module before they start any.
-msgspec.json.Decoder(tuple[Manifest, Part, Route])
+msgspec.json.Decoder(tuple[Manifest, Part, Route, HostView])
 
 
 class KeeperProcess:
@@ -96,15 +110,28 @@ class KeeperProcess:
 
 
 class Keeper:
-    """The methods that the launcher calls. Manifests travel as JSON, because MessagePack lacks 128-bit integers."""
+    """The methods that the launcher calls.
+
+    Manifests, entries and ``routes`` are sent as JSON, which has 128-bit integers and is encoded once for all hosts.
+    ``own`` maps the files that this keeper holds to its names for them, and ``routes`` leads to the other files.
+    """
 
     def __init__(self, launcher: Call, host: str, key: str) -> None:
         self._launcher = launcher
         self._host = host
         self._key = key
         self._files: dict[str, FileIO] = {}
-        self._store = FileStore(self._path)
+        self._shared: set[str] = set()  # the files on this disk that other hosts may request
+        self._sender = Sender(FileStore(self._path))
+        self.read = self._sender.read
         self._address: Address | None = None
+        self._lock = threading.Lock()
+
+        # What the workers of the current attempt load.
+        self._attempt = contextlib.ExitStack()
+        self._routes: dict[str, dict[str, Route]] = {}  # by source
+        self._cache: ChunkCache | None = None
+        self._gateway = ""
 
     def create(self, name: str, folder: str) -> str:
         """Return the path of a file for a worker to write. With a ``folder``, it is on a disk instead of in memory."""
@@ -114,6 +141,10 @@ class Keeper:
 
     def retain(self, names: list[str], renames: dict[str, str]) -> list[str]:
         """Delete all files except ``names`` and those to rename, and return the remaining ones."""
+        self._sender.forget()
+        with self._lock:
+            if self._cache is not None:
+                self._cache.clear()
         for name in self._files.keys() - names:
             file = self._files.pop(name)
             if name in renames:
@@ -126,27 +157,88 @@ class Keeper:
         return {name: descriptor_path(file.fileno()) for name, file in list(self._files.items()) if not file.closed}
 
     def address(self) -> Address:
-        self._address = self._address or serve_store(self._store, self._host, self._key)
-        return self._address
+        with self._lock:
+            self._address = self._address or serve_hosts({"read": self.read, "lend": self._lend}, self._host, self._key)
+            return self._address
 
-    def read(self, name: str, offset: int, count: int) -> memoryview:
-        return self._store.get(name, offset, count)
+    def share(self, paths: list[str]) -> None:
+        """Let other hosts read the files of a checkpoint on this host's disk."""
+        self._shared.update(paths)
 
-    def mirror(self, part: bytes, routes: Any) -> None:
-        """Copy a file from another host."""
-        entry = msgspec.json.decode(part, type=Part)
-        file = _new_file("")
-        with self._source(routes) as source:
-            pieces = (piece for _, piece in PartReader(source, entry, SNAPSHOT).pieces())
+    # Loading
+
+    def open(self, source: str, manifest: bytes, routes: bytes, own: dict[str, str], folder: str) -> str:
+        """Prepare for workers that load ``source``, and return the path of a file with their ``HostView``.
+
+        ``source`` is the absolute path of a checkpoint, or the number of a snapshot. See ``create`` for ``folder``.
+        """
+        index = msgspec.json.decode(manifest, type=Manifest)
+        paths = {file: self._path(name) for file, name in own.items()}
+        if os.path.isabs(source) and _holds(Path(source), index, wrong_files):
+            paths = {part.file: str(path_of(Path(source), part.file)) for part in index.parts}
+        with self._lock:
+            if any(part.file not in paths for part in index.parts):
+                self._routes[source] = msgspec.json.decode(routes, type=dict[str, Route])
+                self._cache = self._cache or self._start_cache(folder)
+            view = descriptor_path(self._attempt.enter_context(_new_file("")).fileno())
+            Path(view).write_bytes(msgspec.json.encode(HostView(source, index, paths, self._gateway)))
+        return view
+
+    def _start_cache(self, folder: str) -> ChunkCache:
+        file = _new_file(folder)
+        free_bytes = _free_bytes(file) if folder else memory_left()
+        cache = ChunkCache(Fetcher(self._launcher, self._key), file, CACHE_SHARE * free_bytes, self._address)
+        self._attempt.callback(cache.close)
+
+        def answer_worker(op: str, **args: Any) -> bytes | None:
+            if op != "read":
+                return None
+            return cache.read(self._routes[args["source"]][args["file"]], args["offset"], args["count"])
+
+        self._gateway = self._attempt.enter_context(contextlib.closing(Gateway(answer_worker))).name
+        return cache
+
+    def _lend(self, name: str, offset: int) -> bytes:
+        cache = self._cache
+        if cache is None:
+            raise OSError(errno.ENOENT, "the attempt has ended")
+        return cache.lend(name, offset)
+
+    def reset(self) -> list[str]:
+        """Undo all calls of ``open``, and return the names of the snapshots' files. No worker may be running."""
+        with self._lock:
+            self._attempt.close()
+            self._routes = {}
+            self._cache = None
+        self._sender.forget()
+        return list(self._files)
+
+    # Copying
+
+    def mirror(self, parts: bytes, routes: bytes) -> None:
+        """Copy files from another host."""
+        found = msgspec.json.decode(routes, type=dict[str, Route])
+
+        def copy(part: Part) -> None:
+            file = _new_file("")
+            pieces = (piece for _, piece in PartReader(store_of(part), part, SNAPSHOT).pieces())
             FileStore(str).put(descriptor_path(file.fileno()), pieces)
-        self._files.setdefault(routes[entry.file]["name"], file)
+            name = found[part.file].name
+            if name in self._files and not is_frozen(name):  # ``retain`` kept it for a worker that has moved away
+                self._files.pop(name).close()
+            self._files.setdefault(name, file)
 
-    def write(self, name: str, part: bytes, staging: str) -> bytes | None:
-        """Add a file to a checkpoint, and return its new entry. Return None if this host cannot see that folder."""
+        with self._stores(routes, {}) as store_of:
+            in_parallel(copy, msgspec.json.decode(parts, type=list[Part]), THREADS)
+
+    def write(self, parts: bytes, routes: bytes, own: dict[str, str], staging: str) -> bytes | None:
+        """Add files to a checkpoint, and return their new entries. Return None if this host cannot see that folder."""
         if not os.path.isdir(staging):  # its name is random, so it exists only on a shared file system
             return None
-        source = FileStore(lambda _: self._path(name))
-        return msgspec.json.encode(Staging(Path(staging)).copy(msgspec.json.decode(part, type=Part), source, SNAPSHOT))
+        entries = msgspec.json.decode(parts, type=list[Part])
+        with self._stores(routes, own) as store_of:
+            written = in_parallel(lambda part: Staging(Path(staging)).copy(part, store_of(part), SNAPSHOT), entries)
+        return msgspec.json.encode(written)
 
     def check_bucket(self, url: str) -> None:
         try:
@@ -157,26 +249,58 @@ class Keeper:
 
     def upload(self, name: str, part: bytes, url: str) -> bytes:
         """Add a file to a checkpoint in a bucket, and return its new entry."""
-        source = FileStore(lambda _: self._path(name))
-        return msgspec.json.encode(upload_part(source, msgspec.json.decode(part, type=Part), BucketPath(url)))
+        return msgspec.json.encode(
+            upload_part(self._store_for(name), msgspec.json.decode(part, type=Part), BucketPath(url))
+        )
 
-    def publish(self, manifest: bytes, routes: Any, root: str, keep: int, spare: list[int]) -> Sequence[str]:
+    def publish(
+        self, manifest: bytes, routes: bytes, own: dict[str, str], root: str, keep: int, spare: list[int]
+    ) -> Sequence[str]:
         """Copy a whole checkpoint or snapshot to this host's disk, and return ``Saved.deletions``."""
         index = msgspec.json.decode(manifest, type=Manifest)
-        with self._source(routes) as source:
+        twins = [path for path in current_checkpoints(Path(root)) if step_of(path) == index.step]
+        if twins and _holds(twins[-1], index, problems_of):  # as after a resume
+            return []
+        with self._stores(routes, own) as store_of:
 
             def copy_files(staging: Staging) -> list[Part]:
-                return [staging.copy(part, source, SNAPSHOT) for part in index.parts]
+                return [staging.copy(part, store_of(part), SNAPSHOT) for part in index.parts]
 
             return publish_copy(index, copy_files, Path(root), keep, spare).deletions
 
-    def _source(self, routes: Any) -> contextlib.closing[RoutedStore]:
-        return contextlib.closing(RoutedStore(msgspec.convert(routes, dict[str, Route]), self._launcher, self._key))
+    @contextlib.contextmanager
+    def _stores(self, routes: bytes, own: dict[str, str]) -> Iterator[Callable[[Part], Store]]:
+        """Yield a function that returns the store with a file."""
+        found = msgspec.json.decode(routes, type=dict[str, Route])
+
+        def store_of(part: Part) -> Store:
+            return self._store_for(own[part.file]) if part.file in own else fetcher.store_for(found[part.file])
+
+        with contextlib.closing(Fetcher(self._launcher, self._key)) as fetcher:
+            yield store_of
+
+    def _store_for(self, name: str) -> Store:
+        return FileStore(lambda _: self._path(name))
 
     def _path(self, name: str) -> str:
+        if name in self._shared:
+            return name
         if name not in self._files:
             raise OSError(errno.ENOENT, "the snapshot is gone")
         return descriptor_path(self._files[name].fileno())
+
+
+def _holds(path: Path, manifest: Manifest, check: Callable[[Path, Manifest], list[str]]) -> bool:
+    """Return True if ``path`` is the checkpoint with ``manifest``, and ``check`` finds no problems with its files."""
+    try:
+        return read_encoded_manifest(path) == manifest and not check(path, manifest)
+    except CheckpointError:
+        return False
+
+
+def _free_bytes(file: FileIO) -> int:
+    status = os.fstatvfs(file.fileno())
+    return status.f_bavail * status.f_frsize
 
 
 def _new_file(folder: str) -> FileIO:

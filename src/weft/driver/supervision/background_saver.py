@@ -19,18 +19,21 @@ from weft.driver.supervision.copier import Copier
 from weft.driver.supervision.folder_copy import FolderCopy
 from weft.driver.supervision.host_copy import HostCopy
 from weft.driver.supervision.snapshots import Snapshots
-from weft.errors import CheckpointError
+from weft.errors import CheckpointError, DamagedCheckpoint
 from weft.events import Event
 from weft.job.spec import SNAPSHOT
 from weft.report.run_log import RunLog
 from weft.report.trackers import UPLOADED, trackers_of
+from weft.resilience.bucket_checkpoints import download_checkpoints
 from weft.resilience.checkpoint_files import verified_manifest
 from weft.resilience.checkpoint_folder import Manifest, Saved, list_checkpoints, step_of
 from weft.resilience.deletion import report_deletions
 from weft.resilience.disk import writing
+from weft.resilience.failure_policy import Failure
 from weft.resilience.intervals import MIN_DISK_S, background_interval_s, estimated_cost_s
-from weft.resilience.inventory import abandon_later
-from weft.storage.run_folder import BOOKMARK, RESULT, TRACKERS, RunFolder
+from weft.resilience.inventory import abandon_later, current_checkpoints
+from weft.resilience.resumable import confirm_damage, resumable_manifest
+from weft.storage.run_folder import BOOKMARK, CHECKPOINTS, RESULT, TRACKERS, RunFolder
 from weft.verification import Verifier
 
 RETRY_S = 0.5
@@ -83,7 +86,7 @@ class BackgroundSaver(contextlib.ExitStack):
         self._job: Future[Saved | None] | None = None
         self._cost_s = estimated_cost_s(prepared.saving.worker_bytes, in_memory=False)
         self._begun = self._written_at = time.monotonic()
-        self._intact = set[Path]()
+        self._intact = self.snapshots.published if self.snapshots else set[Path]()
         self._error = ""  # of the latest write to the run folder
 
     def _add_host_copy(self, copy: HostCopy, after_trackers: contextlib.ExitStack) -> None:
@@ -192,7 +195,7 @@ class BackgroundSaver(contextlib.ExitStack):
             if snapshot is not None and snapshot.step >= step_of(path):
                 break
             try:
-                manifest = verified_manifest(path)
+                manifest = resumable_manifest(path)
                 for root in roots:
                     abandon_later(root, path)
                 return summary_of(str(path), manifest.step, manifest.world, manifest.meta)
@@ -204,6 +207,22 @@ class BackgroundSaver(contextlib.ExitStack):
         if skipped:
             raise CheckpointError(f"{str(self.folder.path)!r} has no intact checkpoint: {'; '.join(skipped)}")
         return None
+
+    def skip_damaged(self, found: NewestCheckpoint | None, failure: Failure) -> bool:
+        """Return True if a worker failed because the checkpoint ``found`` is damaged. ``newest`` then skips it."""
+        if found is None or found.path == SNAPSHOT or failure.kind != DamagedCheckpoint.__name__:
+            return False
+        path = Path(found.path)
+        if not confirm_damage(path, failure.message):
+            return False
+        self._intact.discard(path)
+
+        # A bucket may have an intact copy, or an older checkpoint that this machine lacks.
+        for claim in self.folder.claims:
+            download_checkpoints(claim, self.folder.checkpoints)
+            for newest in current_checkpoints(self.folder.checkpoints)[-1:]:
+                abandon_later(claim.url / CHECKPOINTS, newest)
+        return True
 
     def _on_saved(self, path: Path) -> None:
         self._intact.add(path)
@@ -273,6 +292,7 @@ class BackgroundSaver(contextlib.ExitStack):
         for path in reversed(later):
             if path not in self._intact:
                 try:
+                    resumable_manifest(path)  # known damage needs no long search
                     verified_manifest(path)
                 except CheckpointError:
                     continue

@@ -143,7 +143,7 @@ class HostCopy(Destination):
         assert self._holder is not None
         host = self._holder.host
         root = str(Path(self._path, CHECKPOINTS))
-        files = self.snapshots.locate(source, host)
+        files = self.snapshots.locate(source).arguments_for(host)
         keep = self.snapshots.config.keep
         deletions = self.snapshots.call(host, "publish", **files, root=root, keep=keep, spare=spare)
         self._step = max(self._step, step)

@@ -12,6 +12,7 @@ import itertools
 import logging
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -19,10 +20,10 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from weft.clusters.agents.routes import DISK, Route
+from weft.clusters.agents.routes import DISK, Address, Route, Sender
 from weft.clusters.agents.session import AgentSession
 from weft.config import Config
-from weft.errors import CheckpointError, WeftError
+from weft.errors import CheckpointError, PeerLost, WeftError
 from weft.job.spec import SNAPSHOT
 from weft.resilience.bucket_checkpoints import publish_upload
 from weft.resilience.checkpoint_copies import publish_copy
@@ -59,6 +60,41 @@ class Snapshot:
         """Return the keepers' name for ``file``. Snapshots share their frozen files."""
         return file if is_frozen(file) else f"{self.sequence}/{file}"
 
+    def names_by_host(self) -> dict[int, dict[str, str]]:
+        """Return the files that each host holds, with its keeper's names for them."""
+        held: dict[int, dict[str, str]] = {}
+        for file, hosts in self.holders.items():
+            for host in hosts:
+                held.setdefault(host, {})[file] = self.name_of(file)
+        return held
+
+
+@dataclass
+class Located:
+    """The manifest of a snapshot or checkpoint and the routes to its files, encoded once for all hosts."""
+
+    manifest: bytes
+    routes: bytes
+    held: dict[int, dict[str, str]]
+
+    def arguments_for(self, host: int) -> dict[str, Any]:
+        return {"manifest": self.manifest, "routes": self.routes, "own": self.held.get(host, {})}
+
+
+class Once:
+    """Results that the first thread to need them computes, while the others wait. Errors are not remembered."""
+
+    def __init__(self) -> None:
+        self.results: dict[Hashable, Any] = {}
+        self._locks: dict[Hashable, threading.Lock] = {}
+
+    def get(self, key: Hashable, compute: Callable[[], R]) -> R:
+        with self._locks.setdefault(key, threading.Lock()):
+            if key not in self.results:
+                self.results[key] = compute()
+            result: R = self.results[key]
+            return result
+
 
 class Snapshots:
     """Answers the workers' calls, and writes snapshots to disk. Any thread may call it.
@@ -67,6 +103,7 @@ class Snapshots:
         is_restarting: Whether workers are about to load their state, so that no background copy should start.
         is_disk_failing: Whether the latest write to the run folder failed, so that snapshots cannot rely on it.
         disk_lock: Held while a snapshot is written to the run folder, so that no second thread writes it too.
+        published: The checkpoints that were written from snapshots.
     """
 
     def __init__(self, session: AgentSession, folder: RunFolder, config: Config, in_memory: bool) -> None:
@@ -76,11 +113,14 @@ class Snapshots:
         self.is_restarting = False
         self.is_disk_failing = False
         self.disk_lock = threading.Lock()
+        self.published: set[Path] = set()
         self._spill_folder = "" if in_memory else str(folder.path.absolute())
         self._complete: list[Snapshot] = []  # oldest first
         self._pending: Snapshot | None = None
         self._sequences = itertools.count(1)
         self._readable: set[str] = set()  # the files on this disk that other hosts may request
+        self._disk = Sender(FileStore(str))
+        self._opened = Once()  # what the workers of this attempt load
         self._lock = threading.RLock()
         self._closed = threading.Event()
         if in_memory and not session.is_local:
@@ -107,7 +147,7 @@ class Snapshots:
             with contextlib.suppress(OSError, WeftError):
                 results[host] = work(host)
 
-        in_parallel(run, self.session.connected_hosts)
+        _all_at_once(run, self.session.connected_hosts)
         return results
 
     # Calls from the workers
@@ -133,7 +173,7 @@ class Snapshots:
         with self._lock:
             safe = [each for each in self._complete if not self._at_risk(each)]
             needed = self._complete[-1:] + [each for each in safe[-1:] if not each.is_on_disk]
-            frozen = [file for each in needed for file in each.holders if is_frozen(file)]
+            latest = needed  # whose frozen files stay in any case
             capacity = 3 if self.session.spans_hosts else 2
             if is_single and not self.is_disk_failing:
                 capacity = 1
@@ -144,7 +184,13 @@ class Snapshots:
             dropped = [each for each in self._complete if each not in kept]
             self._complete = kept
             new = self._pending = Snapshot(next(self._sequences), is_single=is_single)
-            names = frozen + [each.name_of(file) for each in kept for file in each.holders]
+            names: dict[int, set[str]] = {}
+            mirrors = self._mirror_hosts()
+            for each in {*latest, *kept}:
+                for host, files in each.names_by_host().items():
+                    staying = [name for file, name in files.items() if each in kept or is_frozen(file)]
+                    for holder in (host, mirrors.get(host, host)):  # a mirror may be about to finish its copy
+                        names.setdefault(holder, set()).update(staying)
 
         # Reuse the files of a dropped snapshot, because writing to new memory is several times slower.
         renames: dict[int, dict[str, str]] = {}
@@ -152,7 +198,9 @@ class Snapshots:
             for host, file in old.written:
                 if not is_frozen(file):
                     renames.setdefault(host, {})[old.name_of(file)] = new.name_of(file)
-        new.retained = self._update(lambda host: self.call(host, "retain", names=names, renames=renames.get(host, {})))
+        new.retained = self._update(
+            lambda host: self.call(host, "retain", names=list(names.get(host, ())), renames=renames.get(host, {}))
+        )
         return new.sequence
 
     def _current(self, sequence: int) -> Snapshot:
@@ -201,23 +249,32 @@ class Snapshots:
                 raise
             return [str(saved.path), saved.bytes, saved.seconds, saved.deletions]
 
-    def _locate_for(self, client: Hashable, member: int, path: str) -> dict[str, Any]:
-        if path != SNAPSHOT:
-            return self.locate(Path(path), self.session.host_of(member))
-        with self._lock:
-            snapshot = self.newest
-            if snapshot is None:
-                raise CheckpointError("The snapshot to restart from is no longer available.")
-            snapshot.readers.add(client)
-        return self.locate(snapshot, self.session.host_of(member))
+    def _locate_for(self, client: Hashable, member: int, path: str) -> str:
+        """Return the path of a ``HostView`` on the host of ``member``. Only a host's first call does any work."""
+        source: Snapshot | Path = Path(path).absolute()
+        name = str(source)
+        if path == SNAPSHOT:
+            with self._lock:
+                if self.newest is None:
+                    raise CheckpointError("The snapshot to restart from is no longer available.")
+                source = self.newest
+                source.readers.add(client)
+            name = str(source.sequence)
+        host = self.session.host_of(member)
+        opened = self._opened
+        files = opened.get(name, lambda: self.locate(source)).arguments_for(host)
+        view = opened.get(
+            (name, host), lambda: self.call(host, "open", source=name, folder=self._spill_folder, **files)
+        )
+        return str(view)
 
-    def _read(self, host: int, name: str, offset: int, count: int) -> Any:
+    def _read(self, host: int, name: str, offset: int, count: int, reader: Address | None = None) -> Any:
         if host != DISK:
             logger.debug("Relaying %s from host %d at offset %d", name, host, offset)
             return self.call(host, "read", name=name, offset=offset, count=count)
         if name not in self._readable:
             raise OSError(errno.EACCES, f"{name!r} is not a file of a checkpoint")
-        return FileStore(str).get(name, offset, count)
+        return self._disk.read(name, offset, count, reader)
 
     # Reading
 
@@ -228,8 +285,10 @@ class Snapshots:
     def refresh(self) -> None:
         """Forget the snapshots that were lost with a host, and an unfinished one. No worker may be running."""
         self._pending = None
-        if self._complete:
-            self._update(lambda host: self.call(host, "paths"))
+        if self._complete or self._opened.results:
+            self._opened = Once()
+            self._disk.forget()
+            self._update(lambda host: self.call(host, "reset"))
 
     def _update(self, list_files: Callable[[int], Iterable[str]]) -> dict[int, set[str]]:
         """Compare the catalog with what the keepers hold, and return their names by host."""
@@ -258,74 +317,105 @@ class Snapshots:
         finally:
             readers.discard(reader)
 
-    def locate(self, source: Snapshot | Path, host: int) -> dict[str, Any]:
-        """Return the manifest of a snapshot or checkpoint, and the routes from ``host`` to its files."""
-        if isinstance(source, Path):
-            manifest = read_encoded_manifest(source)
-            routes = {part.file: Route(DISK, str(path_of(source, part.file))) for part in manifest.parts}
-            self._readable.update(route.name for route in routes.values())
-        else:
-            manifest = source.manifest
-            routes = self._routes(source, source.holders, host)
-        return {"manifest": msgspec.json.encode(manifest), "routes": routes}
+    def locate(self, source: Snapshot | Path) -> Located:
+        addresses = self._addresses()
+        if isinstance(source, Snapshot):
+            routes = _encode_routes(source, self._divide(source, source.manifest.parts), addresses)
+            return Located(msgspec.json.encode(source.manifest), routes, source.names_by_host())
 
-    def _routes(self, snapshot: Snapshot, files: Iterable[str], reader: int) -> dict[str, Route]:
-        paths = self.call(reader, "paths")
-        addresses: dict[int, Any] = {}
-        routes = {}
-        for file in files:
-            name = snapshot.name_of(file)
-            host = self._holder(snapshot, file, reader)
-            if host == reader:
-                routes[file] = Route(host, name, path=paths.get(name, ""))
-                continue
-            if host not in addresses and not self.config.port:  # with --port, the run opens no other ports
-                with contextlib.suppress(OSError):
-                    addresses[host] = self.call(host, "address")
-            routes[file] = Route(host, name, address=addresses.get(host))
-        return routes
+        # The keeper of this host sends the files if it can, so that they do not pass through the launcher.
+        manifest = read_encoded_manifest(source)
+        paths = {part.file: str(path_of(source.absolute(), part.file)) for part in manifest.parts}
+        self._readable.update(paths.values())
+        address = None
+        own = self.session.own_host
+        if own is not None and own in addresses:
+            self.call(own, "share", paths=list(paths.values()))
+            address = addresses[own]
+        routes = msgspec.json.encode({file: Route(DISK, path, address) for file, path in paths.items()})
+        return Located(msgspec.json.encode(manifest), routes, {})
 
-    def _holder(self, snapshot: Snapshot, file: str, preferred: int | None) -> int:
-        hosts = [host for host in snapshot.holders[file] if host in self.session.connected_hosts]
-        if not hosts:
-            raise ConnectionError(0, f"the host with {file} is lost")
-        return min(hosts, key=lambda host: host != preferred)
+    def _addresses(self) -> dict[int, Address]:
+        if self.config.port or len(self.session.connected_hosts) < 2:  # with --port, the run opens no other ports
+            return {}
+        return self._on_each_host(lambda host: self.call(host, "address"))
+
+    def _divide(self, snapshot: Snapshot, parts: list[Part]) -> dict[int, list[Part]]:
+        """Assign each file to a holder: the writer with the fewest bytes so far, or else a mirror."""
+        written = set(snapshot.written)
+        connected = set(self.session.connected_hosts)
+        shares: dict[int, list[Part]] = {}
+        assigned_bytes = Counter[int]()
+        for part in parts:
+            hosts = [host for host in snapshot.holders[part.file] if host in connected]
+            if not hosts:
+                raise ConnectionError(0, f"the host with {part.file} is lost")
+            host = min(hosts, key=lambda host: ((host, part.file) not in written, assigned_bytes[host]))
+            assigned_bytes[host] += part.bytes
+            shares.setdefault(host, []).append(part)
+        return shares
 
     # Copying
 
     def write(self, snapshot: Snapshot, root: Path) -> Saved:
         """Publish a snapshot as a checkpoint in ``root``. The caller must be ``reading`` it."""
 
-        def copy(staging: Staging, part: Part) -> Part:
-            name = snapshot.name_of(part.file)
+        def copy_files(staging: Staging) -> list[Part]:
             with writing(root):
-                host = self._holder(snapshot, part.file, self.session.own_host)
-                folder = str(staging.path.absolute())
-                entry = self.call(host, "write", name=name, part=msgspec.json.encode(part), staging=folder)
-            if entry is not None:
-                return msgspec.json.decode(entry, type=Part)
+                return self._write_files(snapshot, staging)
+
+        saved = publish_copy(snapshot.manifest, copy_files, root, self.config.keep, snapshot.spare)
+        self.published.add(saved.path)
+        snapshot.is_on_disk = True
+        return saved
+
+    def _write_files(self, snapshot: Snapshot, staging: Staging) -> list[Part]:
+        shares = self._divide(snapshot, snapshot.manifest.parts)
+        held = snapshot.names_by_host()
+        folder = str(staging.path.absolute())
+        written: list[Part] = []
+
+        def write_on(host: int, parts: list[Part], routes: bytes = b"{}") -> bool:
+            own = held.get(host, {})
+            reply = self.call(host, "write", parts=msgspec.json.encode(parts), routes=routes, own=own, staging=folder)
+            written.extend(msgspec.json.decode(reply or b"[]", type=list[Part]))
+            return reply is not None
+
+        def relay(host: int, part: Part) -> Part:
+            name = snapshot.name_of(part.file)
             source = RemoteStore(
                 lambda _, offset, count: self.call(host, "read", name=name, offset=offset, count=count)
             )
             return staging.copy(part, source, Path(SNAPSHOT))
 
-        def copy_files(staging: Staging) -> list[Part]:
-            return in_parallel(lambda part: copy(staging, part), snapshot.manifest.parts)
+        # Every host that sees the folder writes its share.
+        outcomes = _all_at_once(lambda host: write_on(host, shares[host]), list(shares))
+        rest = {host: shares[host] for host, is_done in zip(shares, outcomes, strict=True) if not is_done}
+        files = [(host, part) for host, parts in rest.items() for part in parts]
 
-        saved = publish_copy(snapshot.manifest, copy_files, root, self.config.keep, snapshot.spare)
-        snapshot.is_on_disk = True
-        return saved
+        # The keeper of this host fetches the other files. Without one, the launcher does.
+        own_host = self.session.own_host
+        if files and own_host is not None:
+            routes = _encode_routes(snapshot, rest, self._addresses())
+            try:
+                if write_on(own_host, [part for _, part in files], routes):
+                    return written
+            except PeerLost as error:
+                raise ConnectionError(0, "a host with a part of the snapshot is lost") from error
+        return written + in_parallel(lambda file: relay(*file), files)
 
     def upload(self, snapshot: Snapshot, claim: Claim) -> list[str]:
-        """Have each host upload its own files of a snapshot. The caller must be ``reading`` it."""
+        """Have each host upload its share of a snapshot. The caller must be ``reading`` it."""
+        shares = self._divide(snapshot, snapshot.manifest.parts)
+        hosts = {part.file: host for host, parts in shares.items() for part in parts}
 
         def send(part: Part, checkpoint: BucketPath) -> Part:
-            host = self._holder(snapshot, part.file, None)
+            host = hosts[part.file]
             name = snapshot.name_of(part.file)
             entry = self.call(host, "upload", name=name, part=msgspec.json.encode(part), url=str(checkpoint))
             return msgspec.json.decode(entry, type=Part)
 
-        return publish_upload(snapshot.manifest, send, claim, self.config.keep, len(self.session.connected_hosts))
+        return publish_upload(snapshot.manifest, send, claim, self.config.keep, list(shares.values()))
 
     def _at_risk(self, snapshot: Snapshot) -> list[Part]:
         """Return the files that would be lost with a single host."""
@@ -347,19 +437,40 @@ class Snapshots:
             except (OSError, WeftError) as error:  # the run reports a lost host
                 logger.debug("Cannot mirror the snapshot: %s", error)
 
-    def _mirror(self, snapshot: Snapshot) -> None:
+    def _mirror_hosts(self) -> dict[int, int]:
+        """Return the host to which each host's files are mirrored."""
         hosts = self.session.connected_hosts
+        return dict(zip(hosts, hosts[1:] + hosts[:1], strict=True))
 
-        def copy(part: Part) -> None:
-            source = self._holder(snapshot, part.file, None)
-            target = next((host for host in hosts if host > source), hosts[0])
-            self.call(
-                target, "mirror", part=msgspec.json.encode(part), routes=self._routes(snapshot, [part.file], target)
-            )
+    def _mirror(self, snapshot: Snapshot) -> None:
+        mirrors = self._mirror_hosts()
+        shares = self._divide(snapshot, self._at_risk(snapshot))
+        if len(mirrors) < 2 or not shares:
+            return
+        addresses = self._addresses()
+
+        def copy(source: int) -> None:
+            target = mirrors[source]
+            parts = shares[source]
+            routes = _encode_routes(snapshot, {source: parts}, addresses)
+            self.call(target, "mirror", parts=msgspec.json.encode(parts), routes=routes)
             with self._lock:
-                for each in self._complete if is_frozen(part.file) else [snapshot]:
-                    if target not in each.holders.get(part.file, [target]):
-                        each.holders[part.file].append(target)
+                for part in parts:
+                    for each in self._complete if is_frozen(part.file) else [snapshot]:
+                        if target not in each.holders.get(part.file, [target]):
+                            each.holders[part.file].append(target)
 
-        if len(hosts) > 1 and in_parallel(copy, self._at_risk(snapshot)):
-            logger.debug("Mirrored the snapshot of step %d", snapshot.manifest.step)
+        _all_at_once(copy, [host for host in shares if host in mirrors])
+        logger.debug("Mirrored the snapshot of step %d", snapshot.manifest.step)
+
+
+def _all_at_once(work: Callable[[int], R], hosts: list[int]) -> list[R]:
+    return in_parallel(work, hosts, threads=len(hosts))
+
+
+def _encode_routes(snapshot: Snapshot, shares: dict[int, list[Part]], addresses: dict[int, Address]) -> bytes:
+    routes = {}
+    for host, parts in shares.items():
+        for part in parts:
+            routes[part.file] = Route(host, snapshot.name_of(part.file), addresses.get(host))
+    return msgspec.json.encode(routes)

@@ -19,6 +19,8 @@ import torch
 
 from weft.data.seeding import key_int
 
+HOST_RANDOM = "host_random"  # the checkpoint key of each rank's ``host_rng_state``
+
 
 def seed_torch(seed: int) -> None:
     torch.default_generator.manual_seed(seed)

@@ -17,7 +17,7 @@ from weft.engine.training.model_state import ModelState
 from weft.engine.training.optimizers.hyperparameters import adopt_hyperparameters
 from weft.engine.training.optimizers.optimizer_state import options_of
 from weft.engine.training.restored_state import verify_optimizer, verify_weights
-from weft.engine.training.rng_state import host_rng_state, set_host_rng_state
+from weft.engine.training.rng_state import HOST_RANDOM, host_rng_state, set_host_rng_state
 from weft.engine.training.saved_tensors import place_like
 from weft.engine.training.task_hooks import TASK_STATE, TaskHooks
 from weft.engine.training.training_data import TrainingData
@@ -49,10 +49,9 @@ class TrainingState:
         """Return the state that rank 0 saves for all workers. All ranks must call this together."""
         ctx = self.worker.ctx
         link = self.worker.link
-        generators = link.all_gather(host_rng_state().to(ctx.device))
         streams = rng_streams(ctx, link.world)
         state: dict[str, Any] = {
-            "host_random": [generator.cpu() for generator in generators],  # by rank
+            HOST_RANDOM: link.all_gather(host_rng_state()),
             "draws": streams,
         }
         if ctx.facts.loading.saves_state:
@@ -166,7 +165,7 @@ def restore_host_rng(state: Mapping[str, Any], ctx: Context) -> None:
     batch. Ranks that share a local batch must have the same generator state, and the saved states would not guarantee
     that.
     """
-    generators = state.get("host_random", [])
+    generators = state.get(HOST_RANDOM, [])
     streams = state.get("draws", list(range(len(generators))))
     if generators and streams == rng_streams(ctx, ctx.world):
         set_host_rng_state(generators[ctx.rank])

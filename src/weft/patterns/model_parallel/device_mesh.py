@@ -8,7 +8,7 @@ so the workers that communicate most tend to share a host.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from weft.errors import ConfigError
@@ -66,11 +66,16 @@ class Layout:
 
     def groups(self, axis: str) -> list[tuple[int, ...]]:
         """Return the groups of ranks that differ only along ``axis``, each ordered by that coordinate."""
-        groups: dict[tuple[int, ...], list[int]] = {}
-        for rank in range(self.world):
-            others = tuple(k for name, k in self.place(rank).items() if name != axis)
-            groups.setdefault(others, []).append(rank)
-        return [tuple(ranks) for ranks in groups.values()]
+        stride = math.prod(self.degrees[AXES.index(axis) + 1 :])
+        span = stride * getattr(self, axis)
+        return [tuple(range(first, first + span, stride)) for first in self.ranks_at({axis: [0]})]
+
+    def ranks_at(self, coordinates: Mapping[str, Sequence[int]]) -> tuple[int, ...]:
+        """Return the ranks with the given ``coordinates`` on some axes, and any on the others."""
+        ranks = [0]
+        for axis, n in zip(AXES, self.degrees, strict=True):
+            ranks = [rank * n + k for rank in ranks for k in coordinates.get(axis, range(n))]
+        return tuple(ranks)
 
     def crossing(self, axis: str, hosts: Sequence[Sequence[int]]) -> list[tuple[int, ...]]:
         """Return the groups along ``axis`` that span several hosts. ``hosts`` lists the ranks on each host."""

@@ -10,6 +10,8 @@ from torch.distributed.tensor import DTensor, Replicate, Shard
 from torch.overrides import TorchFunctionMode
 
 from weft.patterns.model_parallel.torch_functions import READS_METADATA, READS_VALUES, SETS_REQUIRES_GRAD
+from weft.resilience.checkpoint_folder import Cuts
+from weft.resilience.slice_index import apply_cuts
 
 
 def local(tensor: Tensor) -> Tensor:
@@ -63,21 +65,22 @@ def distributed_like(tensor: Tensor, like: Tensor) -> Tensor:
 
 def region_of(tensor: Tensor) -> tuple[tuple[int, ...], tuple[int, ...]]:
     """Return the offsets and the sizes of the local shard within the full tensor."""
-    offsets = [0] * tensor.dim()
-    sizes = list(tensor.shape)
-    if isinstance(tensor, DTensor):
-        mesh = tensor.device_mesh
-        coordinate = mesh.get_coordinate()
-        assert coordinate is not None
-        # Inner axes split the tensor first, as torch.chunk does, and outer axes shard the result.
-        for axis, placement in reversed(list(enumerate(tensor.placements))):
-            if not placement.is_replicate():  # is_shard() is false for torch's strided shard
-                dim = cast(Shard, placement).dim
-                chunk = math.ceil(sizes[dim] / mesh.size(axis))
-                start = min(sizes[dim], chunk * coordinate[axis])
-                offsets[dim] += start
-                sizes[dim] = min(chunk, sizes[dim] - start)
-    return tuple(offsets), tuple(sizes)
+    return apply_cuts(tensor.shape, cuts_of(tensor))
+
+
+def cuts_of(tensor: Tensor) -> Cuts:
+    """Return the cuts that lead from the full tensor to the local shard."""
+    if not isinstance(tensor, DTensor):
+        return ()
+    mesh = tensor.device_mesh
+    coordinate = mesh.get_coordinate()
+    assert coordinate is not None
+    # Inner axes split the tensor first, and outer axes shard the result.
+    return tuple(
+        (cast(Shard, placement).dim % tensor.dim(), coordinate[axis], mesh.size(axis))
+        for axis, placement in reversed(list(enumerate(tensor.placements)))
+        if not placement.is_replicate()  # is_shard() is false for torch's strided shard
+    )
 
 
 class ReadFullValues(TorchFunctionMode):

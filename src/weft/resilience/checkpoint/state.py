@@ -20,6 +20,7 @@ from torch.utils._pytree import tree_map_only
 
 from weft.errors import CheckpointError
 from weft.resilience.checkpoint.stored_tensor import StoredTensor
+from weft.resilience.checkpoint_folder import Cuts
 
 #: Tensors, str, int, float, bool and None, nested in dicts (with str or int keys), lists and tuples. This covers the
 #: state_dict() of models, optimizers and schedulers.
@@ -60,14 +61,16 @@ class Slice:
         key: The tensor's name, which is the same in all processes.
         shape: The shape of the whole tensor.
         local: The part, which begins at ``offsets``. Only its dtype matters in a process that is not one of ``ranks``.
-        ranks: The processes that hold the same part with the same values.
+        ranks: The processes that hold the same part with the same values. Slices should share this object.
+        cuts: How the part results from the whole tensor. Without them, a reader may have to search many files.
     """
 
     key: str
     shape: Sequence[int]
     local: Tensor
     offsets: tuple[int, ...]
-    ranks: tuple[int, ...]
+    ranks: Sequence[int]
+    cuts: Cuts = ()
 
 
 def materialize(state: State) -> State:

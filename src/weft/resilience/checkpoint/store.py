@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from pathlib import Path
@@ -16,7 +17,7 @@ from weft.comm.link import Link, SoloLink
 from weft.errors import CheckpointError, ConfigError
 from weft.resilience.checkpoint.joint_save import together, write_and_commit
 from weft.resilience.checkpoint.state import DTYPE_OF, Json, State, decode, decode_with, encode, encode_meta
-from weft.resilience.checkpoint.stored_tensor import StoredSlice, StoredTensor
+from weft.resilience.checkpoint.stored_tensor import StoredTensor
 from weft.resilience.checkpoint.writer import PartWriter
 from weft.resilience.checkpoint_files import PartReader, Staging, folder_store, problems_of, verified_manifest
 from weft.resilience.checkpoint_folder import (
@@ -30,6 +31,7 @@ from weft.resilience.checkpoint_folder import (
 )
 from weft.resilience.deletion import Incomplete, delete_checkpoint
 from weft.resilience.publishing import begin, publish
+from weft.resilience.slice_index import SliceIndex, StoredSlice
 from weft.storage.bucket import Location
 from weft.storage.stores import Store
 
@@ -94,7 +96,7 @@ def save_jointly(
     staging = Path(together(link, lambda: str(begin(root, known["step"])) if link.rank == 0 else "")[0])
     write = partial(writer.write, parts, Staging(staging), link.rank)
     try:
-        return write_and_commit(link, parts, write, partial(commit, staging, **known), share_outcome)
+        return write_and_commit(link, writer, write, partial(commit, staging, **known), share_outcome)
     except BaseException:
         if link.rank == 0:
             delete_checkpoint(staging, Incomplete())
@@ -124,7 +126,7 @@ def commit(
 def _check(names: Sequence[str], meta: Mapping[str, Json], keep: int) -> None:
     for name in names:
         check_name(name)
-    if twice := [name for name in set(names) if names.count(name) > 1]:
+    if twice := [name for name, count in Counter(names).items() if count > 1]:
         raise CheckpointError(
             f"Two processes wrote a checkpoint file named {twice[0]!r}. Give each file a unique name, such as "
             "worker-RANK."
@@ -158,14 +160,20 @@ def verify(path: Location) -> list[str]:
 
 
 def newest_good(
-    root: Location, only: Collection[str] | None = None, lazy: Collection[str] = ()
+    root: Location,
+    only: Collection[str] | None = None,
+    lazy: Collection[str] = (),
+    check: Callable[[Location], Manifest] = verified_manifest,
 ) -> tuple[Checkpoint | None, list[str]]:
-    """Return the newest valid checkpoint (or None), and the reason why each newer checkpoint was skipped."""
+    """Return the newest valid checkpoint (or None), and the reason why each newer checkpoint was skipped.
+
+    With ``lazy``, loading verifies only a part of a checkpoint, so ``check`` decides whether it is valid.
+    """
     skipped: list[str] = []
     for path in reversed(list_checkpoints(root)):
         try:
             if lazy and isinstance(path, Path):  # from a bucket, only the tensors that are needed are downloaded
-                verified_manifest(path)
+                check(path)
             return load(path, only, lazy), skipped
         except CheckpointError as error:
             skipped.append(error.message)
@@ -183,10 +191,7 @@ def load_from(
 ) -> Checkpoint:
     """Load a checkpoint or snapshot whose files are in ``store``. See ``load``."""
     readers = [PartReader(store, part, path) for part in manifest.parts]
-    slices: dict[str, dict[tuple[int, ...], StoredSlice]] = {}
-    for reader in readers:
-        for name, region in reader.part.slices.items():
-            slices.setdefault(region.key, {})[region.offsets] = StoredSlice(reader, name, region.offsets, region.sizes)
+    index = SliceIndex(readers)
 
     def load_part(reader: PartReader) -> State:
         tensors: dict[tuple[str, str], StoredTensor] = {}  # so that tied names get the same object
@@ -197,18 +202,16 @@ def load_from(
             if (tag, name) not in tensors:
                 entry = node if tag == "$sliced" else reader.table[name]
                 shape = torch.Size(entry["shape"])
-                if tag == "$sliced":
-                    found = list(slices.get(name, {}).values())
-                else:
-                    found = [StoredSlice(reader, name, [0] * len(shape), shape)]
-                tensors[tag, name] = StoredTensor(name, shape, DTYPE_OF[entry["dtype"]], found, node.get("stride"))
+                whole = StoredSlice(reader, name, [0] * len(shape), shape)
+                find = partial(index.find, shape) if tag == "$sliced" else lambda _: [whole]
+                tensors[tag, name] = StoredTensor(name, shape, DTYPE_OF[entry["dtype"]], find, node.get("stride"))
             return tensors[tag, name] if is_lazy else read(tensors[tag, name])
 
-        tree = reader.part.state
+        tree = reader.state
         if not (isinstance(tree, dict) and tree.keys() & lazy):
             return decode_with(tree, load_tensor)
         return {key: decode_with(node, partial(load_tensor, is_lazy=key in lazy)) for key, node in tree.items()}
 
-    wanted = [each for each in readers if not each.part.slices and (only is None or each.part.name in only)]
+    wanted = [each for each in readers if not each.part.has_slices and (only is None or each.part.name in only)]
     parts = {reader.part.name: load_part(reader) for reader in wanted}
     return Checkpoint(path, manifest.step, manifest.world, decode(manifest.meta, {}), parts)

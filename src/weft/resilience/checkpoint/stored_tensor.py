@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import ctypes
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -14,7 +13,8 @@ from torch import Tensor
 
 from weft.comm.collectives import byte_view
 from weft.errors import DamagedCheckpoint
-from weft.resilience.checkpoint_files import PartReader
+from weft.resilience.checkpoint_folder import Region
+from weft.resilience.slice_index import StoredSlice
 
 BLOCK_BYTES = 16 << 20  # the most to read at once, unless a single row is larger
 
@@ -35,15 +35,6 @@ def bytes_of(tensor: Tensor) -> memoryview:
     return memoryview(memory).cast("B")
 
 
-class StoredSlice(NamedTuple):
-    """A rectangular part of a tensor, which is stored as ``name`` in the file of ``reader``."""
-
-    reader: PartReader
-    name: str
-    offsets: Sequence[int]
-    sizes: Sequence[int]
-
-
 @dataclass(eq=False)
 class StoredTensor:
     """A tensor in a checkpoint. One that was saved whole has a single slice."""
@@ -51,7 +42,7 @@ class StoredTensor:
     name: str
     shape: torch.Size
     dtype: torch.dtype
-    slices: list[StoredSlice] = field(repr=False)
+    find_slices: Callable[[Region], list[StoredSlice]] = field(repr=False)
     stride: list[int] | None = None  # if it was saved in another memory format, such as channels_last
 
     @property
@@ -68,7 +59,9 @@ class StoredTensor:
         """Fill ``out``, of any dtype and device, with the region that begins at ``offsets``, and return it."""
         target = out.detach() if out.dim() else out.detach().view(1)
         offsets = offsets or [0] * target.dim()
-        filled = sum(self._read_overlap(each, target, offsets) for each in self.slices)
+        dims = len(self.shape)
+        slices = self.find_slices(Region(self.name, tuple(offsets[:dims]), tuple(target.shape[:dims])))
+        filled = sum(self._read_overlap(each, target, offsets) for each in slices)
         if filled != out.numel():
             raise DamagedCheckpoint(
                 f"The checkpoint holds {filled} of the {out.numel()} elements that are needed of {self.name}. "

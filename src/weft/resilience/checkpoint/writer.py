@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Protocol
 
@@ -14,14 +13,14 @@ from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
 from weft.config import COMMON_PART
-from weft.errors import CheckpointError
 from weft.resilience.checkpoint.frozen_checksums import FrozenChecksums
-from weft.resilience.checkpoint.parts import FileContent, describe_file
+from weft.resilience.checkpoint.parts import FileContent, slices_file, state_file
 from weft.resilience.checkpoint.state import Slice, State, encode
 from weft.resilience.checkpoint_folder import FROZEN, Part, Region, check_name
 
 SLICES = "$slices"  # the entry of a process's parts that lists its slices of the common state
 FILE_BYTES = 64 << 20  # replicas divide their slices into files of about this size or more
+FILES_PER_WRITER = 4  # with more files than one host has replicas, more hosts can share a write to disk
 MIN_FROZEN_BYTES = 64 << 10  # less than this is not worth a file of its own
 
 
@@ -50,7 +49,7 @@ def as_slices(state: Mapping[str, Any], names: Collection[str], prefix: str, ran
     slices = {}
     for name, value in state.items():
         if name in names and identity(value) is not None:
-            slices[identity(value)] = Slice(f"{prefix}.{name}", value.shape, value, (0,) * value.dim(), tuple(ranks))
+            slices[identity(value)] = Slice(f"{prefix}.{name}", value.shape, value, (0,) * value.dim(), ranks)
     return {name: slices.get(identity(value), value) for name, value in state.items()}
 
 
@@ -59,22 +58,31 @@ class PartWriter:
 
     Args:
         frozen: The names of the model's parameters that are not trained.
+
+    Attributes:
+        expected: The number of elements of each whole tensor that had a slice in the latest write.
+        written: How many elements of each this process wrote then. Copies for further hosts do not count.
     """
 
     def __init__(self, frozen: Collection[str] = ()) -> None:
         self._frozen_names = set(frozen)
         self._checksums = FrozenChecksums()
-        self._stored: dict[str, Part] = {}  # the latest file for each set of frozen tensors
+        #: The latest file for each set of frozen tensors, and its checksums.
+        self._stored: dict[str, tuple[Part, dict[str, list[int]]]] = {}
+        self.expected: dict[str, int] = {}
+        self.written: dict[str, int] = {}
 
     def write(
-        self, parts: Mapping[str, State], destination: Destination, rank: int, neighbors: Collection[int] = ()
+        self, parts: Mapping[str, State], destination: Destination, rank: int, hosts: Sequence[Sequence[int]] = ()
     ) -> list[Part]:
         """Write ``parts`` and this rank's share of the slices, and return their entries for the manifest.
 
-        ``neighbors`` are the ranks that write to the same store, if not all do. Each store gets one copy of a slice.
+        ``hosts`` lists the ranks that write to each store, if there are several. Each store gets one copy of a slice.
         """
         parts = dict(parts)
         slices = parts.pop(SLICES, [])
+        self.expected = {each.key: math.prod(each.shape) for each in slices}
+        self.written = {}
         if not slices and self._frozen_names and "model" in parts.get(COMMON_PART, ()):
             model = parts[COMMON_PART]["model"]
             # A quantized weight has entries such as weight.absmax.
@@ -83,65 +91,69 @@ class PartWriter:
             parts[COMMON_PART] = {**parts[COMMON_PART], "model": model}
             slices = slices_in(model)
 
-        written = []
+        entries = []
         for name, state in parts.items():
             check_name(name)
-            written.append(destination.add(*describe_file(name, *encode(name, state))))
+            entries.append(destination.add(*state_file(name, *encode(name, state))))
 
         # Replicas agree on the files without communication, and take turns in writing them.
         frozen_keys = {f"model.{name}" for name in self._frozen_names}
-        groups: dict[tuple[tuple[int, ...], bool], list[Slice]] = {}
-        for each in sorted(slices, key=lambda each: each.key):
-            if rank in each.ranks and each.local.numel():
-                groups.setdefault((each.ranks, each.key in frozen_keys), []).append(each)
-        for (ranks, is_frozen), group in groups.items():
-            writers = [each for each in ranks if not neighbors or each in neighbors]
-            for file in _divide(group, len(ranks))[writers.index(rank) :: len(writers)]:
-                written += self._write_slices(file, destination, is_frozen)
-        return written
+        for ranks, held in _by_replicas(slices, rank).items():
+            replicas = set(ranks)
+            by_host = [[each for each in host if each in replicas] for host in hosts]
+            writers = next((each for each in by_host if rank in each), ranks)
+            most = min(len(ranks), FILES_PER_WRITER * max(map(len, [writers, *by_host])))
+            for is_frozen in (True, False):
+                group = [each for each in held if (each.key in frozen_keys) == is_frozen]
+                for file in _divide(group, most)[writers.index(rank) :: len(writers)]:
+                    entries += self._write_slices(file, destination, is_frozen)
+                    if ranks[0] in writers:
+                        self.written |= {each.key: each.local.numel() for each in file}
+        return entries
 
     def _write_slices(self, slices: list[Slice], destination: Destination, is_frozen: bool) -> Iterator[Part]:
+        frozen = None
         if is_frozen and _nbytes(slices) >= MIN_FROZEN_BYTES:
-            frozen = self._write_frozen(slices, destination)
-            if frozen is not None:
-                yield frozen
-                slices = [each for each in slices if each.key not in frozen.slices]
+            frozen, slices = self._write_frozen(slices, destination)
+        name = ""
         if slices:
-            regions = _regions(slices)
-            name = f"slices-{slices[0].ranks[0]}-{_digest(regions)}"
-            yield destination.add(*describe_file(name, None, _tensors(slices), slices=regions))
+            name = f"slices-{slices[0].ranks[0]}-{_digest(_regions(slices))}"
+            yield destination.add(*slices_file(name, slices))
+        if frozen is not None:
+            yield msgspec.structs.replace(frozen, patch=name)
 
-    def _write_frozen(self, slices: list[Slice], destination: Destination) -> Part | None:
-        """Store those of ``slices`` that have not changed in a file that is named after its content."""
-        crc32 = self._checksums.of(_tensors(slices))
+    def _write_frozen(self, slices: list[Slice], destination: Destination) -> tuple[Part | None, list[Slice]]:
+        """Store the unchanged ``slices`` in a file that is named after its content. Return it and the other slices."""
+        crc32 = self._checksums.of({each.key: each.local for each in slices})
         group = _digest(_regions(slices))
-        stored = self._stored.get(group)
-        if stored is not None:  # a frozen tensor may change, as an EMA teacher does
-            slices = [each for each in slices if crc32[each.key] == stored.crc32.get(each.key)]
+        changed = []
+        if group in self._stored:  # a frozen tensor may change, as an EMA teacher does
+            stored, stored_crc32 = self._stored[group]
+            changed = [each for each in slices if crc32[each.key] != stored_crc32.get(each.key)]
+            slices = [each for each in slices if crc32[each.key] == stored_crc32.get(each.key)]
             if not slices:
-                return None
+                return None, changed
             if destination.has(stored):
-                return msgspec.structs.replace(stored, slices=_regions(slices))
+                return stored, changed
 
-        crc32 = {each.key: crc32[each.key] for each in slices}
-        part, content = describe_file(FROZEN, None, _tensors(slices), slices=_regions(slices), crc32=crc32)
-        part = self._stored[group] = msgspec.structs.replace(part, name=f"{FROZEN}-{_digest(part)}")
-        return part if destination.has(part) else destination.add(part, content)
+        part, content = slices_file(FROZEN, slices, crc32)
+        part = msgspec.structs.replace(part, name=f"{FROZEN}-{_digest(content.header)}")
+        self._stored[group] = part, {each.key: crc32[each.key] for each in slices}
+        if not destination.has(part):
+            destination.add(part, content)
+        return part, changed
 
 
-def merge_parts(written: Iterable[Part], slices: Iterable[Slice]) -> list[Part]:
-    """Return the entries of all processes without the copies on other hosts, and check that ``slices`` are covered."""
-    parts = list({part.name: part for part in written}.values())
-    stored = Counter[str]()
-    for region in {region for part in parts for region in part.slices.values()}:
-        stored[region.key] += math.prod(region.sizes)
-    for each in slices:
-        if stored[each.key] != math.prod(each.shape):
-            raise CheckpointError(
-                f"Cannot save {each.key}, because the workers wrote {stored[each.key]} of its {math.prod(each.shape)} "
-                "elements. Make sure that the model and the optimizer have the same tensors on every worker."
-            )
-    return parts
+def _by_replicas(slices: Iterable[Slice], rank: int) -> dict[tuple[int, ...], list[Slice]]:
+    """Group the slices that ``rank`` holds by all their holders, and sort each group by key."""
+    groups: dict[tuple[int, ...], list[Slice]] = {}
+    by_identity: dict[int, list[Slice]] = {}  # which avoids a pass over the ranks for each slice
+    for each in sorted(slices, key=lambda each: each.key):
+        if id(each.ranks) not in by_identity:
+            by_identity[id(each.ranks)] = groups.setdefault(tuple(each.ranks), [])
+        if each.local.numel():
+            by_identity[id(each.ranks)].append(each)
+    return {ranks: group for ranks, group in groups.items() if rank in ranks}
 
 
 def _divide(slices: list[Slice], most: int) -> list[list[Slice]]:
@@ -158,10 +170,6 @@ def _divide(slices: list[Slice], most: int) -> list[list[Slice]]:
 
 def _nbytes(slices: list[Slice]) -> int:
     return sum(each.local.nbytes for each in slices)
-
-
-def _tensors(slices: list[Slice]) -> dict[str, Tensor]:
-    return {each.key: each.local for each in slices}
 
 
 def _regions(slices: list[Slice]) -> dict[str, Region]:

@@ -6,7 +6,7 @@ operations on the very same files. Ranks whose ``model()`` or files differ there
 
 from __future__ import annotations
 
-from collections import Counter
+import heapq
 from collections.abc import Callable, Collection
 
 import psutil
@@ -66,12 +66,14 @@ class InitialWeights:
 
         # Give the largest remaining tensor to the reader with the least work, if possible within its stage.
         sources = {}
-        assigned_bytes = Counter[int]()
+        heaps: dict[int, list[tuple[int, int]]] = {}  # of assigned bytes and rank, by stage
+        for rank in readers:
+            heaps.setdefault(self._stages[rank], []).append((0, rank))
         for name in sorted(first["deferred"], key=lambda name: -tensors[name].nbytes):
-            stages = self._stages_of(name)
-            candidates = [rank for rank in readers if self._stages[rank] in stages] or readers
-            sources[name] = min(candidates, key=assigned_bytes.__getitem__)
-            assigned_bytes[sources[name]] += tensors[name].nbytes
+            candidates = [heaps[stage] for stage in self._stages_of(name) if stage in heaps]
+            heap = min(candidates or heaps.values(), key=lambda heap: heap[0])
+            assigned_bytes, sources[name] = heap[0]
+            heapq.heapreplace(heap, (assigned_bytes + tensors[name].nbytes, sources[name]))
         return sources
 
     def _stages_of(self, name: str) -> list[int]:

@@ -31,6 +31,7 @@ from weft.engine.training.optimizers.optimizer_state import (
 from weft.patterns.model_parallel.device_mesh import DATA, PIPELINE
 from weft.patterns.model_parallel.dtensors import (
     ReadFullValues,
+    cuts_of,
     distributed_like,
     full_tensor,
     local,
@@ -40,6 +41,7 @@ from weft.patterns.model_parallel.dtensors import (
 from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
 from weft.patterns.model_parallel.replica.optimizer_step import OptimizerShards, local_state
 from weft.resilience.checkpoint import Slice, StoredTensor, materialize
+from weft.resilience.slice_index import apply_cuts
 
 
 class SlicedState:
@@ -125,12 +127,8 @@ class SlicedState:
             axes += [axis for axis, placement in placements if not placement.is_replicate()]
         key = (*stages, *axes)
         if key not in self._ranks:
-            layout = self.position.layout
-            self._ranks[key] = tuple(
-                rank
-                for rank, place in enumerate(map(layout.place, range(layout.world)))
-                if place[PIPELINE] in stages and all(place[axis] == self.position.place[axis] for axis in axes)
-            )
+            fixed = {axis: [self.position.place[axis]] for axis in axes}
+            self._ranks[key] = self.position.layout.ranks_at({PIPELINE: sorted(stages), **fixed})
         return self._ranks[key]
 
     @torch.no_grad()
@@ -174,7 +172,8 @@ def _slice_of(key: str, tensor: Tensor, ranks: tuple[int, ...], shard: Tensor | 
         return tensor
     if shard is None:
         shard = local(tensor)
-    return Slice(key, tensor.shape, shard.detach(), region_of(tensor)[0], ranks)
+    cuts = cuts_of(tensor)
+    return Slice(key, tensor.shape, shard.detach(), apply_cuts(tensor.shape, cuts)[0], ranks, cuts)
 
 
 def _sharded_like(state: Tensor, param: Tensor) -> Tensor:
