@@ -33,6 +33,7 @@ from weft.machine.resource_usage import Usage
 from weft.patterns import registry
 from weft.report.redaction import Redaction
 from weft.resilience import checkpoint
+from weft.resilience.resumable import resumable_manifest
 from weft.resilience.scoreboard import Scoreboard, Scores, criteria_of
 from weft.resilience.signaled_faults import install_fault_handlers
 from weft.resilience.task_faults import inject_task_faults
@@ -154,7 +155,7 @@ def find_checkpoint(handle: ProcessHandle) -> None:
     found = None
     skipped = []
     for root in handle.spec.payload["roots"]:
-        other, problems = checkpoint.newest_good(Path(root), only=(COMMON_PART,), lazy=checkpoint.LARGE_STATE)
+        other, problems = checkpoint.newest_good(Path(root), (COMMON_PART,), checkpoint.LARGE_STATE, resumable_manifest)
         skipped += problems
         if found is None or (other is not None and other.step > found.step):
             found = other

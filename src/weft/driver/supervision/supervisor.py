@@ -144,7 +144,12 @@ def train(run: SupervisedRun, found: NewestCheckpoint | None) -> SupervisedRun:
         run.replays.begin_attempt(run.prepared, is_restart=number > 0)
         attempt = Attempt(run, number, found, failed_s=failed.at_s if failed else None)
         failed = attempt.supervise()
-        if failed is not None:
+        if failed is not None and run.saver.skip_damaged(found, failed.culprit):
+            run.saver.begin_restart()
+            found = roll_back(run, "the checkpoint is damaged")
+            if run.interrupts.count:
+                raise Interrupted(f"Stopped before the first step. Resume with: {run.resume_command}")
+        elif failed is not None:
             found = prepare_restart(run, failed)
         elif attempt.is_restarting and not run.is_over:
             run.saver.begin_restart()
