@@ -13,6 +13,7 @@ from collections.abc import Callable
 
 import torch
 
+from weft.clusters.agents.host_store import HostStore
 from weft.clusters.base import Activity, ProcessHandle
 from weft.clusters.message_pipe import Closed
 from weft.comm.grace_period import EXTEND, GRACE, TICK_S
@@ -83,7 +84,7 @@ class Heartbeat(threading.Thread):
 
         self._nccl_pending = RECORDER.read(with_entries=True).pending
         usage = thread_usage(os.getpid())
-        transferred = tcp_bytes()
+        transferred = tcp_bytes() | {-1: HostStore.received_bytes}  # which this host's keeper fetches
         old_usage = self._usage or usage
         old_bytes = self._bytes if self._usage else transferred
         self._usage = usage
