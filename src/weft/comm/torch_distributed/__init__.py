@@ -37,6 +37,8 @@ if TYPE_CHECKING:
 _SLOT_HEAD = struct.Struct("=16sq")  # digest of the call, and this rank's number of rows
 MAX_SEQUENTIAL = 16  # the most ranks whose values are reduced one by one
 
+MAX_BROADCASTS = 4  # in an all-gather of uneven lengths
+
 
 class TorchDistLink(Link):
     """A link that runs collectives on Gloo or NCCL. An error closes it, and every later call raises that error.
@@ -149,17 +151,23 @@ class TorchDistLink(Link):
         return gathered
 
     def _gather_uneven(self, mine: torch.Tensor, lengths: Sequence[int]) -> list[torch.Tensor]:
-        """All-gather ``lengths[r]`` bytes from each rank r, using one broadcast per rank.
+        """All-gather ``lengths[r]`` bytes from each rank r, in a constant number of collectives.
 
-        Torch's all-gather would pad every tensor to the longest, so even an empty one would cost full bandwidth.
+        Torch's all-gather needs equal lengths, and padding to the longest would make even an empty tensor cost full
+        bandwidth. So the few longest are broadcast, and only the others are padded.
         """
-        parts, works = [], []
+        width = max(sorted(lengths)[:-MAX_BROADCASTS], default=0)
+        padded = mine.new_zeros(width)
+        if len(mine) <= width:
+            padded[: len(mine)] = mine
+        else:
+            self.traffic.sent((self.world - 1) * len(mine))
+        parts = list(self._gather_bytes(padded)) if width else [padded] * self.world
+        works = []
         for root, length in enumerate(lengths):
-            part = mine if root == self.rank else mine.new_empty(length)
-            parts.append(part)
-            if length:
-                works.append(self._groups.broadcast(part, root))
-        self.traffic.sent((self.world - 1) * mine.numel())
+            if length > width:
+                parts[root] = mine if root == self.rank else mine.new_empty(length)
+                works.append(self._groups.broadcast(parts[root], root))
         self._wait(works)
         return parts
 

@@ -22,7 +22,7 @@ from weft.patterns.local_sgd.periodic_averaging import PeriodicAveraging, island
 from weft.patterns.local_sgd.streaming import StreamingAveraging
 from weft.patterns.model_parallel import worker
 from weft.patterns.model_parallel.device_mesh import DATA, SHARDED, Layout
-from weft.patterns.model_parallel.dtensors import local, region_of
+from weft.patterns.model_parallel.dtensors import cuts_of, local, region_of
 from weft.patterns.model_parallel.replica.fsdp_layout import fsdp_groups
 from weft.patterns.model_parallel.replica.gradient_exchange import SplitMean
 from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
@@ -93,7 +93,9 @@ class ShardedRounds(PeriodicAveraging):
         momentum = {}
         for name, shard in self._outer_momentum().items():
             param = self.replica.params[name]
-            momentum[name] = Slice(f"outer.{name}", param.shape, shard, region_of(param)[0], counterparts)
+            momentum[name] = Slice(
+                f"outer.{name}", param.shape, shard, region_of(param)[0], counterparts, cuts_of(param)
+            )
         return {OUTER_MOMENTUM: momentum}
 
     def _read_momentum(self, name: str, saved: Any, out: Tensor) -> None:
