@@ -55,7 +55,8 @@ class ChunkCache:
         """Free the memory. Reading remains possible."""
         with self._lock:
             self._spans = {}
-            self._end = self._file.truncate(0)
+            self._end = 0
+            os.ftruncate(self._file.fileno(), 0)
         self._fetcher.close()
 
     def close(self) -> None:

@@ -1,4 +1,4 @@
-"""Checkpoints, stored as safetensors files and a JSON manifest with CRC32 checksums.
+"""Checkpoints, stored as safetensors files with CRC32 checksums, and a JSON manifest that lists them.
 
 Each checkpoint is a folder such as ``RUN/checkpoints/step-00000300``. docs/resume.md describes its files. ``writer``
 divides the tensors between the processes, and ``stored_tensor`` reads any region of them back.
