@@ -1,4 +1,4 @@
-"""A Llama from transformers with 13M parameters and random tokens, for split.py and its baseline."""
+"""A Llama from transformers with 13M parameters and random tokens, for split.py, its baseline and scale.py."""
 
 from __future__ import annotations
 
@@ -12,7 +12,9 @@ import weft
 
 
 class Llama(weft.Task):
-    def __init__(self, seq_len: int = 128) -> None:
+    def __init__(self, seq_len: int = 128, layers: int = 8, width: int = 384) -> None:
+        self.layers = layers
+        self.width = width
         self.seq_len = seq_len
 
     def model(self) -> nn.Module:
@@ -20,9 +22,9 @@ class Llama(weft.Task):
 
         config = LlamaConfig(
             vocab_size=256,
-            hidden_size=384,
-            intermediate_size=1024,
-            num_hidden_layers=8,
+            hidden_size=self.width,
+            intermediate_size=self.width * 8 // 3,
+            num_hidden_layers=self.layers,
             num_attention_heads=8,
             num_key_value_heads=4,
             use_cache=False,
