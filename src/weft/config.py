@@ -141,6 +141,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     gathers_bf16: bool = False
     # Whether the random numbers of loading are keyed by example. A run that started without it uses the worker's.
     keys_examples: bool = False
+    # Whether the order of a large dataset is computed on demand. A run that started without it stores a permutation.
+    computes_order: bool = False
     # Whether the task's optional hooks are called, and SyncBatchNorm synchronizes. A run keeps what it started with.
     task_hooks: bool = False
     # Whether example_length is one of those hooks.
@@ -197,6 +199,7 @@ SETTING_NAMES = tuple(
         "grain_bytes",
         "gathers_bf16",
         "keys_examples",
+        "computes_order",
         "task_hooks",
         "groups_lengths",
         "casts_under_autocast",

@@ -65,6 +65,7 @@ NOT_SETTINGS = {
     "gathers_bf16",
     "casts_under_autocast",
     "keys_examples",
+    "computes_order",
     "task_hooks",
     "groups_lengths",
 }

@@ -68,6 +68,7 @@ def make_config(
         grain_bytes=GRAIN_BYTES,
         gathers_bf16=True,
         keys_examples=True,
+        computes_order=True,
         task_hooks=True,
         groups_lengths=True,
         casts_under_autocast=True,

@@ -113,6 +113,11 @@ def descriptor_path(fd: int) -> str:
     return f"/proc/{os.getpid()}/fd/{fd}"
 
 
+def peer_descriptor_path(pid: int, fd: int) -> str:
+    """Return the path of a descriptor of another process. It does not exist on a system without ``/proc``."""
+    return f"/proc/{pid}/fd/{fd}"
+
+
 def open_descriptors() -> dict[int, os.stat_result]:
     """Return the status of each open file of this process, apart from the standard streams."""
     found = {}
