@@ -109,6 +109,7 @@ def test_damage_before_or_after_the_scan_changes_no_record(tmp_path, kind, damag
     damage(path := second_file(tmp_path / "a"))
     assert read_all(reader) == expected
     assert len(during) <= 1  # an unpacked file is not read again
+    del reader  # or the next one would share its unpacked files
     during.clear()
     assert read_all(Reader(shards, shards.same(index, lambda text: None), during.append)) == expected
     assert shards.scan(before.append) == index

@@ -13,7 +13,18 @@ from typing import Any, BinaryIO
 
 import numpy as np
 
-from weft.data.formats import ArrayRows, Csv, FileIndex, Format, JsonLines, LoadedPart, Parquet, Scan, read_span
+from weft.data.formats import (
+    ArrayRows,
+    Csv,
+    FileIndex,
+    Format,
+    JsonLines,
+    LoadedPart,
+    Parquet,
+    Scan,
+    TextLines,
+    read_span,
+)
 from weft.data.schema import DTYPES, Schema
 from weft.data.tables.column_types import check_stray_quotes
 from weft.data.tables.encodings import decoded
@@ -35,14 +46,6 @@ class Declared(Format):
 
     @abstractmethod
     def records(self, file: BinaryIO, entry: FileIndex, part: int) -> Records: ...
-
-    def scan(self, file: BinaryIO, path: str, part_bytes: int, most: int) -> Scan:
-        scan = self.base.scan(file, path, part_bytes, most)
-        entry = scan.entry(path, size=0, mtime_ns=0)
-        file = self.plain(file, entry)
-        for part in range(len(scan.counts)):
-            self.read(file, entry, part, {})
-        return Scan({}, scan.cuts, scan.counts, scan.content, scan.table)
 
     def plain(self, file: BinaryIO, entry: FileIndex) -> Any:
         return self.base.plain(file, entry)
@@ -68,6 +71,14 @@ class Declared(Format):
 
 
 class DeclaredParquet(Declared):
+    def scan(self, file: BinaryIO, path: str, part_bytes: int, most: int) -> Scan:
+        scan = self.base.scan(file, path, part_bytes, most)
+        entry = scan.entry(path, size=0, mtime_ns=0)
+        file = self.plain(file, entry)
+        for part in range(len(scan.counts)):
+            self.read(file, entry, part, {})
+        return Scan({}, scan.cuts, scan.counts, scan.content, scan.table)
+
     def records(self, file: BinaryIO, entry: FileIndex, part: int) -> Records:
         rows = self.base.read(file, entry, part, {})
         table = rows.table.rename_columns(as_declared(rows.table.column_names, self.schema.columns, entry.path))
@@ -76,10 +87,17 @@ class DeclaredParquet(Declared):
 
 
 class DeclaredJsonLines(Declared):
+    base: JsonLines
+
+    def scan(self, file: BinaryIO, path: str, part_bytes: int, most: int) -> Scan:
+        return self.base.scan(file, path, part_bytes, most, lambda lines: self.convert(self._parse(lines), path, "."))
+
     def records(self, file: BinaryIO, entry: FileIndex, part: int) -> Records:
-        lines = self.base.read(file, entry, part, {})
+        return self._parse(self.base.read(file, entry, part, {}))
+
+    def _parse(self, lines: TextLines) -> Records:
         for number, line in enumerate(lines.take(np.arange(len(lines.bounds))), lines.first + 1):
-            where = f"{entry.path}, record {number}"
+            where = f"{lines.path}, record {number}"
             try:
                 record = json.loads(line)
             except ValueError:

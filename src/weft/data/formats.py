@@ -10,7 +10,7 @@ import json
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, BinaryIO, ClassVar, Protocol
 
@@ -58,6 +58,12 @@ class FileIndex(msgspec.Struct, frozen=True, omit_defaults=True):
     content: Content | None = None
     table: dict[str, Any] = {}
     checksums: str | None = None  # in place of ``mtime_ns``: 8 hex digits per block, or an object's version
+
+    def unpacked_bytes(self, part_bytes: int) -> int:
+        """Estimate the size of the copy that ``Format.plain`` makes, if a part has at most ``part_bytes``."""
+        if "rows" in self.table:  # Parquet with large row groups
+            return len(self.counts) * part_bytes
+        return 0 if self.content is None else self.cuts[-1]
 
 
 class Scan(msgspec.Struct, frozen=True):
@@ -253,7 +259,10 @@ class Lines(Format):
             )
         return replace(self, **given) if given else self
 
-    def scan(self, file: BinaryIO, path: str, part_bytes: int, most: int) -> Scan:
+    def scan(
+        self, file: BinaryIO, path: str, part_bytes: int, most: int, visit: Callable[[TextLines], object] | None = None
+    ) -> Scan:
+        """Scan the file, and pass the lines of each part to ``visit``."""
         if file_size(file) == 0:
             return Scan({}, [0], [])
         content = identify(file, path, encoding=self.encoding)
@@ -261,9 +270,15 @@ class Lines(Format):
         text = plain(file, path, content)
         begin = text_start(text)
         cuts, counts = [begin], []
+        first = 0
         text.seek(begin)
         for part in pieces(record_ends(text, quoted=False, base=begin), begin, part_bytes, most, path):
-            counts.append(self.check(part.read(text), part, text, path))
+            data = part.read(text)
+            count = self.check(data, part, text, path)
+            if visit is not None:
+                visit(TextLines.of(data, count, path, first))
+            first += count
+            counts.append(count)
             cuts.append(part.end)
         return Scan({}, cuts, counts, content.unless_plain())
 
@@ -273,15 +288,8 @@ class Lines(Format):
             raise not_utf8(path, data, lines_before(text, part.begin) + 1)
         return part.lines
 
-    def read(self, file: BinaryIO, entry: FileIndex, part: int, schema: Mapping[str, Any]) -> LoadedPart:
-        data = read_span(file, entry, part)
-        ends = np.flatnonzero(np.frombuffer(data, np.uint8) == NEWLINE) + 1
-        if data and not data.endswith(b"\n"):
-            ends = np.append(ends, len(data))
-        bounds = np.stack([np.append(0, ends[:-1]), ends], 1)
-        if len(bounds) != entry.counts[part]:
-            bounds = bounds[[not data[a:b].isspace() for a, b in bounds.tolist()]]
-        return TextLines(data, bounds, entry.path, sum(entry.counts[:part]))
+    def read(self, file: BinaryIO, entry: FileIndex, part: int, schema: Mapping[str, Any]) -> TextLines:
+        return TextLines.of(read_span(file, entry, part), entry.counts[part], entry.path, sum(entry.counts[:part]))
 
 
 @dataclass(frozen=True)
@@ -295,12 +303,15 @@ class JsonLines(Lines):
                 return len(JSON_LINES.decode_lines(data))
         except (msgspec.DecodeError, RecursionError):  # check line by line to locate the error
             pass
-        count, before = 0, lines_before(text, part.begin)
-        for number, line in enumerate(data.split(b"\n"), before + 1):
+        lines = [line for line in data.split(b"\n") if line.strip()]
+        with suppress(DataError):  # only an error needs line numbers, for which the file is read again
+            for line in lines:
+                self._check_line(line, 0, path)
+            return len(lines)
+        for number, line in enumerate(data.split(b"\n"), lines_before(text, part.begin) + 1):
             if line.strip():
-                count += 1
                 self._check_line(line, number, path)
-        return count
+        return len(lines)
 
     @staticmethod
     def _check_line(line: bytes, number: int, path: str) -> None:
@@ -327,6 +338,17 @@ class TextLines:
     bounds: Indices  # (lines, 2)
     path: str
     first: int  # number of records in the file before this part
+
+    @classmethod
+    def of(cls, data: bytes, count: int, path: str, first: int) -> TextLines:
+        """Split ``data`` into ``count`` records. If it has more lines, the blank ones are not records."""
+        ends = np.flatnonzero(np.frombuffer(data, np.uint8) == NEWLINE) + 1
+        if data and not data.endswith(b"\n"):
+            ends = np.append(ends, len(data))
+        bounds = np.stack([np.append(0, ends[:-1]), ends], 1)
+        if len(bounds) != count:
+            bounds = bounds[[not data[a:b].isspace() for a, b in bounds.tolist()]]
+        return cls(data, bounds, path, first)
 
     def take(self, rows: Indices) -> Columns:
         out = np.empty(len(rows), object)

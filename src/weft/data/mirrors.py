@@ -8,9 +8,9 @@ moment without affecting the records.
 from __future__ import annotations
 
 import glob
+import io
 import os
 import re
-import zlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cache, partial
@@ -20,6 +20,7 @@ from typing import BinaryIO
 
 from weft.data.formats import FileIndex, Scan
 from weft.data.remote import BlockFile, absolute, file_size, matching_objects, object_version, open_binary
+from weft.data.scanned_file import ScannedFile, checksum
 from weft.errors import BucketError, BucketUnavailable, ConfigError, DataError
 from weft.storage.bucket import BucketPath
 from weft.utils.urls import is_url
@@ -91,13 +92,14 @@ def _matches(root: str, pattern: str) -> Iterable[str]:
 
 
 def scan_copies(
-    copies: Sequence[str], scan: Callable[[BinaryIO, str], Scan], warn: Warn
+    copies: Sequence[str], scan: Callable[[BinaryIO, str], Scan], warn: Warn, window_bytes: int
 ) -> tuple[str, Scan, FileIndex]:
     """Compare the copies of a file, and return an intact one with its scan and its index entry.
 
     More than half of the copies must have the same content. A copy that ``scan`` rejects does not count, unless it is
     longer than the valid ones, which could then be truncated. The entry has the first path and no modification time, so
     it does not depend on which copies are intact. Objects that all have the same ETag are not read to compare them.
+    ``window_bytes`` is passed to ``ScannedFile``.
     """
     tags = set()
     for copy in copies:
@@ -107,20 +109,30 @@ def scan_copies(
     problems: dict[str, str] = {}
     versions: dict[str, tuple[int, str]] = {}  # size and checksums, by copy
     scans: dict[tuple[int, str], Scan] = {}
+
+    def examine(copy: str, file: BinaryIO) -> None:
+        before = _stamp(file)
+        tag = object_version(file) if len(tags) <= 1 else ""
+        view = ScannedFile(file, BLOCK, window_bytes)
+
+        def identify() -> tuple[int, str]:
+            versions[copy] = (view.size, tag or view.checksums())
+            return versions[copy]
+
+        if scans and identify() in scans:
+            return
+        try:
+            scanned = scan(io.BufferedReader(view), copy)
+        finally:  # an invalid copy may vote too
+            version = identify()
+        if _stamp(file) != before:
+            raise DataError(f"{copy} was modified during the scan. Wait until it is complete.")
+        scans[version] = scanned
+
     for copy in copies:
         try:
             with open_binary(copy) as file:
-                before = _stamp(file)
-                checksums = object_version(file)
-                if not checksums or len(tags) > 1:
-                    checksums = "".join(map(checksum, iter(lambda: file.read(BLOCK), b"")))
-                version = versions[copy] = file_size(file), checksums
-                if version not in scans:
-                    file.seek(0)
-                    scanned = scan(file, copy)
-                    if _stamp(file) != before:
-                        raise DataError(f"{copy} was modified during the scan. Wait until it is complete.")
-                    scans[version] = scanned
+                examine(copy, file)
         except Exception as error:  # parsers raise many types of errors on corrupt input
             if len(versions) == len(copies) and len(set(versions.values())) == 1:
                 raise  # all copies are equal, so the problem is in the data or in an option
@@ -196,10 +208,6 @@ class MirroredFile(BlockFile):
 
 def _stamp(file: BinaryIO) -> object:
     return object_version(file) or os.fstat(file.fileno()).st_mtime_ns
-
-
-def checksum(data: bytes) -> str:
-    return f"{zlib.crc32(data):08x}"
 
 
 def _unreadable(error: Exception) -> str:

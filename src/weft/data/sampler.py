@@ -14,11 +14,13 @@ from typing import Any, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from weft.data.partition import Indices, Partitioner, Shuffle, check_shards, position_in_group
+from weft.data.computed_order import ComputedOrder
+from weft.data.partition import Indices, Partitioner, Random, Shuffle, check_shards, position_in_group
 from weft.data.seeding import keyed
 from weft.errors import ConfigError, DataError
 
 SLOT_SHIFT = 40  # the bits of an example's index
+MAX_STORED_EXAMPLES = 10_000_000  # a longer order is computed; checkpoints depend on this value
 
 
 class Draw(NamedTuple):
@@ -110,6 +112,10 @@ class Sampler(ResumableSampler):
     interleaved in proportion to their sizes so that they end together, which can leave a rank with an empty local
     batch.
 
+    With ``computes_order``, more than ``MAX_STORED_EXAMPLES`` examples take no memory under ``Shuffle`` and ``Random``.
+    After a change of the world size, such ``Random`` shards apply from the next epoch, and the rest of the current one
+    is divided evenly.
+
     Raises DataError if there are more ranks than examples, or if the data cannot be partitioned.
     """
 
@@ -123,19 +129,26 @@ class Sampler(ResumableSampler):
         partitioner: Partitioner = Shuffle(),  # noqa: B008  (frozen)
         labels: npt.ArrayLike | None = None,
         keys: npt.ArrayLike | None = None,
+        computes_order: bool = True,
     ) -> None:
         super().__init__(num_examples, batch, rank, world, seed, str(partitioner))
         check_shards(num_examples, world)
         self.partitioner = partitioner
         self._labels, self._keys = labels, keys
+        self._computes_order = computes_order
         self._owner = self._owners(world)
         self._bounds: Sequence[int] = range(world + 1)  # relative start of each rank's part of a global batch
-        self._order: Indices | None = None  # order of the current segment, computed lazily
+        self._order: Indices | ComputedOrder | None = None  # of the current segment, arranged lazily
+
+    @property
+    def _is_computed(self) -> bool:
+        return self._computes_order and has_computed_order(self.num_examples, self.partitioner)
 
     def next(self) -> Draw:
         if self._order is None:
             self._order = self._arrange()
-        global_batch = self._latest = self._order[self._drawn : self._drawn + self.batch]
+        global_batch = range(len(self._order))[self._drawn : self._drawn + self.batch]
+        self._latest = (self._order, global_batch)
         draw = Draw(
             self.local_batch(self.rank),
             len(global_batch),
@@ -150,7 +163,7 @@ class Sampler(ResumableSampler):
 
     def resize(self, num_examples: int) -> None:
         """Change the number of examples before an epoch begins. Raise DataError if the ranks own fixed shards."""
-        if num_examples != self.num_examples and (self._owner is not None or not num_examples):
+        if num_examples != self.num_examples and (self.partitioner.fixed or not num_examples):
             raise DataError(
                 f"set_epoch changed the length of the training set from {self.num_examples} to {num_examples}, but it "
                 "must not be empty, and a fixed partition or federated clients need the same examples in every epoch. "
@@ -163,6 +176,11 @@ class Sampler(ResumableSampler):
 
         With a fixed partition, the second example comes from the same shard, unless that shard has no other example.
         """
+        if self._is_computed and self.partitioner.fixed:
+            start = self.rank + index % (self.num_examples // self.world - 1) * self.world
+            order = ComputedOrder(self.num_examples, self.seed, epoch=0, shards=self.world)
+            first, second = order[start : start + 2 * self.world : self.world]
+            return int(second if first == index else first)
         own = () if self._owner is None else np.flatnonzero(self._owner == self._owner[index])
         if len(own) < 2:
             return opposite(index, 0, self.num_examples)
@@ -174,7 +192,7 @@ class Sampler(ResumableSampler):
         A smaller final batch is split in the same proportions. The contents of the global batches do not change, and
         the sizes are not saved in ``state_dict``.
         """
-        if self._owner is not None:
+        if self.partitioner.fixed:
             raise ConfigError(
                 f"Partition {self.partitioner.name!r} gives each rank a fixed shard, which determines its local batch "
                 "size. Use 'shuffle' to set local batch sizes."
@@ -187,26 +205,40 @@ class Sampler(ResumableSampler):
 
     def local_batch(self, rank: int) -> Indices:
         """Return any rank's part of the latest global batch."""
-        global_batch = self._latest
-        if self._owner is None:
-            begin, end = part_of(len(global_batch), self._bounds, rank)
-            return global_batch[begin:end]
+        order, places = self._latest
+        if not self.partitioner.fixed:
+            begin, end = part_of(len(places), self._bounds, rank)
+            return order[places.start + begin : places.start + end]
+        if isinstance(order, ComputedOrder):
+            begin = (rank - order.positions[places.start]) % self.world
+            return order[places.start + begin : places.stop : self.world]
+        assert self._owner is not None
+        global_batch = order[places.start : places.stop]
         own: Indices = global_batch[self._owner[global_batch] == rank]
         return own
 
     def _owners(self, world: int) -> Indices | None:
-        if not self.partitioner.fixed:
+        if self._is_computed or not self.partitioner.fixed:
             return None
         return self.partitioner.owners(self.num_examples, world, self.seed, self._labels, self._keys)
 
-    def _arrange(self) -> Indices:
+    def _arrange(self) -> Indices | ComputedOrder:
         """Return the sampling order for the rest of the epoch, without the examples used at earlier world sizes."""
+        if self._is_computed:
+            first_world = self._past[0][0] if self._past else self.world
+            shards = first_world if self.partitioner.fixed else 1
+            skipped = sum(drawn for _, drawn in self._past)
+            return ComputedOrder(self.num_examples, self.seed, self.epoch, shards, skipped)
         left = keyed(self.seed, "epoch", self.epoch).permutation(self.num_examples)
         for world, drawn in self._past:
             unseen = np.ones(self.num_examples, np.bool_)
             unseen[_merge(left, self._owners(world))[:drawn]] = False
             left = left[unseen[left]]
         return _merge(left, self._owner)
+
+
+def has_computed_order(num_examples: int, partitioner: Partitioner) -> bool:
+    return num_examples > MAX_STORED_EXAMPLES and isinstance(partitioner, Shuffle | Random)
 
 
 def check_same_sampling(

@@ -41,14 +41,15 @@ def shuffled(
     2014) of the seed, key, owner and item.
     """
     start = np.full(1, key_int(seed, *key), np.uint64)
-    numbers = _mixed(_mixed(start + _GOLDEN * owner.astype(np.uint64)) + _GOLDEN * items.astype(np.uint64))
+    numbers = mixed(mixed(start + _GOLDEN * owner.astype(np.uint64)) + _GOLDEN * items.astype(np.uint64))
     return items[np.lexsort((numbers, owner))]
 
 
 _GOLDEN = np.uint64(0x9E3779B97F4A7C15)
 
 
-def _mixed(x: npt.NDArray[np.uint64]) -> npt.NDArray[np.uint64]:
+def mixed(x: npt.NDArray[np.uint64]) -> npt.NDArray[np.uint64]:
+    """Hash each element with the finalizer of SplitMix64."""
     x = (x ^ (x >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
     x = (x ^ (x >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
     return x ^ (x >> np.uint64(31))

@@ -8,8 +8,9 @@ memory only for the parts that are currently being shuffled.
 from __future__ import annotations
 
 import heapq
+from bisect import bisect_left
 from collections.abc import Sequence
-from fractions import Fraction
+from itertools import groupby
 from typing import NamedTuple
 
 import numpy as np
@@ -18,6 +19,7 @@ from weft.data.partition import Indices
 from weft.data.sampler import Draw, ResumableSampler, opposite
 from weft.data.seeding import keyed
 from weft.data.shards import GROUP, Index
+from weft.data.unpacked import windows
 from weft.errors import ConfigError, DataError
 
 
@@ -49,6 +51,9 @@ class ShardSampler(ResumableSampler):
         self._shards, self._sizes = index.shards(), index.part_sizes()
         check_enough_shards(index, world)
         self._first = np.cumsum([0, *self._sizes])  # index of each part's first record
+        self._file_of = [number for number, file in enumerate(index.files) for _ in file.counts]  # by part
+        self._unpacked_sizes = index.unpacked_sizes()
+        self._unpack_limit = index.unpack_limit
         self._own_drawn = 0  # records that this rank has consumed in the current segment
         self._begin(0, [])
 
@@ -56,10 +61,10 @@ class ShardSampler(ResumableSampler):
         if self._groups is None:
             self._arrange()
         drawn = min(self._drawn + self.batch, self._left)
-        counts = apportion(self._owned, drawn)
-        own = self._take(counts[self.rank] - self._own_drawn)
+        count = share_of(self._owned, drawn, self.rank)
+        own = self._take(count - self._own_drawn)
         total, last, epoch = drawn - self._drawn, drawn == self._left, self.epoch
-        self._drawn, self._own_drawn = drawn, counts[self.rank]
+        self._drawn, self._own_drawn = drawn, count
         if last:
             self._begin(epoch + 1, [])
         return Draw(own, total, epoch, last)
@@ -94,16 +99,17 @@ class ShardSampler(ResumableSampler):
     def _arrange(self) -> None:
         """Work out which records this rank has left to read, by replaying the epoch at each earlier world size."""
         self._place = keyed(self.seed, "parts", self.epoch).permutation(len(self._sizes))  # position of each part
+        self._file_place = keyed(self.seed, "files", self.epoch).permutation(len(self._unpacked_sizes))
         begun: list[ShuffleGroup] = []
         fresh: Sequence[Sequence[int]] = self._shards
         for world, drawn in self._past:
             begun, fresh = self._rest(self._groups_by_rank(begun, fresh, world), drawn)
         assignments = self._groups_by_rank(begun, fresh, self.world)
-        self._owned = [sum(map(self._remaining, groups)) for groups in assignments]
-        self._left = sum(self._owned)
+        self._owned = np.array([sum(map(self._remaining, groups)) for groups in assignments])
+        self._left = int(self._owned.sum())
         self._groups = assignments[self.rank]
         self._next_group, self._order, self._at = 0, np.empty(0, np.int64), 0
-        self._own_drawn = apportion(self._owned, self._drawn)[self.rank]
+        self._own_drawn = share_of(self._owned, self._drawn, self.rank)
         self._skip(self._own_drawn)
 
     def _pieces(self, begun: Sequence[ShuffleGroup], fresh: Sequence[Sequence[int]]) -> list[tuple[int, ShuffleGroup]]:
@@ -129,9 +135,22 @@ class ShardSampler(ResumableSampler):
                 (p for _, piece in assigned if not piece.drawn for p in piece.parts), key=self._place.__getitem__
             )
             groups = [piece for _, piece in assigned if piece.drawn]
-            groups += [ShuffleGroup(tuple(parts[k : k + GROUP]), 0) for k in range(0, len(parts), GROUP)]
+            for window in self._windows(parts):
+                groups += [ShuffleGroup(tuple(window[k : k + GROUP]), 0) for k in range(0, len(window), GROUP)]
             assignments.append(groups)
         return assignments
+
+    def _windows(self, parts: list[int]) -> list[list[int]]:
+        """Divide a rank's parts by file, so that the reader can keep the files of each list unpacked."""
+        files = sorted({self._file_of[part] for part in parts}, key=self._file_place.__getitem__)
+        if sum(self._unpacked_sizes[file] for file in files) <= self._unpack_limit:
+            return [parts]
+        by_file = windows(files, self._unpacked_sizes, self._unpack_limit)
+
+        def window_of(part: int) -> int:
+            return by_file[self._file_of[part]]
+
+        return [list(window) for _, window in groupby(sorted(parts, key=window_of), window_of)]
 
     def _rest(
         self, assignments: Sequence[Sequence[ShuffleGroup]], drawn: int
@@ -224,16 +243,26 @@ def apportion(sizes: Sequence[int], drawn: int) -> list[int]:
     This uses Webster's (Sainte-Lague) method, so a rank's count never decreases as ``drawn`` grows. Ties go to the
     lower rank.
     """
-    n, world = sum(sizes), len(sizes)
-    # A rank has floor(t m + 1/2) records up to t = (drawn - world/2) / n. The sum falls short by 0 to `world`.
-    counts = [max(0, ((2 * drawn - world) * m + n) // (2 * n)) for m in sizes] if n else [0] * world
-    missing = drawn - sum(counts)
-    if not missing:
-        return counts
-    following = [(Fraction(2 * c + 1, m), rank) for rank, (c, m) in enumerate(zip(counts, sizes)) if m]
-    heapq.heapify(following)
-    for _ in range(missing):
-        _, rank = following[0]
-        counts[rank] += 1
-        heapq.heapreplace(following, (Fraction(2 * counts[rank] + 1, sizes[rank]), rank))
-    return counts
+    array = np.array(sizes)
+    return [share_of(array, drawn, rank) for rank in range(len(sizes))]
+
+
+def share_of(sizes: Indices, drawn: int, rank: int) -> int:
+    """Return one rank's count in ``apportion``, with a few array operations at any world size."""
+    own = int(sizes[rank])
+    total = int(sizes.sum())
+    if not own:
+        return 0
+    if own * int(sizes.max()) >= 1 << 61:  # the products below could overflow
+        sizes = sizes.astype(object)
+
+    def position(record: int) -> int:
+        """Count the records before one of this rank, if record j of m is sorted by (j + 1/2) / m."""
+        scaled = (2 * record + 1) * sizes + own
+        scaled[rank:] -= 1  # these ranks lose a tie
+        return int((scaled // (2 * own)).sum())
+
+    # Rounding moves a record by at most half a position per rank.
+    fewest = ((2 * drawn - len(sizes)) * own + total) // (2 * total)
+    most = ((2 * drawn + len(sizes)) * own + total) // (2 * total)
+    return bisect_left(range(own), drawn, max(0, fewest), min(own, most), key=position)

@@ -11,6 +11,7 @@ import glob
 import io
 import json
 import logging
+import math
 import os
 import time
 import warnings
@@ -29,20 +30,23 @@ import numpy as np
 
 from weft.data.declared_formats import with_schema
 from weft.data.formats import BY_SUFFIX, Csv, FileIndex, Format, JsonLines, LoadedPart, Parquet, Scan
-from weft.data.mirrors import Locations, MirroredFile, Paths, Warn, as_list, scan_copies
+from weft.data.mirrors import BLOCK, Locations, MirroredFile, Paths, Warn, as_list, scan_copies
 from weft.data.partition import Indices
 from weft.data.remote import absolute, file_size
+from weft.data.scanned_file import ScannedFile
 from weft.data.schema import Schema
 from weft.data.tables.columns import Columns, Lazy
 from weft.data.tables.encodings import AUTO
-from weft.data.tables.files import open_file, uncompressed_name
+from weft.data.tables.files import CHUNK, open_file, uncompressed_name
 from weft.data.tables.layout import TableOptions
+from weft.data.unpacked import UnpackedFiles
 from weft.errors import BucketUnavailable, ConfigError, DataError
 from weft.utils.background import in_parallel
 from weft.utils.urls import is_url
 
 GROUP = 16  # number of parts that are held in memory and shuffled together
 MB = 1 << 20
+UNPACK_MB = 4096.0
 SCAN_THREADS = 8  # each may hold a part in memory and a table on disk
 PROGRESS_FILES = 100  # files between progress messages
 OUTAGE_S = 6 * 3600  # how long a reader waits for an object store
@@ -73,6 +77,16 @@ class Index(msgspec.Struct, frozen=True):
     files: list[FileIndex]
     format: str = ""
     buffer_bytes: int = 0
+    # Stored only if the files exceed it. A run that started without it keeps its order, and all its unpacked files.
+    unpack_bytes: int | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def unpack_limit(self) -> float:
+        return self.unpack_bytes or math.inf
+
+    def unpacked_sizes(self) -> list[int]:
+        """Estimate the bytes of each file's unpacked copy, which are 0 if the file is read in place."""
+        return [file.unpacked_bytes(self.buffer_bytes // GROUP) for file in self.files]
 
     @property
     def num_records(self) -> int:
@@ -124,6 +138,8 @@ class Shards:
         split: Number of shards per file. Each shard is read by one worker.
         buffer_mb: Megabytes of file data that each worker holds and shuffles. Text, CSV and Parquet data take several
             times as much memory once decoded.
+        unpack_mb: Megabytes of temporary files that each worker keeps for files without random access, such as
+            compressed ones. A worker with more data shuffles this much of it at a time, but at least two files.
         encoding: Text encoding, such as ``"cp1252"``.
         separator: Column separator, such as ``";"`` or ``"tab"``.
         decimal: Decimal separator, ``"."`` or ``","``.
@@ -151,6 +167,7 @@ class Shards:
         batch_transform: Callable[[Any], Any] | None = None,
         split: int = 1,
         buffer_mb: float = 64.0,
+        unpack_mb: float = UNPACK_MB,
         encoding: str = AUTO,
         separator: str = AUTO,
         decimal: str = AUTO,
@@ -164,6 +181,8 @@ class Shards:
             raise ConfigError(f"Shards: split={split} is invalid. Use 1 (one shard per file) or more.")
         if not buffer_mb > 0:
             raise ConfigError(f"Shards: buffer_mb={buffer_mb} is invalid. Use a positive number of megabytes.")
+        if not 0 < unpack_mb < math.inf:
+            raise ConfigError(f"Shards: unpack_mb={unpack_mb} is invalid. Use a positive, finite number of megabytes.")
         if not isinstance(schema, Schema | None):
             raise ConfigError(f"Shards: schema={schema!r} is invalid. Pass a weft.data.Schema.")
         self.schema = schema
@@ -174,6 +193,7 @@ class Shards:
         self.locations = Locations(self.paths, others) if others else None
         self.format, self.transform, self.batch_transform = format, transform, batch_transform
         self.split, self.buffer_bytes = split, int(buffer_mb * MB)
+        self.unpack_bytes = max(1, round(unpack_mb * MB))
         given = {
             "encoding": encoding,
             "separator": separator,
@@ -239,7 +259,9 @@ class Shards:
         paths = self.files()
         scans: Iterable[tuple[str, Scan, FileIndex]]
         if self.locations or checksums or any(map(is_url, paths)):
-            scans = _map_files(lambda path: scan_copies(self._copies(path), self._scan_open, warn), paths)
+            scans = _map_files(
+                lambda path: scan_copies(self._copies(path), self._scan_open, warn, self._window_bytes), paths
+            )
             format = self._format([good for good, _, _ in scans])  # a ZIP archive must be intact to show its format
         else:
             format, scans = self._format(paths), map(self._scan_file, paths)
@@ -258,6 +280,8 @@ class Shards:
         if index.num_records == 0:
             others = f", and neither does any other of the {len(paths)} files" if len(paths) > 1 else ""
             raise DataError(f"{paths[0]} contains no records{others}. Check that the paths point to the right files.")
+        if sum(index.unpacked_sizes()) > self.unpack_bytes:
+            index = msgspec.structs.replace(index, unpack_bytes=self.unpack_bytes)
         return index
 
     def read(self) -> Columns:
@@ -285,10 +309,15 @@ class Shards:
     def _with_schema(self, format: Format) -> Format:
         return with_schema(format, self.schema) if self.schema else format
 
+    @property
+    def _window_bytes(self) -> int:
+        """How far a scan may read beyond the start of the part that it parses next."""
+        return 2 * (self.buffer_bytes // GROUP) + CHUNK
+
     def _scan_file(self, path: str) -> tuple[str, Scan, FileIndex]:
         with open_file(path) as file:
             stat = os.fstat(file.fileno())
-            scan = self._scan_open(file, path)
+            scan = self._scan_open(io.BufferedReader(ScannedFile(file, BLOCK, self._window_bytes)), path)
         return path, scan, scan.entry(path, stat.st_size, stat.st_mtime_ns)
 
     def _scan_open(self, file: BinaryIO, path: str) -> Scan:
@@ -309,7 +338,7 @@ class Shards:
 
         Raises:
             DataError: If a file was added, removed or modified.
-            ConfigError: If ``split``, ``buffer_mb``, the schema or an option has changed, or if mirrors were added.
+            ConfigError: If ``split``, a size in MB, the schema or an option has changed, or if mirrors were added.
         """
         if known.schema.get(DECLARATION) != self._declaration():
             raise ConfigError(
@@ -321,7 +350,14 @@ class Shards:
                 "Shards: mirrors cannot be added to a run that started without them, because it has no checksums to "
                 "verify them with. Remove mirrors=, or start a new run."
             )
+        # A run without a limit accepts the default, and any limit that its files fit.
+        needed_mb = sum(known.unpacked_sizes()) / MB
+        unpack_mb = self.unpack_bytes / MB
+        old_unpack_mb = unpack_mb if unpack_mb >= needed_mb else UNPACK_MB
+        if known.unpack_bytes:
+            old_unpack_mb = known.unpack_bytes / MB
         for what, old, new in (
+            ("unpack_mb", old_unpack_mb, unpack_mb),
             ("split", known.split, self.split),
             ("buffer_mb", known.buffer_bytes / MB, self.buffer_bytes / MB),
         ):
@@ -422,7 +458,7 @@ class Reader:
         self._first = np.cumsum([0, *index.part_sizes()])  # (parts + 1,) index of each part's first record
         self._file_first = np.cumsum([0, *(len(file.counts) for file in index.files)])  # each file's first part
         self._blocks: OrderedDict[int, LoadedPart] = OrderedDict()  # most recently used last
-        self._unpacked: dict[tuple[int, str], BinaryIO] = {}  # keyed by PID, because forks would share the file offset
+        self._unpacked = UnpackedFiles(self.format, index.files, index.unpacked_sizes(), index.unpack_limit)
 
     def for_random_access(self) -> Reader:
         """Keep all parts in memory, and return ``self``. Raise ConfigError if the files exceed the buffer."""
@@ -496,9 +532,7 @@ class Reader:
             if time.monotonic() > deadline:
                 raise DataError(f"{entry.path} has been unreachable for hours. Resume the run when its store is back.")
             with suppress(BucketUnavailable), self.shards._open(entry, self._failed, self.warn) as file:
-                plain = self._unpacked.get((os.getpid(), entry.path)) or self.format.plain(file, entry)
-                if plain is not file:
-                    self._unpacked[os.getpid(), entry.path] = plain
+                plain = self._unpacked.plain(file, which)
                 number = part - int(self._file_first[which])
                 self._blocks[part] = self.format.read(plain, entry, number, self.index.schema)
         return self._blocks[part]

@@ -124,20 +124,20 @@ class ColumnTypes:
         waiting: deque[tuple[RecordSpan, Future[tuple[int, dict[str, PartType]]]]] = deque()
         with ThreadPoolExecutor(threads) as pool:
             for number, part in enumerate(parts):
+                data = part.read(self.file)  # now, while the file still has it in memory
                 if number < FIRST:  # the first parts establish the types that the fast path expects
-                    yield part, self._merge(part, *self.inspect_part(part))
+                    yield part, self._merge(part, *self.inspect_part(part, data))
                     continue
-                waiting.append((part, pool.submit(self.inspect_part, part)))
+                waiting.append((part, pool.submit(self.inspect_part, part, data)))
                 if len(waiting) > threads:
                     part, looked = waiting.popleft()
                     yield part, self._merge(part, *looked.result())
             for part, looked in waiting:
                 yield part, self._merge(part, *looked.result())
 
-    def inspect_part(self, part: RecordSpan) -> tuple[int, dict[str, PartType]]:
+    def inspect_part(self, part: RecordSpan, data: bytes) -> tuple[int, dict[str, PartType]]:
         """Return the part's number of records, and the type of each column that is not yet known to be text."""
         open_ones = {name: kind for name, kind in self.kinds.items() if kind != "string"}
-        data = part.read(self.file)
         if not data.isascii():
             self._check_utf8(data, part)
         if open_ones and all(kind in NUMERIC for kind in open_ones.values()) and not matches(data, self._codes):

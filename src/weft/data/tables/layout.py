@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import csv
 import io
-import os
 import re
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
@@ -20,6 +19,8 @@ from unicodedata import normalize
 import msgspec
 import numpy as np
 
+from weft.data.remote import file_size
+from weft.data.scanned_file import read_at
 from weft.data.tables.cells import (
     MISSING,
     MOSTLY,
@@ -138,7 +139,7 @@ def open_table(
     content = identify(file, path, encoding=options.encoding, sheet=options.sheet)
     text = plain(file, path, content)
     from_sheet = content.packed == "spreadsheet"
-    head = os.pread(text.fileno(), CHUNK, 0)
+    head = read_at(text, 0, CHUNK)
     if not from_sheet and (form := detect_foreign_format(head)):
         encoding = content.encoding or ("" if form != HTML or is_valid(head) else stated_encoding(head))
         content = msgspec.structs.replace(content, form=form, encoding=encoding)
@@ -168,7 +169,7 @@ def detect_format(
     if separator == " " and (row := next((k for k in range(first) if names and cells[k][:width] == names), -1)) >= 0:
         names = _one_word_each(cells[row], rows[row], names, options.header, path)
     if not all(map(is_utf8, names)):
-        raise not_utf8(path, os.pread(file.fileno(), CHUNK, 0))
+        raise not_utf8(path, read_at(file, 0, CHUNK))
     if first and names and names[0] == "" and len(cells[first - 1]) == width - 1:
         _check_row_names(cells[first:], rows[first], width, path)
     body = [fit(c, width) for c in cells[first:] if len(trimmed(c)) <= width]
@@ -330,7 +331,7 @@ def _first_rows(file: BinaryIO, path: str, max_line_bytes: int) -> list[SampledR
         if data.count(b"\n") > 1 or len(data) > 2 * max_line_bytes:
             break
         size = len(data)  # the row is incomplete, so double the amount read
-    whole = begin + len(data) == os.fstat(file.fileno()).st_size
+    whole = begin + len(data) == file_size(file)
     rows: list[SampledRow] = []
     start, line, first_line = 0, 1, 1
     while start < len(data) and len(rows) < SAMPLE:
@@ -506,7 +507,7 @@ def _width(cells: list[list[str]]) -> int:
 
 def _after_blank(file: BinaryIO, begin: int, separator: str) -> int:
     """Return the byte offset of the first non-blank line from ``begin`` on. Lines of only separators are blank."""
-    blank = re.match(rb"([ \t%b]*\r?\n)*" % re.escape(separator.encode()), os.pread(file.fileno(), TAIL, begin))
+    blank = re.match(rb"([ \t%b]*\r?\n)*" % re.escape(separator.encode()), read_at(file, begin, TAIL))
     return begin + (blank.end() if blank else 0)
 
 
@@ -655,7 +656,7 @@ def matches(data: bytes, expression: str) -> bool:
 def lines_before(file: BinaryIO, place: int) -> int:
     """Return the number of lines before byte offset ``place``, without moving the file position."""
     count, at = 0, 0
-    while at < place and (chunk := os.pread(file.fileno(), min(CHUNK, place - at), at)):
+    while at < place and (chunk := read_at(file, at, min(CHUNK, place - at))):
         count += chunk.count(b"\n")
         at += len(chunk)
     return count

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterable, Iterator
 from typing import BinaryIO, NamedTuple
 
 import numpy as np
 
 from weft.data.partition import Indices
+from weft.data.scanned_file import read_at
 from weft.data.tables.files import CHUNK
 from weft.errors import DataError
 
@@ -25,7 +25,7 @@ class RecordSpan(NamedTuple):
 
     def read(self, file: BinaryIO) -> bytes:
         """Read the range without using the file position, so that threads can share the file."""
-        return os.pread(file.fileno(), self.end - self.begin, self.begin)
+        return read_at(file, self.begin, self.end - self.begin)
 
 
 def record_ends(

@@ -6,11 +6,13 @@ from collections.abc import Callable, Mapping
 from itertools import islice
 from typing import Any, NamedTuple
 
+import psutil
 from torch.utils.data import IterableDataset
 
 from weft.config import Config
 from weft.data.partition import DIVIDED, Indices
 from weft.data.partition import parse as parse_partitioner
+from weft.data.sampler import has_computed_order
 from weft.data.shard_sampler import ShardSampler
 from weft.data.shards import MB, Index, Shards, scanned_schemas
 from weft.data.train_test_overlap import count_leaked
@@ -42,6 +44,7 @@ from weft.errors import ConfigError, DataError, Incompatible, TaskError
 from weft.progress import read_fields
 from weft.task import Task
 
+ASSIGNMENT_BYTES = 24  # the least memory per example while the examples are assigned to their owners
 INFERRED_TYPES = (
     "A table's types are inferred from its records, so one record can change how the others are read. Differential "
     "privacy does not cover that. Declare the columns with Shards(..., schema=weft.data.Schema(...))."
@@ -136,10 +139,12 @@ def load_data(task: Task, pattern: Pattern, config: Config, known: Mapping[str, 
     clients: list[int] = []
     judged = 0
     if pattern.workload.num_clients is not None:
+        check_assignable(len(train), f"Pattern {pattern.name!r}", "Use a subset of the data, or another pattern.")
         clients, judged = count_clients(train, test, task, config, pattern.workload.num_clients)
     elif "training" in indexes:
         owned = ShardSampler(indexes["training"], config.batch, 0, config.workers, config.seed).owned()
-    elif partitioner.fixed and not is_divided:
+    elif partitioner.fixed and not is_divided and not has_computed_order(len(train), partitioner):
+        check_assignable(len(train), f"Partition {config.partition!r}", "Remove --partition, or use 'random'.")
         partitioner.owners(num_train or 0, config.workers, config.seed, *groups_of(train, task, partitioner))
     notes = [describe_shards(which, shards[which], index) for which, index in indexes.items()]
     if has_names(test):
@@ -152,6 +157,17 @@ def load_data(task: Task, pattern: Pattern, config: Config, known: Mapping[str, 
             f"memorization. Split the data before copying examples, and drop duplicates ({name}.data)."
         )
     return Data(train, test, num_train, num_test, first, indexes, notes, owned, clients, judged, warnings)
+
+
+def check_assignable(num_examples: int, subject: str, remedy: str) -> None:
+    """Raise DataError if this host cannot hold the owner of every example."""
+    needed = num_examples * ASSIGNMENT_BYTES
+    memory = psutil.virtual_memory().total
+    if needed > memory:
+        raise DataError(
+            f"{subject} stores the owner of each of the {num_examples:,} training examples, which takes at least "
+            f"{needed / 1e9:,.1f} GB per worker, but this host has {memory / 1e9:,.1f} GB. {remedy}"
+        )
 
 
 def count_clients(
@@ -213,9 +229,12 @@ def check_stream(dataset: Any, task: Task, config: Config) -> tuple[int | None, 
 
 def describe_shards(which: str, shards: Shards, index: Index) -> str:
     name = "Training set" if which == "training" else f"Validation set {which.partition('/')[2]}".rstrip()
+    unpacked = ""
+    if index.unpack_bytes:
+        unpacked = f" It unpacks and mixes about {index.unpack_bytes / MB:,g} MB of files at a time (unpack_mb)."
     return (
         f"{name}: {len(index.files)} file(s), {len(index.shards())} shard(s). Each worker opens only those it "
-        f"reads, and buffers and shuffles up to {shards.buffer_bytes / MB:.3g} MB at a time."
+        f"reads, and buffers and shuffles up to {shards.buffer_bytes / MB:.3g} MB at a time.{unpacked}"
     )
 
 

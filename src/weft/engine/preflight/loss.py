@@ -93,8 +93,7 @@ def trial_parts(losses: LossProbe, examples: int, dataset: Any, limit: int, is_s
     mixed = np.random.default_rng(0).permutation(chosen)
     # Also try the original order, in which the parts of a length-sorted dataset differ most.
     trials = [np.split(each, np.cumsum(sizes)[:-1]) for each in (mixed, chosen)]
-    hints = [(tensor, np.arange(len(tensor))) for tensor in weight_hints(dataset)]
-    hints = hints or scan_weight_hints(losses.batch, examples, min(limit, SCAN_BATCH_SIZE))
+    hints = weight_hints(dataset) or scan_weight_hints(losses.batch, examples, min(limit, SCAN_BATCH_SIZE))
     pairs = chain(losses.uncounted_and_counted(mixed), *map(rare_and_common, hints))
     unlike = ([*parts, mixed[-sizes[-1] :]] for parts in pairs)
     fewer, more, _ = PARTS if limit >= sum(PARTS[:2]) else FEW
@@ -152,12 +151,30 @@ def scan_weight_hints(batch: LoadBatch, examples: int, size: int) -> list[tuple[
     return [(torch.cat(parts), chosen) for parts in alike]
 
 
-def weight_hints(dataset: Any) -> list[torch.Tensor]:
-    """Return the dataset's targets and masks, which may determine how much each example counts in the loss."""
-    if isinstance(dataset, Subset):
-        return [t[torch.as_tensor(dataset.indices)] for t in weight_hints(dataset.dataset)]
-    hints = dataset.tensors if type(dataset) is TensorDataset else [targets_of(dataset)]
-    return [tensor for each in hints if each is not None and is_weight_hint(tensor := torch.as_tensor(each))]
+def weight_hints(dataset: Any) -> list[tuple[torch.Tensor, Indices]]:
+    """Return the dataset's targets and masks, which may determine how much each example counts in the loss.
+
+    Each comes with the example indices of its rows, which are an even sample if the dataset is large.
+    """
+    subsets = []
+    while isinstance(dataset, Subset):
+        subsets.append(dataset.indices)
+        dataset = dataset.dataset
+    hints = []
+    for values in dataset.tensors if type(dataset) is TensorDataset else [targets_of(dataset)]:
+        if values is None or not is_weight_hint(tensor := torch.as_tensor(values)):
+            continue
+        count = len(subsets[0] if subsets else tensor)
+        stride = max(1, -(-count * tensor.shape[1:].numel() // MAX_VALUES))
+        indices = np.arange(0, count, stride)
+        rows = indices
+        for subset in subsets:
+            if isinstance(subset, range):
+                rows = subset.start + subset.step * rows
+            else:
+                rows = torch.as_tensor(subset)[rows].cpu().numpy()
+        hints.append((tensor[rows], indices))
+    return hints
 
 
 def is_weight_hint(values: torch.Tensor) -> bool:

@@ -400,6 +400,7 @@ def make_feed(
     else:
         # With clients, the partition has already been applied to them.
         partitioner = parse_partitioner(config.partition) if workload.num_clients is None else Random()
-        sampler = Sampler(len(train), *where, config.seed, partitioner, *groups_of(train, ctx.task, partitioner))
+        labels, keys = groups_of(train, ctx.task, partitioner)
+        sampler = Sampler(len(train), *where, config.seed, partitioner, labels, keys, config.computes_order)
     kind = SampledFeed if config.sampling else IndexedFeed
     return kind(ctx, sampler, batches, loaders, split or (lambda indices: [indices]), epochs)

@@ -6,7 +6,7 @@ import contextlib
 import math
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from torch import Tensor
@@ -39,6 +39,18 @@ EVAL_BATCH_FACTOR = 4  # evaluation batches are this many times larger, because 
 MetricSums = Mapping[str, tuple[Tensor, float]]
 
 
+class Part(NamedTuple):
+    """One rank's batches of a validation set, as functions of their number, because the set may be huge."""
+
+    num_batches: int
+    examples: Callable[[int], range]
+    filler: Callable[[int], range]  # what to load for a batch without examples
+
+    def to_load(self, number: int) -> Indices:
+        indices = self.examples(number) or self.filler(number)
+        return np.arange(indices.start, indices.stop, indices.step)
+
+
 class ValidationSet:
     """One validation set and its loaders. ``name`` is empty if the task returns a single dataset."""
 
@@ -52,23 +64,24 @@ class ValidationSet:
     def filler_indices(self) -> Indices:
         return np.arange(min(SPARE_BATCH_SIZE, self.size))
 
-    def load(self, index_batches: list[Indices]) -> Iterator[Any]:
+    def load(self, part: Part) -> Iterator[Any]:
         """Yield the batches, which loader processes prepare if that is faster."""
         batches = self.batches
-        if batches.tensors is not None or len(index_batches) == 1:
-            yield from map(batches, index_batches)
+        numbers = range(part.num_batches)
+        if batches.tensors is not None or len(numbers) == 1:
+            yield from map(batches, map(part.to_load, numbers))
             return
-        loads = [partial(batches.load, indices) for indices in index_batches]
 
         def upcoming(is_own: Callable[[int], bool]) -> Iterator[tuple[int, Callable[[], Any]]]:
-            return ((later, loads[later]) for later in range(number, len(loads)) if is_own(later))
+            return ((later, partial(batches.load, part.to_load(later))) for later in numbers[number:] if is_own(later))
 
         loaders = self.loaders
-        loaders.lanes = len(loads)
+        loaders.lanes = len(numbers)
         loaders.begin_measurement()
-        for number, indices in enumerate(index_batches):
+        for number in numbers:
+            indices = part.to_load(number)
             loaders.step()
-            loaded = loaders.take(number, number, loads[number], upcoming)
+            loaded = loaders.take(number, number, partial(batches.load, indices), upcoming)
             yield batches(indices, loaded)
 
 
@@ -134,15 +147,12 @@ class Validation:
         """Split each validation set into ``num_parts`` parts, and return the metric totals of one of them."""
         totals = MetricTotals(self.ctx.task, self.ctx.facts.sums)
         group = self.worker.batch_group
+        divide = self._divide_global_batches if self.ctx.facts.global_batch.gathers else self._divide
         for data in self.sets:
-            if self.ctx.facts.global_batch.gathers:
-                index_batches, to_load = self._divide_global_batches(data, part, num_parts)
-            else:
-                index_batches = self._divide(data, part, num_parts)
-                to_load = [indices if len(indices) else data.filler_indices() for indices in index_batches]
-            batches = data.load(to_load)
+            own = divide(data, part, num_parts)
             with self.evaluation_mode(), contextlib.closing(data.loaders):
-                for indices, batch in zip(index_batches, batches, strict=True):
+                for number, batch in enumerate(data.load(own)):
+                    indices = own.examples(number)
                     with (
                         self.precision(),
                         group.computing(len(indices) > 0) if group.gathers else contextlib.nullcontext(),
@@ -170,41 +180,48 @@ class Validation:
         ):
             yield
 
-    def _divide_global_batches(
-        self, data: ValidationSet, part: int, num_parts: int
-    ) -> tuple[list[Indices], list[Indices]]:
-        """Return one part of each global batch, and what to load for it, which is a filler if the part is empty.
+    def _divide_global_batches(self, data: ValidationSet, part: int, num_parts: int) -> Part:
+        """Return one part of each global batch.
 
         With ``weft.gather``, the metrics depend on these batches, so they are the same for any number of workers.
         """
         size = self.ctx.config.batch
-        parts = []
-        to_load = []
-        for batch in np.split(np.arange(data.size), range(size, data.size, size)):
-            begin, end = part_of(len(batch), range(num_parts + 1), part)
-            parts.append(batch[begin:end])
-            to_load.append(batch[begin:end] if end > begin else batch[:SPARE_BATCH_SIZE])
-        return parts, to_load
 
-    def _divide(self, data: ValidationSet, part: int, num_parts: int) -> list[Indices]:
-        """Return the indices of each batch of one part. An empty batch stands for a filler."""
+        def global_batch(number: int) -> range:
+            return range(data.size)[number * size : (number + 1) * size]
+
+        def examples(number: int) -> range:
+            batch = global_batch(number)
+            begin, end = part_of(len(batch), range(num_parts + 1), part)
+            return batch[begin:end]
+
+        return Part(math.ceil(data.size / size), examples, lambda number: global_batch(number)[:SPARE_BATCH_SIZE])
+
+    def _divide(self, data: ValidationSet, part: int, num_parts: int) -> Part:
+        """Return the batches of one part, followed by fillers if all ranks need the same number."""
         size = data.size
         min_batch = self.ctx.facts.least_examples  # BatchNorm without running statistics needs them in eval mode too
         num_parts = min(num_parts, max(1, size // min_batch))
 
         # Select the part's examples. Files are read in order, so their parts are contiguous.
         if part >= num_parts:
-            indices = np.arange(0)
+            indices = range(0)
         elif data.is_in_files:
-            indices = np.arange(size * part // num_parts, size * (part + 1) // num_parts)
+            indices = range(size * part // num_parts, size * (part + 1) // num_parts)
         else:
-            indices = np.arange(part, size, num_parts)
+            indices = range(part, size, num_parts)
 
         # A remainder that is too small stays in the last batch.
-        boundaries = range(self._batch_size, len(indices) - min_batch + 1, self._batch_size)
-        batches = np.split(indices, boundaries)
-        if not (self.needs_filler and size):
-            return batches if len(indices) else []
-        longest_part = math.ceil(size / num_parts)
-        num_fillers = math.ceil(longest_part / self._batch_size) - len(batches)
-        return batches + [indices[:0]] * num_fillers
+        starts = range(0, len(indices) - min_batch + 1, self._batch_size) or range(min(1, len(indices)))
+
+        def examples(number: int) -> range:
+            if number >= len(starts):
+                return range(0)
+            rest = indices[starts[number] :]
+            return rest if number == len(starts) - 1 else rest[: self._batch_size]
+
+        num_batches = len(starts)
+        if self.needs_filler:
+            longest_part = math.ceil(size / num_parts)
+            num_batches = math.ceil(longest_part / self._batch_size)
+        return Part(num_batches, examples, lambda _: range(min(SPARE_BATCH_SIZE, size)))

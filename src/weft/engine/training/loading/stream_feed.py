@@ -196,12 +196,16 @@ class DividedStreamFeed(StreamFeed):
             self.reader.cursor.used += len(taken)
             examples += taken
 
-        gathered = self.ctx.link.all_gather(torch.tensor([len(examples), len(unused)], device=self.ctx.device))
-        counts, left = torch.stack(gathered)[self.readers].T.tolist()
-        begin = sum(counts[: self.rank])
+        # The size of each local batch, and then the number of examples that are known to be left.
+        counts = torch.zeros(self.world + 1, dtype=torch.float64, device="cpu")
+        if self.readers[self.rank] == self.ctx.rank:
+            counts[self.rank] = len(examples)
+            counts[-1] = len(unused)
+        self.ctx.link.all_reduce([counts], "sum")
+        begin = int(counts[: self.rank].sum())
         self._first = self.position + begin
         self._newest = examples or self._newest
-        return self._draw(begin, begin + len(examples), sum(counts), is_last=not any(left))
+        return self._draw(begin, begin + len(examples), int(counts[:-1].sum()), is_last=not counts[-1])
 
     def _unused(self) -> list[Any]:
         """Return the rest of the current chunk, or of the next one that has any. It is empty if all shards ended."""
