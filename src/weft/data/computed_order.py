@@ -13,7 +13,7 @@ from weft.data.partition import Indices
 from weft.data.seeding import key_int, mixed
 
 ROUNDS = 8
-AHEAD = 4096  # positions that are computed at once, because a few take almost as long
+AHEAD = 512  # positions that are computed at once, because most of the cost of a few is fixed
 
 
 def permute(positions: Indices, size: int, key: int, lanes: int = 1) -> Indices:
