@@ -106,6 +106,7 @@ class Scenario:
                 cluster.finish()
                 assert self.launcher.wait(WAIT_S) == 0
         except BaseException:
+            print(f"The launcher's exit status is {self.launcher.poll()}.", file=sys.stderr)
             print((self.folder / "output").read_text()[-4000:], file=sys.stderr)
             raise
         finally:

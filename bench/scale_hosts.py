@@ -21,15 +21,16 @@ from weft.clusters.base import Exited, Message, Output
 from weft.clusters.channel import Channel, Inbox
 from weft.clusters.message_pipe import Pipe
 from weft.clusters.torchrun import Hello
-from weft.comm.tls import secured
+from weft.comm.tls import context_of, secured
 from weft.machine.descriptors import wait_ready
 
 PER_HOST = 8
 WAIT_S = 300.0
+KEEPERS = threading.Lock()  # the stand-ins share one GIL, so many busy keepers would starve their own heartbeats
 
 
 class StandInAgent:
-    """One connection to the launcher. Unlike a real agent, it has no extra patience with late heartbeats."""
+    """One connection to the launcher."""
 
     def __init__(self, port: int, key: str, inbox: Inbox[Any], hello: Hello) -> None:
         self.host = hello.group
@@ -44,10 +45,15 @@ class StandInAgent:
             time.sleep(0.5)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.channel = Channel(Pipe(secured(sock, key, server_side=False)), inbox, self._answer)
+        self.channel.patience_s = WAIT_S
         assert self.channel.call("hello", **msgspec.to_builtins(hello))
+        self.channel.patience_s = 0.0  # unlike a real agent, so that any late heartbeat shows
 
     def _answer(self, channel: Channel, op: str, args: dict[str, Any]) -> Any:
-        return self.keeper(**args) if op == "keeper" else ""  # it shares the run folder, so it keeps no copy
+        if op != "keeper":
+            return ""  # it shares the run folder, so it keeps no copy
+        with KEEPERS:
+            return self.keeper(**args)
 
     def send(self, member: int, data: dict[str, Any]) -> None:
         self.channel.send(Message(member, data))
@@ -74,6 +80,7 @@ class StandInCluster:
         self._starts: queue.Queue[tuple[StandInAgent, dict[str, Any]]] = queue.Queue()
         self._is_closed = False
 
+        context_of(key, False)  # once, and not in every thread
         count = ranks // per_agent
         hosts = [number * per_agent // PER_HOST for number in range(count)]
         hellos = [Hello(1, number + 1, count + 1, host, f"node{host}", (), {}) for number, host in enumerate(hosts)]

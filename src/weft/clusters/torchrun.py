@@ -87,6 +87,9 @@ class Hello(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     request: dict[str, str]
 
 
+msgspec.json.Decoder(Hello)  # msgspec crashes if two threads decode a type for the first time at once
+
+
 class Launched:
     """What the leader and the followers know about their launch."""
 
@@ -277,6 +280,7 @@ class Follower(LocalSession):
         pipe = Pipe(secured(sock, config.key, server_side=False))
         silence_s = silence_for(config.deadline_s)
         channel = Channel(pipe, Inbox(), lambda *_: None, silence_s)
+        channel.patience_s = min(BUSY_SILENCES * silence_s, left_s)  # a thousand ranks may be ahead in the queue
         agent = RemoteAgent(
             self.fork_server, channel, hello.address, config.key and os.path.abspath(config.key), task=None
         )
