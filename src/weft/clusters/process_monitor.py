@@ -159,6 +159,11 @@ class ProcessMonitor:
                         f"Stopped before training started (by a signal to rank {rank}). Nothing was lost."
                     )
                 self.interrupts.count = max(1, self.interrupts.count)
+            case Message(member, {"activity": "advancing", "step": step}):
+                self._last_message_at = time.monotonic()
+                if member in self.last_events and step > self.last_events[member][1]:  # a large run reports rarely
+                    self.last_events[member] = (self._last_message_at, step)
+                self.handle(event)
             case Message(_, {"activity": "busy" | "waiting" | "idle"}):
                 self.handle(event)
             case Message(member, data):
