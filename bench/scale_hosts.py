@@ -98,6 +98,7 @@ class StandInCluster:
                     case {"do": "signal", "signal": signal.SIGKILL}:
                         by_channel[channel].exit(signal.SIGKILL)
                     case {"do": "end"}:
+                        self._starts.put((by_channel[channel], command))
                         channel.close()
             for worker in self.workers:
                 worker.poll()
@@ -129,6 +130,7 @@ class StandInCluster:
         self.layout = storage.Layout(storage.llama_shapes(), world)
         while len(self.agent_of) < world:
             agent, command = self._starts.get(timeout=WAIT_S)
+            assert command["do"] == "start", command
             agent.keeper.layout = self.layout
             self.agent_of |= dict.fromkeys(agent.running, agent)
             job = command["members"][0]["payload"]

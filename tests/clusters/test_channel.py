@@ -99,3 +99,14 @@ def test_an_idle_channel_sends_heartbeats_and_gives_up_on_a_silent_peer(ends, se
     assert received(channel, 1) == [None]
     assert channel.lost == "no heartbeat for 0.1 s"
     assert Pipe(ends[1]).drain()[:2] == [{}, {}]
+
+
+def test_channels_share_one_thread_and_fail_separately(serve):
+    threads = threading.active_count()
+    pairs = [[serve(sock) for sock in socket.socketpair()] for _ in range(30)]
+    assert threading.active_count() <= threads + 1
+    pairs[0][0].send({module.CALL: "no operation"})
+    assert received(pairs[0][1], 1) == [None]
+    for number, (sender, receiver) in enumerate(pairs[1:]):
+        sender.send({"number": number})
+        assert received(receiver, 1) == [{"number": number}]

@@ -4,21 +4,24 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import logging
 import os
-import select
+import selectors
 import threading
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from io import FileIO
-from typing import Any, Generic, TypeVar
+from typing import Any, ClassVar, Generic, TypeVar
 
-from weft.clusters.message_pipe import Closed, Pipe
+from weft.clusters.message_pipe import Pipe
 from weft.comm.tls import SecureSocket
-from weft.errors import WeftError, from_wire, to_wire
+from weft.errors import from_wire, to_wire
 from weft.machine.descriptors import nonblocking_pipe
 from weft.machine.linux import unacknowledged_s
+
+logger = logging.getLogger(__name__)
 
 HEARTBEAT_S, MIN_SILENCE_S = 0.5, 5.0
 CALL_S = 86_400.0  # a call may write a large checkpoint, and it fails much earlier if the connection is lost
@@ -43,6 +46,7 @@ class Inbox(Generic[T]):
         self._reader = FileIO(read, "r")
         self._writer = FileIO(write, "w")
         self._lock = threading.Lock()
+        self._is_signaled = False
         self.fileno = self._reader.fileno
 
     def close(self) -> None:
@@ -52,11 +56,14 @@ class Inbox(Generic[T]):
 
     def put(self, item: T) -> None:
         self._items.append(item)
-        with self._lock, contextlib.suppress(ValueError, OSError):  # it is closed
-            self._writer.write(b"!")  # a full pipe drops the byte, but is readable anyway
+        if not self._is_signaled:
+            self._is_signaled = True
+            with self._lock, contextlib.suppress(ValueError, OSError):  # it is closed
+                self._writer.write(b"!")
 
     def take(self) -> list[T]:
         self._reader.read(1 << 16)
+        self._is_signaled = False
         return [self._items.popleft() for _ in range(len(self._items))]
 
 
@@ -104,7 +111,7 @@ def result_of(reply: dict[str, Any]) -> Any:
 
 
 class Channel:
-    """A connection that one thread serves, so that sending never blocks and heartbeats never wait for other work.
+    """A connection that the ``Dispatcher`` serves in the background, so that sending never blocks.
 
     Args:
         inbox: Receives ``(channel, message)`` for each message, and ``(channel, None)`` once the connection is lost.
@@ -116,20 +123,24 @@ class Channel:
             It does so even while the other process cannot run a thread.
     """
 
+    wake: Callable[[Channel], None]  # set by the dispatcher
+
     def __init__(self, pipe: Pipe, inbox: Inbox[Any], handle: Handler, silence_s: float = MIN_SILENCE_S) -> None:
         self.patience_s = 0.0
         self.pipe, self.inbox, self.handle, self.silence_s, self.lost = pipe, inbox, handle, silence_s, ""
-        self._outbox = Inbox[bytes]()
+        self._unsent = deque[memoryview]()
+        self._silent_s = 0.0
+        self._ended = threading.Event()
         self._calls: dict[int, Future[dict[str, Any]]] = {}
         self._numbers = itertools.count()
         pipe.sock.setblocking(False)
-        self._thread = threading.Thread(target=self._serve, name="channel", daemon=True)
-        self._thread.start()
+        Dispatcher.adopt(self)
 
     def send(self, message: dict[str, Any]) -> None:
         """Queue a message. It is dropped if the connection is lost."""
         if not self.lost:
-            self._outbox.put(self.pipe.encode(message))
+            self._unsent.append(memoryview(self.pipe.encode(message)))
+            self.wake(self)
 
     def call(self, op: str, **args: Any) -> Any:
         """Call the other side's handler, and return its result. Raise ConnectionError if the connection is lost."""
@@ -144,57 +155,60 @@ class Channel:
             del self._calls[number]
 
     def wait_until_lost(self, timeout_s: float) -> None:
-        self._thread.join(max(0.0, timeout_s))
+        self._ended.wait(max(0.0, timeout_s))
 
     def close(self) -> None:
         self.lost = self.lost or "the connection was closed"
-        self._outbox.put(b"")
+        self.wake(self)
 
-    def _serve(self) -> None:
-        try:
-            self._exchange()
-        except (Closed, OSError, KeyError, TypeError, WeftError) as error:  # including malformed messages
-            self.lost = self.lost or (str(error) if isinstance(error, TimeoutError) else "the connection was closed")
-        finally:
+    # The dispatcher's side
+
+    def tick(self) -> None:
+        """Send a heartbeat, and count one interval of silence, however long this process was busy or suspended."""
+        if not self._unsent:
+            self._unsent.append(memoryview(self.pipe.encode({})))
+        self._silent_s += HEARTBEAT_S
+        if self._silent_s <= self.silence_s:
+            return
+        limit_s = self.silence_s
+        if self.patience_s > limit_s and unacknowledged_s(self.pipe.fileno()) < limit_s:
+            limit_s = self.patience_s
+        if self._silent_s > limit_s:
+            self.lost = self.lost or f"no heartbeat for {limit_s:g} s"
+
+    def exchange(self, is_readable: bool) -> dict[int, int]:
+        """Receive and send without blocking. Return the events to wait for, by descriptor."""
+        sock = self.pipe.sock
+        if is_readable:
+            self._read()
+        with contextlib.suppress(BlockingIOError):
+            while self._unsent:
+                data = self._unsent[0]
+                self._unsent[0] = data[sock.sendmsg([data]) :]
+                if not self._unsent[0]:
+                    self._unsent.popleft()
+        while isinstance(sock, SecureSocket) and sock.pending():
+            self._read()
+
+        wanted = {sock.fileno(): selectors.EVENT_READ}
+        if self._unsent and not (isinstance(sock, SecureSocket) and sock.awaits_read):
+            output = getattr(sock, "output", sock.fileno())
+            wanted[output] = wanted.get(output, 0) | selectors.EVENT_WRITE
+        return wanted
+
+    def end(self) -> None:
+        with contextlib.suppress(OSError):
             self.pipe.close()
-            self._outbox.close()
-            for reply in list(self._calls.values()):
-                if not reply.done():
-                    reply.set_exception(ConnectionError(0, self.lost))
-            self.inbox.put((self, None))
+        for reply in list(self._calls.values()):
+            if not reply.done():
+                reply.set_exception(ConnectionError(0, self.lost))
+        self.inbox.put((self, None))
+        self._ended.set()
 
-    def _exchange(self) -> None:
-        sock, unsent, silent_s, beat_at = self.pipe.sock, deque[memoryview](), 0.0, 0.0
-        while not self.lost:
-            begun, poll = time.monotonic(), select.poll()
-            wanted = {sock.fileno(): select.POLLIN, self._outbox.fileno(): select.POLLIN}
-            if unsent and not (isinstance(sock, SecureSocket) and sock.awaits_read):
-                output = getattr(sock, "output", sock.fileno())
-                wanted[output] = wanted.get(output, 0) | select.POLLOUT
-            for fd, events in wanted.items():
-                poll.register(fd, events)
-            poll.poll(0 if self.pipe.ready(0) else 1000 * HEARTBEAT_S)
-            # Count at most one interval, because this process may have been suspended itself.
-            silent_s += min(HEARTBEAT_S, time.monotonic() - begun)
-            if self.pipe.ready(0):
-                silent_s = 0.0
-                for message in self.pipe.read():
-                    self._receive(message)
-            elif silent_s > self.silence_s and not self._is_only_busy(silent_s):
-                waited_s = self.patience_s if silent_s >= self.patience_s > 0 else self.silence_s
-                raise TimeoutError(f"no heartbeat for {waited_s:g} s")
-            unsent += map(memoryview, filter(None, self._outbox.take()))
-            if not unsent and begun >= beat_at:
-                beat_at = begun + HEARTBEAT_S
-                unsent.append(memoryview(self.pipe.encode({})))
-            with contextlib.suppress(BlockingIOError):
-                while unsent:
-                    unsent[0] = unsent[0][sock.sendmsg([unsent[0]]) :]
-                    if not unsent[0]:
-                        unsent.popleft()
-
-    def _is_only_busy(self, silent_s: float) -> bool:
-        return silent_s < self.patience_s and unacknowledged_s(self.pipe.fileno()) < self.silence_s
+    def _read(self) -> None:
+        self._silent_s = 0.0
+        for message in self.pipe.read():
+            self._receive(message)
 
     def _receive(self, message: dict[str, Any]) -> None:
         if CALL in message:
@@ -209,3 +223,75 @@ class Channel:
                 reply.set_result(message)
         elif message:
             self.inbox.put((self, message))
+
+
+class Dispatcher:
+    """The thread that serves all channels of a process, and ends with the last one.
+
+    With a thread per channel, the contention for the GIL delays heartbeats by seconds at about a hundred hosts.
+    """
+
+    _running: ClassVar[dict[int, Dispatcher]] = {}  # by PID, because a forked child lacks the thread
+    _lock = threading.Lock()
+
+    def __init__(self) -> None:
+        self._events: dict[Channel, dict[int, int]] = {}  # what each channel has registered, by descriptor
+        self._woken = Inbox[Channel]()
+        self._selector = selectors.DefaultSelector()
+        self._selector.register(self._woken, selectors.EVENT_READ)
+        threading.Thread(target=self._run, name="channels", daemon=True).start()
+
+    @classmethod
+    def adopt(cls, channel: Channel) -> None:
+        with cls._lock:
+            dispatcher = cls._running.get(os.getpid()) or cls()
+            cls._running[os.getpid()] = dispatcher
+            channel.wake = dispatcher._woken.put
+            dispatcher._events[channel] = {}
+        channel.wake(channel)
+
+    def _run(self) -> None:
+        tick_at = 0.0
+        while self._has_channels():
+            for key, events in self._selector.select(tick_at - time.monotonic()):
+                if key.data is None:
+                    for channel in dict.fromkeys(self._woken.take()):
+                        self._serve(channel)
+                else:
+                    self._serve(key.data, is_readable=bool(events & selectors.EVENT_READ))
+            if time.monotonic() >= tick_at:
+                for channel in list(self._events):
+                    channel.tick()
+                    self._serve(channel)
+                tick_at = time.monotonic() + HEARTBEAT_S
+        self._selector.close()
+        self._woken.close()
+
+    def _has_channels(self) -> bool:
+        with self._lock:
+            if not self._events:
+                del self._running[os.getpid()]
+            return bool(self._events)
+
+    def _serve(self, channel: Channel, is_readable: bool = False) -> None:
+        if channel not in self._events:
+            return
+        try:
+            self._register(channel, channel.exchange(is_readable))
+        except Exception as error:  # including malformed messages, which must not affect the other channels
+            logger.debug("Closing a channel after %r", error)
+            channel.close()
+        if channel.lost:
+            self._register(channel, {})
+            del self._events[channel]
+            channel.end()
+
+    def _register(self, channel: Channel, wanted: dict[int, int]) -> None:
+        registered = self._events[channel]
+        if wanted == registered:
+            return
+        while registered:
+            self._selector.unregister(registered.popitem()[0])
+        for fd, events in wanted.items():
+            self._selector.register(fd, events, channel)
+            registered[fd] = events

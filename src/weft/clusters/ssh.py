@@ -57,7 +57,7 @@ REMEDIES = {
     NOT_INSTALLED: f"Install it there, or set {REMOTE_PYTHON} to a Python that has it",
     "No module named": "Install this version of Weft there, with its dependencies",
 }
-FILES_PER_HOST = 4
+FILES_PER_HOST = 2
 
 
 class HostDown(ConfigError):

@@ -50,7 +50,6 @@ LINGER_S = 2.0  # how long rank 0 waits for followers to receive the outcome
 RETRY_S = 0.1
 MAX_HELLO = 1 << 20
 MAX_UNIDENTIFIED = 64
-FILES_PER_AGENT = 3
 BUSY_SILENCES = 12  # how much longer a follower waits for rank 0 while that host is reachable
 MAX_RETRY_S = 1.0
 
@@ -161,7 +160,7 @@ class Leader(AgentSession):
 
     def _listen(self, config: Config) -> None:
         place, address = self.launched.place, self.launched.address
-        require_open_files(FILES_PER_AGENT * place.world, f"Coordinating {place.world} processes")
+        require_open_files(place.world, f"Coordinating {place.world} processes")
         anywhere = "::" if ":" in address else "0.0.0.0"  # MASTER_ADDR may belong to another interface
         at = (address, 0) if place.agent_store else (address if place.on_one_host else anywhere, place.master_port)
         try:

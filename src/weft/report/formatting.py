@@ -9,6 +9,7 @@ from typing import Any
 from weft.codecs.selection import scale_to_unit
 from weft.events import GROUP, number
 from weft.plan import Plan
+from weft.utils.name_lists import format_ranges
 
 Formatter = Callable[[float], str]
 
@@ -104,14 +105,7 @@ def format_members(role: str, members: Iterable[int]) -> str:
     ids = sorted(members)
     if ids == [-1]:
         return "other workers" if role == GROUP else role
-    ranges: list[list[int]] = []
-    for i in ids:
-        if ranges and i == ranges[-1][1] + 1:
-            ranges[-1][1] = i
-        else:
-            ranges.append([i, i])
-    numbers = ", ".join(f"{first}" if first == last else f"{first}-{last}" for first, last in ranges)
-    return f"{role}{'s' if len(ids) > 1 else ''} {numbers}"
+    return f"{role}{'s' if len(ids) > 1 else ''} {format_ranges(ids)}"
 
 
 def count_members(role: str, members: Collection[int], max_ranges: int = 4) -> str:
