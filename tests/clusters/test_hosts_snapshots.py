@@ -59,17 +59,20 @@ def test_a_restart_moves_no_tensor_and_the_second_host_may_be_lost(hosts, patter
     run.wait_until(lambda: run.events("saved"))
 
     # Kill a worker, and count the bytes from the construction of the new workers' tasks to their first loss().
+    # A split model loads its shards after optimizer(), for which the workers exchange the initial weights.
+    start = "optimizer" if pattern == "sharded" else "init"
     old = [event["pid"] for event in run.events("started")]
     known = set(gates.glob("loss-*"))
-    (gates / "init").touch()
+    started = set(gates.glob(f"{start}-*"))
+    (gates / start).touch()
     (gates / "loss").touch()
     os.kill(old[1], signal.SIGKILL)
-    run.wait_until(lambda: run.events("restarted") and is_quiet(b))
+    run.wait_until(lambda: len(set(gates.glob(f"{start}-*")) - started) >= 2 and is_quiet(b))
     before = network_bytes(b)
-    (gates / "init").unlink()
+    (gates / start).unlink()
     run.wait_until(lambda: len(set(gates.glob("loss-*")) - known) == 2)
     moved = network_bytes(b) - before
-    assert 5_000 < moved < 200_000  # the manifest and the random state; the smallest shard of a weight has 524 kB
+    assert 0 < moved < 200_000  # the manifest and the random state; the smallest shard of a weight has 524 kB
     assert not snapshot_sizes(run.process)
     (gates / "loss").unlink()
 

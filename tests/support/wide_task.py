@@ -22,9 +22,9 @@ class Block(nn.Module):
 
 
 class Wide(weft.Task):
-    """The constructor and ``loss`` log their process's memory in the folder ``gates``.
+    """The constructor, ``optimizer`` and ``loss`` log their process's memory in the folder ``gates``.
 
-    Each then blocks while a file named "init" or "loss", respectively, exists there.
+    Each then blocks while a file named "init", "optimizer" or "loss", respectively, exists there.
     """
 
     defaults = weft.Defaults(batch=4, steps=4, epochs=None)
@@ -59,6 +59,7 @@ class Wide(weft.Task):
         return model(batch).square().mean()
 
     def optimizer(self, params):
+        self.gate("optimizer")
         return torch.optim.SGD(params, lr=0.01, momentum=0.9)
 
 
