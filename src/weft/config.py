@@ -147,6 +147,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     groups_lengths: bool = False
     # Whether tensors keep any dtype that autocast accepts. A run that started without it keeps its casts.
     casts_under_autocast: bool = False
+    # Whether each rank reduces one chunk under int8, qsgd and sign. A run that started without it keeps the all-gather.
+    reduces_chunks: bool = False
 
     @property
     def pattern_name(self) -> str:
@@ -200,6 +202,7 @@ SETTING_NAMES = tuple(
         "task_hooks",
         "groups_lengths",
         "casts_under_autocast",
+        "reduces_chunks",
     )
 )
 

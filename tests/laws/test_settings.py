@@ -64,6 +64,7 @@ NOT_SETTINGS = {
     "grain_bytes",
     "gathers_bf16",
     "casts_under_autocast",
+    "reduces_chunks",
     "keys_examples",
     "task_hooks",
     "groups_lengths",

@@ -71,6 +71,7 @@ def make_config(
         task_hooks=True,
         groups_lengths=True,
         casts_under_autocast=True,
+        reduces_chunks=True,
         **settings,
     )
 
@@ -155,6 +156,7 @@ def make_probe_config(
         pattern="allreduce",
         pattern_options={"compress": AUTO},
         cluster=cluster.name,
+        reduces_chunks=True,
         **settings | layout(cluster, workers, settings),
     )
     validation.check(config)

@@ -39,6 +39,7 @@ def learn_facts(
             facts,
             between_hosts=session.spans_hosts or session.is_virtual_network,
             hosts=hosts,
+            reduces_chunks=config.reduces_chunks,
             worker_gpus=session.gpus,
         )
         is_unsure = facts.device == "cuda" and facts.gpus < facts.per_host and not shares_gpus
