@@ -24,6 +24,7 @@ COLLECTIVES = ("direct", "tree", "ring", "halving")
 MESSAGE_TRANSPORTS = ("tcp", "inproc")  # these send messages, so they can use any of the algorithms
 SAME_MEMORY = ("shm", "inproc")  # these do not use a network
 HIERARCHICAL = "hierarchical"  # shared memory within each host, and TCP between hosts
+BETWEEN_HOSTS = "between hosts"  # in place of HIERARCHICAL, this counts only the bytes that cross the network
 MESSAGE_S = 50e-6  # A rank's overhead for each additional concurrent message (LogP's o; Culler et al. 1993).
 ADD_BYTES_PER_S = 8e9
 # "direct" and "tree" buffer incoming data before adding it, so "auto" picks them only up to this size.
@@ -199,8 +200,22 @@ def all_gather_bytes(transport: str, nbytes: int, world: int, hosts: Sequence[in
     """Return the bytes that a rank sends in an all-gather where every rank contributes ``nbytes``."""
     if transport == HIERARCHICAL and hosts:
         return _hierarchical_gather_bytes(nbytes, world, hosts)
+    if transport == BETWEEN_HOSTS and hosts:
+        return (len(hosts) - 1) * (nbytes + LENGTH_BYTES)
     nbytes_sent = (world - 1) * nbytes
     return _after_slots(nbytes, nbytes_sent, world) if transport in ("gloo", "nccl") else nbytes_sent
+
+
+def all_to_all_bytes(transport: str, nbytes: int, world: int, hosts: Sequence[int] = ()) -> int:
+    """Return the mean bytes that a rank sends in an all-to-all whose rows have ``nbytes``."""
+    if transport in ("gloo", "nccl"):
+        return (world - 1) * (slot_bytes(world) + nbytes)
+    if transport == BETWEEN_HOSTS:
+        return round(sum(local * (world - local) for local in hosts) * nbytes / world)
+    rows = world * (world - 1)
+    if transport == HIERARCHICAL:  # rows between hosts also pass to and from the leaders
+        rows += sum(2 * (local - 1) * (world - local) for local in hosts)
+    return round(rows * nbytes / world)
 
 
 def reduce_scatter_bytes(transport: str, nbytes: int, world: int, all_reduce: BytesFor) -> int:
@@ -244,6 +259,8 @@ def all_reduce_bytes(
     if transport in MESSAGE_TRANSPORTS:
         algorithm = choose(nbytes, world, speed).algorithm if collective == AUTO else collective
         return message_all_reduce_bytes(algorithm, nbytes, world)
+    if transport == BETWEEN_HOSTS and hosts:
+        return round(len(hosts) * all_reduce_bytes("tcp", nbytes, len(hosts), collective, speed) / world)
     if transport == HIERARCHICAL and len(hosts) > 1:
         inside = sum(3 * (local - 1) * nbytes for local in hosts)  # a reduce and a broadcast within each host
         return round((inside + len(hosts) * all_reduce_bytes("tcp", nbytes, len(hosts), collective, speed)) / world)

@@ -79,9 +79,12 @@ WITHIN = {"accumulate": "within.accumulate"}
 # Gossip continues without a killed peer, and promises only a similar accuracy (docs/faults.md).
 PEERS = {**SEVERAL, "never": ("kill",)}
 ONE_PASS = {"never": ("accumulate3",)}  # they have no such option
+# Workers reduce chunks if there are more than two, and only one model has tensors that are large enough to compress.
+CHUNKS = {"only": {"workers": ("workers3",), "model": ("wide",)}, "resized": lambda workers: workers + 1}
 
 PATTERNS = [
     Pattern("allreduce", "allreduce"),
+    Pattern("int8", "allreduce", {"compress": "int8"}, is_exact=False, **CHUNKS),
     Pattern("sharded", "sharded", **SEVERAL),
     Pattern("tensor", "tensor", **SPLIT),
     Pattern("pipeline", "pipeline", **STAGES),

@@ -38,10 +38,12 @@ def initialized(model: nn.Module, seed: int = 0) -> nn.Module:
 
 
 class Block(nn.Module):
+    hidden = 2 * WIDTH
+
     def __init__(self) -> None:
         super().__init__()
-        self.up = nn.Linear(WIDTH, 2 * WIDTH)
-        self.down = nn.Linear(2 * WIDTH, WIDTH)
+        self.up = nn.Linear(WIDTH, self.hidden)
+        self.down = nn.Linear(self.hidden, WIDTH)
 
     def branch(self, x: Tensor) -> Tensor:
         return self.down(self.up(x).tanh())
@@ -101,6 +103,17 @@ class Plain(weft.Task):
         model = initialized(self.model(), seed=99)
         safetensors.torch.load_model(model, weft.export(run_dir).path)
         return model
+
+
+class WideBlock(Block):
+    hidden = 8 * WIDTH
+
+
+class Wide(Plain):
+    """Has matrices that are large enough for a codec."""
+
+    def build(self) -> nn.Module:
+        return Net(WideBlock)
 
 
 def length_of(ids):
@@ -472,6 +485,7 @@ NO_GATHER = dict.fromkeys(NO_GLOBAL_BATCH, "calls weft.gather")
 
 MODELS = [
     Model("plain", Plain),
+    Model("wide", Wide),
     Model("tied", Tied),
     Model("frozen", Frozen),
     Model("adapter", WithAdapter, imports=PEFT),

@@ -58,8 +58,17 @@ def test_costs_match_plain_pytorch(tmp_path, peer, pattern, workers, width):
         pytest.param(Sharded(reshard=False, recompute=True, autocast="fp16"), 2, 2, id="sharded-fp16"),
         pytest.param(Tensor(clip_norm=1.0), 2, 1, id="tensor"),
         pytest.param(Mesh(data=2, tensor=2), 4, 1, id="data-tensor"),
+        pytest.param(AllReduce(compress="sign"), 3, 1, id="sign"),
+        pytest.param(Mesh(data=3, compress="qsgd:7"), 3, 1, id="data-qsgd", marks=pytest.mark.soak),
     ],
 )
 def test_a_step_synchronizes_once(tmp_path, pattern, workers, host_collectives):
     costs = costs_of(tmp_path, pattern, workers, depth=3)
     assert (costs["syncs"], costs["host_collectives"]) == (1, host_collectives)
+
+
+@pytest.mark.soak
+def test_quantized_buckets_leave_early_and_synchronize_once(tmp_path):
+    costs = costs_of(tmp_path, AllReduce(compress="int8", overlap="on"), 3, width=512)
+    assert (costs["syncs"], costs["host_collectives"]) == (1, 1)
+    assert costs["bytes_after_backward"] < costs["bytes"] / 2

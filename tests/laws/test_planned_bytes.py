@@ -40,6 +40,7 @@ CASES = [
     row("blocks-shm", "full", MLP, AllReduce(compress="blocks:0.1"), 3, 0.03, link="shm"),
     row("int8-gloo", "full", MLP, AllReduce(compress="int8"), 3, 0.03, link="gloo"),
     row("topk", "smoke", MLP, LocalSGD(every=3, compress="topk:0.01"), 3, 0.05, steps=9, batch=30),
+    row("qsgd", "full", MLP, LocalSGD(every=3, compress="qsgd"), 5, 0.03, steps=9, batch=30),
     row("ring", "full", MLP, Gossip(graph="ring"), 4, 0.03, steps=40, save_every=0),
     row("scaffold", "full", MLP, Federated(clients=4, local_steps=1, control=True, stack="off"), 2, 0.02),
     row("two-servers", "smoke", MLP, ParameterServer(servers=2), 2, 0.02),

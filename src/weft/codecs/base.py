@@ -2,7 +2,8 @@
 
 There are two families (Agarwal et al. 2022, "On the utility of gradient compression"). For **linear** codecs, the sum
 of the encodings is the encoding of the sum. They use all-reduce, whose cost per rank does not grow with the number of
-ranks. Other codecs use all-gather, so each rank receives and decodes the payload of every rank.
+ranks. Other codecs use all-gather, so each rank receives and decodes the payload of every rank. Quantizers avoid that
+by giving each rank one chunk to reduce (chunked_sum.py).
 """
 
 from __future__ import annotations
@@ -48,8 +49,15 @@ class Gather:
     payload: Tensor
 
 
-#: A generator that yields communication requests and is sent the result of each Gather.
-Exchanging = Generator[Sum | Gather, Sequence[Tensor] | None, None]
+@dataclass
+class AllToAll:
+    """A request to send row r of ``rows`` to rank r. The caller sends back the received rows, in rank order."""
+
+    rows: Tensor
+
+
+#: A generator that yields communication requests and is sent their results.
+Exchanging = Generator[Sum | Gather | AllToAll, Sequence[Tensor] | None, None]
 Segments = Sequence[tuple[str, torch.Size]]  # the (name, shape) of each parameter in a flat tensor, in order
 
 
@@ -149,6 +157,7 @@ class GatheredCodec(Codec):
 
     def __init__(self) -> None:
         self._scratch = Scratch()
+        self.whole_numel = 0  # for the codec of a chunk, the size of the whole tensor
 
     def payload(self, x: Tensor) -> Tensor:
         """Return the reusable buffer for the payload of ``x``."""

@@ -11,7 +11,8 @@ from typing import NamedTuple
 
 import torch
 
-from weft.codecs.base import Codec, CodecKeys, Gather, Segments, mean_bytes
+from weft.codecs.base import AllToAll, Codec, CodecKeys, Gather, Segments, mean_bytes
+from weft.codecs.chunked_sum import chunked_if_smaller
 from weft.codecs.error_feedback import CodecWrapper, ErrorFeedback
 from weft.codecs.factory import build
 from weft.codecs.momentum import Momentum
@@ -65,6 +66,7 @@ def measure(
     device: torch.device,
     momentum: Momentum | None = None,
     steps: int = 0,
+    reduces_chunks: bool = False,
     budget_s: float = 0.05,
     agree: Callable[[float], float] = lambda seconds: seconds,
 ) -> CodecSpeed:
@@ -73,6 +75,7 @@ def measure(
     Args:
         compress: Codec spec, such as "topk:0.01".
         steps: The length of the run, to time the codec at its average payload. With 0, there is no warm-up.
+        reduces_chunks: Whether each rank reduces one chunk. That work counts as encoding.
         budget_s: Time after which no further run starts. At least ``MIN_RUNS`` are made.
         agree: Function that returns the maximum of a number over all workers. It is called before each run, so that all
             workers encode at the same time and stop after the same number of runs.
@@ -80,6 +83,9 @@ def measure(
     spec = parse(compress)
     given = _values(sum(shape.numel() for _, shape in segments), dtype, device)
     feedback = build(spec, segments, given, momentum=momentum if spec.takes_momentum else None)
+    if reduces_chunks:
+        world = min(world, MAX_ARRIVALS)  # the sample would otherwise have much smaller chunks than the model
+        feedback.chunked = chunked_if_smaller(feedback.codec, len(given), world)
     warmup = spec.warmup(steps)
     average_step = _average_step(feedback.codec, given, steps, warmup)
     x, runs, started_s = given.clone(), list[CodecSpeed](), time.perf_counter()
@@ -120,7 +126,12 @@ def _run(feedback: CodecWrapper, x: torch.Tensor, keys: CodecKeys, world: int) -
     while True:
         encoded_s = _now(x)
         answer = None
-        if isinstance(request, Gather):
+        if isinstance(request, AllToAll):
+            sent_rows = request.rows
+            answer = [sent_rows[0]] * world
+        elif isinstance(request, Gather) and feedback.chunked:
+            answer = [request.payload, *sent_rows[1:]]
+        elif isinstance(request, Gather):
             arrivals, gathers = min(world, MAX_ARRIVALS), True
             answer = [request.payload] * arrivals
         try:

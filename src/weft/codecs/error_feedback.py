@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from weft.codecs.base import Codec, CodecKeys, Exchanging, Segments
+from weft.codecs.chunked_sum import ChunkedSum
 from weft.codecs.momentum import Momentum, RunningMomentum
 from weft.codecs.sparsify import Sparsifier
 
@@ -38,9 +39,10 @@ class CodecWrapper:
 
     def __init__(self, codec: Codec) -> None:
         self.codec = codec
+        self.chunked: ChunkedSum | None = None  # replaces the codec's own exchange
 
     def exchange(self, x: Tensor, keys: CodecKeys, world: int) -> Exchanging:
-        yield from self.codec.exchange(x, keys, world)
+        yield from (self.chunked or self.codec).exchange(x, keys, world)
 
     def take_back(self, name: str, share: Tensor) -> None:
         """Add the unused gradient ``share`` to the residual of parameter ``name``, so that it is sent again later.
@@ -77,7 +79,7 @@ class ErrorFeedback(CodecWrapper):
         yield from self._exchange(x, keys, world)
 
     def _exchange(self, x: Tensor, keys: CodecKeys, world: int) -> Exchanging:
-        return self.codec.exchange(x, keys, world, self.residual)
+        return (self.chunked or self.codec).exchange(x, keys, world, self.residual)
 
     def _warm_up(self) -> None:
         self.codec.warm_up(min(1.0, self.exchanges / self.warmup) if self.warmup else 1.0)

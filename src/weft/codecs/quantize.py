@@ -341,9 +341,15 @@ class Sign(GatheredCodec):
 
 
 @functools.cache
-def _signs_of_bytes(dtype: torch.dtype) -> Tensor:
+def _bit_weights(device: torch.device) -> Tensor:
+    """Return the value of each bit of a byte. The result is cached, because a copy to a GPU makes the host wait."""
+    return torch.tensor([128, 64, 32, 16, 8, 4, 2, 1], dtype=torch.uint8, device=device)
+
+
+@functools.cache
+def _signs_of_bytes(dtype: torch.dtype, device: torch.device) -> Tensor:
     bits = np.unpackbits(np.arange(256, dtype=np.uint8)[:, None], axis=1)
-    return torch.from_numpy(1.0 - 2.0 * bits).to(dtype)
+    return torch.from_numpy(1.0 - 2.0 * bits).to(device, dtype)
 
 
 def pack_signs(x: Tensor, out: Tensor) -> None:
@@ -351,19 +357,18 @@ def pack_signs(x: Tensor, out: Tensor) -> None:
     if suits_numpy(x):
         out.copy_(torch.from_numpy(np.packbits(np.signbit(x.numpy()))))
         return
-    weights = torch.tensor([128, 64, 32, 16, 8, 4, 2, 1], dtype=torch.uint8, device=x.device)
     bits = torch.nn.functional.pad(torch.signbit(x), (0, -len(x) % 8)).view(-1, 8)
-    torch.sum(bits * weights, 1, dtype=torch.uint8, out=out)
+    torch.sum(bits * _bit_weights(x.device), 1, dtype=torch.uint8, out=out)
 
 
 def unpack_signs(codes: Tensor, out: Tensor) -> None:
     """Fill ``out`` with +1 and -1 from the first ``len(out)`` bits of ``codes``."""
-    table = _signs_of_bytes(out.dtype)
+    table = _signs_of_bytes(out.dtype, out.device)
     whole = len(out) // 8
     head, tail = out[: 8 * whole], out[8 * whole :]
     if suits_numpy(out):  # mode="clip" stops numpy from buffering ``out``; a byte is always a valid index
         np.take(table.numpy(), codes[:whole].numpy(), axis=0, out=head.view(-1, 8).numpy(), mode="clip")
     else:
-        torch.index_select(table.to(out.device), 0, codes[:whole].int(), out=head.view(-1, 8))
+        torch.index_select(table, 0, codes[:whole].int(), out=head.view(-1, 8))
     if len(tail):
-        tail.copy_(table[int(codes[whole])][: len(tail)])
+        tail.copy_(table.index_select(0, codes[whole : whole + 1].int())[0, : len(tail)])

@@ -30,6 +30,7 @@ class CodecInfo:
     wants_momentum: bool = False  # works better on momentum than on gradients (see MomentumCorrection)
     needs_momentum: bool = False  # rejected if the optimizer has no momentum to take over
     biased: bool = True  # needs error feedback; mirrors Codec.biased
+    is_quantizer: bool = False  # sends every element, so a sum can be compressed again (see ChunkedSum)
 
     def usage(self, name: str) -> str:
         return name + "".join(
@@ -57,13 +58,14 @@ CODECS: dict[str, CodecInfo] = {
         "send float16, which halves the bytes; overflows above 65504 and underflows below 6e-8",
         biased=False,
     ),
-    "int8": CodecInfo("8 bits per element, scaled in blocks of 1024"),
+    "int8": CodecInfo("8 bits per element, scaled in blocks of 1024", is_quantizer=True),
     "qsgd": CodecInfo(
         "unbiased stochastic rounding to LEVELS (default 127); 4 bits per element for 7 levels or fewer",
         (Argument("levels", "an integer from 1 to 127", parse_strict_int, lambda n: 1 <= n <= 127, 127),),
         biased=False,
+        is_quantizer=True,
     ),
-    "sign": CodecInfo("1 bit per element, scaled by the mean magnitudes of its row and column"),
+    "sign": CodecInfo("1 bit per element, scaled by the mean magnitudes of its row and column", is_quantizer=True),
     "topk": CodecInfo(
         "the largest RATIO of the elements, as fp16 (default), full, int4 or int2 VALUES with their indices",
         (

@@ -27,7 +27,7 @@ class OverlappedTime(NamedTuple):
 
 
 class AsyncAllReduce:
-    """A queue that runs one rank's all-reduces and all-gathers in a background thread.
+    """A queue that runs one rank's collectives in a background thread.
 
     All ranks must queue the same buffers in the same order. The thread owns the buffers until ``join``.
     """
@@ -44,11 +44,11 @@ class AsyncAllReduce:
         """Queue a sum over all ranks. Any error is raised by ``join``."""
         self._put(lambda: self.link.all_reduce(buffers))
 
-    def all_gather(self, tensor: torch.Tensor) -> list[torch.Tensor]:
-        """Queue an all-gather, and return a list that holds the tensors of all ranks after ``join``."""
-        gathered: list[torch.Tensor] = []
-        self._put(lambda: gathered.extend(self.link.all_gather(tensor)))
-        return gathered
+    def submit(self, call: Callable[[], Sequence[torch.Tensor]]) -> list[torch.Tensor]:
+        """Queue a function that uses the link, and return a list that holds its result after ``join``."""
+        result: list[torch.Tensor] = []
+        self._put(lambda: result.extend(call()))
+        return result
 
     def _put(self, call: Callable[[], None]) -> None:
         if self._thread is None:

@@ -18,7 +18,7 @@ from weft.comm.all_reduce_algorithms import ALIGN, NO_RANK, SCHEDULES, ScheduleS
 from weft.comm.call_site import call_site
 from weft.comm.endpoint import Endpoint, Place, Receiving, Sending
 from weft.comm.framing import Head, Meta, decode_meta
-from weft.comm.link import DEADLINE_S, Link, Op, Traffic, check_op
+from weft.comm.link import DEADLINE_S, Op, RoutingLink, Traffic, check_op
 from weft.cost import AUTO, COLLECTIVES, LinkSpeed, choose, choose_broadcast
 from weft.errors import CommError, Mismatch
 
@@ -41,7 +41,7 @@ class Segment(NamedTuple):
         return self.start + self.tensor.nbytes
 
 
-class RingLink(Link):
+class RingLink(RoutingLink):
     """A link that implements collectives with point-to-point messages on ``endpoint``.
 
     GPU tensors are staged through the CPU. Each frame carries the sequence number, operation, shapes, dtypes and call
@@ -253,6 +253,11 @@ class RingLink(Link):
                 reduce_into("sum", received[0], received[1], total)
                 for each in received[2:]:
                     reduce_into("sum", total, each, total)
+
+    def route(self, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor], longest: Tensor) -> None:
+        with self._call("all_to_all", [longest]) as call:
+            places = {k: call.expect([as_bytes(tensor)]) for k, tensor in receives.items()}
+            self._step(call, {k: [as_bytes(tensor)] for k, tensor in sends.items()}, places)
 
     def broadcast(self, buffers: Sequence[Tensor], root: int = 0) -> None:
         """Broadcast ``buffers`` from ``root``, either directly or along a binomial tree.

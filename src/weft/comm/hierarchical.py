@@ -16,7 +16,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Protocol
 
-from weft.comm.link import DEADLINE_S, Link, Op, SoloLink, Traffic, check_op
+from weft.comm.link import DEADLINE_S, Link, Op, RoutingLink, SoloLink, Traffic, check_op
 from weft.cost import AUTO, HIERARCHICAL, LinkSpeed
 from weft.errors import CommError, DeadlineExceeded, Incompatible
 from weft.machine.linux import descriptor_path, memory_file
@@ -122,6 +122,53 @@ class HierarchicalLink(Link):
                 gathered = [part.clone() for part in torch.split(whole, lengths.tolist())]
         by_rank = dict(zip(order, gathered, strict=True))
         return [by_rank[k] if tensor.dim() else by_rank[k].reshape(()) for k in range(self.world)]
+
+    def all_to_all(self, rows: torch.Tensor) -> torch.Tensor:
+        """Exchange rows directly within each host, and through the leaders between hosts."""
+        here = list(self.hosts[self._host])
+        away = [rank for host, ranks in enumerate(self.hosts) if host != self._host for rank in ranks]
+        given = rows.detach().cpu()
+        received = given.new_empty(given.shape)
+        with self._call("all_to_all"):
+            received[here] = self._inner.all_to_all(given[here])
+            if away:
+                received[away] = self._through_leaders(given[away])
+        return received.to(rows.device)
+
+    def _through_leaders(self, rows: torch.Tensor) -> torch.Tensor:
+        """Exchange one row with each rank of the other hosts, in host order. This may overwrite ``rows``."""
+        import torch
+
+        def route_in_host(sends: dict[int, torch.Tensor], receives: dict[int, torch.Tensor]) -> None:
+            if isinstance(self._inner, RoutingLink):  # otherwise the leader is alone
+                self._inner.route(sends, receives, rows)
+
+        if self._outer is None:
+            route_in_host({0: rows}, {})
+            self._set_broadcast_timeout()
+            route_in_host({}, {0: rows})
+            return rows
+
+        # Collect the rows of this host.
+        local = self._inner.world
+        outgoing = rows.new_empty(local, *rows.shape)  # (sender, receiver, n)
+        outgoing[0] = rows
+        route_in_host({}, {k: outgoing[k] for k in range(1, local)})
+
+        # Exchange one message with each other leader.
+        sizes = {host: len(ranks) for host, ranks in enumerate(self.hosts) if host != self._host}
+        incoming = rows.new_empty(len(rows), local, rows.shape[1])  # (sender, receiver, n)
+        sends = [part.contiguous() for part in torch.split(outgoing, list(sizes.values()), dim=1)]
+        receives = torch.split(incoming, list(sizes.values()))
+        longest = rows[0].expand(max(map(len, self.hosts)) ** 2, -1)
+        leaders = self._leaders()
+        assert isinstance(leaders, RoutingLink)
+        leaders.route(dict(zip(sizes, sends, strict=True)), dict(zip(sizes, receives, strict=True)), longest)
+
+        # Give each rank of this host its rows.
+        self._set_broadcast_timeout()
+        route_in_host({k: incoming[:, k].contiguous() for k in range(1, local)}, {})
+        return incoming[:, 0]
 
     def all_reduce_bytes(self, nbytes: int) -> int:
         within = self._inner.all_reduce_bytes(nbytes)

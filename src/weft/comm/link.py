@@ -107,6 +107,10 @@ class GpuQueue(ABC):
         """Start an all-gather of equally long flat tensors, and return a list that holds them after ``join``."""
 
     @abstractmethod
+    def all_to_all(self, rows: Tensor) -> Tensor:
+        """Start ``Link.all_to_all``, and return a tensor that holds the result after ``join``."""
+
+    @abstractmethod
     def join(self) -> None:
         """Make the current stream wait for the collectives."""
 
@@ -227,6 +231,20 @@ class Link(ABC):
             self.all_reduce([total])
             mine[part].copy_(total[self.rank])
 
+    def all_to_all(self, rows: Tensor) -> Tensor:
+        """Send row r of ``rows`` to rank r, and return a tensor whose row r came from rank r.
+
+        ``rows`` must be contiguous, with the same shape (world, n) on all ranks. This default sends every row to every
+        rank, so a transport should override it.
+        """
+        received = rows.new_empty(rows.shape)
+        step = max(1, PIECE_BYTES // (self.world**2 * rows.element_size()))
+        for start in range(0, max(1, rows.shape[1]), step):
+            part = slice(start, start + step)
+            for row, theirs in zip(received, self.all_gather(rows[:, part].contiguous()), strict=True):
+                row[part] = theirs[self.rank]
+        return received
+
     # Point-to-point messages
 
     def send(self, tensor: Tensor) -> None:
@@ -336,6 +354,29 @@ class Link(ABC):
         """Release sockets and memory. Safe to call twice."""
 
 
+class RoutingLink(Link):
+    """A link that can send a different tensor to each rank."""
+
+    @abstractmethod
+    def route(self, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor], longest: Tensor) -> None:
+        """Send contiguous CPU tensors to other ranks, and receive theirs in place. All ranks must call this together.
+
+        Args:
+            sends: Tensors by receiver.
+            receives: Outputs by sender.
+            longest: A tensor with the same shape on all ranks. It has the messages' dtype, and none is larger.
+        """
+
+    def all_to_all(self, rows: Tensor) -> Tensor:
+        given = rows.detach().cpu()
+        received = given.new_empty(given.shape)
+        received[self.rank] = given[self.rank]
+        peers = [rank for rank in range(self.world) if rank != self.rank]
+        if peers:
+            self.route({rank: given[rank] for rank in peers}, {rank: received[rank] for rank in peers}, given[0])
+        return received.to(rows.device)
+
+
 class WrappedLink(Link):
     """The base class of link wrappers. Every call that transfers tensors, except ``fetch``, goes through one hook."""
 
@@ -382,6 +423,10 @@ class WrappedLink(Link):
 
     def reduce_scatter(self, mine: Tensor, given: Tensor) -> None:
         self._intercept("reduce_scatter", partial(self._link.reduce_scatter, mine), given, output=mine)
+
+    def all_to_all(self, rows: Tensor) -> Tensor:
+        received = self._intercept("all_to_all", self._link.all_to_all, rows)
+        return rows.new_zeros(rows.shape) if received is None else received
 
     def barrier(self) -> None:
         self._intercept("barrier", self._link.barrier)

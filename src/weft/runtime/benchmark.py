@@ -216,6 +216,7 @@ def measure_codec(
         link.all_reduce([elapsed], op="max")
         return float(elapsed)
 
+    sums, gathered, scattered = plan.collectives(world, buckets=buckets)
     timings = benchmark.measure(
         compress,
         segments,
@@ -224,13 +225,13 @@ def measure_codec(
         device=device,
         momentum=Momentum(*facts.optimizer.momentum) if facts.optimizer.momentum else None,
         steps=config.total_steps(facts.train_examples),
+        reduces_chunks=bool(scattered),
         budget_s=BUDGET_S[request.thorough],
         agree=agree,
     )
-    sums, gathered = plan.collectives(buckets=buckets)
     arrivals = world if timings.gathers else 1
     return option(
-        rounds=rounds(request, sums, len(gathered)),
+        rounds=rounds(request, sums, len(gathered) + len(scattered)),
         encode_s=agree(timings.encode_s) * share,
         decode_s=agree(timings.decode_s) * share * arrivals,
         arrivals=arrivals,
@@ -245,7 +246,7 @@ def rounds(request: MeasureRequest, sums: Sequence[int], gathers: int = 0) -> in
 
     Args:
         sums: The size of each all-reduce, in bytes.
-        gathers: The number of all-gathers.
+        gathers: The number of all-gathers and all-to-alls.
     """
     slots = len(sums) + gathers if request.transport in ("gloo", "nccl") else 0
     return slots + gathers + sum(1 if n <= SMALL_BYTES else 2 * (request.config.workers - 1) for n in sums)

@@ -7,6 +7,7 @@ import math
 import os
 import time
 from collections import Counter
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -14,9 +15,10 @@ import torch
 
 from weft.codecs.spec import is_compressed, parse
 from weft.config import Config
+from weft.cost import BETWEEN_HOSTS, HIERARCHICAL, all_reduce_bytes
 from weft.engine.context import StepReport
 from weft.engine.facts import Facts
-from weft.engine.training.compression_plan import TOO_SMALL
+from weft.engine.training.compression_plan import IN_COLLECTIVES, TOO_SMALL, CompressionPlan, traffic_warnings
 from weft.errors import RunFolderError
 from weft.events import Event
 from weft.machine.resource_usage import Usage
@@ -81,12 +83,9 @@ class Recorder:
         self.emit("started", pid=os.getpid())
         if self.rank:
             return
-        if (
-            transport
-            and "compress" in changed_options(self.config)
-            and not any(p.trainable and is_compressed(p.shape) for p in facts.params)
-        ):
-            self.warn(f"{describe_pattern(self.config)}: {TOO_SMALL}.")
+        if transport and "compress" in changed_options(self.config):
+            for text in codec_warnings(self.config, facts, transport):
+                self.warn(text)
         self.config = config = msgspec.structs.replace(self.config, batch=batch, threads=torch.get_num_threads())
         self._begin = Begin(
             folder=str(self.folder.path),
@@ -183,6 +182,25 @@ def describe_pattern(config: Config) -> str:
 def changed_options(config: Config) -> dict[str, Any]:
     asked, plain = registry.build(config.pattern, config.pattern_options), registry.build(config.pattern, {})
     return {name: value for name, value in vars(asked).items() if value != getattr(plain, name)}
+
+
+def codec_warnings(config: Config, facts: Facts, transport: str) -> list[str]:
+    """Return a warning if the run's codec has no effect or increases the traffic."""
+    if not any(p.trainable and is_compressed(p.shape) for p in facts.params):
+        return [f"{describe_pattern(config)}: {TOO_SMALL}."]
+    facts = msgspec.structs.replace(facts, reduces_chunks=config.reduces_chunks)
+    plan = CompressionPlan(changed_options(config)["compress"], facts, of_gradients=False)  # as there is no warm-up
+    setting = f"compress={plan.compress}"
+    plain = sum(facts.gradient_bytes.values())
+    if config.pattern not in IN_COLLECTIVES:
+        return traffic_warnings(setting, plan.payload_bytes(), plain, "per message")
+    unit = "per worker and exchange"
+    if transport == HIERARCHICAL and len(facts.hosts) > 1:
+        transport = BETWEEN_HOSTS
+        unit = f"between hosts {unit}"
+    bytes_for = partial(all_reduce_bytes, transport, hosts=[len(ranks) for ranks in facts.hosts])
+    sent = plan.bytes_sent(0, config.workers, bytes_for, transport)
+    return traffic_warnings(setting, sent, bytes_for(plain, config.workers), unit)
 
 
 def lacks_warmup(config: Config) -> bool:

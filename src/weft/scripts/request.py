@@ -85,6 +85,7 @@ def make_config(request: ScriptRequest, command: Sequence[str], workers: int) ->
         pattern_options=request.options,
         workers=workers,
         cluster=SCRIPT,
+        reduces_chunks=True,
         track=request.track or "",
         deadline_s=DEADLINE_S if request.deadline_s is None else request.deadline_s,
     )

@@ -368,6 +368,20 @@ def reduce_scatter_equals_one_process(make: Make, world: int) -> None:
     _values(make(world)(fn))
 
 
+def rows_reach_their_ranks(make: Make, world: int) -> None:
+    """Check that all-to-all gives each rank its row of every rank, and does not modify its input."""
+
+    def fn(link: Link) -> None:
+        for key, (numel, dtype) in enumerate(PARTS):
+            inputs = [contribution((link.world, numel), dtype, rank, key) for rank in range(link.world)]
+            given = inputs[link.rank].clone()
+            received = link.all_to_all(given)
+            assert torch.equal(given, inputs[link.rank])
+            assert torch.equal(received, torch.stack([rows[link.rank] for rows in inputs])), (numel, dtype)
+
+    _values(make(world)(fn))
+
+
 def neighbours_mix(make: Make, world: int) -> None:
     """Check ``mix`` on a directed ring, and on a complete graph, where all ranks must get bit-identical results."""
 
@@ -527,6 +541,10 @@ def a_mismatch_names_the_ranks(make: Make, world: int) -> None:
             lambda link: link.reduce_scatter(torch.ones(4), torch.ones(link.world, 4)),
             lambda link: link.reduce_scatter(torch.ones(5), torch.ones(link.world, 5)),
         ),
+        "rows": (
+            lambda link: link.all_to_all(torch.ones(link.world, 4)),
+            lambda link: link.all_to_all(torch.ones(link.world, 5)),
+        ),
         "root": (lambda link: link.broadcast([torch.ones(4)], 0), lambda link: link.broadcast([torch.ones(4)], 1)),
         "known": (lambda link: link.all_reduce([torch.ones(5)]), lambda link: link.all_reduce([torch.ones(6)])),
     }
@@ -622,6 +640,7 @@ LAWS: tuple[Callable[[Make, int], None], ...] = (
     all_gather_keeps_rank_order,
     parts_are_gathered_in_place,
     reduce_scatter_equals_one_process,
+    rows_reach_their_ranks,
     neighbours_mix,
     broadcast_comes_from_the_root,
     barrier_waits_for_all,

@@ -58,7 +58,7 @@ def assert_complete_probe(found: Probe, world: int) -> None:
     assert [way.compress for way in found.ways] == ["none", *PROBED_CODECS]
     assert all(way.encode_s > 0 and way.decode_s > 0 for way in found.ways[1:])
     assert all(way.bytes_sent < 1.01 * found.ways[0].bytes_sent for way in found.ways)
-    assert {way.compress: way.arrivals for way in found.ways}["int8"] == world
+    assert {way.compress: way.arrivals for way in found.ways}["int8"] == (2 if world == 2 else 1)
     assert {way.compress: way.arrivals for way in found.ways}["powersgd:4"] == 1
 
 

@@ -48,11 +48,14 @@ def load_kernels() -> Any:
         return None
 
 
-def kernels_for(x: Tensor, *others: Tensor | None) -> Any:
-    """Return the module with the kernels if they apply to ``x`` and to ``others`` of the same size, or else None."""
+def kernels_for(x: Tensor, *others: Tensor | None, whole_numel: int = 0) -> Any:
+    """Return the module with the kernels if they apply to ``x`` and to ``others`` of the same size, or else None.
+
+    If ``x`` is a chunk, the size of the whole tensor decides whether they are worth loading.
+    """
     if (switch := os.environ.get(SWITCH) or "1") not in ("0", "1"):
         raise ConfigError(f"{SWITCH}={switch!r} is invalid. Use 0 for plain torch codecs, or 1 to allow fused kernels.")
-    if switch == "0" or len(x) < MIN_NUMEL or x.dtype not in (torch.float32, torch.float64):
+    if switch == "0" or max(len(x), whole_numel) < MIN_NUMEL or x.dtype not in (torch.float32, torch.float64):
         return None
     tensors = [t for t in (x, *others) if t is not None]
     applies = all(t.is_cpu and t.is_contiguous() and (t.shape, t.dtype) == ((len(x),), x.dtype) for t in tensors)
@@ -76,7 +79,7 @@ class FusedBlocks(Blocks):
         return scales.numpy(), codes.numpy().view(np.int8)
 
     def _decode(self, out: Tensor, payloads: Sequence[Tensor], alpha: float, clear: bool) -> None:
-        if not (kernels := kernels_for(out)):
+        if not (kernels := kernels_for(out, whole_numel=self.whole_numel)):
             return super()._decode(out, payloads, alpha, clear)
         total, parts = array(out), [self._arrays(payload, out) for payload in payloads]
         block, bias = self.block, self._bias
@@ -89,7 +92,7 @@ class FusedBlocks(Blocks):
 
 class FusedInt8(FusedBlocks, Int8):
     def _encode(self, x: Tensor, plus: Tensor | None, keys: CodecKeys) -> Tensor:
-        if not (kernels := kernels_for(x, plus)):
+        if not (kernels := kernels_for(x, plus, whole_numel=self.whole_numel)):
             return super()._encode(x, plus, keys)
         payload = self.payload(x)
         kernels.encode_int8(array(x), array(plus), self.block, *self._arrays(payload, x))
@@ -102,7 +105,7 @@ class FusedQsgd(FusedBlocks, Qsgd):
         return self.levels if self.bits == 4 else 0
 
     def _encode(self, x: Tensor, plus: Tensor | None, keys: CodecKeys) -> Tensor:
-        if not (kernels := kernels_for(x, plus)):
+        if not (kernels := kernels_for(x, plus, whole_numel=self.whole_numel)):
             return super()._encode(x, plus, keys)
         if plus is not None:
             return Codec.encode_with_feedback(self, plus, x, keys)
@@ -129,7 +132,7 @@ class FusedSign(Sign):
             yield slice(t.start + start, t.start + stop), scales, slice(start // 8, -(-stop // 8))
 
     def _encode(self, x: Tensor, plus: Tensor | None, keys: CodecKeys) -> Tensor:
-        if not (kernels := kernels_for(x, plus)):
+        if not (kernels := kernels_for(x, plus, whole_numel=self.whole_numel)):
             return super()._encode(x, plus, keys)
         payload, flat, added = self.payload(x), array(x), array(plus)
         for t, (rows, columns, codes) in zip(self.tables, self._arrays(x, payload), strict=True):
@@ -142,7 +145,7 @@ class FusedSign(Sign):
         return payload
 
     def _decode(self, out: Tensor, payloads: Sequence[Tensor], alpha: float, clear: bool) -> None:
-        if not (kernels := kernels_for(out)):
+        if not (kernels := kernels_for(out, whole_numel=self.whole_numel)):
             return super()._decode(out, payloads, alpha, clear)
         flat = array(out)
         for t, *parts in zip(self.tables, *(self._arrays(out, payload) for payload in payloads), strict=True):

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from time import perf_counter
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from weft.comm.link import DEADLINE_S, Link, Op, Traffic, check_op
+from weft.comm.link import DEADLINE_S, Op, RoutingLink, Traffic, check_op
 from weft.comm.shm.arrays import flat_of, name_of, write_back
 from weft.comm.shm.plan import OUTSIDE, SCATTERED, CachedAllReduce, CachedCalls, CallPlan, make_cached_calls, make_plan
 from weft.comm.shm.region import (
@@ -41,7 +41,7 @@ def _cached(cache: dict[Hashable, T], key: Hashable, make: Callable[[], T]) -> T
     return entry
 
 
-class ShmLink(Link):
+class ShmLink(RoutingLink):
     """A link that runs collectives through the shared memory ``region``.
 
     Create it in the rank's own process, and make one call at a time. If a rank fails, all ranks raise its error. The
@@ -141,6 +141,14 @@ class ShmLink(Link):
             return
         self._run(self._plan_of("reduce_scatter", mine, mine.numel()), self._transfers.reduce_scatter, mine, given)
         self.traffic.bytes_sent += (self.world - 1) * mine.nbytes
+
+    def route(
+        self, sends: Mapping[int, torch.Tensor], receives: Mapping[int, torch.Tensor], longest: torch.Tensor
+    ) -> None:
+        self._run(
+            self._plan_of("all_to_all", longest, longest.numel()), self._transfers.route, sends, receives, longest
+        )
+        self.traffic.bytes_sent += sum(tensor.nbytes for tensor in sends.values())
 
     def _plan_of(self, name: str, mine: torch.Tensor, shape: int | str) -> CallPlan:
         text = f"{name} of {name_of(mine.dtype)}[{shape}]"

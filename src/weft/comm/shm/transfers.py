@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING
 
 from weft.comm.shm.arrays import BLOCK, Array, arrays_of, flat_of
@@ -116,6 +116,36 @@ class Transfers:
                     for rank in range(self._region.world)
                 ]
                 combine(parts, result[start + first : start + last])
+            if second_sync:
+                self._ranks.sync()
+            sync = self._ranks.sync
+
+    def route(
+        self,
+        plan: CallPlan,
+        sends: Mapping[int, torch.Tensor],
+        receives: Mapping[int, torch.Tensor],
+        longest: torch.Tensor,
+    ) -> None:
+        """Pass each tensor through the section of its sender's area that belongs to its receiver."""
+        arrays = arrays_of(longest.dtype)
+        area, room, second_sync = self._area(self._region.world * longest.nbytes)
+        step = room // (self._region.world * longest.element_size())
+
+        def section(sender: int, receiver: int, numel: int) -> Array:
+            return arrays.view(self._region.memory, area(sender) + receiver * step * longest.element_size(), numel)
+
+        sync = self._ranks.begin_call
+        for start in range(0, max(1, longest.numel()), step):
+            for rank, tensor in sends.items():
+                piece = flat_of(tensor)[start : start + step]
+                if len(piece):
+                    arrays.copy(section(self._rank, rank, len(piece)), piece)
+            sync()
+            for rank, tensor in receives.items():
+                piece = flat_of(tensor)[start : start + step]
+                if len(piece):
+                    arrays.copy(piece, section(rank, self._rank, len(piece)))
             if second_sync:
                 self._ranks.sync()
             sync = self._ranks.sync

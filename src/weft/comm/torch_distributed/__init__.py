@@ -163,6 +163,16 @@ class TorchDistLink(Link):
         self._wait(works)
         return parts
 
+    def all_to_all(self, rows: torch.Tensor) -> torch.Tensor:
+        if self.world == 1:
+            return rows.detach().clone()
+        received = rows.new_empty(rows.shape)
+        with self._call("all_to_all", [rows]) as call:
+            self._exchange_slots(call)
+            self.traffic.sent((self.world - 1) * rows[0].nbytes)
+            self._wait([self._groups.all_to_all(byte_view(received), byte_view(rows.detach()))])
+        return received
+
     def broadcast(self, buffers: Sequence[torch.Tensor], root: int = 0) -> None:
         import torch
 

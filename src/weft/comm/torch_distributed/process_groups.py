@@ -113,6 +113,10 @@ class ProcessGroups:
         """
         return self._start(mine, "_allgather_base", gathered, mine)
 
+    def all_to_all(self, received: torch.Tensor, given: torch.Tensor) -> Started:
+        """Start an all-to-all of two tensors that consist of one equal part per rank."""
+        return self._start(given, "alltoall_base", received, given, [], [], _torch_distributed().AllToAllOptions())
+
     def broadcast(self, flat: torch.Tensor, root: int) -> Started:
         options = _torch_distributed().BroadcastOptions()
         options.rootRank, options.rootTensor = root, 0

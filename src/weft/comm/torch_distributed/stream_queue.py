@@ -61,6 +61,13 @@ class StreamQueue(GpuQueue):
         self._copy_back.callback(lambda: parts.extend(part.clone() for part in gathered))
         return parts
 
+    def all_to_all(self, rows: torch.Tensor) -> torch.Tensor:
+        received = rows.new_empty(rows.shape)
+        with self._guard():
+            self._traffic.sent((self._world - 1) * rows[0].nbytes)
+            self._queued.append(self._groups.all_to_all(received, rows))
+        return received
+
     def join(self) -> None:
         with self._guard(), self._copy_back:
             for started in self._queued:

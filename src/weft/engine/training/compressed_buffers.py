@@ -10,12 +10,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from weft.codecs.base import CodecKeys, Exchanging, Gather, Sum
+from weft.codecs.base import AllToAll, CodecKeys, Exchanging, Gather, Sum
+from weft.codecs.chunked_sum import chunked_if_smaller
 from weft.codecs.error_feedback import CodecWrapper, MomentumCorrection, by_name
 from weft.codecs.factory import build
 from weft.codecs.momentum import Momentum, RunningMomentum
 from weft.codecs.spec import NONE, CodecSpec, is_compressed, parse
-from weft.comm.link import Link
+from weft.comm.link import GpuQueue, Link
 from weft.config import COMMON_PART, part_of
 from weft.data.seeding import key_int
 from weft.engine.training.exchange import WorkerModel
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     from weft.engine.context import Resume
 
 STATE = "compress"
+REDUCES_CHUNKS = "reduces_chunks"
 
 
 def make_buffers(
@@ -39,6 +41,7 @@ def make_buffers(
     steps: int = 0,
     whole: Collection[str] = (),
     buckets: Buckets = (),
+    reduces_chunks: bool = False,
 ) -> FlatBuffers:
     """Create the flat buffers for ``params``, with compression if it is requested and there are several ranks.
 
@@ -47,11 +50,20 @@ def make_buffers(
         steps: The length of the run, if the codec should warm up.
         whole: The parameters to leave uncompressed.
         buckets: The groups of parameters that are sent separately. Each is also compressed separately.
+        reduces_chunks: ``Config.reduces_chunks``.
     """
     if compress == NONE or link.world == 1:
         return FlatBuffers(params, link, buckets=buckets)
     return CompressedBuffers(
-        params, link, parse(compress), seed=seed, momentum=momentum, steps=steps, whole=whole, buckets=buckets
+        params,
+        link,
+        parse(compress),
+        seed=seed,
+        momentum=momentum,
+        steps=steps,
+        whole=whole,
+        buckets=buckets,
+        reduces_chunks=reduces_chunks,
     )
 
 
@@ -165,10 +177,12 @@ class CompressedBuffers(FlatBuffers):
         steps: int,
         whole: Collection[str] = (),
         buckets: Buckets = (),
+        reduces_chunks: bool = False,
     ) -> None:
         large = {n: p for n, p in params.items() if is_compressed(p.shape) and n not in whole}
         super().__init__(params, link, first=large, buckets=buckets)
         self.link, self.seed = link, seed
+        self.reduces_chunks = reduces_chunks and spec.choice.is_quantizer
         if spec.name == "fp16":
             self.in_float16 |= self.first
         self.num_compressed = len({p.dtype for p in large.values()})
@@ -183,6 +197,10 @@ class CompressedBuffers(FlatBuffers):
                     momentum=momentum,
                     warmup=spec.warmup(steps),
                 )
+                if self.reduces_chunks:
+                    feedback.chunked = chunked_if_smaller(
+                        feedback.codec, len(self.bucket_slices[bucket][k]), link.world
+                    )
                 self.parts.append(CompressedSlice(bucket, k, own, feedback))
         #: The uncompressed buffers. Their momentum is applied after the exchange, as the optimizer would apply it.
         self.whole = self.buffers[self.num_compressed :]
@@ -200,7 +218,7 @@ class CompressedBuffers(FlatBuffers):
 
     def finish(self, link: Link, beside: Sequence[Tensor], number: int, started: Started) -> None:
         last = [(exchanging, None) for exchanging in self.exchanges(len(self.buckets) - 1, number)]
-        run_collectives([*started, *last], link, [*self.whole, *beside])
+        run_collectives([*started, *last], link, [*self.whole, *beside], self.queue)
         for moment, flat in zip(self.moments, self.whole, strict=False):
             moment(flat)
 
@@ -212,6 +230,8 @@ class CompressedBuffers(FlatBuffers):
 
     def state(self) -> dict[str, Any]:
         state = merged({f"{part.buffer}": part.feedback.state_dict()} for part in self.parts)
+        if self.reduces_chunks:
+            state[REDUCES_CHUNKS] = True
         taken = [self.momentum.factor, self.momentum.is_mean] if self.momentum is not None else None
         steps = self.moments[0].steps if self.moments else 0
         return state | {"momentum": taken, "velocity": self._velocity(), "steps": steps}
@@ -256,7 +276,11 @@ class CompressedBuffers(FlatBuffers):
 
     def restore(self, state: Mapping[str, Any], own: Mapping[str, Any]) -> None:
         """Load values that ``state`` and ``own_state`` returned."""
+        # A script gets a new config at every start, so only its checkpoint shows which method it began with.
+        self.reduces_chunks &= REDUCES_CHUNKS in state
         for part in self.parts:
+            if not self.reduces_chunks:
+                part.feedback.chunked = None
             others = self.first.difference(part.names)
             part.feedback.load_state_dict(*(without(saved[f"{part.buffer}"], others) for saved in (state, own)))
         for name, view in self._velocity().items():
@@ -265,7 +289,7 @@ class CompressedBuffers(FlatBuffers):
             moment.steps = int(state["steps"])
 
 
-def run_collectives(started: Started, link: Link, beside: Sequence[Tensor]) -> None:
+def run_collectives(started: Started, link: Link, beside: Sequence[Tensor], queue: GpuQueue | None) -> None:
     """Run the exchanges to completion. The ``Sum`` requests of each round are coalesced into one all-reduce.
 
     ``beside`` holds uncompressed tensors, which are added to the first all-reduce to save a call.
@@ -275,10 +299,20 @@ def run_collectives(started: Started, link: Link, beside: Sequence[Tensor]) -> N
         for exchanging, answer in started:
             with contextlib.suppress(StopIteration):
                 requests.append((exchanging, exchanging.send(answer)))
-        started = [(each, link.all_gather(r.payload) if isinstance(r, Gather) else None) for each, r in requests]
-        if sums := [*(buffer for _, r in requests if isinstance(r, Sum) for buffer in r.buffers), *beside]:
+        started = [(each, None if isinstance(r, Sum) else send_payloads(r, queue or link)) for each, r in requests]
+        sums = [*(buffer for _, r in requests if isinstance(r, Sum) for buffer in r.buffers), *beside]
+        if queue is not None:
+            link.all_reduce_on_stream(sums)  # also joins the payloads
+        elif sums:
             link.all_reduce(sums)
         beside = ()
+
+
+def send_payloads(request: Gather | AllToAll, link: Link | GpuQueue) -> Sequence[Tensor]:
+    """Perform or start a request, and return the answer for its exchange."""
+    if isinstance(request, Gather):
+        return link.all_gather(request.payload)
+    return link.all_to_all(request.rows).unbind()
 
 
 def merged(states: Iterable[Mapping[str, Any]]) -> dict[str, Any]:

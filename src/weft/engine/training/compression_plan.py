@@ -8,15 +8,34 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from functools import cached_property
 from itertools import zip_longest
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from weft.codecs.spec import is_compressed, parse
-from weft.cost import all_gather_bytes
+from weft.cost import all_gather_bytes, all_to_all_bytes, ring_all_reduce_bytes
 
 if TYPE_CHECKING:
     from weft.engine.facts import Facts, ParamFact
 
 TOO_SMALL = "no tensor of this model is large enough to compress, so all are sent uncompressed"
+IN_COLLECTIVES = ("allreduce", "localsgd", "mesh", "sharded")  # the patterns that sum payloads over a group
+
+
+class Collectives(NamedTuple):
+    """The payload sizes of one exchange, in bytes."""
+
+    sums: list[int]  # all-reduces, the first of which includes the uncompressed tensors
+    gathered: list[int]  # all-gathers
+    scattered: list[int]  # one row of each all-to-all
+
+
+def traffic_warnings(setting: str, sent: int, plain: int, unit: str) -> list[str]:
+    """Return a warning if the bytes ``sent`` with a codec exceed the bytes ``plain`` without one."""
+    if sent <= plain:
+        return []
+    return [
+        f"{setting} increases the traffic. It sends {sent:,} bytes {unit}, compared with {plain:,} without "
+        "compression. Remove it, compress more strongly, or use bf16."
+    ]
 
 
 class CompressionPlan:
@@ -41,10 +60,12 @@ class CompressionPlan:
     def takes_momentum(self) -> bool:
         return self.of_gradients and self.facts.optimizer.momentum is not None and self.spec.takes_momentum
 
-    def collectives(self, steps: int = 0, buckets: Sequence[Collection[str]] = ()) -> tuple[list[int], list[int]]:
-        """Return the payload sizes of one exchange in bytes, as a list of all-reduces and one of all-gathers.
+    @property
+    def reduces_chunks(self) -> bool:
+        return self.facts.reduces_chunks and self.spec.choice.is_quantizer
 
-        The first all-reduce includes the uncompressed tensors.
+    def collectives(self, workers: int = 1, steps: int = 0, buckets: Sequence[Collection[str]] = ()) -> Collectives:
+        """Return the collectives of one exchange among ``workers``.
 
         Args:
             steps: The length of the run, to average the sizes over it. With 0, the sizes are those after the warm-up.
@@ -53,10 +74,12 @@ class CompressionPlan:
         import torch
 
         from weft.codecs.base import mean_bytes
+        from weft.codecs.chunked_sum import chunked_if_smaller
         from weft.codecs.factory import build_codec
 
         rounds = [sum(self.facts.gradient_bytes.values()) - sum(p.nbytes for p in self.large)]
         early, gathered = list[int](), list[int]()
+        scattered: list[int] = []
         bucket_of = {name: k for k, names in enumerate(buckets) for name in names}
         parts: dict[tuple[int, str], list[tuple[str, torch.Size]]] = {}
         for p in self.large:
@@ -64,13 +87,17 @@ class CompressionPlan:
         for (bucket, dtype), segments in parts.items():
             codec, numel = build_codec(self.spec, segments), sum(shape.numel() for _, shape in segments)
             sizes = mean_bytes(codec, numel, getattr(torch, dtype).itemsize, steps, self.spec.warmup(steps))
+            chunked = chunked_if_smaller(codec, numel, workers) if self.reduces_chunks else None
+            if chunked is not None:
+                sizes = [chunked.row_bytes]
+                scattered += sizes
             if not codec.linear:
                 gathered += sizes
                 continue
             if bucket < len(buckets) - 1:
                 early.append(sizes.pop(0))
             rounds = [a + b for a, b in zip_longest(rounds, sizes, fillvalue=0)]
-        return rounds + early, gathered
+        return Collectives(rounds + early, gathered, scattered)
 
     def bytes_sent(
         self,
@@ -80,14 +107,23 @@ class CompressionPlan:
         transport: str,
         steps: int = 0,
         buckets: Sequence[Collection[str]] = (),
+        on_host: int = 0,
     ) -> int:
         """Return the bytes that one worker sends per exchange, averaged over ``steps``.
 
-        ``beside`` is the number of additional uncompressed bytes in the first all-reduce.
+        ``beside`` is the number of additional uncompressed bytes in the first all-reduce, not counting ``on_host``
+        bytes that are never on a GPU.
         """
-        sums, gathered = self.collectives(steps if self.of_gradients else 0, buckets)
-        result = sum(bytes_for(n, workers) for n in (sums[0] + beside, *sums[1:]))
-        return result + sum(all_gather_bytes(transport, n, workers) for n in gathered)
+        sums, gathered, scattered = self.collectives(workers, steps if self.of_gradients else 0, buckets)
+        if transport == "nccl" and self.reduces_chunks and self.of_gradients:  # the link's queue sends no headers
+            result = ring_all_reduce_bytes(sums[0] + beside, workers) + (workers - 1) * sum(gathered + scattered)
+            return result + (bytes_for(on_host, workers) if on_host else 0)
+        hosts = [len(ranks) for ranks in self.facts.hosts]
+        if sum(hosts) != workers:  # a forecast for another number of workers
+            hosts = []
+        result = sum(bytes_for(n, workers) for n in (sums[0] + beside + on_host, *sums[1:]))
+        result += sum(all_to_all_bytes(transport, n, workers, hosts) for n in scattered)
+        return result + sum(all_gather_bytes(transport, n, workers, hosts) for n in gathered)
 
     def payload_bytes(self) -> int:
         """Return the compressed size of all dense trainable tensors, after the warm-up."""
@@ -110,6 +146,8 @@ class CompressionPlan:
                 f"{name} sends {compressed:,} bytes, compared with {whole:,} without compression. Remove it, or "
                 "compress more strongly."
             )
+        if self.collectives(workers).scattered:
+            result.append(f"{name}: each of {workers} workers sums one chunk and compresses it again.")
         if self.takes_momentum:
             assert optimizer.momentum is not None
             result.append(

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
 from weft.codecs.base import Exchanging, Sum
-from weft.comm.link import Link
+from weft.comm.link import GpuQueue, Link
 from weft.engine.context import Resume
 from weft.engine.update import multiply
 
@@ -41,6 +41,8 @@ class FlatBuffers:
     in_float16: frozenset[str] = frozenset()
     #: The number by which their gradients are divided before they are added.
     float16_divisor = 1
+    #: The link's queue, if the host should not wait for a codec's collectives.
+    queue: GpuQueue | None = None
 
     def __init__(
         self, params: Mapping[str, Tensor], link: Link, first: Collection[str] = (), buckets: Buckets = ()

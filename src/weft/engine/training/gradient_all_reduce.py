@@ -157,6 +157,8 @@ class GradientAllReduce(Exchange):
         self.flat = self._make_buffers()
         if self.is_on_stream:
             self._gradient_hooks = self.flat.hold_gradients(replica.params)
+        if isinstance(self.flat, CompressedBuffers) and self.flat.reduces_chunks and isinstance(replica, Replica):
+            self.flat.queue = self.flat.link.queue
         if replica.has_local_means:  # their sum may overflow in float16, so divide first, as DDP does
             self.flat.float16_divisor = link.world
         if compress != NONE:
@@ -184,7 +186,14 @@ class GradientAllReduce(Exchange):
         self.took_momentum = momentum is not None
         steps = replica.ctx.total_steps
         return make_buffers(
-            dense, self.link, compress, seed=replica.seed, momentum=momentum, steps=steps, buckets=self.buckets
+            dense,
+            self.link,
+            compress,
+            seed=replica.seed,
+            momentum=momentum,
+            steps=steps,
+            buckets=self.buckets,
+            reduces_chunks=replica.ctx.config.reduces_chunks,
         )
 
     def gradients(self, update: Update) -> Update:
@@ -253,7 +262,7 @@ class GradientAllReduce(Exchange):
             self.divergence_check.compare(sums)
         replica.report.losses, replica.report.weights = losses, weights
         replica.report.skew_s = max(seconds) - seconds[rank]
-        if self.is_on_stream:  # the link does not see this time
+        if self.is_on_stream or self.flat.queue is not None:  # the link does not see this time
             replica.report.exchange_s += max(0.0, (replica.timer.exchange_s or 0.0) - replica.report.skew_s)
         if is_global:
             replica.rebalance(seconds)

@@ -7,23 +7,25 @@ sent as zeros after the backward pass. The last bucket is never overlapped, and 
 flags.
 
 On CPUs, a thread sends the buckets. On GPUs, NCCL's stream does, and the host never waits for it. A codec encodes a
-bucket within the backward pass and decodes it afterward, so only communication runs in the background.
+bucket within the backward pass and decodes it afterward. If each rank reduces a chunk, the thread also does that. On
+GPUs, the reduction and its all-gather follow the backward pass, which would otherwise wait for the all-to-all.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
+from typing import cast
 
 import torch
 from torch import Tensor
 
-from weft.codecs.base import Exchanging, Sum
+from weft.codecs.base import AllToAll, Exchanging, Gather, Sum
 from weft.codecs.spec import NONE
 from weft.comm.async_all_reduce import AsyncAllReduce, OverlappedTime
 from weft.comm.link import WORLD, Link
 from weft.engine.training.collected_gradients import collect_gradients
-from weft.engine.training.compressed_buffers import CompressedBuffers
+from weft.engine.training.compressed_buffers import CompressedBuffers, send_payloads
 from weft.engine.training.exchange import WorkerModel
 from weft.engine.training.flat_buffers import FlatBuffers, largest_magnitude
 from weft.engine.training.gradient_all_reduce import GradientAllReduce
@@ -47,7 +49,7 @@ class BucketSender:
         self.watching = False
         self.bucket_of = {name: number for number, names in enumerate(flat.buckets) for name in names}
         self.num_sent = 0  # number of buckets sent in this step
-        self.started: list[tuple[Exchanging, list[Tensor] | None]] = []
+        self.started: list[tuple[Exchanging, Sequence[Tensor] | None]] = []
         #: Whether to record the largest value of each early bucket, before the sum overwrites this rank's gradients.
         self.measures_buckets = False
         self.magnitudes: list[Tensor] = []
@@ -107,13 +109,21 @@ class BucketSender:
 
     def _send_next_bucket(self) -> None:
         for exchanging in self.flat.exchanges(self.num_sent, self.replica.step):
-            answer = None
+            answer: Sequence[Tensor] | None = None
             if isinstance(request := next(exchanging), Sum):
                 self.background.all_reduce(request.buffers)
+            elif isinstance(self.background, AsyncAllReduce):
+                answer = self.background.submit(partial(self._gather, exchanging, request))
             else:
-                answer = self.background.all_gather(request.payload)
+                answer = send_payloads(request, self.background)
             self.started.append((exchanging, answer))
         self.num_sent += 1
+
+    def _gather(self, exchanging: Exchanging, request: Gather | AllToAll) -> Sequence[Tensor]:
+        """Run an exchange up to its all-gather, and return the payloads."""
+        if isinstance(request, AllToAll):
+            request = cast(Gather, exchanging.send(send_payloads(request, self.link)))
+        return send_payloads(request, self.link)
 
     def send_rest(self) -> None:
         """Send the remaining buckets, which the caller has filled."""

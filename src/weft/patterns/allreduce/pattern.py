@@ -294,9 +294,8 @@ class AllReduce(Pattern):
             nbytes = sum(bytes_for(n, workers) for n in early)
             nbytes += bytes_for(sum(gradients.values()) - sum(early) + running - integers + tail, workers)
         else:
-            extra_bytes = running - integers + tail
             plan = CompressionPlan(self.compress, facts)
-            nbytes = plan.bytes_sent(extra_bytes, workers, bytes_for, transport, steps, buckets)
+            nbytes = plan.bytes_sent(running - integers, workers, bytes_for, transport, steps, buckets, on_host=tail)
             what += f", compressed by {self.compress} except for small tensors"
         if integers:
             nbytes += (ring_all_reduce_bytes if transport == "nccl" else bytes_for)(integers, workers)
@@ -403,7 +402,11 @@ class AllReduceCosts(CostModel[AllReduce]):
         # Assume equal buckets. The last is sent after the backward pass, and none before the first is complete.
         early = 1 - 1 / len(buckets)
         passes = facts.passes_per_step(self.pattern.accumulate)
-        return early, early * BACKWARD_SHARE * (facts.step_s - facts.optimizer_s) / passes
+        share = early
+        if transport == "nccl" and self.pattern.compress != NONE:
+            if CompressionPlan(self.pattern.compress, facts).collectives(config.workers).scattered:
+                share /= 2  # the all-gathers follow the backward pass
+        return share, early * BACKWARD_SHARE * (facts.step_s - facts.optimizer_s) / passes
 
     def optimizer_shards(self, facts: Facts, workers: int, transport: str) -> int:
         return 1 if self.pattern.why_not_shared(facts, workers, transport) else workers

@@ -77,9 +77,10 @@ def rate_schedule(
 def round_seconds(codec: str, fragments: int, facts: Facts, workers: int, speed: LinkSpeed) -> float:
     """Predict the time to average one fragment."""
     sums = [facts.trainable_bytes]
-    gathers: list[int] = []
+    direct: list[int] = []  # the payloads that a worker sends to each other one
     if codec != NONE:
-        sums, gathers = CompressionPlan(codec, facts, of_gradients=False).collectives()
-    nbytes = (workers - 1) * (2 * sum(sums) / workers + sum(gathers))
+        sums, gathered, scattered = CompressionPlan(codec, facts, of_gradients=False).collectives(workers)
+        direct = gathered + scattered
+    nbytes = (workers - 1) * (2 * sum(sums) / workers + sum(direct))
     largest = max(p.nbytes for p in facts.params if p.trainable) / facts.trainable_bytes  # tensors are not split
-    return len(sums + gathers) * speed.latency_s + max(1 / fragments, largest) * nbytes / speed.bytes_per_s
+    return len(sums + direct) * speed.latency_s + max(1 / fragments, largest) * nbytes / speed.bytes_per_s

@@ -9,7 +9,9 @@ from torch import Tensor, nn
 
 from weft.comm.link import Link, SoloLink
 from weft.engine.aspects import round_header_numel
+from weft.engine.context import Context
 from weft.engine.training.compressed_buffers import make_buffers
+from weft.engine.training.exchange import needs_exact_weights
 from weft.engine.training.flat_buffers import FlatBuffers, flat_buffer
 from weft.engine.training.gradient_all_reduce import zero_weight_error
 from weft.engine.update import multiply
@@ -28,13 +30,11 @@ class Fragment:
     """
 
     @torch.no_grad()
-    def __init__(
-        self, params: Mapping[str, nn.Parameter], link: Link, compress: str, seed: int, exact_weights: bool
-    ) -> None:
-        self.exact_weights = exact_weights
+    def __init__(self, params: Mapping[str, nn.Parameter], link: Link, compress: str, seed: int, ctx: Context) -> None:
+        self.exact_weights = needs_exact_weights(ctx)
         self.params = params
         self.link = link
-        self.delta = make_buffers(params, link, compress, seed=seed)
+        self.delta = make_buffers(params, link, compress, seed=seed, reduces_chunks=ctx.config.reduces_chunks)
         self.anchor = FlatBuffers(params, SoloLink(), first=self.delta.first)
         self.outer_params = [nn.Parameter(flat) for flat in self.anchor.buffers]
         self.weight = 0.0

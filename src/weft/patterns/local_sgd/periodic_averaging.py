@@ -11,7 +11,7 @@ from weft.comm.link import SoloLink
 from weft.config import COMMON_PART, part_of
 from weft.engine.aspects import LOCAL, OUTER_MOMENTUM
 from weft.engine.training.compressed_buffers import STATE
-from weft.engine.training.exchange import PeriodicExchange, WorkerModel, needs_exact_weights, request_flags
+from weft.engine.training.exchange import PeriodicExchange, WorkerModel, request_flags
 from weft.engine.training.flat_buffers import FlatBuffers
 from weft.engine.training.gradient_all_reduce import (
     GradientAllReduce,
@@ -79,7 +79,7 @@ class PeriodicAveraging(PeriodicExchange):
         return request_flags(self.replica.ctx)
 
     def _make_fragments(self, compress: str) -> list[Fragment]:
-        return [Fragment(self.params, self.link, compress, self.replica.seed, needs_exact_weights(self.replica.ctx))]
+        return [Fragment(self.params, self.link, compress, self.replica.seed, self.replica.ctx)]
 
     def gradients(self, update: Update) -> Update:
         if self.finite_check is not None:

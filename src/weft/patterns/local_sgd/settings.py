@@ -77,7 +77,8 @@ class LocalSGDOptions(Pattern):
         if not self.is_sharded:
             return facts, workers
         split = self.sharded(workers).split(facts, workers)
-        return msgspec.structs.replace(facts, params=[split.held_part(p) for p in facts.params]), split.layout.data
+        parts = [split.held_part(p) for p in facts.params]
+        return msgspec.structs.replace(facts, params=parts, hosts=split.replica_hosts), split.layout.data
 
     def fragment_names(self, facts: Facts) -> list[list[str]]:
         """Deal the parameters, largest first, to the smallest fragment. That spreads each over the model's depth."""

@@ -25,7 +25,7 @@ from weft.comm.trace_spans import SECOND_THREAD
 from weft.engine.aspects import LOCAL, OUTER_MOMENTUM
 from weft.engine.context import Resume
 from weft.engine.training.compressed_buffers import CompressedBuffers
-from weft.engine.training.exchange import WorkerModel, needs_exact_weights
+from weft.engine.training.exchange import WorkerModel
 from weft.engine.training.gradient_all_reduce import RunningBuffers, add_running_buffers, sync_late_buffers
 from weft.errors import CommError, DeadlineExceeded
 from weft.patterns.local_sgd.costs import ROUNDS
@@ -57,9 +57,8 @@ class StreamingAveraging(PeriodicAveraging):
     def _make_fragments(self, compress: str) -> list[Fragment]:
         replica = self.replica
         link = replica.ctx.groups.get(ROUNDS, self.link)
-        exact_weights = needs_exact_weights(replica.ctx)
         return [
-            Fragment({name: self.params[name] for name in names}, link, compress, replica.seed + p, exact_weights)
+            Fragment({name: self.params[name] for name in names}, link, compress, replica.seed + p, replica.ctx)
             for p, names in enumerate(self.pattern.fragment_names(replica.ctx.facts))
         ]
 

@@ -11,7 +11,7 @@ import msgspec
 
 from weft.codecs.spec import NONE
 from weft.engine.facts import Facts, ParamFact
-from weft.patterns.model_parallel.device_mesh import Layout
+from weft.patterns.model_parallel.device_mesh import DATA, Layout
 from weft.patterns.model_parallel.pipeline.schedule_choice import ChosenPipeline, PipelineOptions, choose
 
 DEFAULT_PIPELINE_OPTIONS = PipelineOptions()
@@ -53,6 +53,12 @@ class ModelSplit:
         assert facts.pipeline is not None
         places = {p.name: chosen.workers_of(facts.pipeline.uses[p.name]) for p in facts.params}
         return [[p for p in facts.params if place in places[p.name]] for place in range(self.layout.pipeline)]
+
+    @cached_property
+    def replica_hosts(self) -> list[list[int]]:
+        """The workers that hold the same part as worker 0, by host."""
+        group = set(self.layout.groups(DATA)[0])
+        return [sorted(group.intersection(ranks)) for ranks in self.facts.hosts if not group.isdisjoint(ranks)]
 
     @cached_property
     def duplicated_params(self) -> set[str]:

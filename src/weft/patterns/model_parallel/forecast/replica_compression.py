@@ -54,5 +54,5 @@ def compression(split: ModelSplit, params: Sequence[ParamFact]) -> CompressionPl
     parts = [split.held_part(p) for p in trainable(params) if p.name not in split.duplicated_params]
     stays = "each worker's optimizer keeps the momentum of its own shard"
     optimizer = msgspec.structs.replace(split.facts.optimizer, momentum=None, why_no_momentum=stays)
-    facts = msgspec.structs.replace(split.facts, params=parts, optimizer=optimizer)
+    facts = msgspec.structs.replace(split.facts, params=parts, optimizer=optimizer, hosts=split.replica_hosts)
     return CompressionPlan(split.codec, facts)

@@ -55,7 +55,13 @@ class SplitMean(GradientAllReduce):
         uncompressed = replica.split.duplicated_params
         steps = replica.ctx.total_steps
         return make_buffers(
-            cast(Any, held), self.copies, self.compress, seed=replica.seed, steps=steps, whole=uncompressed
+            cast(Any, held),
+            self.copies,
+            self.compress,
+            seed=replica.seed,
+            steps=steps,
+            whole=uncompressed,
+            reduces_chunks=replica.ctx.config.reduces_chunks,
         )
 
     def _make_running(self, only: Collection[str] | None = None) -> RunningBuffers:
@@ -152,7 +158,9 @@ class SplitMean(GradientAllReduce):
                 if self.replica.layout.tensor == 1:
                     raise
                 # The automatic plan depends on the batch size and on the version of Weft.
+                queue = self.flat.queue
                 self.flat = self._make_buffers()
+                self.flat.queue = queue
                 text = "The tensor-parallel plan has changed, so the state of gradient compression is reset."
                 self.replica.ctx.emit("warning", text=text, once=True)
 
