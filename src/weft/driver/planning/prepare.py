@@ -15,6 +15,7 @@ from weft.config import CHECKED_STEPS, Config
 from weft.driver.newest_checkpoint import NewestCheckpoint, changed_data_warning, check_pattern_switch, resume_notes
 from weft.driver.parent_run import ParentCheckpoint
 from weft.driver.planning.auto_choices import Resolved, resolve
+from weft.driver.planning.codec_warnings import codec_warnings
 from weft.driver.planning.evaluations import changed_metric_notes, with_evaluations
 from weft.driver.planning.facts import learn_facts
 from weft.driver.planning.memory import Shortage, host_memory_of, shortage_of
@@ -304,6 +305,7 @@ def plan(choices: Choices, shown: Mapping[str, str], notes: Sequence[str], warni
                 "tolerates here, so training may fail. Raise combine.f, or give each worker more honest neighbors."
             )
     warnings += pattern.resolver.warnings(facts, config)
+    warnings += codec_warnings(pattern, facts, config, links)
     warnings += facts.warnings
     return Prepared(
         config=config,
