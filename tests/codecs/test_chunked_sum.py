@@ -5,6 +5,7 @@ import copy
 import pytest
 import torch
 from tests.support.chunked_sum import SHAPES, DotProduct, PlainChunkedSum, noise, rounded_to_int8
+from tests.support.facts import facts_of
 from tests.support.links import TRANSPORTS, hierarchical, inproc, shm, tcp_in_threads
 
 from weft import cost
@@ -12,7 +13,9 @@ from weft.codecs.chunked_sum import ChunkedSum
 from weft.codecs.fused import codecs
 from weft.codecs.quantize import Sign
 from weft.comm.link import Link
+from weft.engine.facts import ParamFact
 from weft.engine.training.compressed_buffers import make_buffers
+from weft.engine.training.compression_plan import CompressionPlan
 
 pytestmark = pytest.mark.ci
 UNEVEN_HOSTS = [(3, 0), (1,), (2, 5, 4)]
@@ -145,8 +148,10 @@ def test_the_sum_and_the_residuals_add_up_to_the_inputs_for_odd_shapes(codec, dt
 
 def test_bytes_through_uneven_hosts_are_as_predicted():
     def fn(link):
-        link.all_to_all(torch.zeros(6, 600, dtype=torch.uint8))
+        summed(buffers_on(link, "sign"), noise(0), 0)
         return link.traffic.bytes_sent
 
     sent = on_ranks(hierarchical(UNEVEN_HOSTS), 6, fn).mean()
-    assert sent == cost.all_to_all_bytes("hierarchical", 600, 6, [2, 1, 3])
+    params = [ParamFact(f"{m}", (m, n), "float64", 8 * m * n, trainable=True, sparse=False) for m, n in SHAPES]
+    plan = CompressionPlan("sign", facts_of(params=params, hosts=UNEVEN_HOSTS, reduces_chunks=True))
+    assert float(sent) == pytest.approx(plan.bytes_sent(0, 6, cost.ring_all_reduce_bytes, "hierarchical"), abs=1)

@@ -128,7 +128,11 @@ def interrupt(folder, pattern, workers=2):
 @pytest.mark.full
 @pytest.mark.parametrize(
     ("options", "workers"),
-    [({"compress": "topk:0.2:int2"}, 2), ({"compress": "powersgd:2", "island": 2, "start": 2}, 4)],
+    [
+        ({"compress": "topk:0.2:int2"}, 2),
+        ({"compress": "sign"}, 4),
+        ({"compress": "powersgd:2", "island": 2, "start": 2}, 4),
+    ],
 )
 def test_a_resume_with_rounds_in_flight_is_bit_exact(tmp_path, options, workers):
     pattern = replace(STREAMING, **options)

@@ -227,12 +227,13 @@ def test_overlap_sends_the_planned_bytes_partly_during_backward(tmp_path: Path) 
 @pytest.mark.parametrize("compress", rest_soak(["topk:0.4", "bf16", "int8", "qsgd", "blocks:0.5", "powersgd:80:0"]))
 def test_compressed_buckets_follow_the_plan_and_resume_exactly(tmp_path, compress):
     settings = OVERLAPPED | {"pattern": AllReduce(overlap="on", compress=compress), "batch": 24, "save_every": 4}
-    expected = train(tmp_path / "once", Deep(), 2, **settings)
-    resumed = train(tmp_path, Deep(), 2, **settings, restarts=1, faults=[kill(rank=1, step=7)])
+    workers = 3 if compress in ("int8", "qsgd") else 2  # three workers reduce chunks
+    expected = train(tmp_path / "once", Deep(), workers, **settings)
+    resumed = train(tmp_path, Deep(), workers, **settings, restarts=1, faults=[kill(rank=1, step=7)])
     assert distance(resumed, expected) == 0
     plan, result = (json.loads((tmp_path / "once/run" / name).read_text()) for name in ("plan.json", "result.json"))
     assert "; 1 buckets" not in plan["choices"]["overlap"]
-    assert result["bytes_sent"] == pytest.approx(2 * STEPS * plan["links"][0]["bytes_per_step"], rel=0.01)
+    assert result["bytes_sent"] == pytest.approx(workers * STEPS * plan["links"][0]["bytes_per_step"], rel=0.01)
 
 
 # -- what goes wrong
