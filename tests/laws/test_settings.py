@@ -64,6 +64,7 @@ NOT_SETTINGS = {
     "grain_bytes",
     "gathers_bf16",
     "casts_under_autocast",
+    "reduces_chunks",
     "keys_examples",
     "computes_order",
     "task_hooks",
