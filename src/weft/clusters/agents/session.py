@@ -71,6 +71,12 @@ class Node:
         return self.slots - len(self.faulty_gpus) if self.state == "ready" else 0
 
 
+def without_pickle(payload: dict[str, Any]) -> dict[str, Any]:
+    """Return a payload for a remote agent, which uses its own task instance because unpickling can run any code."""
+    config = payload["config"]
+    return payload | {"config": config | {"task": config["task"] | {"pickled": b""}}}
+
+
 class AgentSession(Session):
     """Places a run's processes on agents, and relays commands and events. Subclasses find the agents.
 
@@ -140,6 +146,7 @@ class AgentSession(Session):
                 return
             startup.show(missing)
             self.poll(min(1.0, startup.left_s))
+            time.sleep(len(self.nodes) / 10_000)  # admit many agents at a time
 
     @cached_property
     def fork_server(self) -> ForkServerClient:
@@ -355,9 +362,8 @@ class AgentSession(Session):
         for spec in members:
             member = vars(spec) | {"payload": None, "can_prompt": is_attended and spec.member != CHECK}
             if spec.payload is not previous:
-                member["payload"] = msgspec.to_builtins(spec.payload)
-                if node.channel is not None:  # unpickling can run any code, so an agent uses its own instance
-                    member["payload"]["config"]["task"]["pickled"] = b""
+                is_own = node.channel is None
+                member["payload"] = msgspec.to_builtins(spec.payload) if is_own else without_pickle(spec.payload)
             previous = spec.payload
             command["members"].append(member)
 
