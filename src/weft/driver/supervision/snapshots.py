@@ -39,6 +39,7 @@ from weft.utils.background import in_parallel
 logger = logging.getLogger(__name__)
 
 POLL_S = 0.25
+OPENING_HOSTS = 8  # at a time, because a running thread for every rank would keep the heartbeats from the GIL
 NETWORK_SHARE = 0.05  # of the time during which a background copy competes with training for the network
 R = TypeVar("R")
 
@@ -121,6 +122,7 @@ class Snapshots:
         self._readable: set[str] = set()  # the files on this disk that other hosts may request
         self._disk = Sender(FileStore(str))
         self._opened = Once()  # what the workers of this attempt load
+        self._opening = threading.Semaphore(OPENING_HOSTS)
         self._lock = threading.RLock()
         self._closed = threading.Event()
         if in_memory and not session.is_local:
@@ -262,11 +264,13 @@ class Snapshots:
             name = str(source.sequence)
         host = self.session.host_of(member)
         opened = self._opened
-        files = opened.get(name, lambda: self.locate(source)).arguments_for(host)
-        view = opened.get(
-            (name, host), lambda: self.call(host, "open", source=name, folder=self._spill_folder, **files)
-        )
-        return str(view)
+
+        def open_on_host() -> str:
+            with self._opening:
+                files = opened.get(name, lambda: self.locate(source)).arguments_for(host)
+                return str(self.call(host, "open", source=name, folder=self._spill_folder, **files))
+
+        return opened.get((name, host), open_on_host)
 
     def _read(self, host: int, name: str, offset: int, count: int, reader: Address | None = None) -> Any:
         if host != DISK:
