@@ -21,7 +21,7 @@ from weft.clusters.base import Exited, Message, Output
 from weft.clusters.channel import Channel, Inbox
 from weft.clusters.message_pipe import Pipe
 from weft.clusters.torchrun import Hello
-from weft.comm.tls import context_of, secured
+from weft.comm.tls import secured
 from weft.machine.descriptors import wait_ready
 
 PER_HOST = 8
@@ -80,11 +80,11 @@ class StandInCluster:
         self._starts: queue.Queue[tuple[StandInAgent, dict[str, Any]]] = queue.Queue()
         self._is_closed = False
 
-        context_of(key, False)  # once, and not in every thread
         count = ranks // per_agent
         hosts = [number * per_agent // PER_HOST for number in range(count)]
         hellos = [Hello(1, number + 1, count + 1, host, f"node{host}", (), {}) for number, host in enumerate(hosts)]
-        self.agents = list(self.pool.map(partial(StandInAgent, port, key, self.inbox), hellos))
+        with ThreadPoolExecutor(16) as dialers:
+            self.agents = list(dialers.map(partial(StandInAgent, port, key, self.inbox), hellos))
         threading.Thread(target=self._serve, daemon=True).start()
 
     def _serve(self) -> None:
