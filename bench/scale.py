@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import gc
 import json
 import os
 import re
@@ -169,6 +170,7 @@ def main() -> None:
     parser.add_argument("--save", action="store_true", help="write bench/results/scale.json and .md")
     args = parser.parse_args()
     allow_open_files()
+    gc.disable()  # a collection would pause all stand-ins at once
 
     where = machine()
     lines = []

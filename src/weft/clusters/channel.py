@@ -23,7 +23,8 @@ from weft.machine.linux import unacknowledged_s
 
 logger = logging.getLogger(__name__)
 
-HEARTBEAT_S, MIN_SILENCE_S = 0.5, 5.0
+HEARTBEAT_S = 1.0
+MIN_SILENCE_S = 5.0
 CALL_S = 86_400.0  # a call may write a large checkpoint, and it fails much earlier if the connection is lost
 # These keys are not identifiers, so that no field of a message can be mistaken for one.
 CALL = "$call"
@@ -157,16 +158,18 @@ class Channel:
     def wait_until_lost(self, timeout_s: float) -> None:
         self._ended.wait(max(0.0, timeout_s))
 
-    def close(self) -> None:
-        self.lost = self.lost or "the connection was closed"
+    def close(self, why: str = "the connection was closed") -> None:
+        self.lost = self.lost or why
         self.wake(self)
 
     # The dispatcher's side
 
-    def tick(self) -> None:
-        """Send a heartbeat, and count one interval of silence, however long this process was busy or suspended."""
+    def queue_heartbeat(self) -> None:
         if not self._unsent:
             self._unsent.append(memoryview(self.pipe.encode({})))
+
+    def count_silence(self) -> None:
+        """Count one interval, however long this process was busy or suspended, and give up after too many."""
         self._silent_s += HEARTBEAT_S
         if self._silent_s <= self.silence_s:
             return
@@ -174,7 +177,7 @@ class Channel:
         if self.patience_s > limit_s and unacknowledged_s(self.pipe.fileno()) < limit_s:
             limit_s = self.patience_s
         if self._silent_s > limit_s:
-            self.lost = self.lost or f"no heartbeat for {limit_s:g} s"
+            self.close(f"no heartbeat for {limit_s:g} s")
 
     def exchange(self, is_readable: bool) -> dict[int, int]:
         """Receive and send without blocking. Return the events to wait for, by descriptor."""
@@ -236,6 +239,7 @@ class Dispatcher:
 
     def __init__(self) -> None:
         self._events: dict[Channel, dict[int, int]] = {}  # what each channel has registered, by descriptor
+        self._beat_at = 0.0
         self._woken = Inbox[Channel]()
         self._selector = selectors.DefaultSelector()
         self._selector.register(self._woken, selectors.EVENT_READ)
@@ -251,21 +255,33 @@ class Dispatcher:
         channel.wake(channel)
 
     def _run(self) -> None:
-        tick_at = 0.0
         while self._has_channels():
-            for key, events in self._selector.select(tick_at - time.monotonic()):
+            ready: dict[Channel, bool] = {}  # whether each one is readable
+            for key, events in self._selector.select(self._beat_at - time.monotonic()):
                 if key.data is None:
-                    for channel in dict.fromkeys(self._woken.take()):
-                        self._serve(channel)
+                    ready = dict.fromkeys(self._woken.take(), False) | ready
                 else:
-                    self._serve(key.data, is_readable=bool(events & selectors.EVENT_READ))
-            if time.monotonic() >= tick_at:
+                    ready[key.data] = ready.get(key.data) or bool(events & selectors.EVENT_READ)
+
+            # A long round must neither delay the heartbeats, nor count as silence of the channels that wait for it.
+            has_beaten = False
+            for channel, is_readable in ready.items():
+                self._serve(channel, is_readable)
+                has_beaten |= self._beat_if_due()
+            if has_beaten or self._beat_if_due():
                 for channel in list(self._events):
-                    channel.tick()
-                    self._serve(channel)
-                tick_at = time.monotonic() + HEARTBEAT_S
+                    channel.count_silence()
         self._selector.close()
         self._woken.close()
+
+    def _beat_if_due(self) -> bool:
+        if time.monotonic() < self._beat_at:
+            return False
+        for channel in list(self._events):
+            channel.queue_heartbeat()
+            self._serve(channel)
+        self._beat_at = time.monotonic() + HEARTBEAT_S
+        return True
 
     def _has_channels(self) -> bool:
         with self._lock:

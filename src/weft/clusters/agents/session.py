@@ -72,12 +72,6 @@ class Node:
         return self.slots - len(self.faulty_gpus) if self.state == "ready" else 0
 
 
-def without_pickle(payload: dict[str, Any]) -> dict[str, Any]:
-    """Return a payload for a remote agent, which uses its own task instance because unpickling can run any code."""
-    config = payload["config"]
-    return payload | {"config": config | {"task": config["task"] | {"pickled": b""}}}
-
-
 class AgentSession(Session):
     """Places a run's processes on agents, and relays commands and events. Subclasses find the agents.
 
@@ -108,6 +102,7 @@ class AgentSession(Session):
         self._lost: list[SessionEvent] = []
         self._storage: tuple[SnapshotHandler, RunFolder] | None = None
         self._store = AddressStore()
+        self._encoded: tuple[dict[str, Any], msgspec.Raw] | None = None
         self._starts = itertools.count()
         self._announcements: dict[str, dict[str, Any]] = {}  # the latest commands that every new agent needs too
 
@@ -364,7 +359,7 @@ class AgentSession(Session):
             member = vars(spec) | {"payload": None, "can_prompt": is_attended and spec.member != CHECK}
             if spec.payload is not previous:
                 is_own = node.channel is None
-                member["payload"] = msgspec.to_builtins(spec.payload) if is_own else without_pickle(spec.payload)
+                member["payload"] = msgspec.to_builtins(spec.payload) if is_own else self._encode(spec.payload)
             previous = spec.payload
             command["members"].append(member)
 
@@ -374,8 +369,17 @@ class AgentSession(Session):
                 command["indexes"] = Path(first.payload["run_dir"], DATA).read_bytes()
         self._send(node, command)
 
+    def _encode(self, payload: dict[str, Any]) -> msgspec.Raw:
+        """Encode a payload for remote agents, once for all that share it."""
+        if self._encoded is None or self._encoded[0] is not payload:
+            copy = msgspec.to_builtins(payload)
+            copy["config"]["task"]["pickled"] = b""  # unpickling can run any code, so an agent uses its own instance
+            self._encoded = payload, msgspec.Raw(msgspec.msgpack.encode(copy))
+        return self._encoded[1]
+
     def _reset(self) -> None:
-        """Forget the previous processes' addresses."""
+        """Forget the previous processes' payload and addresses."""
+        self._encoded = None
         self._store.close()
         self._store = AddressStore()
 

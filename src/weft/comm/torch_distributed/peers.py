@@ -99,7 +99,7 @@ class Peers:
     def _add_to(self, key: str) -> None:
         """Add this rank to a list. It has one key, so that a poll costs the same for any number of ranks."""
         with suppress(RuntimeError):  # the store may have died with its host
-            self._store.append(key, f"{self._rank} ")
+            self._store.append(key, f"{self._rank} ")  # type: ignore[attr-defined]
 
     def _ranks_in(self, key: str) -> set[int]:
         return set(map(int, self._read(key).split()))
