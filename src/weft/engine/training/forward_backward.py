@@ -123,7 +123,8 @@ class ForwardBackward:
 
     def backward(self, loss: Tensor, scale: float, is_final: bool) -> None:
         """Add the gradients of ``scale * loss``. ``is_final`` marks a step's last micro-batch, counting fillers."""
-        backward_scaled(loss, scale * self.worker.scaler.scale)
+        scale *= self.worker.scaler.scale
+        loss.backward(gradient=None if scale == 1.0 else initial_gradient(loss, scale))
 
     def check_overflow(self) -> None:
         """With loss scaling, wait for the backward passes, and agree with the other workers whether to skip the step.
@@ -228,10 +229,3 @@ def scaling_gradients(params: Iterable[Tensor], factor: float) -> Iterator[None]
     finally:
         for hook in hooks:
             hook.remove()
-
-
-def backward_scaled(loss: Tensor, scale: float) -> None:
-    if scale == 1.0:
-        loss.backward()
-    else:
-        loss.backward(gradient=initial_gradient(loss, scale))

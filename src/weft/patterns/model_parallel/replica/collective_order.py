@@ -1,9 +1,8 @@
 """A check that all workers issue the same FSDP collectives, without communication in the steady state.
 
-NCCL hangs or corrupts memory if its ranks disagree. The workers therefore compare a collective on the host first,
-unless it also followed the two before it the last time they ran. All have learned the same successors, so those that
-skip the comparison issue the same collective. If a worker waits in a comparison that another has skipped, both stall,
-and a thread finds that out through the store.
+NCCL hangs or corrupts memory if its ranks disagree. Each worker therefore predicts the next collective from the last
+two, and all make the same prediction. A collective that matches it is issued at once, and any other is first compared
+on the host. If only some workers compare, all of them stall, and a thread detects that through the store.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ VERSION = "version"  # the key that counts the writes to the store
 
 
 class CollectiveOrder:
-    """Raises Mismatch before this worker issues another collective than its peers.
+    """Raises Mismatch before this worker issues a collective that differs from that of its peers.
 
     Args:
         shards: Connects the workers that shard one replica.
