@@ -1,5 +1,6 @@
 """Runs with ``--hosts`` that lose a host, the network or the launcher."""
 
+import json
 import shlex
 import signal
 import time
@@ -214,10 +215,11 @@ def test_ending_the_launcher_ends_everything_and_the_run_resumes(hosts, number, 
 def test_a_run_starts_without_a_late_host_and_grows_when_it_arrives(hosts):
     a, _, c = hosts
     c.connect(False)
-    run = training(a, "allreduce --start-timeout 1 --min-workers 2")
-    assert any("2 of 3 workers, because host c" in each["text"] for each in run.events("warning"))
+    run = training(a, "allreduce --start-timeout 1 --link tcp --port 31000", names="a,c")
+    assert any("1 of 2 workers, because host c" in each["text"] for each in run.events("warning"))
     c.connect(True)
     run.wait_until(lambda: run.events("resized"))
     run.finish()
-    assert [each["workers"] for each in run.events("resized")] == [3]
+    assert [each["workers"] for each in run.events("resized")] == [2]
+    assert json.loads((run.folder / "config.json").read_text())["port"] == 31000
     assert_undisturbed(run.folder)

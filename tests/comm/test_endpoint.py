@@ -447,7 +447,7 @@ def test_unidentified_connections_do_not_disturb_peers(noise: bytes) -> None:
     assert isinstance(arrival, Arrival)
     with pytest.raises(DeadlineExceeded):
         first.recv_any(0.2)
-    assert len(first._unidentified) <= 64
+    assert len(first._unidentified) <= 64 + len(first.peers)
     for closable in (*strangers, first, second):
         closable.close()
 

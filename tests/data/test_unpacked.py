@@ -107,13 +107,15 @@ def test_a_run_keeps_its_limit(tmp_path):
         Shards("a.txt", unpack_mb=0)
 
 
-def test_readers_share_a_bounded_number_of_descriptors(tmp_path, scratch):
+@pytest.mark.parametrize(("open_files", "copies"), [(256, 64), (1024, 80)])
+def test_readers_share_a_bounded_number_of_descriptors(tmp_path, scratch, monkeypatch, open_files, copies):
+    monkeypatch.setattr("resource.getrlimit", lambda _: (open_files, open_files))
     shards = corpus(tmp_path, 80)
     index = shards.scan()
     readers = [Reader(shards, index) for _ in range(2)]
     for k in range(0, 80 * RECORDS, RECORDS):
         assert readers[0][k] == readers[1][k] == k
-    assert len(open_copies(scratch)) == 64
+    assert len(open_copies(scratch)) == copies
 
 
 def test_a_format_may_convert_a_file_in_memory(tmp_path):

@@ -23,7 +23,7 @@ from typing import Any
 
 from weft.clusters import heartbeat_relay, network_interfaces
 from weft.clusters.agents.session import AgentSession, Node
-from weft.clusters.agents.startup import Startup
+from weft.clusters.agents.startup import Startup, expects_late_hosts
 from weft.clusters.agents.versions import GREETING, versions
 from weft.clusters.base import Cluster
 from weft.clusters.channel import Channel, silence_for
@@ -211,7 +211,7 @@ class SshSession(AgentSession):
                 targets.append(target[0])
 
         # A host that does not answer is usually a typo, so wait for it only if the user expects late hosts.
-        if config.start_timeout_s or config.min_workers > 1:
+        if expects_late_hosts(config):
             self.startup = Startup(config)
         started = {node: pool.submit(self._connect, node) for node in nodes if node is not own}
         failed = {node: error for node, each in started.items() if (error := each.exception())}

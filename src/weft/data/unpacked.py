@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import io
 import os
+import resource
 import shutil
 from collections import OrderedDict
 from collections.abc import Iterable, Sequence
@@ -22,7 +23,7 @@ from weft.data.tables.files import temporary
 
 # The order of a run's records depends on these two values.
 MIN_FILES = 2  # that are shuffled together, however large they are
-MAX_FILES = 64  # each copy takes a descriptor
+MAX_FILES = 64
 
 SMALL_BYTES = 64 << 20  # a larger copy is too expensive to give up for its descriptor
 BLOCK = 1 << 18
@@ -78,7 +79,8 @@ class UnpackedFiles:
             _, oldest = self._copies.popitem(last=False)
             oldest.close()
         small = [each for each in self._copies if self.sizes[each] <= SMALL_BYTES]
-        if len(small) >= MAX_FILES:
+        open_files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        if len(small) >= max(MAX_FILES, open_files // 4):  # files that fit the limit are read in a fully random order
             self._copies.pop(small[0]).close()
 
 

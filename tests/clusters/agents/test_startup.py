@@ -13,8 +13,9 @@ from weft.errors import ConfigError
 @pytest.mark.parametrize(
     ("settings", "timeline"),
     [
-        ({}, [(0, 1, "wait"), (599, 1, "wait"), (600, 1, "start")]),
-        ({"deadline_s": 900}, [(899, 1, "wait"), (900, 1, "start")]),
+        ({}, [(0, 1, "wait"), (1, 5, "wait"), (599, 5, "wait"), (600, 5, "start")]),
+        ({}, [(600, 4, "fail")]),
+        ({"deadline_s": 900}, [(899, 7, "wait"), (900, 7, "start")]),
         ({"min_workers": 4}, [(0, 2, "wait"), (100, 4, "wait"), (159, 6, "wait"), (218, 6, "wait"), (219, 6, "start")]),
         ({"min_workers": 4}, [(0, 2, "wait"), (599, 2, "wait"), (600, 2, "fail")]),
         ({"min_workers": 4, "start_timeout_s": 5}, [(4, 4, "wait"), (5, 4, "start")]),

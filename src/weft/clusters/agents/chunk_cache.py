@@ -6,6 +6,7 @@ import contextlib
 import errno
 import os
 import threading
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from io import FileIO
@@ -14,6 +15,7 @@ from weft.clusters.agents.routes import Address, Fetcher, Route
 from weft.storage.stores import REMOTE_CHUNK_BYTES
 
 FETCHES = 4  # at the same time
+WATCH_S = 0.1
 
 Chunk = tuple[str, int]  # a file's name on its host, and an offset
 
@@ -34,6 +36,7 @@ class ChunkCache:
         self._spans: dict[Chunk, tuple[int, int]] = {}  # the length and the position in the file
         self._end = 0
         self._lock = threading.Lock()
+        self._closed = threading.Event()
         self._fetching: dict[Chunk, threading.Lock] = {}
         self._requested: set[Chunk] = set()
         self._threads = ThreadPoolExecutor(FETCHES, "chunk-cache")
@@ -59,7 +62,15 @@ class ChunkCache:
             os.ftruncate(self._file.fileno(), 0)
         self._fetcher.close()
 
+    def yield_space(self, free_bytes: Callable[[], float]) -> None:
+        """Clear the cache whenever it exceeds twice the free space, which the workers need more. Return once closed."""
+        while not self._closed.wait(WATCH_S):
+            with contextlib.suppress(OSError, ValueError):  # it was closed in the meantime
+                if self._end and self._end > 2 * free_bytes():
+                    self.clear()
+
     def close(self) -> None:
+        self._closed.set()
         self._threads.shutdown(wait=False, cancel_futures=True)
         self._limit_bytes = 0
         self.clear()

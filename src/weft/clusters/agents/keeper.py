@@ -16,6 +16,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from io import FileIO
 from pathlib import Path
 from typing import Any
@@ -186,9 +187,10 @@ class Keeper:
 
     def _start_cache(self, folder: str) -> ChunkCache:
         file = _new_file(folder)
-        free_bytes = _free_bytes(file) if folder else memory_left()
-        cache = ChunkCache(Fetcher(self._launcher, self._key), file, CACHE_SHARE * free_bytes, self._address)
+        free_bytes = partial(_free_bytes, file) if folder else memory_left
+        cache = ChunkCache(Fetcher(self._launcher, self._key), file, CACHE_SHARE * free_bytes(), self._address)
         self._attempt.callback(cache.close)
+        threading.Thread(target=cache.yield_space, args=(free_bytes,), daemon=True).start()
 
         def answer_worker(op: str, **args: Any) -> bytes | None:
             if op != "read":

@@ -134,7 +134,7 @@ class AgentSession(Session):
                 raise DeadlineExceeded(
                     f"The run cannot start, because {missing} did not join within {startup.timeout_s:g} s, and "
                     f"{self.capacity} of {startup.config.workers} workers are too few. Check that the hosts are up and "
-                    "have the same --key, or use a longer --start-timeout or a lower --min-workers."
+                    "have the same --key, or change --start-timeout or --min-workers."
                 )
             if decision == "start":
                 self.started_without = missing

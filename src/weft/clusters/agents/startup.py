@@ -12,6 +12,10 @@ START_TIMEOUT_S = 600.0  # as in torchrun's rendezvous
 NOTICE_S = 15.0
 
 
+def expects_late_hosts(config: Config) -> bool:
+    return config.start_timeout_s is not None or config.min_workers > 1
+
+
 class Startup:
     """The clock of one process's wait for the others. It decides when to stop waiting, and shows progress."""
 
@@ -33,6 +37,8 @@ class Startup:
         if present > self._most:
             self._most = present
             self._arrived_at = time.monotonic()
+        if not expects_late_hosts(self.config):  # if most hosts are missing, the key or the network is probably wrong
+            needed = max(needed, self.config.workers // 2 + 1)
         if self.left_s <= 0:
             return "start" if present >= needed else "fail"
         is_quiet = time.monotonic() - self._arrived_at >= self.config.deadline_s

@@ -21,7 +21,7 @@ def without_late_hosts(config: Config, session: Session) -> tuple[Config, list[s
         if smaller is not None:
             return smaller, [
                 f"Starting with {smaller.workers} of {config.workers} workers, because {session.started_without} did "
-                "not join. The run grows when more hosts arrive."
+                "not join. The run grows when more hosts arrive. If they are up, check their --key and the network."
             ]
         session.wait_for_hosts(needed=session.capacity + 1)
     return config, []

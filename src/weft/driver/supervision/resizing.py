@@ -6,6 +6,8 @@ import contextlib
 import time
 from collections.abc import Iterator
 
+import msgspec
+
 from weft.clusters.agents.session import AgentSession
 from weft.clusters.base import Session, StopRequested
 from weft.clusters.interrupts import Interrupts
@@ -43,7 +45,11 @@ class Resizer:
         self.config, self.folder, self.session, self.log, self.listener = config, folder, session, log, listener
         self.own = config.workers  # the workers that the run has without any that joined
         if session.startup is not None and session.started_without:
-            self.own = session.startup.config.workers
+            requested = session.startup.config
+            self.own = requested.workers
+            if config.workers == 1:  # for which these settings were reset
+                settings = {name: getattr(requested, name) for name in ("link", "port", "collective", "balance")}
+                self.config = msgspec.structs.replace(config, **settings)
         self.reservations: list[Pipe] = []
         self._rejected: dict[int, str] = {}  # the sizes that the pattern's layout does not allow, with the reason
         self._configs: dict[int, Config] = {}

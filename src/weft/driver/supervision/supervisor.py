@@ -10,7 +10,7 @@ import time
 from weft.clusters.base import Session
 from weft.clusters.interrupts import Interrupts
 from weft.config import Config
-from weft.driver.newest_checkpoint import NewestCheckpoint
+from weft.driver.newest_checkpoint import NewestCheckpoint, check_pattern_switch, resume_notes
 from weft.driver.planning.plan_builder import describe_collectives
 from weft.driver.planning.prepare import Prepared
 from weft.driver.restart_limit import RestartLimit
@@ -28,6 +28,7 @@ from weft.report.exporters import Observer
 from weft.report.run_log import RunLog
 from weft.report.totals import RunTotals
 from weft.storage.run_folder import RESULT, RunFolder
+from weft.user_code.pinned_sources import read_pattern_sources
 
 
 def supervise(
@@ -149,6 +150,8 @@ def train(run: SupervisedRun, found: NewestCheckpoint | None) -> SupervisedRun:
             found = roll_back(run, "the checkpoint is damaged")
             if run.interrupts.count:
                 raise Interrupted(f"Stopped before the first step. Resume with: {run.resume_command}")
+            if found is not None:
+                adopt_older_checkpoint(run, found)
         elif failed is not None:
             found = prepare_restart(run, failed)
         elif attempt.is_restarting and not run.is_over:
@@ -157,6 +160,14 @@ def train(run: SupervisedRun, found: NewestCheckpoint | None) -> SupervisedRun:
         else:
             break
     return run
+
+
+def adopt_older_checkpoint(run: SupervisedRun, found: NewestCheckpoint) -> None:
+    """Repeat the part of the plan that depends on the pattern and the size that saved the checkpoint."""
+    check_pattern_switch(found, run.prepared.pattern)
+    run.session.sources = {**read_pattern_sources(found.pattern), **run.session.sources}
+    for note in resume_notes(found, run.prepared.config):
+        run.log.emit("warning", text=note)
 
 
 def prepare_restart(run: SupervisedRun, failed: FailedAttempt) -> NewestCheckpoint | None:
