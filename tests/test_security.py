@@ -354,7 +354,7 @@ def test_the_limit_counts_only_nested_brackets_outside_strings(tmp_path: Path) -
 
 def test_saving_a_too_deeply_nested_state_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(CheckpointError, match=f"more than {LIMIT} levels"):
-        checkpoint.save(tmp_path, {"worker-0": json.loads(nested(LIMIT))}, step=1, world=1, meta={})
+        checkpoint.save(tmp_path, {"worker-0": json.loads(nested(LIMIT + 1))}, step=1, world=1, meta={})
 
 
 def test_deeply_nested_message_only_closes_its_connection() -> None:

@@ -20,6 +20,7 @@ from tests.generated.runs import Run, Setup, Weights
 
 import weft
 from weft.errors import DataError
+from weft.storage.run_folder import RunFolder
 
 TALLY = BY_NAME["tally"]
 ALLREDUCE = BY_NAME["allreduce"]
@@ -34,6 +35,13 @@ IMPORTS = (
     "torch.distributed.pipelining",
     "weft.patterns.model_parallel.preflight",
 )
+
+
+def stages_of(run_dir: Path) -> object:
+    """Return a pipeline's schedule and boundaries. They follow measured times, and determine the order of sums."""
+    measured = RunFolder.open(run_dir).config().measured
+    choice = measured and measured.pipeline
+    return choice and (choice.schedule, choice.items)
 
 
 class Judge:
@@ -83,7 +91,9 @@ class Judge:
             passed += metrics.check(run.result.history(), setup.batch)
         is_disturbed = case["history"].name != "none" or setup.loaders != 0
         if not passed or (is_disturbed and later == setup):
-            oracles.check_equal("the twin", weights, self._twin(run, step), tolerance=0.0)
+            expected = self._twin(run, step)
+            has_same_order = stages_of(run.folder) == stages_of(folder / "twin")
+            oracles.check_equal("the twin", weights, expected, tolerance=0.0 if has_same_order else oracles.EQUAL)
             passed.append("twin")
 
         flagged = [*case.declared("flagged"), TOO_SMALL]

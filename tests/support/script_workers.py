@@ -83,6 +83,8 @@ class Launcher:
         self.store = torch.distributed.FileStore(str(scratch / "store"))
         self.store.set_timeout(timedelta(seconds=60))
         self.set, self.get = self.store.set, self.store.get
+        self.multi_get = self.store.multi_get
+        self.check = self.store.check
         self.log = ScriptLog(RunFolder(folder), Warnings()) if rank == 0 else None
 
     def rendezvous(self):

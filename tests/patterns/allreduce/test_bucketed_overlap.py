@@ -217,7 +217,7 @@ def test_overlap_sends_the_planned_bytes_partly_during_backward(tmp_path: Path) 
     )
     assert sum(t["hidden_s"] for t in ticks) > 0
     spans = json.loads((run_dir / "trace.json").read_text())["traceEvents"]
-    reduced = [s for s in spans if s["name"] == "all_reduce" and s["args"]["step"] == STEPS]
+    reduced = [s for s in spans if s["name"] == "all_reduce" and s["args"]["step"] == STEPS - 1]  # no save
     assert sorted(s["tid"] for s in reduced) == [1, 1, 2, 2, 2, 2, 2, 2, 2, 2], (
         "two workers, the last bucket of each on its own"
     )
