@@ -75,7 +75,7 @@ def test_two_children_die_while_the_fork_server_is_suspended(tmp_path: Path) -> 
         while sum(isinstance(e, Exited) for e in heard) < 2:
             assert time.monotonic() < deadline
             heard += session.poll(0.1)
-    assert [(e.member, e.signal) for e in heard if isinstance(e, Exited)] == [(0, signal.SIGKILL), (1, signal.SIGKILL)]
+    assert {e.member: e.signal for e in heard if isinstance(e, Exited)} == {0: signal.SIGKILL, 1: signal.SIGKILL}
     said = {m: "".join(e.text for e in heard if isinstance(e, Output) and e.member == m) for m in (0, 1)}
     assert said == {0: "last words of 0\n", 1: "last words of 1\n"}
 

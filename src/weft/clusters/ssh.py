@@ -122,7 +122,9 @@ class SshProcess:
     """One ssh client, which runs an agent on the host ``name`` and dies with this process."""
 
     def __init__(self, name: str) -> None:
-        self.name, self._errors = name, tempfile.TemporaryFile()  # noqa: SIM115
+        self.name = name
+        # Two threads may end the client at once, and only an unbuffered file tolerates that.
+        self._errors = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115
         self.sock, theirs = socket.socketpair()
         options = ("BatchMode=yes", f"ConnectTimeout={CONNECT_S}", "RemoteCommand=none", "ClearAllForwardings=yes")
         command = ["ssh", "-T", *(f"-o{option}" for option in options), "--", name, remote_command()]
