@@ -41,7 +41,9 @@ def start(request):
         pid = os.fork()
         if not pid:
             try:
-                stack_dumps.serve_stacks(write, in_thread=request.param)
+                stack_dumps.serve_stacks(write)
+                if request.param:
+                    stack_dumps.start_stack_thread(write)
                 os.write(write, b"ready")
                 work()
             finally:

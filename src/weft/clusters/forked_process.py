@@ -24,7 +24,7 @@ from weft.clusters.links import GroupTransport
 from weft.clusters.message_pipe import Closed, Pipe
 from weft.clusters.network_namespace import NetworkNamespace
 from weft.clusters.respawn_state import RespawnState
-from weft.clusters.stack_dumps import serve_stacks
+from weft.clusters.stack_dumps import serve_stacks, start_stack_thread
 from weft.comm.flight_recorder import CallBoard, LastCall
 from weft.comm.grace_period import EXTEND, GRACE
 from weft.comm.link import WORLD
@@ -62,7 +62,8 @@ class ForkedProcessHandle(ProcessHandle):
         deadline_s = max((transport.spec.deadline_s for transport in transports), default=0.0)
         signal.signal(EXTEND, lambda *_: GRACE.extend(deadline_s))
         signal.siginterrupt(EXTEND, False)  # a script's native code may not expect EINTR
-        serve_stacks(stack_fd, in_thread=spec.streams is None)  # a script starts with one thread, as under torchrun
+        self.stack_fd = stack_fd
+        serve_stacks(stack_fd)
         if spec.streams is None:
             faulthandler.enable(stack_fd)
 
@@ -139,6 +140,7 @@ def run_child(handle: ForkedProcessHandle, namespace: NetworkNamespace | None) -
             if handle.spec.payload.get("gateway"):  # it cannot be reached from another namespace
                 shared_client(handle.spec.payload["gateway"])
             handle.enter(namespace)
+        start_stack_thread(handle.stack_fd)  # only now, because a process with threads cannot enter a user namespace
         resolve(handle.spec.entry)(handle)
     except BaseException as error:
         try:

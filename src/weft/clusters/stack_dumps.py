@@ -7,6 +7,7 @@ main thread is in native code, and faulthandler's handler dumps only that thread
 
 from __future__ import annotations
 
+import atexit
 import faulthandler
 import os
 import signal
@@ -30,24 +31,27 @@ def ignore_stack_requests() -> None:
         signal.signal(number, signal.SIG_IGN)
 
 
-def serve_stacks(fd: int, in_thread: bool = False) -> None:
-    """Write this process's stacks to ``fd`` on request.
+def serve_stacks(fd: int) -> None:
+    """Write this process's stacks to ``fd`` on request."""
+    # Python removes both handlers while it shuts down, and a request must not kill the process then.
+    ignore_stack_requests()
+    atexit.register(signal.signal, ALL_STACKS, signal.SIG_IGN)
 
-    Args:
-        in_thread: Whether to answer from a new thread, which also works while the main thread waits in native code.
-    """
+    faulthandler.register(MAIN_STACK, fd, all_threads=False)
+    signal.signal(ALL_STACKS, lambda *_: faulthandler.dump_traceback(fd))
+    signal.siginterrupt(ALL_STACKS, False)  # native code may not expect EINTR
+
+
+def start_stack_thread(fd: int) -> None:
+    """Answer from a new thread, which shows all stacks even while the main thread waits in native code."""
 
     def serve() -> None:
         while True:
             signal.sigwait({ALL_STACKS})
             faulthandler.dump_traceback(fd)
 
-    faulthandler.register(MAIN_STACK, fd, all_threads=False)
-    signal.signal(ALL_STACKS, lambda *_: faulthandler.dump_traceback(fd))
-    signal.siginterrupt(ALL_STACKS, False)  # native code may not expect EINTR
-    if in_thread:
-        signal.pthread_sigmask(signal.SIG_BLOCK, {ALL_STACKS})
-        threading.Thread(target=serve, name="stack-dumps", daemon=True).start()
+    signal.pthread_sigmask(signal.SIG_BLOCK, {ALL_STACKS})
+    threading.Thread(target=serve, name="stack-dumps", daemon=True).start()
 
 
 def collect_stacks(pids: Mapping[int, int]) -> dict[int, str]:

@@ -118,7 +118,8 @@ def test_a_sweep_that_skips_finished_experiments(tmp_path, module):
             module.hf.set_seed(0)
             trainer = module.hf.Trainer(module.new_model(), module.arguments(learning_rate=rate), **data(module))
             loss = trainer.train().training_loss
-            Path(f"{rate}.json").write_text(str(loss))
+            if trainer.is_world_process_zero():
+                Path(f"{rate}.json").write_text(str(loss))
             torch.distributed.barrier()
 
     assert compare_with_twin(tmp_path, script, [12 + 7], save_every=5) == ([], [])
