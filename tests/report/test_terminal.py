@@ -343,6 +343,12 @@ def test_closing_summary_of_a_finished_run() -> None:
     assert re.search(r"[\u2801-\u28ff].* 2\.390 \(mean of the last 50 steps\)$", text, flags=re.MULTILINE)
 
 
+def test_closing_summary_shows_the_size_after_a_resize() -> None:
+    summary = closed()
+    summary.add(Event(kind="resized", values={"workers": 5, "before": 2, "reason": "", "notes": []}))
+    assert "allreduce · 5 workers" in text_of(closing_summary(result(), summary, make_plan()))
+
+
 def test_local_batches_and_bottleneck_are_displayed() -> None:
     summary = closed()
     summary.add(Event(kind="balance", member=0, step=17, values={"shares": [9, 7], "reason": ""}))

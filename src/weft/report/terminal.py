@@ -369,7 +369,8 @@ class LiveView:
     def _render(self) -> RenderableType:
         s, steps = self.summary, self.plan.steps
         sites, privacy = s.latest(SitesPayload), s.latest(PrivacyPayload)
-        title = _title(self.plan, Text(f"{format_seconds(round(self._clock() - self._start))} elapsed", "dim"))
+        elapsed = Text(f"{format_seconds(round(self._clock() - self._start))} elapsed", "dim")
+        title = _title(self.plan, elapsed, s.resized_to)
         if s.missing_workers:
             waiting = Text(f"step {s.step}/{steps}: {self._waiting()}", "yellow")
             return Group(title, waiting, self._saved, *self._unfinished())
@@ -542,7 +543,8 @@ def closing_summary(result: Mapping[str, Any], summary: Summary, plan: Plan) -> 
         ("next", Text(_next_commands(result, plan), "cyan")),
     ]
     done = "done" if _is_done(result, plan) else f"stopped at step {result['steps']} of {plan.steps}"
-    return Group(_title(plan, Text(done, "bold green" if done == "done" else "bold yellow")), LabeledRows(rows))
+    status = Text(done, "bold green" if done == "done" else "bold yellow")
+    return Group(_title(plan, status, summary.resized_to), LabeledRows(rows))
 
 
 def _is_done(result: Mapping[str, Any], plan: Plan) -> bool:
@@ -712,8 +714,10 @@ def _list(rows: Iterable[Mapping[str, Any]], flag: str) -> RenderableType:
 # -------------------------------------------------------------------------------------------------------------- helpers
 
 
-def _title(plan: Plan, right: Text) -> Text:
+def _title(plan: Plan, right: Text, workers: int = 0) -> Text:
     counts = Counter(m.role for m in plan.members)
+    if workers:
+        counts["worker"] = workers
     who = " + ".join(f"{n} {role}{'s' if n > 1 else ''}" for role, n in counts.items())
     return Text.assemble((plan.task, "bold"), " · ", (plan.pattern, "bold"), f" · {who} · {plan.cluster} · ", right)
 

@@ -303,10 +303,13 @@ def test_equal_stacks_are_listed_once():
 
     stuck = asked(517, 8, 3, ended=True, stack='  File "/task.py", line 3 in loss\n')
     report = hang(*map(waiting, range(1024)), stuck, missing=517, failed=())
-    assert report.line() == "1,023 workers wait at /loop.py:7 in step. Worker 517 is at /task.py:3 in loss"
+    assert (
+        report.line()
+        == "1,023 workers (0-516, 518-1023) wait at /loop.py:7 in step. Worker 517 is at /task.py:3 in loss"
+    )
     assert "1,023 workers (0-516, 518-1023) are in the same place" in report.page()
     assert len(report.page().splitlines()) < 25
 
     also_stuck = asked(900, 8, 3, ended=True, stack='  File "/task.py", line 5 in data\n')
     page = hang(*map(waiting, range(1024)), stuck, also_stuck, missing=517, failed=()).page()
-    assert page.index("worker 900 (") < page.index("1,022 workers (")
+    assert page.index("worker 900 (") < page.index("are in the same place")

@@ -312,7 +312,7 @@ def _new_file(folder: str) -> FileIO:
 
 
 def main() -> None:
-    allow_open_files(1 << 16)
+    allow_open_files()
     parent = os.getppid()
     keeper = Keeper(lambda op, **args: channel.call(op, **args), *sys.argv[1:])
     pipe = Pipe(socket.socket(fileno=0))

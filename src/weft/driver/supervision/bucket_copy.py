@@ -80,7 +80,7 @@ class BucketCopy(BucketFiles, Destination):
     def _upload_from_disk(self, path: Path, stack: contextlib.ExitStack) -> Transfer:
         """Return a function that uploads a checkpoint. Its files are opened now, because the run may prune it."""
         manifest = read_encoded_manifest(path)
-        allow_open_files(1 << 16)  # a checkpoint has several files per worker
+        allow_open_files()  # a checkpoint has several files per worker
         files = {part.file: stack.enter_context(path_of(path, part.file).open("rb")) for part in manifest.parts}
         source = FileStore(lambda name: descriptor_path(files[name].fileno()))
         return partial(publish_upload, manifest, partial(upload_part, source), self.claim, self.keep)

@@ -17,8 +17,8 @@ from pathlib import Path
 from weft.clusters import stack_dumps
 from weft.clusters.base import ProcessSnapshot
 from weft.comm.flight_recorder import LastCall
+from weft.report.formatting import count_members
 from weft.resilience.failure_policy import Failure
-from weft.utils.name_lists import format_ranges
 from weft.utils.tracebacks import PACKAGE
 
 MAX_FRAMES = 12
@@ -156,7 +156,7 @@ class Hang:
         return list(itertools.takewhile(lambda frame: not frame.file.startswith(_COMM), reversed(self._frames(member))))
 
     def _count(self, members: Sequence[int]) -> str:
-        return f"{len(members):,} {self.roles.get(members[0], self.missing.role)}s"
+        return count_members(self.roles.get(members[0], self.missing.role), members)
 
     def _frames(self, member: int) -> list[Frame]:
         if failure := self._failed(member):
@@ -212,7 +212,7 @@ class Hang:
             if len(members) < MANY:
                 parts += map(self._member, members)
             else:
-                heading = f"{self._count(members)} ({format_ranges(members)}) are in the same place. The first is"
+                heading = f"{self._count(members)} are in the same place. The first is"
                 parts.append(f"{heading}\n{self._member(members[0])}")
         parts.append("What to do: " + self.advice())
         return "\n\n".join(parts) + "\n"
