@@ -112,8 +112,11 @@ def test_an_endless_stream_is_not_divided(tmp_path):
     trial = Trial(tmp_path / "trial", "endless")
     with pytest.warns(UserWarning, match="RepeatExamplesIterable .* reads the whole stream"):
         trial.run(**DIVIDED | {"workers": 2})
-    ids = [each for batch in trial.global_batches() for each in batch]
-    assert sorted(ids[:TOTAL]) == list(range(TOTAL))
+    # The last batch reaches into the second pass, and the order within a batch is unknown.
+    *whole, last = trial.global_batches()[: TOTAL // 24 + 1]
+    ids = [each for batch in whole for each in batch]
+    assert len(set(ids)) == len(ids)
+    assert {*ids, *last} == set(range(TOTAL))
 
 
 def test_sharded_workers_without_examples_keep_computing(tmp_path):

@@ -284,6 +284,8 @@ class ForkServer:
         ids = [spec.member for spec in members]
         self.board = CallBoard(ids)
         self.respawn_state = RespawnState(ids)
+        if links:  # a joining worker may start during ``warm_up``, whose imports would then hold up its events
+            self._import(*self.preload)
         for spec in members:
             self._import(*spec.imports)
 
