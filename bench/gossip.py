@@ -20,7 +20,7 @@ from typing import Any
 import torch
 from harness import PEERS, Sample, machine, own_python, ratio, run, save
 
-from weft.comm.regroup import GroupLink, PeerGroup
+from weft.comm.group_link import GroupLink, PeerGroup
 from weft.comm.tcp import TcpEndpoint, listen
 from weft.patterns.gossip.graph import make_graph
 

@@ -254,6 +254,7 @@ class WarningPayload(TypedDict):
 
     text: str
     once: NotRequired[bool]  # the launcher drops the event if it has already logged the same text
+    local: NotRequired[bool]  # it concerns only the machine of the gossip peer that sends it
     senders: NotRequired[str]  # the workers of ``GROUP`` that have repeated an earlier event
 
 
@@ -383,6 +384,14 @@ class AgreedPayload(TypedDict):
     peers: int
     digest: str
     distance: float | None  # of the peers from the average, relative to its norm
+
+
+class RosterPayload(TypedDict):
+    """The peers that a machine can reach, directly or through others. Its launcher does not log this event."""
+
+    peers: list[Any]  # (number, host, port)
+    step: int  # of the most advanced one
+    saves: bool  # whether this machine writes checkpoints
 
 
 class PicturePayload(TypedDict):

@@ -40,6 +40,8 @@ class Check(enum.StrEnum):
     GROUPED_LOSS = enum.auto()
     # The only copy of a result is never deleted.
     DELETIONS = enum.auto()
+    # All machines of a gossip run end with the same model.
+    ONE_MODEL = enum.auto()
     # Real sites give their data the same meaning. A site that differs is not admitted.
     SHARED_ATTRIBUTES = enum.auto()
     SITE_ENCODINGS = enum.auto()

@@ -1,156 +1,137 @@
-"""Rendezvous after ranks leave or join: all live ranks form one group, and none is left waiting."""
+"""The rendezvous over real sockets. tests/patterns/gossip/test_random_histories.py covers its orderings."""
 
 from __future__ import annotations
 
+import contextlib
+import itertools
 import random
+import socket
 import threading
-from collections.abc import Callable
 
 import pytest
 import torch
 from tests.support.endpoints import Mesh, in_thread, kill
 from tests.support.tiers import rest_soak
 
-from weft.comm.endpoint import Endpoint
+from weft.comm.group_link import GroupLink, PeerGroup
 from weft.comm.inproc import inproc_endpoints
-from weft.comm.regroup import CALL, FORM, GroupLink, PeerGroup, _Rendezvous, rank_order, regroup
+from weft.comm.regroup import Rendezvous
 from weft.comm.tcp import TcpEndpoint, listen
+from weft.comm.tls import make_key
 from weft.errors import CommError
 
-PATIENCE_S = 5.0
 
-
-def work(
-    endpoint: Endpoint, group: PeerGroup | None, size: int, rounds: int = 20, dies: Callable[[], bool] = lambda: False
-) -> tuple[PeerGroup, int]:
-    """All-reduce ones until a group of ``size`` has completed ``rounds`` calls.
-
-    Return that group, and how many times this rank had to regroup.
-    """
-    number = 0
-    if group is None:
-        group = regroup(endpoint, None, PATIENCE_S)
+def meet(rendezvous):
+    """Return the group of all processes, once they all reach each other."""
     while True:
-        link = GroupLink(endpoint, group, PATIENCE_S)
-        try:
-            done = 0
-            while done < rounds:
-                if dies():
-                    kill(endpoint)
-                    return group, number
-                total = torch.ones(3)
-                link.all_reduce([total])
-                assert total.tolist() == [len(group.members)] * 3
-                done = done + 1 if len(group.members) == size else 0
-            return group, number
-        except CommError:
-            number += 1
-            group = regroup(endpoint, group, PATIENCE_S)
+        outcome = rendezvous.meet(lambda: None)
+        if all(len(links) == len(outcome.calls) - 1 for links in outcome.links.values()):
+            return PeerGroup(outcome.number, tuple(sorted(outcome.calls)))
 
 
-@pytest.mark.parametrize("key", rest_soak(range(8), keep=3))
-def test_survivors_form_one_group(key: int) -> None:
-    dice = random.Random(key)
+def converge(endpoints, disturb=lambda endpoint, calls: None, doomed=()):
+    """All-reduce ones in changing groups, until all but the ``doomed`` have done so 40 times in one group."""
+    expected = tuple(sorted({each.member for each in endpoints} - {*doomed}))
+    satisfied = set()
+
+    def work(endpoint):
+        rendezvous = Rendezvous(endpoint)
+        calls = itertools.count()
+        while len(satisfied) < len(expected):
+            group = meet(rendezvous)
+            link = GroupLink(endpoint, group, endpoint.deadline_s)
+            with contextlib.suppress(CommError):
+                for done in itertools.takewhile(lambda _: len(satisfied) < len(expected), itertools.count()):
+                    if disturb(endpoint, next(calls)) == "killed":
+                        return kill(endpoint)
+                    total = torch.ones(3)
+                    link.all_reduce([total])
+                    assert total.tolist() == [len(group.members)] * 3
+                    rendezvous.poll(0.0 if group.members == expected else 0.001)
+                    if group.members == expected and done == 40:
+                        satisfied.add(endpoint.member)
+        return endpoint.close()
+
+    try:
+        for wait in [in_thread(lambda each=each: work(each)) for each in endpoints]:
+            wait()
+    finally:
+        satisfied.update(expected)
+
+
+def late_endpoint(member, known, token="run", key=""):
+    listener = listen()
+    addresses = {each.member: each.addresses[each.member] for each in known} | {member: listener.getsockname()}
+    return TcpEndpoint(member, listener, addresses, open_from=0, dials=False, key=key, token=token)
+
+
+@pytest.mark.parametrize("seed", rest_soak(range(8), keep=3))
+def test_survivors_form_one_group(seed):
+    dice = random.Random(seed)
     world = dice.randint(3, 6)
-    mesh = Mesh(world)
-    doomed = dice.sample(range(world), dice.randint(1, world - 1))
-    calls = {member: dice.randint(0, 30) for member in doomed}
-
-    def dies(member: int) -> Callable[[], bool]:
-        left = iter(range(calls[member]))
-        return lambda: next(left, None) is None
-
-    first = PeerGroup(0, tuple(range(world)))
-    waits = {
-        k: in_thread(
-            lambda k=k: work(mesh.members[k], first, world - len(doomed), dies=dies(k) if k in calls else lambda: False)
-        )
-        for k in range(world)
-    }
-    ends = {k: wait() for k, wait in waits.items()}
-    last = {ends[k][0] for k in range(world) if k not in doomed}
-    assert len(last) == 1
-    assert last.pop().members == tuple(k for k in range(world) if k not in doomed)
+    doomed = {member: dice.randint(0, 30) for member in dice.sample(range(world), dice.randint(1, world - 1))}
+    converge(Mesh(world).members, lambda each, calls: calls == doomed.get(each.member) and "killed", doomed)
 
 
-def test_restarted_peer_and_two_new_peers_join() -> None:
-    """Peer 1 is restarted. Peers 3 and 4 are new, and only the peers they have contacted know their addresses."""
-    mesh = Mesh(3)
-    room = {"open_from": 3}
-    first = PeerGroup(0, (0, 1, 2))
-    for member in (0, 2):
-        mesh.members[member]._open_from = 3
-    kill(mesh.members[1])
-    waits = [in_thread(lambda k=k: work(mesh.members[k], first, 5)) for k in (0, 2)]
+@pytest.mark.ci
+@pytest.mark.parametrize("has_key", [False, True])
+def test_peers_find_each_other_through_a_chain_and_reconnect_after_resets(tmp_path, monkeypatch, has_key):
+    monkeypatch.setattr("weft.comm.peer_directory.YIELD_S", 0.02)  # so that both sides dial at once
+    make_key(tmp_path / "key")
+    endpoints = []
+    for member in range(4):
+        endpoints.append(late_endpoint(member, endpoints[-1:], key=str(tmp_path / "key") if has_key else ""))
+    unharmed = {0, 3}
 
-    def back() -> tuple[PeerGroup, int]:
-        listener = listen(port=mesh.addresses[1][1])
-        endpoint = TcpEndpoint(1, listener, mesh.addresses, PATIENCE_S, incarnation=1, dials=False, **room)
-        endpoint.reach((0, 2), wait_s=PATIENCE_S)
-        return work(endpoint, None, 5)
+    def reset(endpoint, calls):
+        if endpoint.member in unharmed and len(endpoint.peers) == 3:
+            unharmed.remove(endpoint.member)
+            for each in endpoint._connected.values():
+                with (
+                    contextlib.suppress(OSError),
+                    socket.fromfd(each.sock.fileno(), socket.AF_INET, socket.SOCK_STREAM) as sock,
+                ):
+                    sock.shutdown(socket.SHUT_RDWR)
 
-    def new(member: int) -> tuple[PeerGroup, int]:
-        listener = listen()
-        everybody = {0: mesh.addresses[0], 2: mesh.addresses[2], member: listener.getsockname()}
-        return work(TcpEndpoint(member, listener, everybody, PATIENCE_S, rejoin=True, **room), None, 5)
+    converge(endpoints, reset)
+    assert not unharmed
 
-    waits += [in_thread(back), in_thread(lambda: new(3)), in_thread(lambda: new(4))]
-    groups = {wait()[0] for wait in waits}
-    assert len(groups) == 1
-    assert groups.pop().members[:2] == (0, 2)  # existing members come first
+
+@pytest.mark.parametrize(
+    ("token", "key", "answer"),
+    [("run", "ours", "accepted"), ("other", "ours", "refused"), ("run", "other", "refused"), ("run", "", "refused")],
+)
+def test_a_peer_accepts_only_its_own_run_and_key(tmp_path, token, key, answer):
+    make_key(tmp_path / "ours")
+    make_key(tmp_path / "other")
+    with (
+        contextlib.closing(late_endpoint(0, [], key=str(tmp_path / "ours"))) as peer,
+        contextlib.closing(late_endpoint(1, [], token, key and str(tmp_path / key))) as client,
+    ):
+        client.dial(0, peer.addresses[0])
+        for _ in range(1000):
+            client.serve(0.005)
+            peer.serve(0.005)
+            if peer.peers or client.answers == {0: "refused"}:
+                break
+        assert client.answers == {0: answer}
+        assert bool(peer.take_events()) == (answer == "accepted")
 
 
 @pytest.mark.full
-def test_silent_peer_is_excluded_and_rejoins() -> None:
-    endpoints = inproc_endpoints(3, deadline_s=1.0)
-    woken = threading.Event()
-    first = PeerGroup(0, (0, 1, 2))
+def test_silent_peer_is_excluded_and_rejoins():
+    is_excluded = threading.Event()
 
-    def sleeper() -> tuple[PeerGroup, int]:
-        woken.wait(30)
-        return work(endpoints[2], first, 3)
+    def freeze(endpoint, calls):
+        if endpoint.member == 2:
+            assert is_excluded.wait(30)
+        elif 2 in endpoint.silent:
+            is_excluded.set()
 
-    def awake(member: int) -> tuple[PeerGroup, int]:
-        group, _ = work(endpoints[member], first, 2)  # without the third
-        if member == 0:
-            woken.set()
-        return work(endpoints[member], group, 3)
-
-    waits = [in_thread(lambda: awake(0)), in_thread(lambda: awake(1)), in_thread(sleeper)]
-    assert {wait()[0].members for wait in waits} == {(0, 1, 2)}
+    converge(inproc_endpoints(3, deadline_s=1.0), freeze)
 
 
-def test_merged_partitions_rank_the_larger_one_first() -> None:
-    assert rank_order({0: (0, 1), 1: (0, 1), 2: (4, 2, 3), 3: (4, 2, 3), 4: (4, 2, 3), 5: ()}) == (4, 2, 3, 0, 1, 5)
-
-
-def test_rendezvous_times_out_on_a_silent_peer() -> None:
-    """A peer that never takes part in the rendezvous is excluded after the timeout."""
-    first, second = inproc_endpoints(2)
-    assert regroup(first, PeerGroup(0, (0, 1)), 0.2).members == (0,)
+def test_rendezvous_times_out_on_a_silent_peer():
+    first, second = inproc_endpoints(2, deadline_s=0.2)
+    assert meet(Rendezvous(first)).members == (0,)
     second.close()
-
-
-@pytest.mark.parametrize(("called", "told"), [((1, 2), 1), ((1, 2), 2), ((1,), 1)])
-def test_leader_dies_after_announcing_the_group_to_one_peer(called: tuple[int, ...], told: int) -> None:
-    """That peer has already started in the new group, and sends the group's frames to the other peer."""
-    members, first = Mesh(3).members, PeerGroup(0, (0, 1, 2))
-    has_begun = threading.Event()
-
-    def survive(member: int) -> PeerGroup:
-        group = regroup(members[member], first, PATIENCE_S)
-        if member == told:
-            GroupLink(members[member], group).post(3 - told, "an offer")
-            has_begun.set()
-        return work(members[member], group, 2)[0]
-
-    waits = [in_thread(lambda k=k: survive(k)) for k in (1, 2)]
-    gathering = _Rendezvous(members[0], first, PATIENCE_S)
-    for member in called:
-        gathering._send(member, CALL, first.members)
-    gathering._send(told, FORM, first.members)
-    assert has_begun.wait(30)
-    kill(members[0])
-    (group,) = {wait() for wait in waits}
-    assert group.members == (1, 2)
-    assert not members[1]._events  # join and loss events do not accumulate

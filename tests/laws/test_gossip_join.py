@@ -6,11 +6,11 @@ import contextlib
 import platform
 import queue
 import shlex
-import socket
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from tests.support.joining import OtherData, OtherModel, Watcher, events_of
@@ -19,8 +19,7 @@ from torch import Tensor, nn
 
 import weft
 from weft.clusters.base import LinkSpec
-from weft.clusters.message_pipe import Pipe
-from weft.comm.regroup import GroupLink
+from weft.comm.group_link import GroupLink
 from weft.comm.tls import make_key
 from weft.config import Config, TaskRef
 from weft.driver import join_client
@@ -143,27 +142,29 @@ def test_key_path_is_relative_to_the_joining_directory(tmp_path: Path) -> None:
         assert run.result(WAIT_S).steps == 4
 
 
-def redirector_output(join_at: str, pattern: str = "gossip", insecure: bool = False) -> str:
+def listen_output(join_at: str, insecure: bool = False) -> str:
     output: list[str] = []
-    job = Job(config=Config(task=TaskRef("mine"), pattern=pattern, insecure=insecure), run_dir="")
-    place = Admission(2, "worker", job, LinkSpec("tcp", 1, 1.0, open_from=2 if pattern == "gossip" else None), "run")
-    with (
-        socket.create_server(("127.0.0.1", 0)) as run,
-        socket.create_connection(run.getsockname(), 5) as to_run,
-        contextlib.closing(join_client.JoinRedirector(join_at, "", output.append)) as redirector,
-    ):
-        redirector.open(Pipe(to_run), place)
+    with contextlib.closing(join_client.JoinClient(mock.Mock(), [], None, None, output.append, mock.Mock())) as client:
+        client.listen(Config(task=TaskRef("mine"), pattern="gossip", insecure=insecure, join_at=join_at))
     return "".join(output)
 
 
 def test_listen_address_of_a_joined_peer() -> None:
-    assert "weft join 127.0.0.1:" in redirector_output("")
-    assert "weft join 127.0.0.2:" in redirector_output("127.0.0.2")
-    assert f"weft join {platform.node()}:" in redirector_output("0.0.0.0", insecure=True)
-    assert not redirector_output("", "ps")
+    assert "weft join 127.0.0.2:" in listen_output("127.0.0.2")
+    assert f"weft join {platform.node()}:" in listen_output("0.0.0.0", insecure=True)
     with pytest.raises(ConfigError, match="Refusing to listen on '0.0.0.0'"):
-        redirector_output("0.0.0.0")
-    with pytest.raises(Incompatible, match="This run uses the pattern 'ps'"):
-        redirector_output("127.0.0.1", "ps")
+        listen_output("0.0.0.0")
     with pytest.raises(ConfigError, match="is not a valid address"):
-        redirector_output("127.0.0.1:x")
+        listen_output("127.0.0.1:x")
+
+
+def test_options_for_peers_are_rejected_under_other_patterns(tmp_path: Path) -> None:
+    job = Job(config=Config(task=TaskRef("mine", "mine.py:Mine"), pattern="ps"), run_dir="")
+    place = Admission(2, "worker", job, LinkSpec("tcp", 1, 1.0), "run")
+    for option in ({"join_at": "127.0.0.1"}, {"run_dir": tmp_path / "own"}):
+        client = join_client.JoinClient(mock.MagicMock(), [], None, None, print, mock.Mock(), **option)
+        with pytest.raises(Incompatible, match="This run uses the pattern 'ps'"):
+            client.stay(mock.MagicMock(), place)
+        with pytest.raises(Incompatible, match="starts the new worker itself"):
+            client.hold(mock.Mock(), mock.Mock())
+    assert not any(tmp_path.iterdir())

@@ -43,6 +43,11 @@ pytestmark = pytest.mark.warm
 SETTINGS: dict[str, Any] = {"cluster": "local", "dtype": "float64", "batch": 24, "seed": 3}
 
 
+@pytest.fixture(autouse=True)
+def default_folders(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("weft.driver.peer_folder.RUNS", tmp_path / "runs")
+
+
 class Paced(DigitsMLP):
     """Trains slowly until a new group has ``peers`` members, so that a short run outlasts any regrouping."""
 
@@ -172,7 +177,7 @@ def test_lone_survivor_readmits_a_restarted_peer(tmp_path: Path) -> None:
 
 @pytest.mark.multiprocess
 def test_joined_peer_keeps_the_run_alive_while_all_others_restart(tmp_path: Path, thread_pool: Any) -> None:
-    """It cannot write checkpoints, so one of the others has to lead again."""
+    """One of the others then leads again, and saves into the first folder."""
     run_dir, task, pids = tmp_path / "run", Paced(tmp_path, 3), []
 
     class Kills(Watcher):
@@ -329,10 +334,11 @@ def test_random_kills_leave_equal_models_and_no_orphans(tmp_path: Path) -> None:
 
 def test_minority_never_becomes_primary_by_regrouping() -> None:
     endpoints = inproc_endpoints(3, deadline_s=0.1)
-    alone = Membership(mock.Mock(elastic=ElasticContext(endpoints[2], mock.Mock()), world=3))
+    ctx = mock.Mock(elastic=ElasticContext(endpoints[2], mock.Mock()), world=3, rank=2, stop_requested=lambda: False)
+    alone = Membership(ctx, mock.Mock(step=0))
     for _ in range(2):
-        alone._regroup(alone.group)
-        assert (alone.group.members, alone.is_primary) == ((2,), False)
+        alone._regroup()
+        assert (alone.grouping.members, alone.grouping.is_primary) == ((2,), False)
 
 
 def wait_for(condition: Callable[[], bool]) -> None:

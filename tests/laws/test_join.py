@@ -25,7 +25,7 @@ from weft import ParameterServer
 from weft.clusters.interrupts import Interrupts
 from weft.clusters.message_pipe import Closed, Pipe
 from weft.config import Config, TaskRef
-from weft.driver.join_client import JoinAttempt
+from weft.driver.join_client import JoinClient
 from weft.driver.supervision.join_listener import JoinRequest, Refusal
 from weft.driver.supervision.join_server import Admission, JoinOffer, JoinServer
 from weft.errors import CommError, ConfigError, DataError, Incompatible, MemberFailed, WeftError
@@ -242,7 +242,7 @@ def test_worker_with_a_different_task_is_rejected_and_the_run_continues(
 def test_malformed_and_silent_connections_do_not_block_a_joining_worker() -> None:
     server = JoinServer(("127.0.0.1", 0), False, 1)
     job = Job(config=Config(task=TaskRef("mine", target="mine.py:Mine"), pattern="ps"), run_dir="")
-    server.open(JoinOffer(job, {}, 2, "worker", "run", lambda: 0, connects_peers=False))
+    server.open(JoinOffer(job, {}, 2, "worker", "run", lambda: 0))
     with contextlib.closing(server), contextlib.ExitStack() as at_end:
         for data in (b"", b"GET / HTTP/1.1\r\n\r\n", b"\xff\xff\xff\xff", b"\x05\0\0\0\x93\x01\x02\x03\x04", b"\x01"):
             at_end.enter_context(socket.create_connection(join_address(server.address), 5)).sendall(data)
@@ -288,7 +288,7 @@ def test_concurrent_joins_and_leaves_respect_the_worker_limit() -> None:
     """The run has one free slot."""
     server, present = JoinServer(("127.0.0.1", 0), False, 1), list[int]()
     job = Job(config=Config(task=TaskRef("mine", target="mine.py:Mine"), pattern="ps"), run_dir="")
-    server.open(JoinOffer(job, {}, 2, "worker", "run", lambda: len(present), connects_peers=False))
+    server.open(JoinOffer(job, {}, 2, "worker", "run", lambda: len(present)))
     with contextlib.closing(server), contextlib.ExitStack() as at_end:
 
         def connect() -> Pipe:
@@ -319,7 +319,7 @@ def unused_address() -> Iterator[str]:
 
 
 def test_joining_never_unpickles_data_from_the_run(unused_address: str) -> None:
-    visit = JoinAttempt(cast(Any, None), unused_address, None, None, print, Interrupts())
+    visit = JoinClient(cast(Any, None), [unused_address], None, None, print, Interrupts())
     config = Config(task=TaskRef("mine", target="mine.py:Mine", pickled=b"cos\nsystem\n"), pattern="ps")
     assert visit.own(config).task == TaskRef("mine", target="mine.py:Mine")
     with pytest.raises(ConfigError, match="does not specify where to import its task from"):

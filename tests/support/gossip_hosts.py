@@ -30,9 +30,9 @@ STEPS, DEADLINE_S, CUT_S = 400, 3.0, 10.0
 #: The file `pace` sets the step time, so that the run does not end while processes start.
 TASK = """
 import pathlib, time
-from weft.tasks.digits import DigitsMLP
+from weft.tasks.digits import {base}
 
-class Paced(DigitsMLP):
+class Paced({base}):
     def loss(self, model, batch):
         time.sleep(float(pathlib.Path(__file__).with_name("pace").read_text() or 0))
         return super().loss(model, batch)
@@ -42,11 +42,11 @@ class Paced(DigitsMLP):
 class Swarm:
     """Named launchers that run in ``folder``. Each writes its output to NAME.log."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, base: str = "DigitsMLP") -> None:
         self.folder = folder
         self.launchers: dict[str, subprocess.Popen[Any]] = {}
         folder.mkdir(parents=True)
-        (folder / "paced.py").write_text(TASK)
+        (folder / "paced.py").write_text(TASK.format(base=base))
         make_key(folder / "swarm.key")
 
     def pace(self, step_s: float) -> None:
@@ -62,21 +62,22 @@ class Swarm:
         wait_until(lambda: re.search(pattern, log.read_text()), f"{log} has {pattern!r}", 0.1)
         return str(re.findall(pattern, log.read_text())[0])
 
-    def join(self, name: str, host: Host, by: str) -> None:
+    def join(self, name: str, host: Host, by: str, options: str = "") -> None:
         """Join with the command that the launcher ``by`` has printed."""
-        self.start(name, host, self.printed(by, r"(weft join .*)\n"))
+        self.start(name, host, self.printed(by, r"(weft join .*)\n") + f" {options}")
 
     def member(self, name: str) -> int:
         return int(self.printed(name, r"as worker (\d+):"))
 
-    def events(self, *kinds: str) -> list[Event]:
-        return [event for event in read_events(RunFolder(self.folder / "run").events) if event.kind in kinds]
+    def events(self, *kinds: str, run: str = "run") -> list[Event]:
+        path = RunFolder(self.folder / run).events
+        return [event for event in read_events(path) if event.kind in kinds] if path.exists() else []
 
-    def groups(self) -> list[set[int]]:
-        return [{*event.values["members"]} for event in self.events("view")]
+    def groups(self, run: str = "run") -> list[set[int]]:
+        return [{*event.values["members"]} for event in self.events("view", run=run)]
 
-    def await_group(self, members: Collection[int]) -> None:
-        wait_until(lambda: self.groups()[-1:] == [{*members}], f"{members} go on together", 0.2)
+    def await_group(self, members: Collection[int], run: str = "run") -> None:
+        wait_until(lambda: self.groups(run)[-1:] == [{*members}], f"{members} form the group of {run}", 0.2)
 
 
 def disturbed(seed: int, folder: Path) -> tuple[float, list[str]]:

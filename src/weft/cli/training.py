@@ -144,11 +144,11 @@ def resume(
 
 def join(
     address: Annotated[
-        str,
+        list[str],
         typer.Argument(
             help=(
                 "The HOST:PORT printed by `weft run ... --max-workers N`. With gossip, the address printed by any "
-                "`weft join` also works."
+                "`weft join` also works. Several addresses are tried in turn."
             )
         ),
     ],
@@ -161,6 +161,16 @@ def join(
             help=(
                 "With gossip, the address at which others can join through this machine. [default: a free port on "
                 "the interface that reaches the run]"
+            ),
+        ),
+    ] = "",
+    run_dir: Annotated[
+        str,
+        typer.Option(
+            metavar="DIR",
+            help=(
+                "With gossip, keep the checkpoints, metrics and result in this folder too. [default: a new folder in "
+                "runs/, once the first machine is lost]"
             ),
         ),
     ] = "",
@@ -181,10 +191,23 @@ def join(
     def say(line: str) -> None:
         console.print(line, markup=False, highlight=False, soft_wrap=True)
 
-    stay = join(address, threads=threads, key=key, join_at=join_at, say=say, interrupts=Interrupts(lasting=True))
-    say(f"{stay.run}: {'the run has ended.' if stay.ended else 'this worker has left, and the others continue.'}")
+    stay = join(
+        address,
+        threads=threads,
+        key=key,
+        join_at=join_at,
+        run_dir=run_dir,
+        say=say,
+        interrupts=Interrupts(lasting=True),
+    )
+    say(f"{stay.run}: {'the run has ended.' if stay.ended else 'this worker has left, and any others continue.'}")
+    result = dataclasses.asdict(stay)
+    if stay.run_dir:
+        say(f"run folder: {stay.run_dir}")
+    else:
+        del result["run_dir"]
     if json_:
-        print_json(dataclasses.asdict(stay))
+        print_json(result)
 
 
 def key(

@@ -89,7 +89,7 @@ def open_endpoint(spec: LinkSpec, rank: int, store: Store | None, incarnation: i
     assert store is not None
     members = spec.member_ids
     address = (spec.host, spec.port_of(rank))
-    return endpoint_by_store(members[rank], members, store, address, spec.deadline_s, spec.key, incarnation)
+    return endpoint_by_store(members[rank], members, store, address, spec.deadline_s, spec.key, incarnation, spec.token)
 
 
 class GroupTransport:
@@ -163,9 +163,9 @@ class GroupTransport:
                 other.close()
 
         addresses = spec.addresses | self.addresses
-        options: dict[str, Any] = {"open_from": spec.open_from, "key": spec.key}
-        if spec.addresses:  # this process joins a running group
-            options.update(rejoin=True)
+        options: dict[str, Any] = {"open_from": spec.open_from, "key": spec.key, "token": spec.token}
+        if spec.addresses:  # this process joins a running group; a peer of gossip connects in its rendezvous
+            options.update(rejoin=True, dials=spec.open_from is None)
         else:
             options.update(incarnation=incarnation, dials=not incarnation)
         if self.region is None:

@@ -18,6 +18,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Literal
 
 import msgspec
 import numpy as np
@@ -165,6 +166,10 @@ class Endpoint(ABC):
         self._interruption: CommError | None = None
         #: Called for a frame that no receive is waiting for. It may claim the frame with ``irecv``, or raise.
         self.on_unclaimed: Callable[[int, Head], None] | None = None
+        #: Called when a peer has connected, before anything else can be sent to it.
+        self.on_joined: Callable[[int], None] = lambda peer: None
+        #: How each peer's host has answered ``dial``, if it has. A refusal stays until the caller removes it.
+        self.answers: dict[int, Literal["accepted", "refused"]] = {}
 
     # Implemented by transports
 
@@ -207,16 +212,15 @@ class Endpoint(ABC):
 
     @property
     def addresses(self) -> Mapping[int, tuple[str, int]]:
-        """The known listening addresses of this process and its connected peers."""
+        """The listening addresses that this endpoint was created with."""
         return {}
 
-    def learn(self, addresses: Mapping[int, tuple[str, int]]) -> set[int]:
-        """Record the addresses of other processes, so that this endpoint can connect to them and accept them.
+    def dial(self, peer: int, address: tuple[str, int]) -> None:
+        """Start to open a connection without blocking, unless one is already being opened."""
 
-        Returns:
-            The IDs in ``addresses`` that belong to processes that joined after the run began.
-        """
-        return set()
+    def is_vacant(self, address: tuple[str, int]) -> bool:
+        """Return True if ``address`` is on this host, and no process listens on it."""
+        return False
 
     def pace(self, bytes_per_s: float) -> None:
         """Limit the sending rate to each connected peer."""
@@ -285,7 +289,7 @@ class Endpoint(ABC):
             while not self._events:
                 remaining_s = until - time.monotonic()
                 self.serve(max(0.0, min(remaining_s, self._liveness_interval_s)))
-                self._check_liveness()
+                self.check_liveness()
                 if remaining_s <= 0 and not self._events:
                     raise DeadlineExceeded(
                         f"Process {self.member} timed out while waiting for a message from any peer."
@@ -304,7 +308,13 @@ class Endpoint(ABC):
     def _liveness_interval_s(self) -> float:
         return ping_after_s(min([self.deadline_s, *self.patience.values()])) / 4
 
-    def _check_liveness(self) -> None:
+    def reset_liveness(self) -> None:
+        """Give each peer that is not silent a full timeout, because it may have had no reason to send anything."""
+        for peer in set(self.peers) - self.silent:
+            self._heard[peer] = time.monotonic()
+            self._silent.pop(peer, None)
+
+    def check_liveness(self) -> None:
         """Ping peers that have been quiet for a while, and queue a ``Silent`` event for those that have timed out.
 
         Call this only after reading incoming frames, which may contain their replies.
@@ -516,6 +526,7 @@ class Endpoint(ABC):
         self._lost.pop(peer, None)
         self._heard[peer] = time.monotonic()
         self._events.append(Joined(peer, incarnation))
+        self.on_joined(peer)
 
     def _on_peer_lost(self, lost: Lost) -> None:
         self._lost[lost.peer] = lost

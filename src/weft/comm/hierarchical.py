@@ -310,7 +310,14 @@ def join_shared_memory(
 
 
 def endpoint_by_store(
-    member: int, group: Sequence[int], store: Store, at: Address, deadline_s: float, key: str, incarnation: int = 0
+    member: int,
+    group: Sequence[int],
+    store: Store,
+    at: Address,
+    deadline_s: float,
+    key: str,
+    incarnation: int = 0,
+    token: str = "",
 ) -> TcpEndpoint:
     """Listen at ``at``, and connect to the other processes of ``group``. A respawned process keeps its address."""
     from weft.comm.tcp import TcpEndpoint, listen
@@ -324,7 +331,9 @@ def endpoint_by_store(
     except BaseException:
         listener.close()
         raise
-    return TcpEndpoint(member, listener, addresses, deadline_s, incarnation, dials=not incarnation, key=key)
+    return TcpEndpoint(
+        member, listener, addresses, deadline_s, incarnation, dials=not incarnation, key=key, token=token
+    )
 
 
 def _all_addresses(member: int, group: Sequence[int], store: Store, deadline_s: float) -> dict[int, Address]:

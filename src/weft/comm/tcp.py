@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import errno
 import ipaddress
-import math
+import itertools
 import os
 import selectors
 import socket
 import time
 import weakref
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 
 from weft.comm import framing
 from weft.comm.endpoint import Endpoint, Lost, Receiving, Sending, decode_goodbye
@@ -29,8 +29,12 @@ from weft.machine.descriptors import require_open_files
 
 GLANCE_S = 0.25  # interval for reading slow connections below their wake-up threshold; any data counts as a heartbeat
 MAX_UNIDENTIFIED = 64  # maximum number of connections that have not sent HELLO yet, beyond one per peer
+DIAL_MS = 4000  # ``dial`` then gives up on a silent host, because TCP's own retries become minutes apart
+NO_ANSWER = (errno.ETIMEDOUT, errno.EHOSTUNREACH, errno.ENETUNREACH)
 SO_MAX_PACING_RATE = 47  # Linux 3.13 and later; missing from Python 3.11's socket module
 READ, WRITE = selectors.EVENT_READ, selectors.EVENT_WRITE
+
+ANY_HOST = ("0.0.0.0", "::")
 
 Address = tuple[str, int]
 
@@ -47,8 +51,7 @@ def listen(host: str = "127.0.0.1", port: int = 0, *, insecure: bool = False) ->
             "loopback address (127.0.0.1), a key file (--key, from `weft key FILE`), or insecure=True on a network "
             "you trust."
         )
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    sock = socket.socket(family, socket.SOCK_STREAM)
+    sock = _socket_for(host)
     try:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         sock.bind((host, port))
@@ -81,6 +84,10 @@ def keep_alive(sock: socket.socket) -> socket.socket:
     return sock
 
 
+def _socket_for(host: str) -> socket.socket:
+    return socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_STREAM)
+
+
 def _is_loopback(host: str) -> bool:
     if host == "localhost":
         return True
@@ -105,6 +112,8 @@ class TcpEndpoint(Endpoint):
         open_from: Lowest ID of the processes that may join later without being in ``addresses``.
         dials: Whether to connect in the constructor. If False, call ``reach`` to connect later.
         key: Path of the shared key file (see tls.py). If empty, traffic is not encrypted.
+        token: Only peers with the same token are accepted. If there is one, a process may also connect again, which
+            replaces its earlier connection.
     """
 
     def __init__(
@@ -118,16 +127,20 @@ class TcpEndpoint(Endpoint):
         open_from: int | None = None,
         dials: bool = True,
         key: str = "",
+        token: str = "",
     ) -> None:
         super().__init__(member, incarnation, deadline_s)
         self._key = key
         self._addresses = dict(addresses)
         self._members = frozenset(addresses) - {member}
-        self._open_from = math.inf if open_from is None else open_from
+        self._is_open = open_from is not None
+        self._token = token.encode()
+        self._numbering = itertools.count()
         self._selector = selectors.DefaultSelector()
         self._connected: dict[int, TcpConnection] = {}
         self._unidentified: dict[TcpConnection, None] = {}  # in order of arrival
-        self._newest: dict[int, int] = {}  # latest incarnation of each process, including lost ones
+        self._connecting: dict[int, socket.socket] = {}  # those of ``dial``, until the host answers
+        self._newest: dict[int, tuple[int, int]] = {}  # each process's latest incarnation and connection, even if lost
         self._closed = False
         self._glanced = 0.0
         self._listener = listener
@@ -170,12 +183,48 @@ class TcpEndpoint(Endpoint):
 
     @property
     def addresses(self) -> Mapping[int, Address]:
-        return {m: self._addresses[m] for m in (*self._connected, self.member) if m in self._addresses}
+        return self._addresses
 
-    def learn(self, addresses: Mapping[int, Address]) -> set[int]:
-        self._addresses = {**addresses, **self._addresses}
-        self._members |= addresses.keys() - {self.member}
-        return {member for member in addresses if member >= self._open_from}
+    def dial(self, peer: int, address: Address) -> None:
+        if peer in self._connecting or peer in self._dialed:
+            return
+        self._members |= {peer}
+        with suppress(OSError), ExitStack() as on_error:  # there may be no route, or no free descriptor
+            sock = keep_alive(on_error.enter_context(_socket_for(address[0])))
+            sock.setblocking(False)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, DIAL_MS)
+            with suppress(BlockingIOError):
+                sock.connect(address)
+            self._selector.register(sock, WRITE, peer)
+            self._connecting[peer] = sock
+            on_error.pop_all()
+
+    def _finish_dial(self, peer: int) -> None:
+        sock = self._connecting.pop(peer)
+        self._selector.unregister(sock)
+        try:
+            code = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+            if code:
+                raise OSError(code, os.strerror(code))
+            self.answers.setdefault(peer, "accepted")
+            self._add_connection(sock, expected=peer)
+        except OSError as error:
+            sock.close()
+            self._on_failed_dial(peer, error)
+
+    def _on_failed_dial(self, peer: int, error: OSError) -> None:
+        if error.errno not in NO_ANSWER:
+            self.answers[peer] = "refused"
+
+    def is_vacant(self, address: Address) -> bool:
+        if address[0] != self._addresses[self.member][0]:
+            return False
+        # A refused connection would prove nothing, because a firewall can refuse one too.
+        with suppress(OSError), _socket_for(address[0]) as sock:
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            sock.bind(address)
+            return True
+        return False
 
     @property
     def _dialed(self) -> set[int | None]:
@@ -210,10 +259,12 @@ class TcpEndpoint(Endpoint):
         if len(self._unidentified) >= MAX_UNIDENTIFIED + len(self._members):
             oldest = next(each for each in self._unidentified if each.expected is None)
             self._drop(oldest, "too many unidentified connections")
-        connection = TcpConnection(secured(sock, self._key, server_side=expected is None), expected)
+        connection = TcpConnection(
+            secured(sock, self._key, server_side=expected is None), expected, next(self._numbering)
+        )
         self._unidentified[connection] = None
         self._selector.register(connection.sock, READ, connection)
-        self._queue(connection, self._control(FrameKind.HELLO), ())
+        self._queue(connection, self._control(FrameKind.HELLO, self._token)._replace(seq=connection.number), ())
 
     # Sending
 
@@ -261,6 +312,8 @@ class TcpEndpoint(Endpoint):
             if connection is None:
                 with suppress(OSError):  # the client may have disconnected already
                     self._add_connection(self._listener.accept()[0], expected=None)
+            elif isinstance(connection, int):
+                self._finish_dial(connection)
             elif not connection.dropped:
                 with self._serving(connection):
                     if mask & WRITE or (connection.out and connection.secure is not None):
@@ -274,6 +327,8 @@ class TcpEndpoint(Endpoint):
         try:
             yield
         except OSError as error:
+            if connection.peer is None and connection.expected is not None:
+                self._on_failed_dial(connection.expected, error)
             self._drop(connection, error.strerror or str(error))
         finally:
             if not connection.dropped:
@@ -365,19 +420,27 @@ class TcpEndpoint(Endpoint):
     def _handshake(self, connection: TcpConnection, hello: Head) -> None:
         """Complete the handshake of a new connection. Reject unknown peers and processes that have been replaced."""
         peer = hello.sender
-        known = peer in self._members or (self._open_from < math.inf and peer != self.member)
+        known = peer in self._members or (self._is_open and peer != self.member)
         if hello.kind is not FrameKind.HELLO or not known or connection.expected not in (None, peer):
             raise ConnectionResetError(
                 f"expected a handshake from a known peer, but got a {hello.kind.name} frame that claims to be from "
                 f"process {peer}"
             )
-        if hello.incarnation <= self._newest.get(peer, -1):
+        if hello.meta != self._token:  # another run may have taken over the port of a lost peer
+            raise ConnectionResetError(f"process {peer} belongs to another run")
+
+        # Both sides may dial at once. They keep the same connection, because both go by the numbers of the lower ID.
+        number = connection.number if self.member < peer else hello.seq
+        age = (hello.incarnation, number if self._token else -1)
+        if age <= self._newest.get(peer, (-1, -1)):
             raise ConnectionResetError(f"process {peer} connected with stale incarnation {hello.incarnation}")
         if peer in self._connected:
             self._drop(self._connected[peer], f"replaced by its incarnation {hello.incarnation}")
         del self._unidentified[connection]
         connection.peer, connection.incarnation = peer, hello.incarnation
-        self._newest[peer] = hello.incarnation
+        if self._token:
+            connection.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 0)
+        self._newest[peer] = age
         self._connected[peer] = connection
         self._on_peer_joined(peer, hello.incarnation)
 
@@ -405,12 +468,16 @@ class TcpEndpoint(Endpoint):
         for connection in self._connected.values():
             connection.out.append(Queued([memoryview(goodbye)], Sending(-1), False))
         flush(set(self._connected.values()), self.deadline_s)
-        for connection in (*self._connected.values(), *self._unidentified):
-            connection.sock.close()
+        self._close_sockets()
         self._connected.clear()
         self._unidentified.clear()
         self._selector.close()
-        self._listener.close()
+
+    def _close_sockets(self) -> None:
+        for connection in (*self._connected.values(), *self._unidentified):
+            connection.sock.close()
+        for sock in (*self._connecting.values(), self._listener):
+            sock.close()
 
 
 #: The endpoints of this process. A forked child, such as a DataLoader worker, must close their sockets. Otherwise it
@@ -420,9 +487,7 @@ _ENDPOINTS: weakref.WeakSet[TcpEndpoint] = weakref.WeakSet()
 
 def _close_inherited_sockets() -> None:
     for endpoint in list(_ENDPOINTS):
-        for connection in (*endpoint._connected.values(), *endpoint._unidentified):
-            connection.sock.close()
-        endpoint._listener.close()
+        endpoint._close_sockets()
     _ENDPOINTS.clear()
 
 

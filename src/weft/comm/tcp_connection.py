@@ -45,11 +45,12 @@ class Queued:
 class TcpConnection:
     """A socket to one peer, with its pending sends and receives. ``peer`` is None until the peer identifies itself."""
 
-    def __init__(self, sock: Stream, expected: int | None) -> None:
+    def __init__(self, sock: Stream, expected: int | None, number: int = 0) -> None:
         sock.setblocking(False)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.sock = sock
         self.expected = expected  # the peer that we dialed, if any
+        self.number = number  # counts the connections of this endpoint
         self.peer: int | None = None
         self.incarnation = 0
         self.reader = FrameReader()

@@ -21,8 +21,8 @@ if TYPE_CHECKING:
     import torch
 
     from weft.comm.endpoint import Endpoint
+    from weft.comm.group_link import PeerGroup
     from weft.comm.link import Link
-    from weft.comm.regroup import PeerGroup
     from weft.comm.trace_spans import Spans
     from weft.config import Config
     from weft.data.load_balancing import Rebalancing
@@ -41,6 +41,7 @@ class ElasticContext:
     form_link: Callable[[PeerGroup], Link] | None = None
     is_joiner: bool = False  # started by `weft join`, and may leave on request
     is_late: bool = False  # a joiner or a replacement, so the others may have trained already
+    is_on_standby: bool = False  # a joiner that saves only after it has lost the first machine
     #: Stores bytes for the process that replaces this one if it is killed.
     remember: Callable[[bytes], None] = lambda data: None
     remembered: bytes | None = None  # what the predecessor stored, or None without one
@@ -83,12 +84,12 @@ class Context:
     def verifier(self) -> Verifier:
         return Verifier(self.emit)
 
-    def report_quorum(self, present: int) -> None:
+    def report_quorum(self, present: int, needed: int = 0) -> None:
         """Report the number of workers in an elastic run, and warn if training has to wait for more."""
-        needed = self.config.min_workers
+        needed = max(needed, self.config.min_workers)
         if self.config.max_workers:
             self.emit("quorum", present=present, needed=needed)
-        if present < needed:
+        if present < needed and not self.elastic.is_joiner:
             self.emit(
                 "warning",
                 text=(f"Only {present} of the required {needed} workers are present. Waiting for others to join."),
@@ -171,6 +172,9 @@ class SafePoint:
         leads: Whether this process is the leader, or None if the leader never changes.
         link: The link between the processes that evaluate and save together, if that group can change. If the link
             breaks, the role continues with a new one.
+        lead_rank: The rank in ``link`` that saves into this process's run folder. Each machine may have its own.
+        must_save: Whether to save even if this process has already saved this step, which others may not have.
+        on_end: Called after the run's last save and evaluation. If it is set, the role continues until it returns.
     """
 
     version: int
@@ -185,6 +189,9 @@ class SafePoint:
     is_follower: bool = False
     leads: bool | None = None
     link: Link | None = None
+    lead_rank: int = 0
+    must_save: bool = False
+    on_end: Callable[[], None] | None = None
     snapshot: bool = False  # all processes agreed to take an adaptive save
     why_ended: str = ""  # why the role ended before the last step, if it did
     witness: Callable[[], AbstractContextManager[None]] = nullcontext

@@ -9,6 +9,7 @@ import msgspec
 from weft.config import Config
 from weft.engine.facts import Facts, SavedModel
 from weft.job.saving import Saving
+from weft.resilience.scoreboard import Scores
 from weft.utils.run_origin import ProbeResults, ProcessEnvironment
 
 SNAPSHOT = "snapshot"  # in place of the path of a checkpoint: the newest snapshot
@@ -20,6 +21,9 @@ class AttemptStart(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
 
     step: int = 0
     sampler: dict[str, Any] | None = None
+    # The joining machine sets these two.
+    is_on_standby: bool = False  # see ElasticContext
+    scores: Scores = Scores()  # those of the newest checkpoint in its run folder
 
 
 class Job(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -43,6 +43,9 @@ class RunLog:
         self._group = WorkerGroup()
         self._losses = LossAggregator(0)
         self._logged = LoggedValues()
+        self._processes = 0
+        self._joined: set[int] = set()  # the workers of other launchers that send their events to this one
+        self._peers: list[int] = []  # the current group of a gossip run
         self._has_write_failed = False
         self._warnings: set[str] = set()
         self._unwritten = deque[Event](maxlen=MAX_UNWRITTEN)  # kept until the disk has room again
@@ -64,6 +67,8 @@ class RunLog:
         """Prepare for a new attempt with ``processes`` processes. The run's progress is read from process ``lead``."""
         self._losses = LossAggregator(processes)
         self._logged = LoggedValues(range(processes))
+        self._processes = processes
+        self._peers = []
         self.totals.lead = lead
 
     def restore_history(self, step: int) -> None:
@@ -102,13 +107,29 @@ class RunLog:
             listener(event)
         if event.kind == "verified" and event.values["outcome"] in ("repaired", "differed"):
             self.emit("warning", text=event.values["text"])
-        if event.kind == "view" and "members" in event.values:
-            self._losses = LossAggregator(len(event.values["members"]))
-            self._logged.regroup(event.values["members"])
+        self._follow_membership(event)
         if "own_loss" in event.values and (global_loss := self._losses.add(event)):
             self.on_event(global_loss)
         if logged is not None:
             self.on_event(logged)
+
+    def _follow_membership(self, event: Event) -> None:
+        """Average the losses and the logged values over those peers whose events arrive here."""
+        match event.kind, event.values:
+            case "view", {"members": members}:
+                self._peers = members
+            case "joined", {"member": member}:
+                self._joined.add(member)
+                return
+            case "left", {"member": member} if member in self._joined:
+                self._joined.remove(member)
+                if member not in self._peers:
+                    return
+            case _:
+                return
+        reporting = [member for member in self._peers if member < self._processes or member in self._joined]
+        self._losses = LossAggregator(len(reporting))
+        self._logged.regroup(reporting)
 
     def _record(self, event: Event) -> None:
         if event.kind == "plan":

@@ -123,7 +123,7 @@ class Saver:
     ) -> CheckpointError | None:
         """Write a checkpoint, and return the error if the disk failed. Other errors are raised."""
         root, begun = Path(self.job.run_dir) / CHECKPOINTS, time.perf_counter()
-        if not (point.joint or self.reporter.leads):
+        if not (point.joint or (self.reporter.leads and parts)):
             return None
         link = link if point.joint else SoloLink()
         try:

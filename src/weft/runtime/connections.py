@@ -12,8 +12,8 @@ from weft.clusters.base import ProcessHandle
 from weft.comm.endpoint import Endpoint
 from weft.comm.fault_injection import Fault, FaultyLink, inject_faults
 from weft.comm.flight_recorder import recorder
+from weft.comm.group_link import GroupLink, PeerGroup
 from weft.comm.link import WORLD, Link
-from weft.comm.regroup import GroupLink, PeerGroup
 from weft.comm.trace_spans import Spans, local_clock
 from weft.comm.tracing import TracedLink, measure_clock
 from weft.engine.pattern import Pattern

@@ -267,6 +267,7 @@ def work(handle: ProcessHandle) -> None:
                 endpoint=connections.endpoint,
                 is_joiner=job.joins is not None,
                 is_late=connections.is_late,
+                is_on_standby=job.joins is not None and job.joins.is_on_standby,
                 form_link=connections.regroup if connections.can_regroup else None,
                 remember=handle.remember,
                 remembered=handle.remembered,
@@ -295,6 +296,8 @@ def scoreboard_of(job: Job, pattern: Pattern, resume: Resume | None) -> Scoreboa
     if not (best or stop or job.facts.schedule_metric):
         return Scoreboard()
     board = Scoreboard(best, stop, job.config.eval_every, job.total_steps)
-    if resume is not None:
+    if job.joins is not None:
+        board.restore(job.joins.scores)
+    elif resume is not None:
         board.restore(Scores.saved_in(resume.meta))
     return board

@@ -34,12 +34,15 @@ def drive(points: Any, saver: Saver, link: Link, board: Scoreboard, spans: Spans
         if point.version > reported:
             reported = point.version
             reporter.add(point)
+        is_new = point.version > handled or point.must_save
+        ends_early = False
         try:
-            if not board.counts(point.version):
-                save_and_evaluate(point, point.version > handled, saver, link, board.scores, span)
-            elif evaluate_and_score(point, point.version > handled, saver, link, board, span):
-                return
-            if point.snapshot and not (point.ended or point.stop):
+            if board.counts(point.version):
+                ends_early = evaluate_and_score(point, is_new, saver, link, board, span)
+            else:
+                save_and_evaluate(point, is_new, saver, link, board.scores, span)
+            is_last = point.ended or point.stop or ends_early
+            if point.snapshot and not is_last:
                 reporter.flush()  # a restart does not repeat these steps, so they must be reported now
                 reporter.saved_step = point.version
                 with span("save"):
@@ -51,11 +54,15 @@ def drive(points: Any, saver: Saver, link: Link, board: Scoreboard, spans: Spans
                 raise
             continue  # the role will notice that its link is broken
         handled = max(handled, point.version)
-        if point.why_ended and reporter.leads:
-            reporter.send("ended_early", reason=point.why_ended)
-        if point.stop and not point.ended:
-            if reporter.leads:
+        is_stopped = point.stop and not point.ended
+        if reporter.leads and not ends_early:
+            if point.why_ended:
+                reporter.send("ended_early", reason=point.why_ended)
+            if is_stopped:
                 reporter.send("stopped", reason="asked to")
+        if is_last and point.on_end is not None:
+            point.on_end()
+        elif is_stopped or ends_early:
             return
 
 
@@ -107,14 +114,18 @@ def evaluate_and_score(
     with span("evaluate"):
         own = board.after(point.version, point.evaluate())
         # All ranks use rank 0's scores, because a task's summarise() may return different values on each.
-        scores = msgspec.convert(all_gather_object(link, own)[0], Scores)
+        # The best checkpoint, however, must be one that this process's run folder has.
+        gathered = msgspec.convert(all_gather_object(link, (point.lead_rank, own)), list[tuple[int, Scores]])
+        bests = {lead: gathered[lead][1].best for lead, _ in gathered}
+        scores = msgspec.structs.replace(gathered[0][1], best=bests[point.lead_rank])
     if reporter.leads:
         reporter.send("eval", **none_to_nan(scores.metrics))
     point.scored(scores)
     why_end, is_best = board.stop_reason(scores), scores.best is not None and scores.best.step == point.version
     # Servers receive the scores before the checkpoint is saved, so a newly elected leader saves again.
-    is_unsaved = before.step < point.version or (is_new and not regroups)
-    if is_unsaved and (is_best or why_end or is_save_due(point, job)):
+    is_unsaved = before.step < point.version or (is_new and not regroups) or point.must_save
+    is_any_best = any(best is not None and best.step == point.version for best in bests.values())
+    if is_unsaved and (is_any_best or why_end or is_save_due(point, job)):
         with span("save"):
             is_last = point.ended or point.stop or bool(why_end)
             if not saver.save(point, link, scores, before.best if regroups else None, is_last) and is_best:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 import math
+import secrets
 import time
 from dataclasses import dataclass, replace
 
@@ -30,13 +31,13 @@ from weft.driver.supervision.background_saver import BackgroundSaver
 from weft.driver.supervision.distinct_batches import DistinctBatches
 from weft.driver.supervision.failures import FailedAttempt, failed_attempt, report_hang
 from weft.driver.supervision.join_listener import JoinRequest
-from weft.driver.supervision.join_server import JoinedWorker, JoinServer, offer_of
+from weft.driver.supervision.join_server import JoinedWorker, JoinServer, Swarm, offer_of
 from weft.driver.supervision.replays import Replays
 from weft.driver.supervision.resizing import Resizer
 from weft.driver.supervision.restarts import ProcessRestarts
 from weft.driver.supervision.watchdog import Watchdog
 from weft.engine.pattern import enumerate_processes
-from weft.errors import Interrupted
+from weft.errors import Interrupted, MemberFailed
 from weft.events import Event
 from weft.job.spec import Job
 from weft.report.run_log import RunLog
@@ -133,6 +134,7 @@ class Attempt:
             kills_frozen=run.limit.recovers or bool(config.restarts),
             tolerates=self.tolerates,
         )
+        self.token = secrets.token_hex(8) if prepared.pattern.capabilities.has_peer_collectives else ""
         self.log = run.log
         self.restarts = ProcessRestarts(run.session, self.job, self.members, run.limit)
         self.expendable_roles = {role.name for role in roles if role.tolerated}
@@ -154,7 +156,7 @@ class Attempt:
         run = self.run
         leader = run.prepared.pattern.leader(self.job.config.workers)
         self.log.begin_attempt(len(self.members), leader)
-        links = run.prepared.links
+        links = [replace(link, token=self.token) for link in run.prepared.links]
         if self.is_watched and not self.watchdog.is_elastic:
             links = [replace(link, deadline_s=NO_TIMEOUT_S, nccl_s=self.watchdog.nccl_s) for link in links]
         failure = self.monitor.run(links)
@@ -202,6 +204,10 @@ class Attempt:
         self.watchdog.on_progress()
         if event.kind == "batch":
             self.batches.on_event(event)
+            return
+        if self.run.join_server is not None:
+            self.run.join_server.on_event(event)
+        if event.kind == "roster":
             return
         if event.kind == "replaying":
             self.watchdog.on_heartbeat(event.member, "transferring")  # so that elastic processes keep waiting
@@ -271,6 +277,9 @@ class Attempt:
         server = self.run.join_server
         assert server is not None
         offer = offer_of(self.job, self.members, addresses, self.found, self.run.folder, self.count)
+        if self.token:
+            origin = msgspec.structs.replace(self.run.folder.origin(), command={})
+            offer = replace(offer, swarm=Swarm(self.token, self.run.prepared.plan, origin, self.log.totals.step))
         server.open(offer)
         self.log.emit("open", address=server.address, most=server.most, key=self.job.config.key)
 
@@ -301,6 +310,8 @@ class Attempt:
             respawned = self.restarts.start_next()
             if respawned is not None:
                 monitor.add(respawned.member, respawned.role)
+            elif not self.restarts.is_pending and monitor.alive.keys().isdisjoint(monitor.roles):
+                self.leave_to_other_machines()
         if run.resizer is not None and run.resizer.is_due(self.job.config.workers):
             self.stop_to_restart("the available workers have changed")
 
@@ -308,6 +319,22 @@ class Attempt:
         is_overdue = time.monotonic() - self.finished_at > GRACE_S
         if is_overdue and self.expendable_roles.issuperset(monitor.alive.values()):
             monitor.kill("training has finished")
+
+    def leave_to_other_machines(self) -> None:
+        """Raise MemberFailed if gossip peers continue elsewhere, whose training a restart here would discard."""
+        server = self.run.join_server
+        failures = [each for each in self.monitor.record.tolerated if each.member in self.monitor.roles]
+        if server is None or not failures or not server.has_training_peers:
+            return
+        server.withdraw()
+        last = failures[-1]
+        command = weft_command("join", "ADDRESS", "--run-dir", self.run.folder.path)
+        raise MemberFailed(
+            f"All peers on this machine have failed (the last one: {last.cause}). The other machines continue. To "
+            f"return, use an address that one of them has printed: {command}",
+            member=last.member,
+            cause=last.cause,
+        )
 
     def stop_to_restart(self, reason: str) -> None:
         if not self.is_restarting:

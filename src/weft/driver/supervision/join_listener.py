@@ -14,22 +14,22 @@ from contextlib import suppress
 import msgspec
 
 from weft.clusters.message_pipe import Closed, Pipe
-from weft.comm.tcp import Address, listen
+from weft.comm.tcp import ANY_HOST, Address, keep_alive, listen
 from weft.comm.tls import secured
 from weft.version import __version__
 
 HELLO_S = 5.0  # timeout for a client to send its Hello, and to receive the reply
 MAX_PENDING_CLIENTS = 64
 HELLO_BYTES = 64 << 10  # maximum message size before a client is admitted
-ANY_HOST = ("0.0.0.0", "::")
 
 
-class JoinRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class JoinRequest(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """The first message from a client that wants to join."""
 
     version: str
     host: str
     task: str = ""  # the class name of the client's task instance, if it has one
+    is_direct: bool = False  # the client cannot reach the run's launcher, so a peer must not redirect it
 
 
 class Refusal(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -91,7 +91,7 @@ class JoinListener:
                     oldest = next(iter(self.pending))
                     oldest.close()
                     del self.pending[oldest]
-                stranger = secured(sock, self.key, server_side=True)
+                stranger = secured(keep_alive(sock), self.key, server_side=True)
                 stranger.settimeout(HELLO_S)
                 self.pending[Pipe(stranger, HELLO_BYTES)] = time.monotonic() + HELLO_S
 

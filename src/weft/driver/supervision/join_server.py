@@ -3,10 +3,13 @@
 ``JoinListener`` handles a client until it has sent its Hello. The client then receives the job and the addresses to
 connect to. From then on, it is a remote process of the run: its events arrive over this connection, and it counts as
 lost when the connection closes.
+
+Under gossip, every `weft join` has such a server too, so that peers can still join after the first machine is lost.
 """
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -16,16 +19,31 @@ import msgspec
 
 from weft.clusters.base import Exited, LinkSpec, MemberSpec, Message, Output, SessionEvent
 from weft.clusters.message_pipe import Closed, Pipe
+from weft.comm.tcp import ANY_HOST
 from weft.driver.newest_checkpoint import NewestCheckpoint
 from weft.driver.planning.prepare import Prepared
-from weft.driver.supervision.join_listener import ANY_HOST, JoinListener, JoinRequest, Refusal, reply_and_close
-from weft.errors import WeftError
+from weft.driver.supervision.join_listener import JoinListener, JoinRequest, Redirect, Refusal, reply_and_close
+from weft.errors import Interrupted, WeftError
 from weft.events import Event
 from weft.job.spec import AttemptStart, Job
 from weft.job.validation import join_address
+from weft.plan import Plan
 from weft.storage.run_folder import RunFolder
+from weft.utils.run_origin import Origin
 
 MEMBER_BYTES = 16 << 20  # maximum message size for an admitted worker
+#: Only the first launcher counts its workers. The others cannot agree on numbers, so they sample them from this range.
+RANDOM_MEMBERS = range(10**7, 10**8)
+
+
+class Swarm(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """What a gossip peer needs in order to reach the others, keep a run folder, and admit peers itself."""
+
+    token: str  # see LinkSpec.token
+    plan: Plan
+    origin: Origin
+    step: int
+    is_first: bool = True  # whether this comes from the launcher that has started the run
 
 
 class Admission(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -36,6 +54,7 @@ class Admission(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     job: Job
     link: LinkSpec
     name: str  # the run's name
+    swarm: Swarm | None = None
 
 
 class Reservation(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -51,6 +70,7 @@ class EndNotice(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     why: str
     again: bool = False
     failed: bool = False
+    is_stopped: bool = False  # its user has stopped it, which also counts as ``failed``
 
 
 class WorkerMessage(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -77,7 +97,7 @@ class JoinOffer:
     Attributes:
         first: The lowest process ID that a joining worker can get.
         present: A function that returns the current number of processes with the role ``role``.
-        connects_peers: Whether joining workers also connect to each other.
+        swarm: Set if joining workers also connect to each other.
     """
 
     job: Job
@@ -86,7 +106,7 @@ class JoinOffer:
     role: str
     name: str
     present: Callable[[], int]
-    connects_peers: bool
+    swarm: Swarm | None = None
 
 
 class JoinServer:
@@ -99,6 +119,13 @@ class JoinServer:
         self.left: set[int] = set()  # workers that left at their user's request
         self.offer: JoinOffer | None = None
         self.next = 0
+        # For gossip:
+        self.redirect = ""  # the address of the launcher that clients should ask instead
+        self.step = 0
+        self._roster: dict[int, tuple[str, int]] = {}  # the peers that this machine can reach
+        self._arrived: set[int] = set()  # those that have ever been in it
+        self._exited: set[int] = set()
+        self._group: set[int] = set()
 
     @property
     def address(self) -> str:
@@ -107,13 +134,33 @@ class JoinServer:
     def open(self, offer: JoinOffer) -> None:
         """Start admitting workers."""
         self.offer, self.next = offer, max(self.next, offer.first)
+        self.step = offer.swarm.step if offer.swarm else 0
+        self._roster = {}
+        self._group = set()
 
-    def withdraw(self, over: EndNotice) -> None:
-        """Stop admitting workers, and tell those that have joined to exit."""
+    def on_event(self, event: Event) -> None:
+        """Follow the progress and the membership of a gossip run, whose peers may also have joined elsewhere."""
+        if event.member not in self.joined:
+            self.step = max(self.step, event.step)
+        if event.kind == "roster":
+            self.step = max(self.step, event.values["step"])
+            self._roster = {member: (host, port) for member, host, port in event.values["peers"]}
+            self._arrived.update(self._roster)
+        elif event.kind == "view":
+            self._group = set(event.values.get("members", ()))
+
+    @property
+    def has_training_peers(self) -> bool:
+        """Whether peers of other machines had the model when this one last saw them."""
+        return self.offer is not None and max(self._group - self._exited, default=0) >= self.offer.first
+
+    def withdraw(self, over: EndNotice | None = None) -> None:
+        """Stop admitting workers, and disconnect those that have joined. Without a notice, gossip peers continue."""
         self.offer = None
         for joined in list(self.joined.values()):
             with suppress(Closed):
-                send_notice(joined.pipe, {"over": over})
+                if over is not None:
+                    send_notice(joined.pipe, {"over": over})
             self._lose(joined)
 
     def close(self) -> None:
@@ -129,6 +176,9 @@ class JoinServer:
             events += self._read_events(joined)
         change = -sum(isinstance(event, Exited) for event in events)
         for pipe, hello in asking:
+            if self.redirect and not hello.is_direct:
+                reply_and_close(pipe, Redirect(self.redirect))
+                continue
             if (refusal := self._refusal(hello, change)) is not None:
                 reply_and_close(pipe, refusal)
                 continue
@@ -141,8 +191,12 @@ class JoinServer:
 
     def _admit(self, pipe: Pipe) -> JoinedWorker:
         assert self.offer is not None
-        offer, joined = self.offer, JoinedWorker(pipe, self.next, self.offer.role)
+        offer = self.offer
+        swarm = msgspec.structs.replace(offer.swarm, step=self.step) if offer.swarm else None
+        member = secrets.choice(RANDOM_MEMBERS) if swarm and not swarm.is_first else self.next
+        joined = JoinedWorker(pipe, member, offer.role)
         self.next += 1
+        addresses = {**self._roster, **offer.addresses}
         own = pipe.sock.getsockname()[0]  # the local address that the client reached
         spec = LinkSpec(
             "tcp",
@@ -150,12 +204,13 @@ class JoinServer:
             offer.job.config.deadline_s,
             frames=True,
             members=(joined.member,),
-            host=pipe.sock.getpeername()[0] if offer.connects_peers else "127.0.0.1",
+            host=pipe.sock.getpeername()[0] if swarm else "127.0.0.1",
             insecure=offer.job.config.insecure,
-            open_from=offer.first if offer.connects_peers else None,
-            addresses={m: (own if host in ANY_HOST else host, port) for m, (host, port) in offer.addresses.items()},
+            token=swarm.token if swarm else "",
+            open_from=offer.first if swarm else None,
+            addresses={m: (own if host in ANY_HOST else host, port) for m, (host, port) in addresses.items()},
         )
-        send_notice(pipe, {"place": Admission(joined.member, joined.role, offer.job, spec, offer.name)})
+        send_notice(pipe, {"place": Admission(joined.member, joined.role, offer.job, spec, offer.name, swarm)})
         pipe.limit = MEMBER_BYTES
         self.joined[joined.member] = joined
         return joined
@@ -167,7 +222,11 @@ class JoinServer:
         """
         if self.offer is None:
             return Refusal("the run is restarting or about to end.", waits=True)
-        if self.offer.present() + change >= self.most:
+        present = self.offer.present() + change
+        if self._roster:
+            starting = self.joined.keys() - self._arrived
+            present = len((self._roster.keys() | starting) - self._exited)
+        if present >= self.most:
             return Refusal(f"the run already has the maximum of {self.most} workers (--max-workers {self.most}).")
         config = self.offer.job.config
         if not (config.task.target or hello.task):
@@ -196,6 +255,7 @@ class JoinServer:
         if message.output is not None:
             return Output(joined.member, message.output)
         joined.ended = True  # keep the connection, so that the client learns whether the run restarts
+        self._exited.add(joined.member)
         if message.left:
             self.left.add(joined.member)
         return msgspec.convert({**(message.exited or {}), "member": joined.member}, Exited)
@@ -238,9 +298,7 @@ def offer_of(
     environment = folder.origin().surroundings
     job = msgspec.structs.replace(job, config=config, run_dir="", resume_from="", joins=begun, surroundings=environment)
     addresses = {member: address for member, address in listens.items() if member in meets}
-    return JoinOffer(
-        job, addresses, len(members), role, folder.path.name, lambda: count(role), connects_peers=not others
-    )
+    return JoinOffer(job, addresses, len(members), role, folder.path.name, lambda: count(role))
 
 
 @contextmanager
@@ -256,7 +314,7 @@ def open_join_server(prepared: Prepared) -> Iterator[JoinServer | None]:
         yield server
         over = EndNotice("it has finished")
     except WeftError as error:
-        over = EndNotice(error.message.partition("\n")[0], failed=True)
+        over = EndNotice(error.message.partition("\n")[0], failed=True, is_stopped=isinstance(error, Interrupted))
         raise
     finally:
         server.withdraw(over)

@@ -35,6 +35,10 @@ class ProcessRestarts:
         self._not_before = self._late_at = 0.0
         self._incarnations = Counter[int]()  # the number of restarts of each process
 
+    @property
+    def is_pending(self) -> bool:
+        return bool(self._waiting)
+
     def on_event(self, event: Event) -> None:
         if event.kind == "saved":
             self.checkpoint = event.values["path"]

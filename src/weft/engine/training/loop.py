@@ -73,7 +73,7 @@ def run(ctx: Context, replica: Replica, exchange: Exchange) -> Iterator[SafePoin
         result |= replica.hooks.parts(common)
         if ctx.rank in exchange.writers:
             result[part_of(ctx.rank)] = exchange.own_state()
-        if ctx.rank == 0:
+        if replica.saves_common_state:
             result[COMMON_PART] = common | result.get(COMMON_PART, {})
         return result
 

@@ -314,6 +314,10 @@ class Replica(WorkerModel):
 
     # Checkpoints
 
+    @property
+    def saves_common_state(self) -> bool:
+        return self.ctx.rank == 0
+
     def state(self) -> dict[str, Any]:
         """Return the checkpoint state that rank 0 saves for all workers. All ranks must call this together."""
         return self.training_state.gather()

@@ -247,7 +247,7 @@ class Mixing(PeriodicExchange):
             taken=taken,
             digest=f"{digest:08x}",
         )
-        if self.link.rank == 0:
+        if self.link.rank == replica.lead_rank:
             replica.ctx.emit(
                 "agreed",
                 at=replica.step,

@@ -263,6 +263,12 @@ class Gossip(Pattern):
             )
         self._check_byzantine(config, graph.min_models)
 
+    def quorum(self, config: Config) -> int:
+        """Return the number of peers below which training pauses. Where peers can join, a robust rule raises it."""
+        if config.max_workers and self.combine.robust:
+            return max(config.min_workers, 3, self.combine.least)
+        return config.min_workers
+
     def _check_byzantine(self, config: Config, min_models: int) -> None:
         """Check the attack options, and that every peer has enough neighbors for the robust rule."""
         if config.attackers >= config.workers:

@@ -36,6 +36,8 @@ class PeerModel(WorkerModel):
     global_metrics: Mapping[str, float] = {}
     #: The run-wide process number of each rank, if the membership can change.
     members: Sequence[int] = ()
+    #: The rank that reports and saves for this peer's machine.
+    lead_rank = 0
     #: Until this step, the peer skips its batches to catch up with the others.
     skip_until = 0
     skipped_steps = 0.0
@@ -99,6 +101,7 @@ class Peer(PeerModel, Replica):
     """A gossip peer that trains a ``Task`` in Weft's own loop."""
 
     why_buffers_fixed = "the buffers that peers mix were determined before training"
+    has_folder = True
 
     def __init__(self, ctx: Context, **settings: Any) -> None:
         super().__init__(ctx, **settings)
@@ -112,6 +115,10 @@ class Peer(PeerModel, Replica):
 
     def _make_validation(self, dataset: Any, precision: Precision) -> Validation:
         return PeerValidation(self, dataset, precision, self.data.num_microbatches)
+
+    @property
+    def saves_common_state(self) -> bool:
+        return self.has_folder and self.ctx.rank == self.lead_rank
 
     def gradients(self) -> Update:
         self.restore_local_model()
