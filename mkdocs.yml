@@ -92,6 +92,7 @@ nav:
       - allreduce: allreduce.md
       - localsgd: local_sgd.md
       - gossip: gossip.md
+      - gossip across machines: peers.md
       - sharded: sharded.md
       - tensor: tensor.md
       - pipeline: pipeline.md

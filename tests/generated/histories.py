@@ -57,6 +57,10 @@ def copied(run: Run, step: int) -> None:
     run.resume()
 
 
+def joined(run: Run, step: int) -> None:
+    run.start_with_a_peer()
+
+
 def exported(run: Run, step: int) -> None:
     run.start()
     run.reload()
@@ -109,6 +113,13 @@ HISTORIES = [
     History("prune", pruned),
     History("copy", copied),
     History("export", exported),
+    History(
+        "join",
+        joined,
+        only={"pattern": ("gossip",)},
+        never=("workers2",),
+        flagged={"gossip": "Waiting for others to join"},
+    ),
 ]
 
 #: When the event of a history happens. Without a chain, the first epoch ends with step 8.

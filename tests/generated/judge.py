@@ -93,6 +93,7 @@ class Judge:
         if not passed or (is_disturbed and later == setup):
             expected = self._twin(run, step)
             has_same_order = stages_of(run.folder) == stages_of(folder / "twin")
+            has_same_order &= case["history"].name != "join"  # a new group averages its models, which rounds them
             oracles.check_equal("the twin", weights, expected, tolerance=0.0 if has_same_order else oracles.EQUAL)
             passed.append("twin")
 

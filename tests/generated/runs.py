@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
@@ -23,6 +24,7 @@ import weft
 from weft.clusters.interrupts import Interrupts
 from weft.driver import launch
 from weft.errors import Paused
+from weft.storage.run_folder import RunFolder
 
 Weights = dict[str, Tensor]
 
@@ -80,9 +82,12 @@ class Run(weft.Observer):
         self.warnings: list[str] = []
         self.event_kinds: set[str] = set()
         self._reloaded: Weights | None = None
+        self._on_open = None
 
     def on_event(self, event) -> None:
         self.event_kinds.add(event.kind)
+        if event.kind == "open":
+            self._on_open(event.values["address"])
         if event.kind == "warning":
             self.warnings.append(event.values["text"])
 
@@ -96,7 +101,7 @@ class Run(weft.Observer):
     def start(self, steps: int = STEPS, stop_at: int = 0, **settings: Any) -> weft.RunResult | None:
         setup = self.setup
         task = task_class(setup.model, setup.source, setup.metrics, setup.grouping is not None)
-        settings |= setup.layout(steps)
+        settings = setup.layout(steps) | settings
         if self.parent:
             settings["init_from"] = self.parent.run_dir
             settings["init_matching"] = setup.model.parent is not None
@@ -119,6 +124,17 @@ class Run(weft.Observer):
                 **settings,
             )
         return self._finished()
+
+    def start_with_a_peer(self) -> None:
+        """Let the last worker join from another launcher, and judge the model in that launcher's folder."""
+        workers = self.setup.workers
+        folder = self.folder.with_name("peer")
+        stays = []
+        with ThreadPoolExecutor(1) as pool:
+            self._on_open = lambda address: stays.append(pool.submit(weft.join, address, run_dir=folder))
+            self.start(workers=workers - 1, min_workers=workers, max_workers=workers)
+        assert stays[0].result().ended
+        self._reloaded = weft.RunResult.from_json(RunFolder(folder).result()).model().state_dict()
 
     def resume(self, stop_at: int = 0) -> weft.RunResult | None:
         """Train to the end. Pass only what changes, as a user would."""

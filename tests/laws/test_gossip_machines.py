@@ -211,6 +211,18 @@ def test_ctrl_c_leaves_on_a_peer_and_stops_all_on_the_first_machine(tmp_path):
     assert swarm.difference("run", "b", "c") == 0
 
 
+def test_a_survivor_saves_while_it_waits_for_more_peers(tmp_path):
+    swarm = Machines(tmp_path / "swarm")
+    with hosts(2) as (first, second):
+        swarm.begin(first, second, options="--min-workers 2 --save-every 0")
+        swarm.kill("run")
+        swarm.printed("a", "1 of 2 are present")
+        assert swarm.events("saved", run="a")
+        swarm.join("new", first, "a", "--run-dir new")
+        swarm.finish()
+    swarm.assert_one_model("a", "new")
+
+
 def test_a_launcher_without_peers_leaves_the_run_to_the_others(tmp_path):
     swarm = Machines(tmp_path / "swarm")
     with hosts(2) as (first, second):

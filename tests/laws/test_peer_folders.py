@@ -42,7 +42,7 @@ def test_a_peers_folder_reports_and_resumes_like_one_process(tmp_path, thread_po
     make_key(tmp_path / "first.key")
     shutil.copy("first.key", "own.key")
     first_only = {"key": "first.key", "tensorboard": True, "checkpoint_copy": "copy"}
-    stay = run_with_a_peer(thread_pool, {"run_dir": "own", "key": "own.key"}, eval_every=4, **first_only)
+    stay = run_with_a_peer(thread_pool, {"run_dir": "own", "key": "own.key"}, eval_every=4, save_every=8, **first_only)
     own = RunFolder.open(stay.run_dir)
     assert max_abs_difference(final_parameters(own.path), final_parameters(tmp_path / "first")) == 0
     assert [row.get("loss") for row in weft.history("own")] == [row.get("loss") for row in weft.history("first")]
@@ -54,8 +54,10 @@ def test_a_peers_folder_reports_and_resumes_like_one_process(tmp_path, thread_po
     shutil.rmtree("first")
     shutil.rmtree("copy")
     (tmp_path / "first.key").unlink()
-    weft.resume("own", task=Regression("plain"), steps=20, min_workers=1)
-    expected = train_reference(Regression("plain"), steps=20, batch=24, run_seed=3)
+    (own.path / "result.json").unlink()
+    shutil.rmtree(own.checkpoints / "step-00000012")
+    assert weft.resume("own", task=Regression("plain"), min_workers=1).resumed_at == 8
+    expected = train_reference(Regression("plain"), steps=12, batch=24, run_seed=3)
     assert distance(final_parameters(own.path), expected) <= EQUAL
     assert {path.name for path in tmp_path.iterdir()} == {"own", "own.key"}
 

@@ -175,7 +175,7 @@ class Counting:
         self.model = None
         self.parted_at = {}
 
-    def train(self, link, grouping, stop_requested):
+    def train(self, link, grouping, stop_requested, pauses):
         group = [grouping.number, *grouping.members]
         groups, steps, models = zip(*all_gather_object(link, [group, self.step, self.model]), strict=True)
         assert all(each == group for each in groups), groups
@@ -183,6 +183,7 @@ class Counting:
         self.step = max(steps)
         if grouping.source is not None:
             self.model = models[grouping.members.index(grouping.source)]
+        if pauses:
             yield self.point(stop=False)
         while True:
             assert link.world >= self.endpoint.network.config.min_workers or self.endpoint.network.is_ending

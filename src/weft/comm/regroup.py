@@ -181,8 +181,7 @@ class Rendezvous:
         neighbors = current.calls[member].neighbors
         if member not in current.ready:
             while current.unforwarded:
-                call = current.unforwarded.pop()
-                self._send(neighbors - call.neighbors - {call.member}, CALL, current.number, Message(call=call))
+                self._forward(current.unforwarded.pop(), neighbors, current.number)
             if not current.named <= current.calls.keys():
                 return
             callers = sorted((call.member, call.incarnation) for call in current.calls.values())
@@ -195,6 +194,12 @@ class Rendezvous:
         elif neighbors <= current.ready.keys():
             current.is_complete = True
             self._check_neighbors()  # a send may have failed
+
+    def _forward(self, call: Call, neighbors: frozenset[int], number: int) -> None:
+        strangers = neighbors - call.neighbors - {call.member}
+        if strangers:
+            entry = self.directory.entries.get(call.member)  # they may only lack the address
+            self._send(strangers, CALL, number, Message({call.member: entry} if entry else {}, call))
 
     def _greet(self, peer: int) -> None:
         self._connections += 1

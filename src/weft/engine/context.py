@@ -173,7 +173,7 @@ class SafePoint:
         link: The link between the processes that evaluate and save together, if that group can change. If the link
             breaks, the role continues with a new one.
         lead_rank: The rank in ``link`` that saves into this process's run folder. Each machine may have its own.
-        must_save: Whether to save even if this process has already saved this step, which others may not have.
+        must_save: Whether to save even if no checkpoint is due, or this process has already saved this step.
         on_end: Called after the run's last save and evaluation. If it is set, the role continues until it returns.
     """
 

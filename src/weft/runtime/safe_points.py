@@ -92,7 +92,8 @@ def save_and_evaluate(
 
 
 def is_save_due(point: SafePoint, job: Job) -> bool:
-    return point.ended or point.stop or bool(job.saving.every and point.version % job.saving.every == 0)
+    is_periodic = bool(job.saving.every and point.version % job.saving.every == 0)
+    return point.ended or point.stop or point.must_save or is_periodic
 
 
 def evaluate_and_score(

@@ -330,7 +330,7 @@ class Attempt:
         last = failures[-1]
         command = weft_command("join", "ADDRESS", "--run-dir", self.run.folder.path)
         raise MemberFailed(
-            f"All peers on this machine have failed (the last one: {last.cause}). The other machines continue. To "
+            f"All peers on this machine have failed. The last one: {last.cause}\nThe other machines continue. To "
             f"return, use an address that one of them has printed: {command}",
             member=last.member,
             cause=last.cause,

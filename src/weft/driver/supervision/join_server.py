@@ -150,6 +150,10 @@ class JoinServer:
             self._group = set(event.values.get("members", ()))
 
     @property
+    def _reaches_first_machine(self) -> bool:
+        return self.offer is None or min(self._roster, default=0) < self.offer.first
+
+    @property
     def has_training_peers(self) -> bool:
         """Whether peers of other machines had the model when this one last saw them."""
         return self.offer is not None and max(self._group - self._exited, default=0) >= self.offer.first
@@ -176,7 +180,7 @@ class JoinServer:
             events += self._read_events(joined)
         change = -sum(isinstance(event, Exited) for event in events)
         for pipe, hello in asking:
-            if self.redirect and not hello.is_direct:
+            if self.redirect and self._reaches_first_machine and not hello.is_direct:
                 reply_and_close(pipe, Redirect(self.redirect))
                 continue
             if (refusal := self._refusal(hello, change)) is not None:

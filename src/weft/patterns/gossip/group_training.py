@@ -72,8 +72,10 @@ class GroupTraining:
             return NO_MODEL
         return self.ctx.resume.step if self.ctx.resume else 0
 
-    def train(self, link: Link, grouping: Grouping, stop_requested: Callable[[], bool]) -> Iterator[SafePoint]:
-        """Train until the run ends or the link fails. A group that only receives the last model takes no step."""
+    def train(
+        self, link: Link, grouping: Grouping, stop_requested: Callable[[], bool], pauses: bool
+    ) -> Iterator[SafePoint]:
+        """Train until the run ends or the link fails. With ``pauses``, a safe point precedes the first step."""
         ctx = replace(
             self.ctx,
             pattern=cast(Gossip, self.ctx.pattern).among(link.world),
@@ -83,8 +85,6 @@ class GroupTraining:
             world=link.world,
             stop_requested=stop_requested,
         )
-        if grouping.source is not None:
-            ctx = replace(ctx, pause_at=grouping.step)
         replica, exchange = self._sync_with_group(ctx, grouping) if grouping.number else set_up(ctx)
         peer = cast(Peer, replica)
         peer.members = grouping.members
@@ -93,6 +93,8 @@ class GroupTraining:
         self._peer = peer
         self._since = peer.step
         self._untrained = None
+        if pauses:
+            ctx = replace(ctx, pause_at=peer.step)
         return run(ctx, peer, exchange)
 
     def _sync_with_group(self, ctx: Context, grouping: Grouping) -> tuple[Peer, Mixing]:

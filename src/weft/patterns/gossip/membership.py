@@ -77,8 +77,7 @@ class Membership:
         has_group = not self.ctx.elastic.is_late or self._regroup()
         while has_group:
             try:
-                if self._await_quorum():
-                    yield from self._train_in_group()
+                yield from self._train_in_group()
                 self.directory.refresh()
                 if self._is_leaving() or self.directory.neighbors.issubset(self.grouping.members):
                     break
@@ -106,10 +105,10 @@ class Membership:
 
     def _await_quorum(self) -> bool:
         """Wait until the group is large enough or a stop is requested. Return False if this peer leaves instead."""
-        if self.grouping.source is not None:
-            return True
         link = self.link
-        needed = cast(Gossip, self.ctx.pattern).quorum(self.ctx.config)
+        needed = self.ctx.config.min_workers
+        if self.ctx.config.max_workers:  # otherwise, too few peers for a robust rule are an error
+            needed = max(needed, cast(Gossip, self.ctx.pattern).min_peers)
         if self.grouping.leads(self.member):
             self.ctx.report_quorum(link.world, needed)
         while link.world < needed:
@@ -130,7 +129,14 @@ class Membership:
         leads = grouping.leads(self.member)
         lead_rank = grouping.lead_rank(self.member)
         ctx.scoreboard.is_cut_off = not is_handover and not any(map(grouping.leads, grouping.members))
-        for point in self.training.train(link, grouping, self._should_stop):
+
+        # A group that has to wait for more peers saves first, because the lost machine may have had the checkpoints.
+        can_average = link.world >= cast(Gossip, ctx.pattern).min_peers
+        saves_first = link.world < ctx.config.min_workers and grouping.step > 0 and can_average
+        pauses = is_handover or saves_first
+        if not (pauses or self._await_quorum()):
+            return
+        for point in self.training.train(link, grouping, self._should_stop, pauses):
             self._failures = 0
             self.wants_stop |= point.stop and not point.ended
             self.has_last_model = point.ended or point.stop or is_handover
@@ -140,7 +146,7 @@ class Membership:
                 leads=leads,
                 link=link,
                 lead_rank=lead_rank,
-                must_save=self.has_last_model and grouping.number > 0,
+                must_save=pauses or (self.has_last_model and grouping.number > 0),
                 scored=partial(self._on_scores, point),
                 on_end=self._on_end,
             )
@@ -150,6 +156,9 @@ class Membership:
                 return
             if self.has_last_model:
                 raise CommError("The peers could not save their last model together.", ())
+            if pauses and not self._await_quorum():
+                return
+            pauses = False
             if ctx.config.max_workers or link.world < ctx.world:
                 self.rendezvous.poll()  # admit peers without waiting for the next exchange
 

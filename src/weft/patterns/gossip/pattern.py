@@ -263,11 +263,10 @@ class Gossip(Pattern):
             )
         self._check_byzantine(config, graph.min_models)
 
-    def quorum(self, config: Config) -> int:
-        """Return the number of peers below which training pauses. Where peers can join, a robust rule raises it."""
-        if config.max_workers and self.combine.robust:
-            return max(config.min_workers, 3, self.combine.least)
-        return config.min_workers
+    @property
+    def min_peers(self) -> int:
+        """The number of models that the aggregation rule needs."""
+        return max(3, self.combine.least) if self.combine.robust else 1
 
     def _check_byzantine(self, config: Config, min_models: int) -> None:
         """Check the attack options, and that every peer has enough neighbors for the robust rule."""
@@ -283,9 +282,9 @@ class Gossip(Pattern):
             )
         if not self.combine.robust:
             return
-        if min_models < max(3, self.combine.least):
+        if min_models < self.min_peers:
             raise ConfigError(
-                f"combine={self.combine} needs the models of {max(3, self.combine.least)} peers in each round. With "
+                f"combine={self.combine} needs the models of {self.min_peers} peers in each round. With "
                 f"graph={self.chosen_graph}, at least one peer has only {min_models}, including its own. Use -o "
                 "graph=complete, more --workers, or a smaller combine.f."
             )
