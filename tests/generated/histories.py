@@ -113,13 +113,7 @@ HISTORIES = [
     History("prune", pruned),
     History("copy", copied),
     History("export", exported),
-    History(
-        "join",
-        joined,
-        only={"pattern": ("gossip",)},
-        never=("workers2",),
-        flagged={"gossip": "Waiting for others to join"},
-    ),
+    History("join", joined, only={"pattern": ("gossip",)}, never=("workers2",)),
 ]
 
 #: When the event of a history happens. Without a chain, the first epoch ends with step 8.

@@ -134,6 +134,7 @@ class Run(weft.Observer):
             self._on_open = lambda address: stays.append(pool.submit(weft.join, address, run_dir=folder))
             self.start(workers=workers - 1, min_workers=workers, max_workers=workers)
         assert stays[0].result().ended
+        self.warnings[:] = [text for text in self.warnings if "Waiting for others to join" not in text]
         self._reloaded = weft.RunResult.from_json(RunFolder(folder).result()).model().state_dict()
 
     def resume(self, stop_at: int = 0) -> weft.RunResult | None:
