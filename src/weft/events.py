@@ -443,6 +443,7 @@ class ViewPayload(TypedDict):
     lead: int
     members: NotRequired[list[int]]  # gossip: all peers
     new: NotRequired[list[int]]  # gossip: the peers that have joined
+    is_last: NotRequired[bool]  # gossip: these peers only save the last model, and take no step
     epoch: NotRequired[int]  # ps: the number of the election
     chains: NotRequired[list[Any]]  # ps: the servers that hold each shard
     gone: NotRequired[list[int]]  # ps: the lost servers

@@ -16,7 +16,9 @@ from tests.support.reference import max_abs_difference
 
 import weft
 from weft.comm.tls import make_key
+from weft.config import COMMON_PART
 from weft.finished_run.difference import final_parameters
+from weft.resilience import checkpoint
 from weft.testing.hosts import hosts
 
 pytestmark = [pytest.mark.multiprocess, pytest.mark.hosts, pytest.mark.warm]
@@ -36,7 +38,8 @@ class Machines(Swarm):
         for name, host in zip("abc", others):
             self.join(name, host, "run", f"--run-dir {name}")
             self.member(name)
-        self.await_group(range(2 + len(others)))
+        if others:
+            self.await_group(range(2 + len(others)))
         self.train()
 
     def train(self, run="run", steps=5):
@@ -118,7 +121,7 @@ def test_a_run_outlives_all_of_its_original_hosts(tmp_path):
 def test_a_broken_link_ends_with_one_model(tmp_path, fault):
     swarm = Machines(tmp_path / "swarm")
     with hosts(3) as (first, second, third):
-        swarm.begin(first, second, third)
+        swarm.begin(first, second, third, options="--keep-best loss --eval-every 300")
         if fault == "blocked":
             block(second, third)
             block(third, second)
@@ -126,12 +129,15 @@ def test_a_broken_link_ends_with_one_model(tmp_path, fault):
             block(third, first)
         swarm.printed("b", "so it pauses until it can")
         swarm.await_group([0, 1, 2])
-        swarm.train()
+        swarm.train(steps=40)
         if fault == "healed":
             heal(third, first)
             swarm.await_group([0, 1, 2, 3])
         swarm.finish()
     swarm.assert_one_model("run", "a", "b")
+    assert swarm.result("b")["best_step"]
+    saved, _ = checkpoint.newest_good(swarm.folder / "b" / "checkpoints")
+    assert saved.parts[COMMON_PART]["task_state"]["state"]["updates"] > STEPS - 20  # a broken step skips the hook
 
 
 def test_a_partition_whose_connections_were_reset_heals(tmp_path):
@@ -168,6 +174,35 @@ def test_sides_that_finish_apart_say_so(tmp_path):
         assert (swarm.folder / f"{run}.log").read_text().count("finished apart") == 1
 
 
+@pytest.mark.parametrize("min_workers", [1, 2])
+def test_a_peer_that_wakes_up_after_the_end_says_so(tmp_path, min_workers):
+    swarm = Machines(tmp_path / "swarm")
+    with hosts(2) as (first, second):
+        swarm.begin(first, second, options=f"--min-workers {min_workers}")
+        peer = psutil.Process(swarm.events("started", run="a")[0].values["pid"])
+        peer.suspend()
+        swarm.pace(0.0)
+        assert swarm.launchers["run"].wait(WAIT_S) == 0
+        peer.resume()
+        assert bool(swarm.launchers["a"].wait(WAIT_S)) == (min_workers == 2)
+    swarm.printed("a", "finished apart" if min_workers == 1 else r"while\s+this\s+peer\s+was\s+cut")
+
+
+def test_sigterm_makes_only_the_first_machine_save_and_leave(tmp_path):
+    swarm = Machines(tmp_path / "swarm")
+    with hosts(2) as (first, second):
+        swarm.begin(first, options="--save-every 0")
+        swarm.join("a", second, "run")
+        swarm.await_group([0, 1, 2])
+        swarm.launchers["run"].terminate()
+        assert swarm.launchers.pop("run").wait(WAIT_S)
+        default = swarm.printed("a", r"saves the run in (.*)\n")
+        swarm.finish()
+    assert len(swarm.events("saved")) == 1
+    assert swarm.events("saved", run=default)[0].step < STEPS
+    assert "one_model" in swarm.result(default)["verified"]["checked"]
+
+
 def test_the_first_machine_returns_to_its_folder(tmp_path):
     swarm = Machines(tmp_path / "swarm")
     make_key(swarm.folder / "wrong.key")
@@ -192,6 +227,7 @@ def test_the_first_machine_returns_to_its_folder(tmp_path):
     assert reached.step not in [row["step"] for row in history]  # it continued from the survivor's step
     for run in ("run", "a"):
         assert list((swarm.folder / run / "checkpoints").glob(f"step-{swarm.result(run)['best_step']:08d}*"))
+    assert weft.resume(swarm.folder / "run", steps=STEPS + 5, join_at="127.0.0.1").resumed_at == STEPS
 
 
 def test_ctrl_c_leaves_on_a_peer_and_stops_all_on_the_first_machine(tmp_path):

@@ -33,6 +33,17 @@ import pathlib, time
 from weft.tasks.digits import {base}
 
 class Paced({base}):
+    updates = 0
+
+    def after_update(self, model):
+        self.updates += 1
+
+    def state_dict(self):
+        return dict(updates=self.updates)
+
+    def load_state_dict(self, state):
+        self.updates = state["updates"]
+
     def loss(self, model, batch):
         time.sleep(float(pathlib.Path(__file__).with_name("pace").read_text() or 0))
         return super().loss(model, batch)

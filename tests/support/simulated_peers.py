@@ -204,7 +204,11 @@ class SimulatedPeer(SimulatedEndpoint):
         self.error = None
         self.training = Counting(self, is_late)
         elastic = ElasticContext(
-            self, lambda group: GroupLink(self, group, DEADLINE_S), self.member >= workers, is_late
+            self,
+            lambda group: GroupLink(self, group, DEADLINE_S),
+            self.member >= workers,
+            is_late,
+            stops_alone=lambda: self.member >= workers,
         )
         link = None if is_late else elastic.form_link(PeerGroup(0, tuple(range(workers))))
         settings = {"task": None, "facts": None, "device": None, "total_steps": 0, "config": self.network.config}

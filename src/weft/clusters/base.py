@@ -135,6 +135,7 @@ class ProcessHandle(ABC):
 
     spec: MemberSpec
     last_call: LastCall | None = None
+    is_leaving = False  # set before a stop request that the run's other machines must not follow
 
     @abstractmethod
     def send(self, message: dict[str, Any]) -> None:

@@ -39,7 +39,7 @@ from weft.clusters.base import (
     ProcessSnapshot,
 )
 from weft.clusters.debugger import Debugger
-from weft.clusters.forked_process import STOP, ForkedProcessHandle, run_child, run_program
+from weft.clusters.forked_process import LEAVE, STOP, ForkedProcessHandle, run_child, run_program
 from weft.clusters.links import GroupTransport, namespace_for
 from weft.clusters.message_pipe import Closed, Pipe
 from weft.clusters.network_namespace import NetworkNamespace
@@ -98,7 +98,7 @@ class ForkServer:
         self.wake_read, wake_write = nonblocking_pipe()
         signal.signal(signal.SIGCHLD, lambda *_: None)
         ignore_stack_requests()
-        signal.pthread_sigmask(signal.SIG_BLOCK, {STOP})  # it stays pending in a child until that handles it
+        signal.pthread_sigmask(signal.SIG_BLOCK, {STOP, LEAVE})  # they stay pending in a child until it handles them
         signal.set_wakeup_fd(wake_write, warn_on_full_buffer=False)
         self.selector.register(launcher, selectors.EVENT_READ, self._on_launcher)
         self.selector.register(self.wake_read, selectors.EVENT_READ, self._on_child_ended)

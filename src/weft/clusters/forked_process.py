@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from weft.comm.link import Link
 
 STOP = signal.SIGRTMIN  # schedulers and users' scripts use SIGUSR1 and SIGUSR2
+LEAVE = signal.SIGRTMAX - 2
 
 
 class ForkedProcessHandle(ProcessHandle):
@@ -58,7 +59,8 @@ class ForkedProcessHandle(ProcessHandle):
         self._respawn_state = respawn_state
         self._stop = False
         signal.signal(STOP, self._on_stop)
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, {STOP})
+        signal.signal(LEAVE, self._on_leave)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, {STOP, LEAVE})
         deadline_s = max((transport.spec.deadline_s for transport in transports), default=0.0)
         signal.signal(EXTEND, lambda *_: GRACE.extend(deadline_s))
         signal.siginterrupt(EXTEND, False)  # a script's native code may not expect EINTR
@@ -69,6 +71,9 @@ class ForkedProcessHandle(ProcessHandle):
 
     def _on_stop(self, *_: object) -> None:
         self._stop = True
+
+    def _on_leave(self, *_: object) -> None:
+        self.is_leaving = True
 
     def send(self, message: dict[str, Any]) -> None:
         with self._sending:

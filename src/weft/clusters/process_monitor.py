@@ -288,8 +288,11 @@ class ProcessMonitor:
             logger.debug("Killing processes %s, because %s", sorted(self.alive), reason)
             self.killed = True
             self.session.kill()
-            # A joined worker belongs to another launcher, and exits when it loses its connections.
-            self.alive = {member: role for member, role in self.alive.items() if member in self.roles}
+            self.forget_joined()
+
+    def forget_joined(self) -> None:
+        """Stop waiting for the workers that belong to other launchers."""
+        self.alive = {member: role for member, role in self.alive.items() if member in self.roles}
 
 
 def failure_of(exited: Exited, role: str, is_frozen: bool = False) -> Failure:

@@ -24,6 +24,11 @@ class Entry(msgspec.Struct, frozen=True, array_like=True):
     address: tuple[str, int]
     incarnation: int = 0
     has_exited: bool = False
+    has_finished: bool = False  # it has exited at the end of the run, and did not just leave
+
+    @property
+    def age(self) -> tuple[int, bool, bool]:
+        return self.incarnation, self.has_exited, self.has_finished
 
 
 @dataclass
@@ -56,7 +61,7 @@ class PeerDirectory:
             if known is None:
                 if entry.address[0] not in ANY_HOST:
                     self.entries[member] = entry
-            elif (entry.incarnation, entry.has_exited) > (known.incarnation, known.has_exited):
+            elif entry.age > known.age:
                 self.entries[member] = replace(entry, address=known.address)
                 self.absent.pop(member, None)
 
@@ -66,7 +71,9 @@ class PeerDirectory:
         now = time.monotonic()
         for event in endpoint.take_events():
             if isinstance(event, Lost) and event.left and event.peer in self.entries:
-                self.learn({event.peer: Entry(self.entries[event.peer].address, event.incarnation, has_exited=True)})
+                address = self.entries[event.peer].address
+                gone = Entry(address, event.incarnation, has_exited=True, has_finished=event.error is None)
+                self.learn({event.peer: gone})
         silent = endpoint.silent
         self.neighbors = frozenset(endpoint.peers) - silent
 

@@ -68,6 +68,7 @@ class Round:
     begun_at: float = field(default_factory=lambda: time.monotonic())
     calls: dict[int, Call] = field(default_factory=dict)
     named: set[int] = field(default_factory=set)  # the neighbors in those calls
+    senders: set[int] = field(default_factory=set)  # the peers through which they came
     unforwarded: list[Call] = field(default_factory=list)
     ready: dict[int, int] = field(default_factory=dict)  # each sender's digest
     is_complete: bool = False
@@ -159,7 +160,9 @@ class Rendezvous:
     def _check_neighbors(self) -> None:
         self.directory.refresh()
         own = self._round.calls.get(self.endpoint.member)
-        if own is not None and (own.neighbors, own.connections) != (self.directory.neighbors, self._connections):
+        neighbors = self.directory.neighbors
+        is_outdated = own is not None and (own.neighbors, own.connections) != (neighbors, self._connections)
+        if is_outdated or not self._round.senders <= neighbors:
             self._start_next_round()
 
     def _start_next_round(self) -> None:
@@ -228,4 +231,5 @@ class Rendezvous:
         if meta.op == READY:
             self._round.ready[peer] = message.digest
         elif message.call is not None:
+            self._round.senders.add(peer)
             self._round.add(message.call)

@@ -146,6 +146,8 @@ class GossipPeer(DependentWorker):
         self.server = server
         self.has_model = False
         self.is_told_to_stop = False
+        self.lacks_quorum = False
+        self.has_run_finished = False  # on the first machine
         # Any other launcher keeps the connection only to count this peer while it starts.
         self.is_connected = folder.swarm.is_first
         server.open(
@@ -169,6 +171,8 @@ class GossipPeer(DependentWorker):
         elif isinstance(event, Polled):
             self.server.poll()
             self.folder.on_idle()
+            if self.has_run_finished and self.lacks_quorum and not self.is_told_to_stop:
+                self.on_notice(EndNotice("it has finished while this peer was cut off", failed=True))
 
     def on_event(self, event: Event) -> None:
         if event.kind == "batch":
@@ -182,9 +186,10 @@ class GossipPeer(DependentWorker):
         match event.kind:
             case "view":
                 self.has_model = True
-                if not (self.monitor.is_stopping or self.is_told_to_stop):
-                    self.say(f"step {max(event.step, self.server.step)}: {format_view(values)}")
+                self.lacks_quorum = False
+                self.say(f"step {max(event.step, self.server.step)}: {format_view(values)}")
             case "quorum" if values["present"] < values["needed"]:
+                self.lacks_quorum = True
                 self.say(f"Waiting for more peers: {values['present']} of {values['needed']} are present.")
             case "warning":
                 self.say(f"warning: {values['text']}")
@@ -208,6 +213,8 @@ class GossipPeer(DependentWorker):
         elif notice.again:  # a peer that still trains keeps its newer state
             self.over = notice
             self.monitor.silence_s = self.config.deadline_s + STOP_S
+        else:
+            self.has_run_finished = True
 
     def end(self, exited: Exited) -> bool:
         self.server.withdraw()

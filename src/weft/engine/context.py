@@ -42,6 +42,8 @@ class ElasticContext:
     is_joiner: bool = False  # started by `weft join`, and may leave on request
     is_late: bool = False  # a joiner or a replacement, so the others may have trained already
     is_on_standby: bool = False  # a joiner that saves only after it has lost the first machine
+    #: Whether a stop request concerns only this machine, so that the other gossip peers continue.
+    stops_alone: Callable[[], bool] = lambda: False
     #: Stores bytes for the process that replaces this one if it is killed.
     remember: Callable[[bytes], None] = lambda data: None
     remembered: bytes | None = None  # what the predecessor stored, or None without one

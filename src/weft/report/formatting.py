@@ -87,6 +87,8 @@ def format_resize(values: Mapping[str, Any]) -> str:
 
 def format_view(values: Mapping[str, Any]) -> str:
     """Describe a "view" event, which reports the peers or servers that take part after a change in membership."""
+    if values.get("is_last"):
+        return f"the last model is saved with {format_members('peer', values['members'])}"
     if "members" in values:
         new = f" (new: {format_members('peer', values['new'])})" if values["new"] else ""
         return f"training continues with {format_members('peer', values['members'])}{new} from their averaged model"

@@ -190,6 +190,13 @@ class Scoreboard:
         waited = old.waited + 1 if self.stop and not to_beat else 0
         return Scores(step, finite, best or old.best, to_beat or old.to_beat, waited)
 
+    def reconsider(self, step: int) -> None:
+        """Let the model of ``step`` compete with the best one, if other processes have already evaluated it."""
+        scores = self.scores
+        if self.keep and scores.step == step:
+            best = self.keep.improved(scores.best, step, scores.metrics)
+            self.scores = msgspec.structs.replace(scores, best=best or scores.best)
+
     def stop_reason(self, scores: Scores) -> str:
         """Return the reason to stop early with these ``scores``, or "" to continue."""
         if self.stop is None or scores.waited < self.stop.patience or scores.step >= self.total_steps:

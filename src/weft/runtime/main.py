@@ -268,6 +268,7 @@ def work(handle: ProcessHandle) -> None:
                 is_joiner=job.joins is not None,
                 is_late=connections.is_late,
                 is_on_standby=job.joins is not None and job.joins.is_on_standby,
+                stops_alone=lambda: job.joins is not None or handle.is_leaving,
                 form_link=connections.regroup if connections.can_regroup else None,
                 remember=handle.remember,
                 remembered=handle.remembered,

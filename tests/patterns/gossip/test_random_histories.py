@@ -7,6 +7,7 @@ import itertools
 import pytest
 from tests.support.simulated_peers import DEADLINE_S, Network
 
+from weft.comm.peer_directory import Entry
 from weft.patterns.gossip.grouping import NO_MODEL
 
 FAULTS = ("join", "join", "kill", "respawn", "leave", "freeze", "partition", "partition", "link", "reset", "heal")
@@ -117,6 +118,22 @@ def test_peers_agree_on_one_group_and_end_with_one_model(first_seed):
     for seed in range(first_seed, first_seed + BATCH):
         print(f"seed {seed}")
         run_history(seed)
+
+
+@pytest.mark.ci
+def test_a_peer_ignores_the_calls_of_peers_that_died_while_it_was_frozen():
+    with Network(0, workers=3) as network:
+        network.run(0.1)
+        *others, frozen = network.alive
+        frozen.wake_at += 4 * DEADLINE_S
+        network.blocked |= {(frozen.member, peer.member) for peer in others}  # so that the old connections stay
+        network.run(3 * DEADLINE_S)
+        for peer in others:
+            peer.kill()
+        network.peers[99] = frozen  # an address that never answers, which delays the peer's own call
+        network.blocked.add((frozen.member, 99))
+        frozen.membership.directory.learn({99: Entry(("host99", 1))})
+        network.run_until(lambda: frozen.training.step > 5)
 
 
 @pytest.mark.full

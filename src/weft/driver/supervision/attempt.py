@@ -8,6 +8,7 @@ from __future__ import annotations
 import logging
 import math
 import secrets
+import signal
 import time
 from dataclasses import dataclass, replace
 
@@ -22,6 +23,7 @@ from weft.clusters.base import (
     Output,
     Session,
 )
+from weft.clusters.forked_process import LEAVE
 from weft.clusters.interrupts import Interrupts
 from weft.clusters.process_monitor import GRACE_S, Polled, ProcessMonitor, Stopping
 from weft.driver.newest_checkpoint import NewestCheckpoint
@@ -140,6 +142,7 @@ class Attempt:
         self.expendable_roles = {role.name for role in roles if role.tolerated}
         self.finished_at = math.inf  # when the lead worker exited successfully
         self.is_restarting = False
+        self.is_leaving = False  # the gossip peers of other machines continue without this one
         self.replay_shown_at = -math.inf
         self.watchdog = Watchdog(
             self.monitor,
@@ -196,6 +199,9 @@ class Attempt:
                 text = "Stopping at the next safe step and saving a checkpoint."
                 if not self.run.interrupts.once:
                     text += " Press Ctrl-C again to stop immediately."
+                if self.run.interrupts.signal not in (0, signal.SIGINT) and self.release_other_machines():
+                    self.run.session.signal(LEAVE)  # only this machine is being shut down or preempted
+                    text = f"Saving a checkpoint and leaving. {self.how_to_return}"
                 self.log.emit("warning", text=text)
             case Polled():
                 self.after_poll()
@@ -230,7 +236,7 @@ class Attempt:
     def on_exit(self, exited: Exited) -> None:
         if exited.failed:
             return
-        if exited.member == self.log.totals.lead:
+        if exited.member == self.log.totals.lead and not self.is_leaving:
             self.finished_at = min(self.finished_at, time.monotonic())
         server = self.run.join_server
         if server is not None and exited.member in server.left:
@@ -311,7 +317,7 @@ class Attempt:
             if respawned is not None:
                 monitor.add(respawned.member, respawned.role)
             elif not self.restarts.is_pending and monitor.alive.keys().isdisjoint(monitor.roles):
-                self.leave_to_other_machines()
+                self.fail_alone()
         if run.resizer is not None and run.resizer.is_due(self.job.config.workers):
             self.stop_to_restart("the available workers have changed")
 
@@ -320,21 +326,27 @@ class Attempt:
         if is_overdue and self.expendable_roles.issuperset(monitor.alive.values()):
             monitor.kill("training has finished")
 
-    def leave_to_other_machines(self) -> None:
-        """Raise MemberFailed if gossip peers continue elsewhere, whose training a restart here would discard."""
+    def release_other_machines(self) -> bool:
+        """Let the gossip peers of other machines continue without this launcher. Return False if there are none."""
         server = self.run.join_server
-        failures = [each for each in self.monitor.record.tolerated if each.member in self.monitor.roles]
-        if server is None or not failures or not server.has_training_peers:
-            return
-        server.withdraw()
-        last = failures[-1]
+        if server is not None and server.has_training_peers:
+            server.withdraw()
+            self.monitor.forget_joined()
+            self.is_leaving = True
+        return self.is_leaving
+
+    @property
+    def how_to_return(self) -> str:
         command = weft_command("join", "ADDRESS", "--run-dir", self.run.folder.path)
-        raise MemberFailed(
-            f"All peers on this machine have failed. The last one: {last.cause}\nThe other machines continue. To "
-            f"return, use an address that one of them has printed: {command}",
-            member=last.member,
-            cause=last.cause,
-        )
+        return f"The other machines continue. To return, use an address that one of them has printed: {command}"
+
+    def fail_alone(self) -> None:
+        """Raise MemberFailed if gossip peers continue elsewhere, whose training a restart here would discard."""
+        failures = [each for each in self.monitor.record.tolerated if each.member in self.monitor.roles]
+        if failures and self.release_other_machines():
+            last = failures[-1]
+            text = f"All peers on this machine have failed. The last one: {last.cause}\n{self.how_to_return}"
+            raise MemberFailed(text, member=last.member, cause=last.cause)
 
     def stop_to_restart(self, reason: str) -> None:
         if not self.is_restarting:

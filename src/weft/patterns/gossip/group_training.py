@@ -116,15 +116,17 @@ class GroupTraining:
         step = max(steps)
         source = steps.index(step) if grouping.source is None else members.index(grouping.source)
 
-        # New peers copy its state. All peers do if it is the run's last one.
+        # New peers copy its state, and so do those that return behind it. All peers do if it is the run's last one.
+        parted_at = statuses[source].parted_at if is_last else latest_partings(statuses)
         new = [rank for rank in range(link.world) if steps[rank] == NO_MODEL]
-        state = None
-        if previous is not None and (link.rank == source or not is_last):
-            state = previous.training_state.local()
-        missed_steps = 0 if state is None else step - own.step
-        if new or is_last:
-            state = broadcast_state(link, source, state)
+        behind = [rank for rank in range(link.world) if steps[rank] < step and members[rank] in parted_at]
+        copying = set(range(link.world) if is_last else new + behind) - {source}
+        state = own_state = previous.training_state.local() if previous is not None else None
+        if copying:
+            state = broadcast_state(link, source, None if link.rank in copying else state)
         assert state is not None
+        if own_state is not None and not is_last:
+            state["model"] = own_state["model"]  # for the mean
         if self._untrained is not None:
             check_layout(layout_of(self._untrained), statuses[source].layout)
 
@@ -142,8 +144,8 @@ class GroupTraining:
         if not is_last:
             cast(Gossip, ctx.pattern).check_group(ctx.config)
         replica, exchange = set_up(replace(ctx, resume=resume, data=data))
-        if replica.schedule is not None:
-            for _ in range(missed_steps):
+        if replica.schedule is not None and link.rank not in copying:
+            for _ in range(own.step, step):
                 replica.schedule.step()
         agree_on_scores(link, ctx.scoreboard, replica.schedule, [grouping.lead_rank(member) for member in members])
         peer = cast(Peer, replica)
@@ -153,8 +155,8 @@ class GroupTraining:
             peer.hooks.saves_per_worker = False
 
         # Average the models. The last one is not averaged again, because that would round it.
-        parted_at = latest_partings(statuses)
         if is_last:
+            ctx.scoreboard.reconsider(step)
             peer.local_model = peer.mixed()
             peer.global_metrics = none_to_nan(statuses[source].metrics)
         else:
@@ -162,7 +164,13 @@ class GroupTraining:
         self.parted_at = {member: at for member, at in parted_at.items() if member not in members}
 
         if grouping.leads(self.ctx.rank):
-            ctx.emit("view", lead=self.ctx.rank, members=sorted(members), new=sorted(members[rank] for rank in new))
+            ctx.emit(
+                "view",
+                lead=self.ctx.rank,
+                members=sorted(members),
+                new=sorted(members[rank] for rank in new),
+                is_last=is_last,
+            )
         if ctx.rank in new and not ctx.elastic.is_joiner:
             ctx.emit("back")
         return peer, mixing

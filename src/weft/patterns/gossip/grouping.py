@@ -45,6 +45,7 @@ class Grouping:
         source: The peer from which the group takes the run's last model, or None if the group trains.
         served: The machines that already have that model.
         is_primary: Whether the group may save into the first machine's folder. Only one side of a partition does.
+        is_takeover: Whether the group has just lost the first machine.
     """
 
     number: int
@@ -55,6 +56,7 @@ class Grouping:
     source: int | None = None
     served: frozenset[int] = frozenset()
     is_primary: bool = True
+    is_takeover: bool = False
 
     def machine_of(self, member: int) -> int:
         return FIRST_MACHINE if member < self.workers else member
@@ -108,6 +110,7 @@ def choose_grouping(
     # The first machine's missing peers may still be training behind a partition. Decide which side saves.
     unreachable = {peer for standing in standings.values() for peer in standing.unreachable} - standings.keys()
     is_larger = partition_priority(standings.keys()) >= partition_priority(unreachable)
+    had_first = any(peer < workers for member in members for peer in standings[member].previous)
     return Grouping(
         number=number,
         workers=workers,
@@ -117,6 +120,7 @@ def choose_grouping(
         source=source,
         served=frozenset(machine for member in sources for machine in standings[member].served),
         is_primary=is_larger or min(unreachable) >= workers,
+        is_takeover=had_first and min(members) >= workers,
     )
 
 

@@ -22,7 +22,7 @@ from weft.comm.peer_directory import CONNECT_S, Entry
 from weft.comm.regroup import Rendezvous
 from weft.engine.context import Context, SafePoint
 from weft.engine.training.loop import run, set_up
-from weft.errors import CommError, Mismatch, PeerFailed
+from weft.errors import CommError, Mismatch, PeerFailed, PeerLost
 from weft.patterns.gossip.group_training import GroupTraining
 from weft.patterns.gossip.grouping import FIRST_MACHINE, NO_MODEL, Grouping, Standing, choose_grouping
 from weft.patterns.gossip.pattern import Gossip
@@ -31,6 +31,7 @@ from weft.utils.name_lists import format_ranges
 from weft.verification import Check
 
 WAIT_S = 0.2
+HANDSHAKE_STEPS = 5  # a lone peer serves its sockets once per step, which may take up to --deadline
 MAX_FAILED_REGROUPS = 10  # give up after this many consecutive failures while no connection has changed
 MAX_REMEMBERED = 64  # addresses for this process's replacement, which learns the others from those peers
 
@@ -79,7 +80,7 @@ class Membership:
             try:
                 yield from self._train_in_group()
                 self.directory.refresh()
-                if self._is_leaving() or self.directory.neighbors.issubset(self.grouping.members):
+                if self.directory.neighbors.issubset(self.grouping.members):
                     break
             except (Mismatch, PeerFailed):
                 raise
@@ -87,19 +88,18 @@ class Membership:
                 self._failures += 1
                 if self._failures > MAX_FAILED_REGROUPS:
                     raise
-            has_group = self._regroup()
+            has_group = not self._is_leaving() and self._regroup()
 
         if self.is_done:
             self._report_missing_peers()
-        elif self.training.has_folder and self.training.step > 0:
+        else:
             yield from self._save_and_leave()
 
     def _is_leaving(self) -> bool:
-        """A peer that joined leaves on its own. A stop request to any other peer stops the whole run."""
-        return self.ctx.elastic.is_joiner and self.ctx.stop_requested()
+        return self.ctx.stop_requested() and self.ctx.elastic.stops_alone()
 
     def _should_stop(self) -> bool:
-        return self.wants_stop or (not self.ctx.elastic.is_joiner and self.ctx.stop_requested())
+        return self.wants_stop or (self.ctx.stop_requested() and not self.ctx.elastic.stops_alone())
 
     # Training
 
@@ -130,10 +130,10 @@ class Membership:
         lead_rank = grouping.lead_rank(self.member)
         ctx.scoreboard.is_cut_off = not is_handover and not any(map(grouping.leads, grouping.members))
 
-        # A group that has to wait for more peers saves first, because the lost machine may have had the checkpoints.
+        # The lost machine may have had the only checkpoints, and a group that is too small may have to wait for long.
+        is_at_risk = grouping.is_takeover or link.world < ctx.config.min_workers
         can_average = link.world >= cast(Gossip, ctx.pattern).min_peers
-        saves_first = link.world < ctx.config.min_workers and grouping.step > 0 and can_average
-        pauses = is_handover or saves_first
+        pauses = is_handover or (is_at_risk and can_average and grouping.step > 0)
         if not (pauses or self._await_quorum()):
             return
         for point in self.training.train(link, grouping, self._should_stop, pauses):
@@ -174,12 +174,19 @@ class Membership:
 
     def _save_and_leave(self) -> Iterator[SafePoint]:
         """Save this peer's own model, because its machine may be the last one."""
-        self.endpoint.close()  # the others need not wait
+        self.endpoint.close(PeerLost(f"Peer {self.member} has left.", (self.member,)))
+        if not (self.training.has_folder and self.training.step > 0 and self._speaks_for_machine()):
+            return
         self.link = SoloLink()
         self.grouping = replace(
             self.grouping, members=(self.member,), step=self.training.step, source=self.member, served=frozenset()
         )
         yield from self._train_in_group()
+
+    def _speaks_for_machine(self) -> bool:
+        grouping = self.grouping
+        local = [each for each in (*grouping.members, *sorted(grouping.present)) if each < self.ctx.world]
+        return self.ctx.elastic.is_joiner or self.member == local[0]
 
     def _report_missing_peers(self) -> None:
         """Record in the result whether other peers may have finished with a different model."""
@@ -187,15 +194,19 @@ class Membership:
         grouping = self.grouping
         if self.wants_stop or grouping.machine_of(self.member) not in self.served:
             return
+        parted_at = self.training.parted_at
         absent = self.directory.unreachable
         if ctx.config.max_workers:  # a machine that refuses connections may have a firewall, or may have finished
-            absent = frozenset(peer for peer in self.directory.absent if grouping.machine_of(peer) not in self.served)
+            finished = {peer for peer, entry in self.directory.entries.items() if entry.has_finished}
+            finished -= {peer for peer, step in parted_at.items() if step == self.training.step}
+            others = finished.union(self.directory.absent)
+            absent = frozenset(peer for peer in others if grouping.machine_of(peer) not in self.served)
         absent -= grouping.present
-        missing = {peer: step for peer, step in self.training.parted_at.items() if peer in absent}
+        missing = {peer: step for peer, step in parted_at.items() if peer in absent}
         if missing:
             text = (
                 f"This machine finished apart from peer(s) {format_ranges(missing)}, the first of which was lost at "
-                f"step {min(missing.values())}. If they were only cut off, they end with a different model."
+                f"step {min(missing.values())}. If they were only cut off, their model may differ."
             )
             ctx.verifier.skipped(Check.ONE_MODEL, text)
             ctx.emit("warning", text=text, once=True, local=True)
@@ -225,7 +236,9 @@ class Membership:
         standings = {member: _decode_standing(call.status) for member, call in outcome.calls.items()}
         self.grouping = choose_grouping(outcome.number, self.ctx.world, standings, outcome.links)
         self.wants_stop |= any(standing.wants_stop for standing in standings.values())
-        if self.grouping.source is None and not self.is_done:
+        if self.is_done:
+            self.served |= self.grouping.served
+        elif self.grouping.source is None:
             self.has_last_model = False
         connections = {member: (call.neighbors, call.connections) for member, call in outcome.calls.items()}
         if connections != self._connections:
@@ -256,7 +269,9 @@ class Membership:
             if self._is_leaving():
                 return False
             if self.grouping.step == NO_MODEL:
-                if not self.directory.awaited or time.monotonic() > begun_at + self.endpoint.deadline_s:
+                is_accepted = "accepted" in map(self.endpoint.answers.get, self.directory.awaited)
+                timeout_s = self.endpoint.deadline_s * (HANDSHAKE_STEPS if is_accepted else 1)
+                if not self.directory.awaited or time.monotonic() > begun_at + timeout_s:
                     raise CommError(
                         "No peer that has the model can be reached. They have exited, are busy for longer than "
                         "--deadline, or a firewall blocks their ports.",
@@ -287,6 +302,6 @@ class Membership:
         grouping = self.grouping
         entries = [each for each in sorted(self.directory.entries.items()) if each[0] in grouping.present]
         self.ctx.elastic.remember(msgspec.json.encode(dict(entries[-MAX_REMEMBERED:])))
-        if self.ctx.elastic.is_joiner or self.member == min(grouping.present):
+        if self._speaks_for_machine():
             peers = [(member, *entry.address) for member, entry in entries]
             self.ctx.emit("roster", peers=peers, step=grouping.step, saves=self.training.has_folder)
