@@ -36,6 +36,7 @@ LOCAL_ONLY = {
     **{(name, "hosts"): "--hosts @URL digits" for name in ("run", "explain", "launch", "compare", "chaos", "probe")},
     ("doctor", "hosts"): "--hosts @URL",
     ("join", "key"): "127.0.0.1:1 --key URL",
+    ("join", "run_dir"): "127.0.0.1:1 --run-dir URL",
     ("runs", "folder"): "URL",
     ("site", "file"): "URL",
     ("key", "file"): "URL",
