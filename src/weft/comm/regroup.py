@@ -1,4 +1,4 @@
-"""Decentralized rendezvous, in which all processes that can reach each other learn who is there and how they connect.
+"""Decentralized rendezvous, in which all reachable processes agree on their membership and connections.
 
 There is no leader. Rounds are numbered, and the protocol has three messages:
 

@@ -24,7 +24,7 @@ from weft.report.lines import LineBuffer
 from weft.verification import Check
 
 VERDICT_S = 10.0  # how long to wait for the run's status after the worker loses its peers
-SEND_S = 2.0  # a peer gives up a launcher that takes no data for this long
+SEND_S = 2.0  # the send timeout, after which a peer continues without the launcher
 CLOSED = EndNotice("the connection was closed", failed=True)
 #: A gossip peer reports these for its own machine. The first machine gets them from its own peers.
 MACHINE_EVENTS = ("roster", "view", "quorum", "agreed", "eval", "saved", "best", "witness", "ended_early", "stopped")

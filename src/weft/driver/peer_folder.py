@@ -1,4 +1,4 @@
-"""The run folder of a machine that has joined a gossip run. Its worker writes the checkpoints, and this the rest."""
+"""The run folder of a machine that has joined a gossip run. The worker itself writes the checkpoints."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ class PeerFolder(contextlib.ExitStack):
         self.job = replace(job, run_dir=str(self.folder.path), joins=joins)
 
     def _check_earlier_state(self) -> Scores:
-        """Raise RunFolderError unless the run can continue in a folder that is in use. Return its latest scores."""
+        """Raise RunFolderError unless the run can continue in an existing run folder. Return its latest scores."""
         folder = self.folder
         if folder.origin().id != self.swarm.origin.id:
             raise RunFolder.occupied_error(folder.path, "which is not the one that you are joining")

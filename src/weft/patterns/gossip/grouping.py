@@ -14,7 +14,7 @@ FIRST_MACHINE = 0  # stands for all peers that the run's launcher has started, b
 
 
 class Standing(msgspec.Struct, frozen=True, array_like=True):
-    """What a peer says about itself in a rendezvous.
+    """The status that a peer reports in a rendezvous.
 
     Attributes:
         previous: The members of its previous group.

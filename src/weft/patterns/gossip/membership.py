@@ -1,4 +1,4 @@
-"""Elastic membership for gossip, in which peers can fail, leave, join and lose sight of each other.
+"""Elastic membership for gossip, in which peers can fail, leave, join and become unreachable.
 
 A peer trains in a group until the group's link fails. It then meets the others in a rendezvous, from whose outcome
 ``grouping`` chooses the next group. A peer that cannot reach all of that group steps aside. If the run ends in the
