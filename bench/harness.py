@@ -8,6 +8,7 @@ import math
 import os
 import platform
 import re
+import shutil
 import statistics
 import subprocess
 import sys
@@ -131,8 +132,19 @@ def peer_extra(name: str) -> str | None:
     return None
 
 
+def commit() -> str:
+    """Return the commit that is measured, with "-dirty" if the code differs from it."""
+    root = Path(__file__).parents[1]
+    if not (root / ".git").exists() or shutil.which("git") is None:
+        return "unknown"
+    git = ["git", "-C", str(root)]
+    head = run([*git, "rev-parse", "--short=8", "HEAD"]).strip()
+    changes = run([*git, "status", "--porcelain", "--", "src", "examples", "bench", ":!bench/results"])
+    return f"{head}-dirty" if changes else head
+
+
 def machine(device: str = "cpu") -> dict[str, Any]:
-    """Describe this machine. Its GPUs are listed only if the benchmark runs on them."""
+    """Describe this machine and its software. Its GPUs are listed only if the benchmark runs on them."""
     import torch
 
     gpus = range(torch.cuda.device_count() if device == "cuda" and torch.cuda.is_available() else 0)
@@ -148,6 +160,7 @@ def machine(device: str = "cpu") -> dict[str, Any]:
         "os": f"{platform.system()} {platform.release()}",
         "python": platform.python_version(),
         "torch": torch.__version__,
+        "commit": commit(),
     } | ({"gpus": [torch.cuda.get_device_properties(k).name for k in gpus]} if gpus else {})
 
 
