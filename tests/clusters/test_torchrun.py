@@ -9,7 +9,6 @@ import json
 import os
 import re
 import signal
-import socket
 import subprocess
 import sys
 from collections.abc import Sequence
@@ -19,6 +18,7 @@ import psutil
 import pytest
 import torch
 from tests.support.origin import two_folders
+from tests.support.ports import free_port
 from tests.support.reference import distance
 from tests.support.torchrun import TORCHRUN, finished, on_host, on_two_hosts, torchrun, wait_for
 
@@ -226,16 +226,11 @@ def only_run(folder: Path) -> Path:
     return found
 
 
-def free_port() -> str:
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        return str(server.getsockname()[1])
-
-
 @pytest.mark.multiprocess
 @pytest.mark.cold  # it finds rank 0 by its environment in /proc
 def test_run_resumes_after_a_torchrun_restart(tmp_path: Path, truth: dict) -> None:
     """Kill rank 0 mid-run. A static rendezvous has no id, so torchrun's process identifies the run directory."""
-    meet = ["--master-port", free_port()]
+    meet = ["--master-port", str(free_port())]
     process = subprocess.Popen(
         [*TORCHRUN, *meet, "--nproc-per-node", "2", "--max-restarts", "1", *program(tmp_path)],
         stdout=subprocess.PIPE,

@@ -1,6 +1,5 @@
 """An upgraded site keeps its site file, its keys, its privacy ledger and its stored reply."""
 
-import socket
 import subprocess
 import sys
 
@@ -9,6 +8,7 @@ import pytest
 import safetensors.torch
 from tests.compatibility import federation
 from tests.compatibility.stored import TOLERANCE, expected_file, releases_with, restore
+from tests.support.ports import free_port
 from tests.support.reference import distance
 
 from weft.comm.identity import Identity, Party, read_roster
@@ -54,8 +54,7 @@ def test_the_stored_ledger_limits_new_runs(tmp_path, release):
 @pytest.mark.parametrize("release", releases_with("site"))
 def test_a_stored_site_trains_with_a_real_server(tmp_path, release):
     folder = restore(release, "site", tmp_path)
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        address = f"127.0.0.1:{probe.getsockname()[1]}"
+    address = f"127.0.0.1:{free_port()}"
     site_file = folder / "north.toml"
     site_file.write_text(site_file.read_text().replace("ADDRESS", address))
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import dataclasses
 import json
-import socket
 import typing
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -26,6 +25,7 @@ from tests.report import test_exporters
 from tests.support.command_line import weft_command
 from tests.support.joining import events_of
 from tests.support.parameter_server import Constant
+from tests.support.ports import free_port
 from tests.support.probed_runs import Probed, ProbedProcess, ProbedWeights, Run, probed_run
 from tests.support.reference import Regression, distance
 from tests.support.sequences import Sequences
@@ -448,9 +448,8 @@ OPTION_CASES = [
 FAILS_ONCE = [raise_error(rank=1, step=3)]
 
 
-def free_port(folder: Path) -> int:
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        port = server.getsockname()[1]
+def recorded_port(folder: Path) -> int:
+    port = free_port()
     (folder / "port").write_text(str(port))
     return port
 
@@ -491,7 +490,7 @@ SETTING_CASES = [
     case("gossip", {"collective": "ring"}, changes(messages), collective="tree", link="tcp", **PROCESSES),
     allreduce({"workers": 3}, becomes(in_forward("examples"), {8})),
     allreduce({"cluster": "local"}, becomes(processes, 2)),
-    allreduce({"port": free_port}, becomes(uses_the_port), task=ProbedProcess, link="tcp", **PROCESSES),
+    allreduce({"port": recorded_port}, becomes(uses_the_port), task=ProbedProcess, link="tcp", **PROCESSES),
     allreduce({"balance": "auto"}, grows(largest_forward, 1), steps=24, faults=[slow(rank=1, factor=10)], **PROCESSES),
     allreduce({"attackers": 2}, new_parameters, attack="sign_flip", attackers=1, workers=5),
     allreduce({"checkpoint_copy": lambda folder: folder / "after" / "copy"}, becomes(has_files("copy/checkpoints/step-*"))),
@@ -701,7 +700,7 @@ class JoinsOnce(SilentObserver):
 @pytest.mark.multiprocess
 def test_the_settings_for_joining_take_effect(tmp_path: Path, thread_pool: ThreadPoolExecutor) -> None:
     """The run waits for a second worker, which connects to the given address and speaks TLS with the given key."""
-    address = f"127.0.0.1:{free_port(tmp_path)}"
+    address = f"127.0.0.1:{free_port()}"
     key = tmp_path / "key"
     make_key(key)
     observer = JoinsOnce(thread_pool, address, str(key))

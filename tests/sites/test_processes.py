@@ -23,6 +23,7 @@ import psutil
 import pytest
 import safetensors.torch
 from tests.support.command_line import weft_command
+from tests.support.ports import free_port
 from tests.support.processes import is_running
 from tests.support.reference import distance, max_abs_difference
 
@@ -74,8 +75,7 @@ class Parties:
     def __init__(self, root, stack):
         self.root, self.stack, self.processes = root, stack, {}
         self.run = root / "server" / "run"
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            self.address = f"127.0.0.1:{free.getsockname()[1]}"
+        self.address = f"127.0.0.1:{free_port()}"
         with contextlib.chdir(root):
             runpy.run_path(str(EXAMPLE / "make_data.py"))
         (root / "tumors.py").write_text((EXAMPLE / "tumors.py").read_text() + HOLDING)

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.support.ports import free_port
 
 from weft.machine.linux import die_with_parent
 
@@ -37,8 +38,7 @@ class Postgres:
             shutil.chown(folder / "password", **ACCOUNT)
         options = "--no-sync --no-locale -E UTF8 -A md5 -U weft --pwfile password -D data"
         subprocess.run([INITDB, *options.split()], cwd=folder, check=True, timeout=120, **ACCOUNT)
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            self.port = free.getsockname()[1]
+        self.port = free_port()
 
     def start(self) -> None:
         import psycopg

@@ -6,7 +6,6 @@ import contextlib
 import multiprocessing
 import os
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -17,6 +16,7 @@ from typing import Any
 import psutil
 import pytest
 from tests.support.joining import events_of
+from tests.support.ports import free_port
 from tests.support.reference import Regression
 from tests.support.ssh_runs import wait_until
 from tests.support.torchrun import TORCHRUN
@@ -139,8 +139,7 @@ def test_a_run_saves_under_torchrun(tmp_path: Path) -> None:
 
 @pytest.mark.multiprocess
 def test_a_run_saves_when_srun_started_a_wrapper_script(tmp_path: Path) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        slurm = ["SLURM_JOB_ID=1", "SLURM_STEP_ID=0", "SLURM_NTASKS=2", f"MASTER_PORT={free.getsockname()[1]}"]
+    slurm = ["SLURM_JOB_ID=1", "SLURM_STEP_ID=0", "SLURM_NTASKS=2", f"MASTER_PORT={free_port()}"]
     wrapped = ["sh", "-c", '"$@"; exit', "sh", *WEFT, *run(tmp_path)]
     with job(tmp_path, *(["env", *slurm, f"SLURM_PROCID={rank}", *wrapped] for rank in range(2))) as everyone:
         terminate_and_check(everyone, tmp_path)
