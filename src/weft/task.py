@@ -47,6 +47,10 @@ class Shared:
     Assign it to an attribute of the task. A site cannot take part if a declared value differs, is missing after
     ``data`` and ``model``, or cannot be compared. Sites print the names, and never the values.
 
+    A value may consist of numbers, strings, lists, sets, maps, arrays, tensors, pandas tables, enums, dataclasses,
+    schemas and tokenizers. If the server's value is missing, None, empty or a property of the task, the sites compare
+    theirs with each other, and each needs a ``roster``.
+
     Args:
         *names: Attributes of the task or global variables of its file. A dotted name continues with attributes, keys or
             indices, and may start with ``model``, ``train_set`` or ``validation_set``.

@@ -13,6 +13,7 @@ TOLERANCES = {
     # The same on GPUs, where cuDNN's Winograd and FFT convolutions lose more than summation does.
     "gpu": {"float64": 1e-9, "float32": 1e-4, "float16": 2**-8, "bfloat16": 2**-8},
     # --check-equivalence for a script, which cannot repeat a step to measure its rounding error.
+    # `weft doctor` uses these values for its training runs too.
     "script": {"float64": 1e-9, "float32": 1e-4, "float16": 2**-7, "bfloat16": 2**-5},
     # The loss of a model after it is split or wrapped.
     "split": {"float64": 1e-7, "float32": 1e-4, "float16": 2**-7, "bfloat16": 2**-6},

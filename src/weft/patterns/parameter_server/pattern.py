@@ -46,6 +46,8 @@ if TYPE_CHECKING:
 SERVER = "server"
 TRANSPORTS = ("shm", "tcp", "inproc")
 #: Settings of `correction=auto`. See docs/parameter_server.md for the effect of each.
+#: That page's stability limits are the learning rates at which the largest root of the update's recurrence leaves the
+#: unit circle.
 SYNC_FRACTION = 1 / 3  # the initial fraction of the run that is synchronous, while the learning rate is high
 PATIENCE = 1.0
 AHEAD = 0.75

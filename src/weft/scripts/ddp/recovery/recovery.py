@@ -1,4 +1,7 @@
-"""Assigns a checkpoint folder to each training call of a script, and defers stop signals until a save."""
+"""Assigns a checkpoint folder to each training call of a script, and defers stop signals until a save.
+
+Each call has a folder ``RUN/recovery/call-N``, with its description in ``call.json`` and ordinary checkpoints.
+"""
 
 from __future__ import annotations
 
