@@ -100,14 +100,23 @@ Json = Annotated[
 RunArgument = Annotated[str, typer.Argument(help="The run's folder or URL.")]
 
 
-def _show_debug_log(context: typer.Context, verbose: bool) -> None:
+def _show_debug_log(context: typer.Context, verbose: bool) -> bool:
     if verbose:  # sys.stderr is looked up for each line, because the live view replaces it
         context.with_resource(debug_log(lambda line: print(line, file=sys.stderr), "%(asctime)s %(name)s: %(message)s"))
+    return verbose
 
 
 Verbose = Annotated[
     bool,
     typer.Option("--verbose", help="Log the decisions of the supervisor and agents.", callback=_show_debug_log),
+]
+VerboseComparison = Annotated[
+    bool,
+    typer.Option(
+        "--verbose",
+        help="Also print notes and predictions for other networks, and log the supervisor's decisions.",
+        callback=_show_debug_log,
+    ),
 ]
 
 

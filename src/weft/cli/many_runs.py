@@ -17,6 +17,7 @@ from weft.cli.arguments import (
     ScriptArguments,
     TaskSettings,
     Verbose,
+    VerboseComparison,
     data_option,
     script_arguments,
 )
@@ -95,7 +96,7 @@ def compare(
         typer.Option(help="The comparison folder. Repeat the command to resume it. [default: a new folder in runs/]"),
     ] = None,
     json_: Json = False,
-    verbose: Verbose = False,
+    verbose: VerboseComparison = False,
     **settings: Any,
 ) -> None:
     """Compare patterns on a task or a script, and recommend one."""
@@ -127,7 +128,7 @@ def compare(
             interrupts=Interrupts(lasting=True),
             **settings,
         )
-    print_comparison(found, console)
+    print_comparison(found, console, verbose)
     if json_:
         print_json(found.as_json())
 

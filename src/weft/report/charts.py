@@ -160,6 +160,7 @@ def line_chart(
     repeats: Sequence[Sequence[Line]] = (),
     level: tuple[float, str] | None = None,
     flags: Sequence[Flag] = (),
+    baseline: int | None = None,
 ) -> Markup:
     """Render a line chart.
 
@@ -175,6 +176,7 @@ def line_chart(
         repeats: The repeated measurements of each line, drawn faintly in its color.
         level: The value and label of a horizontal reference line.
         flags: Labels that replace the legend.
+        baseline: The index of the line that the others are compared with. It gets a color that no other line has.
     """
     chart = replace(chart, lines=[_mask_diverged(line) for line in chart.lines])
     faint = [_mask_diverged(line) for line in faint]
@@ -194,12 +196,14 @@ def line_chart(
     ys = [y for line in every for y in line.ys] + ([level[0]] if level else [])
     y_axis = make_axis(ys, tick_text, from_zero=chart.from_zero, may_log=noisy, rounded=True)
     axes = Axes(x_axis, y_axis)
+    colors = ["baseline" if n == baseline else f"c{n % NUM_COLORS}" for n in range(len(chart.lines))]
+    styles = [color if n < NUM_COLORS else f"{color} second" for n, color in enumerate(colors)]  # then dashed
     drawn = [markup('<g class="undone">{}</g>', _path(line, axes, "")) for line in faint]
-    drawn += [_path(line, axes, f"c{n % NUM_COLORS} raw") for n, lines in enumerate(repeats) for line in lines]
+    drawn += [_path(line, axes, f"{colors[n]} raw") for n, lines in enumerate(repeats) for line in lines]
     bad: list[float] = []
     strong = {flag.line for flag in flags if flag.strong}
     for number, line in sorted(enumerate(chart.lines), key=lambda numbered: numbered[0] in strong):
-        color = _color(number) + " strong" * (number in strong)
+        color = styles[number] + " strong" * (number in strong)
         if noisy:
             bad += [x for x, y in zip(line.xs, line.ys) if not math.isfinite(y)]
         if line.dots:
@@ -211,10 +215,10 @@ def line_chart(
         else:
             drawn.append(_path(line, axes, color))
     drawn += _non_finite_marks(bad, x_axis)
-    drawn += _poles(flags, axes)
+    drawn += _poles(flags, colors, axes)
     texts = {flag.line: f" {flag.text}" for flag in flags}
     order = [flag.line for flag in flags] or range(len(chart.lines))
-    legend = [(_color(n), f"{chart.lines[n].label}{texts.get(n, '')}") for n in order]
+    legend = [(styles[n], f"{chart.lines[n].label}{texts.get(n, '')}") for n in order]
     if level and flags:
         legend.append(("level", level[1]))
     if faint:
@@ -232,7 +236,7 @@ def line_chart(
         chart.x_label + (" (log scale)" if x_axis.log else ""),
         marks,
         _points_table(whole, y_text, x_text),
-        over=_flags(flags, [line.label for line in chart.lines], x_axis) + _level(level, y_axis),
+        over=_flags(flags, [line.label for line in chart.lines], colors, x_axis) + _level(level, y_axis),
     )
 
 
@@ -298,11 +302,6 @@ def share_legend(names: Iterable[str]) -> Markup:
 # -- helpers ---------------------------------------------------------------------------------------------------------
 
 
-def _color(number: int) -> str:
-    """Return the CSS classes of a line. Once the colors repeat, lines are dashed."""
-    return f"c{number}" if number < NUM_COLORS else f"c{number % NUM_COLORS} second"
-
-
 def _legend(entries: Iterable[tuple[str, str]]) -> Markup:
     """Render a legend from (CSS class, text) pairs."""
     return markup(
@@ -357,18 +356,18 @@ def _dots(line: Line, axes: Axes, color: str) -> Markup:
     return _path(line, axes, f"{color} thin") + markup('<path class="dots {}" d="{}"/>', color, dots)
 
 
-def _poles(flags: Sequence[Flag], axes: Axes) -> list[Markup]:
+def _poles(flags: Sequence[Flag], colors: Sequence[str], axes: Axes) -> list[Markup]:
     """Draw a vertical line for each flag, from the top of the chart down to a dot at the point that it labels."""
     out = []
     for flag in flags:
         x, y = axes.point(flag.x, flag.y).split()
-        color = f"c{flag.line % NUM_COLORS}"
+        color = colors[flag.line]
         out.append(markup('<path class="pole {}" d="M{} 0V{}"/>', color, x, y))
         out.append(markup('<path class="dots {}" d="M{} {}h0"/>', color, x, y))
     return out
 
 
-def _flags(flags: Sequence[Flag], labels: Sequence[str], x_axis: Axis) -> Markup:
+def _flags(flags: Sequence[Flag], labels: Sequence[str], colors: Sequence[str], x_axis: Axis) -> Markup:
     if not flags:
         return Markup("")
     places = [x_axis.place(flag.x) for flag in flags]
@@ -379,11 +378,11 @@ def _flags(flags: Sequence[Flag], labels: Sequence[str], x_axis: Axis) -> Markup
     wide, half = (lay_out(places, [width / whole for width in widths]) for whole in FLAG_WIDTHS)
     out = [
         markup(
-            '<span class="flag{}" style="left:{}%;--own:var(--c{});--lane:{};--flip:{};--half-lane:{};--half-flip:{}">'
+            '<span class="flag{}" style="left:{}%;--own:var(--{});--lane:{};--flip:{};--half-lane:{};--half-flip:{}">'
             "<span><b>{}</b> {}</span></span>",
             " strong" * flag.strong,
             f"{100 * place:.2f}",
-            flag.line % NUM_COLORS,
+            colors[flag.line],
             lane,
             int(flip),
             half_lane,

@@ -118,24 +118,47 @@ def test_the_page_shows_the_recommendation_and_its_evidence() -> None:
         assert words in text
 
 
-def printed(found: Comparison) -> str:
+def printed(found: Comparison, verbose: bool = False) -> str:
     console = Console(record=True, width=500)
-    console.print(table.render(found))
+    table.print_comparison(found, console, verbose)
     return console.export_text()
+
+
+def test_the_output_ends_with_the_table_the_recommendation_and_its_command():
+    found = usual(warnings=["ps: careful"], predictions=predictions())
+    found = msgspec.structs.replace(found, advice=msgspec.structs.replace(found.advice, command="weft run digits"))
+    text = printed(found)
+    *_, last_row, _, advice, _, command = text.splitlines()
+    assert last_row.startswith("ps ")
+    assert (advice, command) == (found.advice.text, "weft run digits")
+    assert text.startswith("warning: ps: careful")
+    assert "Predicted" not in text
+    assert "Predicted fastest at 100 Mbit/s: localsgd" in printed(found, verbose=True)
+    assert printed(found, verbose=True).endswith(text)
+
+
+@pytest.mark.parametrize("patterns", [2, 8, 11])
+def test_the_baseline_has_its_own_color(patterns):
+    rows = [row(f"pattern {number}", learning(1.0 + number / 10)) for number in range(patterns)]
+    page = render(comparison(*rows, baseline=row("one process", learning(2.0))))
+    colors = {label: color for color, label in re.findall(r"--own:var\(--(\w+)\);--lane.*?<b>(.*?)</b>", page)}
+    own = colors.pop("one process")
+    assert len(colors) == patterns
+    assert own not in colors.values()
+    assert f"--{own}:" in page
 
 
 def test_a_tie_has_no_winner() -> None:
     found = comparison(row("a", learning(1.0)), row("b", learning(1.01)))
     assert "Too close to call" in printed(found)
     assert "winner" not in printed(found)
-    assert re.search(r"^tied  a: .*; b: ", printed(found), re.MULTILINE)
     assert render(found).count('<tr class="first">') == 2
 
 
 @pytest.mark.parametrize("predicted", [[], predictions()])
 def test_a_pattern_without_a_prediction_is_named(predicted: list[Prediction]) -> None:
     found = usual(predictions=predicted)
-    assert "No prediction for ps," in printed(found)
+    assert "No prediction for ps," in printed(found, verbose=True)
     assert "No prediction for ps," in render(found)
 
 
@@ -310,7 +333,9 @@ def test_the_command_of_the_page_resumes_the_same_comparison(tmp_path: Path) -> 
     words = ["compare", "digits-mlp", "-t", "hidden=16", "-p", "allreduce,localsgd:every=2", *settings]
     said = weft_says(*words, "--run-dir", str(folder))
     page = folder / "comparison.html"
-    assert said.splitlines()[-1] == f"page  {page}"
+    assert f"page  {page}" in said.splitlines()
+    assert "If a process fails" not in said
+    assert "If a process fails" in weft_says(*words, "--run-dir", str(folder), "--verbose")
     text = Text(page.read_text()).text
     assert "All run settings" in text
     command = re.search(r"To reproduce this comparison: weft (compare .* --rounds 1) ", text)
@@ -343,4 +368,4 @@ def test_hosts_are_suggested_only_for_a_command_with_several_workers(command, is
     found = msgspec.structs.replace(found, advice=advice, asked_network="1gbit")
     monkeypatch.setattr("weft.tools.comparison.api.compare", lambda *_, **__: found)
     said = weft_command("compare", "digits", "--network", "1gbit", check=True).stdout
-    assert ("Replace --workers with --hosts" in said) != is_alone
+    assert ("replace --workers with --hosts" in said) != is_alone

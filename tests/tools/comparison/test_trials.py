@@ -223,3 +223,12 @@ def test_a_budget_in_seconds_ends_the_calibration_of_a_long_run(tmp_path: Path, 
 
     found = weft.compare(Endless(), pattern, seconds=1, rounds=1, checks=False, baseline=False, run_dir=tmp_path)
     assert 0 < found[pattern].trials[0].steps < 100_000
+
+
+def test_warnings_name_their_patterns_also_after_a_resume(tmp_path):
+    patterns = "allreduce,localsgd:outer=diloco:every=2"
+    settings = SETTINGS | {"rounds": 1, "checks": False, "baseline": False, "run_dir": tmp_path}
+    for _ in range(2):
+        found = weft.compare("digits-mlp", patterns, **settings)
+        (warning,) = [text for text in found.warnings if "momentum" in text]
+        assert warning.startswith("localsgd:outer=diloco:every=2: ")

@@ -77,6 +77,7 @@ def _picture(
         repeats=repeats,
         level=(goal.value, f"goal: {goal}"),
         flags=flags,
+        baseline=next((n for n, row in enumerate(rows) if row is found.baseline), None),
     )
 
 

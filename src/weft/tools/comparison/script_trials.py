@@ -110,7 +110,9 @@ class ScriptTrials(Trials):
         convert = partial(as_measured, names=self.metrics)
         if not (should_stop and was_stopped(path, should_stop, convert)) and not is_done(path):
             limits = self.script.budget or {"examples": self._examples}
-            watch = ScriptWatch(convert, limits, should_stop, self.interrupts, self.on_progress, self.warnings)
+            watch = ScriptWatch(
+                convert, limits, should_stop, self.interrupts, self.on_progress, self.run_warnings[entry.text]
+            )
             try:
                 with watch:
                     run_trial(self._spec(entry), path, self.session, watch, self.interrupts)

@@ -66,16 +66,23 @@ class ComparisonDisplay(StatusDisplay, Watcher):
         self.set_status(f"Checking the prediction for {entry} at {MBIT} Mbit/s")
 
 
-def print_comparison(found: Comparison, console: Console) -> None:
-    """Print the results. The last line is the command that follows the recommendation."""
+def print_comparison(found: Comparison, console: Console, verbose: bool = False) -> None:
+    """Print the results, ending with the table, the recommendation and its command.
+
+    ``verbose`` first prints the notes and predictions that are otherwise only on the page.
+    """
+    if verbose:
+        for line in filter(None, [measured_note(found), failure_behavior(found), *prediction_lines(found)]):
+            console.print(Text(line))
+    for warning in found.warnings:
+        console.print(Text(f"warning: {warning}"))
+    console.print(Text(f"page  {Path(found.folder, PAGE).absolute()}"), soft_wrap=True)
     console.print(render(found))
-    text = f"page  {Path(found.folder, PAGE).absolute()}"
     if found.advice.command:
-        text += "\n\nTo train, run this command."
+        text = "To train, run this command."
         if found.asked_network and not found.advice.use_one_process:
-            text += " Replace --workers with --hosts to use your own machines."
-        text += f"\n{found.advice.command}"
-    console.print(Text(text), soft_wrap=True)
+            text = "To train on your own machines, replace --workers with --hosts in this command."
+        console.print(Text(f"{text}\n{found.advice.command}"), soft_wrap=True)
 
 
 def render(found: Comparison) -> RenderableType:
@@ -90,11 +97,7 @@ def render(found: Comparison) -> RenderableType:
         lines += [f"on {row.device}"] if row.device and found.mixes_devices else []
         style = "bold green" if row.entry in found.advice.leaders else ""
         table.add_row(Text("\n ".join(lines)), *texts.values(), style=style)
-    parts: list[RenderableType] = [title, Text(), table, Text(), Text(measured_note(found))]
-    parts += [Text(text) for text in [failure_behavior(found)] if text]
-    parts += [Text(f"warning: {text}") for text in found.warnings]
-    parts += [Text(line) for line in prediction_lines(found)]
-    return Group(*parts, Text(f"\n{found.advice.text}", style="bold"), *winner_line(found))
+    return Group(title, table, Text(f"\n{found.advice.text}", style="bold"))
 
 
 def measured_note(found: Comparison) -> str:
@@ -120,14 +123,6 @@ def prediction_lines(found: Comparison) -> Iterator[str]:
         over = f"short runs at {MBIT} Mbit/s" if not found.asked_network else "the runs above"
         count = f"{len(off)} prediction{'s' * (len(off) != 1)}"
         yield f"Checked {count} against {over}: the median error was {format_share(median(off))}."
-
-
-def winner_line(found: Comparison) -> list[RenderableType]:
-    """Return a line with the validation metrics of the winner, or of both patterns in a tie."""
-    kind, leaders = "validation " * (not found.is_script), found.advice.leaders
-    results = [f"{entry}: {kind}{last_metrics(found[entry].trials[-1])}" for entry in leaders]
-    label = "tied" if len(leaders) > 1 else "winner"
-    return [Text(f"\n{label}  {'; '.join(results)}")] if results else []
 
 
 def last_metrics(trial: Trial) -> str:

@@ -96,7 +96,7 @@ class TaskTrials(Trials):
             self.find_length(entry, path)
         if not (should_stop and was_stopped(path, should_stop)) and not is_done(path):
             arguments = self._arguments(entry, save_every=0, eval_every=eval_every(self.prepared[entry.text].plan))
-            with TimeLimit(should_stop, self.interrupts, self.on_progress, self.warnings) as watch:
+            with TimeLimit(should_stop, self.interrupts, self.on_progress, self.run_warnings[entry.text]) as watch:
                 self.place.run(entry.pattern, *arguments, path, watch, self.interrupts)
         return trial_of(RunFolder.open(path))
 

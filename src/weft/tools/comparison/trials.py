@@ -9,6 +9,7 @@ import contextlib
 import statistics
 import time
 from abc import ABC, abstractmethod
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,7 +19,9 @@ import msgspec
 
 from weft.clusters.interrupts import Interrupts
 from weft.errors import ConfigError, DataError, Interrupted, TaskError, WeftError, cause_of, normalize_cause
+from weft.events import read_events
 from weft.report.measurement import Goal, Trial
+from weft.report.progress import ProgressObserver
 from weft.storage.run_folder import RunFolder
 from weft.tools.comparison.advice import advise, advise_by_throughput, against_baseline, overhead_fraction
 from weft.tools.comparison.entries import BASELINE, Entry, folder_name, parse_entry
@@ -97,7 +100,8 @@ class Trials(ABC):
         self.failures: dict[str, str] = {}
         self.first_error: WeftError | None = None
         self.trials: dict[str, list[Trial]] = {entry.text: [] for entry in asked.entries}
-        self.warnings: list[str] = []
+        self.warnings: list[str] = []  # about the task, or the comparison as a whole
+        self.run_warnings = defaultdict[str, list[str]](list)  # by entry
         self._durations: list[float] = []  # of the runs so far, including their startup
         self._round = self._runs_left = 0  # the latter in this round, after the current run
         self._began_s = self._run_began_s = time.monotonic()
@@ -246,6 +250,11 @@ class Trials(ABC):
         should_stop = self._should_stop if self.asked.max_slowdown and not self.trials[entry.text] else None
         self._run_began_s = time.monotonic()
         try:
+            is_reused = RunFolder.holds_run(path) and RunFolder.open(path).result() is not None
+            if is_reused:
+                observer = ProgressObserver(warnings=self.run_warnings[entry.text])
+                for event in read_events(RunFolder(path).events):
+                    observer.on_event(event)
             trial = self.train(entry, path, should_stop)
         except Interrupted:
             raise
@@ -306,7 +315,7 @@ class Trials(ABC):
             folder=str(self.folder),
             predictions=self.predictions(rows, goal) if goal is not None else [],
             warnings=[
-                *self.warnings,
+                *self._named_warnings(),
                 *self.missed_budget(every),
                 *self._stopped(every),
                 *goal_warnings(rows, goal),
@@ -319,6 +328,19 @@ class Trials(ABC):
             baseline=baseline,
             is_script=self.is_script,
         )
+
+    def _named_warnings(self) -> list[str]:
+        """Return each distinct warning once, after the names of the entries whose runs gave it."""
+        sources: dict[str, list[str]] = {text: [] for text in self.warnings}
+        for entry, texts in self.run_warnings.items():
+            for text in texts:
+                sources.setdefault(text, []).append(entry)
+        patterns = self.run_warnings.keys() - {BASELINE}
+        warnings = []
+        for text, entries in sources.items():
+            names = "all patterns" if len(patterns) > 1 and patterns.issubset(entries) else ", ".join(entries)
+            warnings.append(f"{names}: {text}" if names else text)
+        return warnings
 
     def _stopped(self, rows: Sequence[Row]) -> list[str]:
         if not (entries := [row.entry for row in rows if row.stopped]):
