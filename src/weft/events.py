@@ -179,6 +179,7 @@ class TotalsPayload(TypedDict):
     seconds: float  # the active time of all launches
     losses: list[Any]  # the latest (step, loss) pairs
     findings: NotRequired[list[Any]]  # (check, outcome, step, text) for each "verified" event that still counts
+    trend: NotRequired[dict[str, Any]]  # the fields of ``LossTrend``
 
 
 class LoadersPayload(TypedDict):
@@ -516,6 +517,7 @@ class FinishedPayload(TypedDict):
 
     metrics: MetricValues
     seconds: float
+    collapse: NotRequired[str]  # how the training loss has lost its progress, or ""
 
 
 # -- Reading and writing

@@ -351,7 +351,7 @@ OPERATIONS = [
 
 PARTITIONS = [
     Setting("undivided", "shuffle"),
-    Setting(  # docs/streams.md lists the patterns
+    Setting(  # docs/features.md lists the patterns
         "divided",
         "shards",
         only={"source": ("stream",)},

@@ -94,7 +94,15 @@ PATTERNS = [
     Pattern("mesh_pipeline", "mesh", {"pipeline": 2}, accumulate="microbatches", **HALVES),
     Pattern("ps", "ps", flagged={"kill": r"Worker \d is gone"}),  # docs/parameter_server.md#failures
     Pattern("localsgd_1", "localsgd", {"every": 1}, needs_plain_sgd=True, **WITHIN),
-    Pattern("diloco", "localsgd", {"every": 2, "outer": "diloco"}, is_exact=False, never=("tally",), **WITHIN),
+    Pattern(
+        "diloco",
+        "localsgd",
+        {"every": 2, "outer": "diloco"},
+        is_exact=False,
+        never=("tally",),
+        flagged={"diloco": "Outer momentum"},
+        **WITHIN,
+    ),
     Pattern("gossip_complete", "gossip", {"graph": "complete"}, needs_plain_sgd=True, **PEERS),
     Pattern(
         "federated",
@@ -121,7 +129,7 @@ ACCUMULATION = [
     Setting("accumulate3", 3),
 ]
 
-# docs/lengths.md#limits
+# docs/features.md
 UNGROUPED = ("ps", "gossip", "federated", "custom")
 COUPLED = dict.fromkeys(("gather", "gather_own_rows", "sync_batch_norm"), "example_length would change the result")
 

@@ -9,6 +9,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
+import msgspec
+
 from weft.errors import remedy_for
 from weft.events import GROUP, Event, EventLog, LossAggregator, read_recent_events
 from weft.plan import Plan
@@ -47,6 +49,7 @@ class RunLog:
         self._joined: set[int] = set()  # the workers of other launchers that send their events to this one
         self._peers: list[int] = []  # the current group of a gossip run
         self._has_write_failed = False
+        self._has_collapsed = False
         self._warnings: set[str] = set()
         self._unwritten = deque[Event](maxlen=MAX_UNWRITTEN)  # kept until the disk has room again
         self._merged: dict[object, Event] = {}  # not written yet
@@ -100,6 +103,7 @@ class RunLog:
                 "seconds": totals.event_s,
                 "losses": list(totals.losses)[-TOTALS_LOSSES:],
                 "findings": totals.findings.rows(),
+                "trend": msgspec.to_builtins(totals.trend),
             }
             self._record(Event(kind="totals", time=event.time, role="driver", step=totals.step, values=values))
         self.observer.on_event(event)
@@ -107,6 +111,9 @@ class RunLog:
             listener(event)
         if event.kind == "verified" and event.values["outcome"] in ("repaired", "differed"):
             self.emit("warning", text=event.values["text"])
+        if event.kind in ("ticks", "loss") and not self._has_collapsed and self.totals.trend.collapse:
+            self._has_collapsed = True
+            self.emit("warning", text=f"Training appears to have collapsed. {self.totals.trend.collapse}")
         self._follow_membership(event)
         if "own_loss" in event.values and (global_loss := self._losses.add(event)):
             self.on_event(global_loss)

@@ -17,14 +17,20 @@ from typing import Any, Self, TypeVar
 
 from rich.ansi import AnsiDecoder
 from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderResult
-from rich.control import Control
 from rich.live import Live
-from rich.segment import ControlType
 from rich.text import Text
 
 from weft.cost import SAME_MEMORY
 from weft.errors import Interrupted, MemberFailed, WeftError
-from weft.events import AgreedPayload, Event, ParticipationPayload, PrivacyPayload, SitesPayload, number
+from weft.events import (
+    AgreedPayload,
+    Event,
+    FinishedPayload,
+    ParticipationPayload,
+    PrivacyPayload,
+    SitesPayload,
+    number,
+)
 from weft.plan import MemberPlan, Plan
 from weft.report.formatting import (
     count_members,
@@ -47,6 +53,7 @@ from weft.report.intervals import MANY_WORKERS
 from weft.report.lines import LineBuffer
 from weft.report.repeated_lines import MergedLine, RepeatedLines
 from weft.report.run_state import SHARES
+from weft.report.safe_console import ERASE_LINE
 from weft.report.summary import MAX_WARNINGS, RESULT_KEYS, Summary, verified_key
 from weft.report.totals import TRAIN_LOSS_STEPS
 from weft.report.widgets import SHARE_STYLES, CurvePlot, LabeledRows, ProgressBar, share_bar
@@ -454,7 +461,7 @@ class Printout:
             return
         lines = self._lines.add(member, text)
         if self._console.is_terminal:
-            self._console.control(Control(ControlType.CARRIAGE_RETURN, (ControlType.ERASE_IN_LINE, 2)))
+            self._console.control(ERASE_LINE)
         for line in lines:
             print_unwrapped(output_line(member, line), self._console)
         if self._console.is_terminal:
@@ -517,6 +524,10 @@ def closing_summary(result: Mapping[str, Any], summary: Summary, plan: Plan) -> 
     if summary.has_loss:
         meaning = describe_mean(min(result["steps"], TRAIN_LOSS_STEPS))
         rows.append(("train loss", CurvePlot(summary.curve.points, 3, number(result["train_loss"]), meaning)))
+    finished = summary.latest(FinishedPayload)
+    collapse = finished.get("collapse") if finished else ""
+    if collapse:
+        rows.append(("collapse", Text(collapse, "bold yellow")))
     if privacy:
         rows.append(("privacy", Text.assemble((_spent(privacy), "bold"), " · validation metrics are not private")))
     if participation := summary.latest(ParticipationPayload):
@@ -543,6 +554,8 @@ def closing_summary(result: Mapping[str, Any], summary: Summary, plan: Plan) -> 
         ("next", Text(_next_commands(result, plan), "cyan")),
     ]
     done = "done" if _is_done(result, plan) else f"stopped at step {result['steps']} of {plan.steps}"
+    if collapse:
+        done += ", but training collapsed"
     status = Text(done, "bold green" if done == "done" else "bold yellow")
     return Group(_title(plan, status, summary.resized_to), LabeledRows(rows))
 

@@ -7,7 +7,10 @@ from collections import defaultdict, deque
 from collections.abc import Iterable
 from typing import Any
 
+import msgspec
+
 from weft.events import EndedEarlyPayload, Event, losses_of, number
+from weft.report.loss_trend import LossTrend
 from weft.report.run_state import MemberTotals, RunState, discard_after
 from weft.verification import Findings
 
@@ -24,6 +27,7 @@ class RunTotals(RunState):
         self.losses: deque[tuple[int, float]] = deque(maxlen=4 * TRAIN_LOSS_STEPS)
         self.logged: dict[int, float] = {}  # losses by step, which survive a rewind for comparison with their repeats
         self.spent = defaultdict[int, MemberTotals](MemberTotals)  # by worker, excluding the warmup step 1
+        self.trend = LossTrend()
         self.saving_s = 0.0
         self.findings = Findings()
         self._found_at_launch = Findings()  # before the first step, which counts as a rollback to the launch's start
@@ -35,6 +39,7 @@ class RunTotals(RunState):
             self.seconds = values["seconds"]
             self.losses += ((step, number(loss)) for step, loss in values["losses"])
             self.findings.extend(values.get("findings", ()))
+            self.trend = msgspec.convert(values.get("trend", {}), LossTrend)
         super().add(event)
         if event.kind == "loss" or event.member == self.lead:
             self.losses += losses_of(event)
@@ -62,8 +67,12 @@ class RunTotals(RunState):
         if event.member == self.lead:
             self.step = step
 
+    def _add_loss(self, step: int, loss: float) -> None:
+        self.trend.add(step, loss)
+
     def rewind(self, step: int) -> None:
         super().rewind(step)
+        self.trend.rewind(step)
         discard_after(self.losses, step)
         self.findings.rewind(step)
         self.findings.extend(self._found_at_launch.rows())
@@ -87,6 +96,7 @@ class RunTotals(RunState):
                 earlier.add(event)
         self.earlier_s = earlier.earlier_s
         self.losses = earlier.losses
+        self.trend = earlier.trend
         earlier.findings.extend(self.findings.rows())
         self.findings = earlier.findings
         self.witness = earlier.witness

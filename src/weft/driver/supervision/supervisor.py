@@ -108,7 +108,7 @@ def supervise(
             check_finished(run)
             result = result_of(run.prepared, totals, folder, time.monotonic() - started, first_step)
             folder.write(RESULT, result.as_json())
-            log.emit("finished", seconds=result.seconds, metrics=result.metrics)
+            log.emit("finished", seconds=result.seconds, metrics=result.metrics, collapse=totals.trend.collapse)
             saver.flush()  # the copy gets the result too
             return result
 

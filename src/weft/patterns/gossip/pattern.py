@@ -43,7 +43,7 @@ from weft.engine.facts import Facts
 from weft.engine.option_checks import check_accumulate, check_autocast, check_clip_norm
 from weft.engine.pattern import CommGroup, Pattern, Role
 from weft.engine.training.compression_plan import CompressionPlan
-from weft.engine.training.optimizers.outer_optimizer import Outer
+from weft.engine.training.optimizers.outer_optimizer import Outer, momentum_warnings
 from weft.errors import ConfigError, Incompatible
 from weft.patterns.gossip.graph import (
     AUTO,
@@ -455,6 +455,9 @@ class GossipResolver(OptionResolver[Gossip]):
         """Make the path of a graph file absolute, because the run may be resumed from another directory."""
         path = parse(self.pattern.chosen_graph).path
         return ({"graph": f"file:{os.path.abspath(path)}"} if path else {}), ""
+
+    def warnings(self, facts: Facts, config: Config) -> list[str]:
+        return momentum_warnings(self.pattern.outer, facts.optimizer)
 
     @property
     def clips_gradients(self) -> bool:

@@ -32,7 +32,7 @@ from weft.engine.aspects import (
 from weft.engine.facts import Facts
 from weft.engine.pattern import CommGroup, Role
 from weft.engine.training.compression_plan import CompressionPlan
-from weft.engine.training.optimizers.outer_optimizer import Outer
+from weft.engine.training.optimizers.outer_optimizer import Outer, momentum_warnings
 from weft.errors import ConfigError, Incompatible
 from weft.internals.feature import Feature
 from weft.patterns.allreduce.pattern import AllReduce
@@ -388,6 +388,9 @@ class LocalSGDResolver(OptionResolver[LocalSGD]):
     @property
     def needs_speed(self) -> bool:
         return self.pattern.every == "auto"
+
+    def warnings(self, facts: Facts, config: Config) -> list[str]:
+        return momentum_warnings(self.pattern.outer, facts.optimizer)
 
     def options_for_speed(self, facts: Facts, config: Config) -> tuple[dict[str, Any], str]:
         pattern = self.pattern

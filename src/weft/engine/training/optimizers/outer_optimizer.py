@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import ClassVar
 
+from weft.engine.facts import OptimizerFacts
 from weft.errors import ConfigError
 from weft.utils.fields import option_field
 
@@ -49,6 +50,17 @@ class Outer:
     def __str__(self) -> str:
         names = [name for name, preset in self.presets.items() if preset == self]
         return names[0] if names else f"lr={self.lr:g} momentum={self.momentum:g} nesterov={self.nesterov}"
+
+
+def momentum_warnings(outer: Outer, inner: OptimizerFacts) -> list[str]:
+    """Warn of outer momentum on top of SGD's. Adam's is harmless, because its steps are bounded."""
+    if not (outer.momentum and inner.name == "SGD" and inner.has_momentum):
+        return []
+    return [
+        f"Outer momentum ({outer.momentum:g}) on top of the momentum of the task's SGD can make training collapse, "
+        "especially with a short period. Use -o outer=average, or give the task AdamW, SGD without momentum, or a "
+        "much lower learning rate."
+    ]
 
 
 Outer.presets = {

@@ -1,0 +1,82 @@
+"""The warning about collapsed training."""
+
+import numpy as np
+import pytest
+from tests.support.command_line import weft_command
+
+from weft.events import read_events
+from weft.report import run_log
+from weft.report.loss_trend import LossTrend
+
+LEARNING = list(np.geomspace(2.3, 0.3, 100))
+
+
+def verdicts(losses, trend=None, first=1):
+    trend = trend or LossTrend()
+    result = []
+    for step, loss in enumerate(losses, first):
+        trend.add(step, float(loss))
+        result.append(trend.collapse)
+    return result
+
+
+@pytest.mark.parametrize(
+    "losses",
+    [
+        pytest.param(LEARNING + [2.3] * 20, id="back to chance"),
+        pytest.param(LEARNING + [2.3, np.nan] * 20, id="with skipped steps"),
+        pytest.param([2.3] * 5 + [80.0] * 20, id="from the start"),
+        pytest.param([*np.linspace(2.0, 1.8, 100), *[7.0] * 20], id="fine-tuning"),
+        pytest.param([*np.linspace(-1, -9, 100), *[-1.0] * 20], id="negative"),
+    ],
+)
+def test_a_collapse_is_detected(losses):
+    assert "The training loss rose" in verdicts(losses)[-1]
+
+
+@pytest.mark.parametrize(
+    "losses",
+    [
+        pytest.param(LEARNING + [50.0] * 15 + [0.3] * 30, id="spike"),
+        pytest.param(LEARNING + [0.9] * 50, id="warm restart"),
+        pytest.param([2.0] * 50 + [2.2] * 50, id="drift"),
+        pytest.param([0.0] * 50, id="zero"),
+        pytest.param(np.random.default_rng(0).lognormal(0, 3, 5000), id="heavy tail"),
+        pytest.param(np.random.default_rng(0).normal(0, 1, 5000), id="noise around zero"),
+    ],
+)
+def test_ordinary_curves_are_never_flagged(losses):
+    assert not any(verdicts(losses))
+
+
+def test_a_collapse_ends_when_the_loss_recovers():
+    found = verdicts(LEARNING + [2.3] * 20 + [0.5] * 20)
+    assert found[119]
+    assert not found[-1]
+
+
+@pytest.mark.parametrize("step", [0, 10])
+def test_repeated_steps_are_not_compared_with_later_ones(step):
+    losses = [2.3] * 50 + LEARNING
+    trend = LossTrend()
+    verdicts(losses, trend)
+    trend.rewind(step)
+    assert not any(verdicts(losses[step:], trend, first=step + 1))
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("totals_bytes", [0, run_log.TOTALS_BYTES], ids=["long log", "short log"])
+def test_a_run_that_collapses_after_a_resume_says_so(totals_bytes, tmp_path, monkeypatch):
+    monkeypatch.setattr(run_log, "TOTALS_BYTES", totals_bytes)
+    command = "run digits-mlp --cluster inprocess --dtype float64 --steps 100 --run-dir run"
+    healthy = weft_command(*command.split(), cwd=tmp_path, check=True)
+    assert "collapse" not in healthy.stdout
+
+    resumed = weft_command("resume", "run", "--steps", "200", "-t", "lr=3", cwd=tmp_path, check=True)
+    assert resumed.stdout.count("warning: Training appears to have collapsed") == 1
+    assert "done, but training collapsed" in resumed.stdout
+    events = read_events(tmp_path / "run" / "events.jsonl")
+    assert [event.values["accuracy"] for event in events if event.kind == "eval"][-1] < 0.2
+
+    extended = weft_command("resume", "run", "--steps", "205", cwd=tmp_path, check=True)
+    assert "done, but training collapsed" in extended.stdout
