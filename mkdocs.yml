@@ -63,6 +63,7 @@ nav:
       - Getting started: getting_started.md
       - Tutorial: tutorial.md
       - Choosing a pattern: choosing.md
+      - Features by pattern: features.md
       - Debugging: debugging.md
       - Troubleshooting: troubleshooting.md
   - Everyday work:

@@ -8,7 +8,6 @@ import re
 import runpy
 import shlex
 import shutil
-import socket
 import subprocess
 import sys
 import textwrap
@@ -23,6 +22,7 @@ import pytest
 import torch
 import typer
 from tests.support.command_line import weft_command
+from tests.support.ports import free_port
 from tests.support.tracker_stores import local_only
 from torch import Tensor, nn
 
@@ -241,13 +241,11 @@ def test_documented_command_runs(workdir: Path, page: str, command: str) -> None
 
 def run_in_shell(script: str) -> None:
     """Run ``script`` in bash, with torchrun changed to start two processes on this host only."""
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
     for written, here in {
         r"--nnodes \d": "--nnodes 1",
         r"--nproc-per-node \d": "--nproc-per-node 2",
         "HOST:": "127.0.0.1:",
-        ":29400": f":{port}",
+        ":29400": f":{free_port()}",
         "/shared/": "shared/",
         "hospitals.py": "hospitals.py --deals 1",
         "-m weft run": "-m weft run --steps 2",
@@ -362,9 +360,10 @@ def test_the_documented_pattern_is_the_example_file() -> None:
     assert (ROOT / "examples" / "elastic_averaging.py").read_text().endswith(f'"""\n\n{code}')
 
 
-def test_options_page_is_up_to_date() -> None:
-    make_options = runpy.run_path(str(ROOT / "docs" / "make_options.py"))
-    assert (ROOT / "docs" / "options.md").read_text() == make_options["page"](), "python docs/make_options.py"
+@pytest.mark.parametrize("name", ["options", "features"])
+def test_a_generated_page_is_up_to_date(name: str) -> None:
+    generator = runpy.run_path(str(ROOT / "docs" / f"make_{name}.py"))
+    assert (ROOT / "docs" / f"{name}.md").read_text() == generator["page"](), f"python docs/make_{name}.py"
 
 
 def test_the_api_reference_lists_every_public_name() -> None:

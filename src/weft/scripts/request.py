@@ -34,6 +34,8 @@ SUPPORTED_OPTIONS = {
     "gossip": ("graph", "combine", "rule", "every", "outer", "compress", "pull", "drop"),
     "sharded": ("reshard",),
 }
+#: Those that an unmodified script cannot use.
+NEED_ATTACH = ("sharded",)
 #: Why each of the other patterns requires a Task.
 NEED_A_TASK = {
     "ps": "it assigns the batches itself (Task.data), and its servers run the optimizer (Task.optimizer)",

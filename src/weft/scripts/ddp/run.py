@@ -38,7 +38,7 @@ from weft.scripts.hints import is_script_file
 from weft.scripts.process import Process
 from weft.scripts.recorder import Recorder, describe_pattern
 from weft.scripts.rendezvous import Rendezvous
-from weft.scripts.request import has_settings
+from weft.scripts.request import NEED_ATTACH, has_settings
 from weft.scripts.script_model import facts_of, parameters_of
 from weft.scripts.spec import NEEDS_A_FRAMEWORK
 
@@ -86,8 +86,8 @@ class DDPRun:
     def adopt(self, ddp: DistributedDataParallel) -> None:
         """Take over a new wrapper. All workers call this together, unless the wrapper is for a subgroup."""
         config, spec = self.recorder.config, self.process.spec
-        if config.pattern == "sharded" or (spec is not None and spec.trial is not None):
-            option = "--pattern sharded" if config.pattern == "sharded" else "--check-equivalence"
+        if config.pattern in NEED_ATTACH or (spec is not None and spec.trial is not None):
+            option = f"--pattern {config.pattern}" if config.pattern in NEED_ATTACH else "--check-equivalence"
             raise Incompatible(
                 f"{option} needs a script that calls weft.attach(), but this one uses DistributedDataParallel. Remove "
                 "the option, or convert the script (docs/attach.md)."
