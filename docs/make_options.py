@@ -83,7 +83,7 @@ def page() -> str:
         lines += [
             f"### {name}",
             "",
-            f"{shipped.summary}.",
+            f"{shipped.summary.removesuffix('.')}.",
             "",
             *(table(columns, rows) if rows else ["No options."]),
             "",

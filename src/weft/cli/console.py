@@ -13,6 +13,7 @@ from typing import Any
 from weft.report.run_display import RunDisplay
 from weft.report.safe_console import SafeConsole
 from weft.utils.safe_text import escape_controls
+from weft.utils.status import status_to
 
 SIGPIPE_STATUS = 141  # the exit status that shells report for SIGPIPE
 
@@ -44,6 +45,10 @@ class Terminal(RunDisplay):
         super().__init__(PipedConsole(stderr=as_json))
         self.as_json, self.quiet = as_json, quiet
 
+    def on_status(self, text: str) -> None:
+        if self.brief or self.console.is_terminal:  # `weft explain > FILE` writes only the plan
+            super().on_status(text)
+
     def close_with(self, result: Any) -> None:
         self.show_result(result.as_json())
         self.print_json(result.as_json())
@@ -54,7 +59,7 @@ class Terminal(RunDisplay):
         from weft.codecs.selection import advice
         from weft.report.probe import render_probe
 
-        with self.console.status("measuring") as status:  # shown only on a terminal
+        with self.console.status("measuring") as status, status_to(status.update):  # shown only on a terminal
             found = measure(lambda what: status.update(f"measuring: {what}"))
         if self.as_json:
             self.print_json({**msgspec.to_builtins(found), "advice": advice(found)})
@@ -71,7 +76,8 @@ class Terminal(RunDisplay):
 def open_terminal(as_json: bool, quiet: bool) -> Iterator[Terminal]:
     terminal = Terminal(as_json, quiet)
     try:
-        yield terminal
+        with status_to(terminal.on_status):
+            yield terminal
     except BaseException as error:
         terminal.leave(error)
         raise

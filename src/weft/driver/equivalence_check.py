@@ -23,6 +23,7 @@ from weft.job.equivalence_result import Equivalence, failure_message
 from weft.report.exporters import Observer
 from weft.report.formatting import format_bytes
 from weft.storage.run_folder import EQUIVALENCE, RunFolder
+from weft.utils.status import report_status
 
 
 def check(prepared: Prepared, folder: RunFolder, session: Session, observer: Observer) -> Equivalence:
@@ -42,6 +43,7 @@ def check(prepared: Prepared, folder: RunFolder, session: Session, observer: Obs
         loop=loop,
         folder=str(place),
     )
+    report_status("Comparing the first steps with a single process")
     lost: MemberFailed | None = None
     try:
         # NumPy has no bfloat16, so such tensors are saved in float32.

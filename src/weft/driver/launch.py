@@ -51,6 +51,7 @@ from weft.storage.run_folder import DATA, ORIGIN, PLAN, RunFolder
 from weft.user_code.pinned_sources import read_pattern_sources, read_sources
 from weft.utils.run_origin import Launch, Origin, ProcessEnvironment
 from weft.utils.run_record import RunRecord
+from weft.utils.status import report_status
 
 T = TypeVar("T")
 _run_counter = itertools.count(1)  # numbers a program's runs, which a restarted program starts in the same order
@@ -214,6 +215,8 @@ def lead_or_follow(
     """
     interrupts = interrupts or Interrupts()
     interrupts.once = bool(session.launch)
+    if config.hosts:
+        report_status("Connecting to the hosts")
     try:
         if session.join(request, config):
             result = lead(interrupts)

@@ -21,6 +21,7 @@ from weft.resilience.inventory import abandon_later
 from weft.storage.bucket import Location
 from weft.storage.run_folder import CHECKPOINTS, RunFolder
 from weft.utils.run_origin import HASH_SEED, Sample, differing
+from weft.utils.status import report_status
 
 
 class NewestCheckpoint(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -63,6 +64,7 @@ def skipped_warning(reason: str) -> str:
 
 def find_checkpoint(session: Session, folder: RunFolder, config: Config, observer: Observer) -> NewestCheckpoint | None:
     """Return the latest intact checkpoint in the run or its copy, or None. Damaged ones are skipped with a warning."""
+    report_status("Finding the latest checkpoint")
     skipped = [why for claim in folder.claims for why in download_checkpoints(claim, folder.checkpoints)]
     payload = {"roots": [str(root) for root in checkpoint_roots(folder, config)]}
     reply = call(session, observer, "weft.runtime.main:find_checkpoint", payload, "while reading its checkpoints")

@@ -19,6 +19,7 @@ from weft.resilience.deletion import Incomplete, delete_checkpoint
 from weft.resilience.disk import writing
 from weft.storage.bucket import BucketPath
 from weft.storage.run_folder import INITIAL, RunFolder
+from weft.utils.status import report_status
 from weft.utils.urls import is_url
 
 
@@ -30,6 +31,7 @@ class ParentCheckpoint(msgspec.Struct, frozen=True):
 def find_parent(location: str, session: Session, observer: Observer) -> ParentCheckpoint:
     """Return the checkpoint at ``location``, or the newest intact one if that is a run."""
     entry = "weft.runtime.main:find_parent"
+    report_status("Reading the initial weights")
     reply = call(session.local, observer, entry, {"location": location}, "while reading --init-from")
     for reason in reply["skipped"]:
         observer.on_event(Event(kind="warning", role="driver", values={"text": f"--init-from skipped: {reason}"}))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 import threading
 from collections.abc import Mapping
+from contextlib import nullcontext
 from types import TracebackType
 from typing import Any, Self
 
@@ -17,6 +18,7 @@ from weft.report.exporters import Observer, OnlyWarnings
 from weft.report.notebook import cell_console, in_notebook
 from weft.report.run_display import RunDisplay, is_terminal
 from weft.report.safe_console import SafeConsole
+from weft.utils.status import status_to
 
 METHODS = ("on_plan", "on_event", "on_output", "on_idle")
 
@@ -41,11 +43,14 @@ class ApiObserver(Observer):
             )
         console = progress_console(quiet)
         self._display = RunDisplay(console, in_notebook()) if console else None
+        self._status = status_to(self._display.on_status) if self._display else nullcontext()
 
     def __enter__(self) -> Self:
+        self._status.__enter__()
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, tb: TracebackType | None) -> None:
+        self._status.__exit__(None, None, None)
         if self._display:
             self._display.leave(error)
 

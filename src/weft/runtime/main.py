@@ -48,6 +48,7 @@ from weft.storage.bounded_json import decode_json
 from weft.storage.run_folder import CHECKPOINTS, DATA, RunFolder
 from weft.task import Task
 from weft.utils.run_record import plain_value
+from weft.utils.status import status_to
 
 
 def learn_facts(handle: ProcessHandle) -> None:
@@ -57,7 +58,7 @@ def learn_facts(handle: ProcessHandle) -> None:
     begun = time.monotonic()
     if job.gpu:
         when_cuda_starts(lambda: torch.cuda.set_device(job.gpu % torch.cuda.device_count()))
-    with handle.sharing_imports():
+    with handle.sharing_imports(), status_to(lambda text: handle.send({"status": text})):
         config, facts = inspect_task(job)
     handle.send(
         {

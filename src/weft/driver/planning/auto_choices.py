@@ -31,6 +31,7 @@ from weft.errors import ConfigError
 from weft.job.measurements import MeasureRequest, pair_name
 from weft.patterns import registry
 from weft.report.exporters import Observer
+from weft.utils.status import report_status
 
 ALL_PAIRS = 8  # with more workers than this, or in shared memory, only ring neighbors are measured
 
@@ -98,6 +99,7 @@ def measure(
         )
         for pair in request.pairs
     ]
+    report_status("Measuring the link")
     call_all(
         session,
         observer,

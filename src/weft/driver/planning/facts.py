@@ -11,6 +11,7 @@ from weft.clusters.temporary_workers import call, call_all
 from weft.config import Config
 from weft.engine.facts import Facts
 from weft.report.exporters import Observer
+from weft.utils.status import report_status
 
 
 def learn_facts(
@@ -30,6 +31,7 @@ def learn_facts(
         job["gpu"] = session.gpus[0]
     while True:
         job |= {"config": msgspec.to_builtins(config), "per_host": max(map(len, hosts)), "shares_gpus": shares_gpus}
+        report_status("Importing torch and the task")
         reply = call(session, observer, entry, job)
         session.setup_s = max(session.setup_s, reply.get("seconds", 0))
         completed = msgspec.convert(reply["config"], Config, strict=False)

@@ -91,6 +91,7 @@ from weft.task import Parameters, Task
 from weft.utils.name_lists import abbreviate_names
 from weft.utils.run_origin import ProbeResults
 from weft.utils.run_record import plain_value
+from weft.utils.status import report_status
 
 
 def preflight(
@@ -168,12 +169,14 @@ def collect_facts(
     set_progress(task, step=0, epoch=0)
     hooks, about_hooks = find_hooks(task, pattern, config)
     own_calls = stack.enter_context(recording_own_calls(task, hooks))
+    report_status("Loading the data")
     seed_everything(key_int(config.seed, "data"))
     data = load_data(task, pattern, config, known, is_spread=bool(config.hosts) or per_host < config.workers)
     samples = [] if data.indexes else samples_of(data.train, data.first)  # shards are checked by their index instead
     config = probe_sampler(task, data, pattern, config)
     total_steps = config.total_steps(data.num_train)
     set_progress(task, total_steps=pattern.workload.fixed_updates or total_steps)
+    report_status("Building the model")
     seed_everything(key_int(config.seed, "init"))
     model, casting, precision_warning = make_model(builder, task, data, device, pattern, config, saved_model)
     abridgement = Abridgement.of(model)
@@ -208,6 +211,7 @@ def collect_facts(
     unsettled = why_not_settled(task, params, optimizer, pattern, total_steps)
     rate_drops_at = find_lr_drop(task, Parameters(params), total_steps) if pattern.resolver.needs_lr_drop else None
 
+    report_status("Checking the task with a trial step")
     batches = BatchLoader(data.train, task, device, casting)
     if min_batch := min_batch_size(task, model, batches) if 1 in data.clients else 0:
         data = drop_small_clients(data, task, config, pattern, min_batch)
