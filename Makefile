@@ -24,8 +24,13 @@ EXTRAS_dev := dev,tensorboard,mlflow,wandb,pretrained,prometheus
 
 install: .venv/.installed-dev
 
-# Train a small convolutional network on handwritten digits under each pattern, and compare the patterns.
+# Compare patterns on two simulated machines with a slow link, and recover from a killed worker.
 demo: .venv/.installed-demo
+	@$(BIN)/python examples/demo.py
+
+# Train a small convolutional network on handwritten digits under each pattern, and compare the patterns.
+.PHONY: demo-patterns
+demo-patterns: .venv/.installed-demo
 	$(BIN)/weft compare digits --workers 2 --rounds 1 --max-slowdown 3 --no-checks
 
 # Train one model at three hospitals that keep their data, by running the commands of docs/sites.md.

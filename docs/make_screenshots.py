@@ -8,6 +8,7 @@ Usage: python -m docs.make_screenshots [comparison] [tuning]
 from __future__ import annotations
 
 import base64
+import runpy
 import subprocess
 import sys
 import tempfile
@@ -16,6 +17,7 @@ from typing import NamedTuple
 
 from tests.support.browser import browser
 
+COMPARE = runpy.run_path(str(Path(__file__).parents[1] / "examples" / "demo.py"))["COMPARE"]
 WIDTH = 1200
 MARGIN = 8
 
@@ -30,7 +32,7 @@ class Picture(NamedTuple):
 PICTURES = {
     # The commands are those of `make demo` and of tuning.md.
     "comparison": Picture(
-        "compare digits --workers 2 --rounds 1 --max-slowdown 3 --no-checks --run-dir",
+        f"{COMPARE} --run-dir",
         page="comparison.html",
         first_element=".race",
         last_element="#table table",
