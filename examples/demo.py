@@ -32,17 +32,20 @@ def run_weft(command: str) -> dict[str, Any]:
     """Show a command and its output, and return its result. Exit if it fails."""
     print(f"$ weft {command}", flush=True)
     parent = os.getpid()
-    done = subprocess.run(
+    process = subprocess.Popen(
         [sys.executable, "-m", "weft", *shlex.split(command), "--json"],
         stdout=subprocess.PIPE,
         stderr=sys.stdout,
-        timeout=TIMEOUT_S,
-        check=False,
         preexec_fn=lambda: die_with_parent(parent),
     )
-    if done.returncode:
-        raise SystemExit(done.returncode)
-    result: dict[str, Any] = json.loads(done.stdout.splitlines()[-1])
+    try:
+        output, _ = process.communicate(timeout=TIMEOUT_S)
+    except KeyboardInterrupt:
+        process.communicate(timeout=TIMEOUT_S)  # Ctrl-C has also reached the command, which now cleans up
+        raise
+    if process.returncode:
+        raise SystemExit(process.returncode)
+    result: dict[str, Any] = json.loads(output.splitlines()[-1])
     return result
 
 

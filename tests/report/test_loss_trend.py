@@ -28,6 +28,8 @@ def verdicts(losses, trend=None, first=1):
         pytest.param([2.3] * 5 + [80.0] * 20, id="from the start"),
         pytest.param([*np.linspace(2.0, 1.8, 100), *[7.0] * 20], id="fine-tuning"),
         pytest.param([*np.linspace(-1, -9, 100), *[-1.0] * 20], id="negative"),
+        pytest.param([*np.linspace(0.69, 0.54, 100), *[0.69] * 20], id="hard binary task"),
+        pytest.param([*np.geomspace(10.8, 3.0, 100), *[7.5] * 20], id="back to word frequencies"),
     ],
 )
 def test_a_collapse_is_detected(losses):
@@ -62,6 +64,13 @@ def test_repeated_steps_are_not_compared_with_later_ones(step):
     verdicts(losses, trend)
     trend.rewind(step)
     assert not any(verdicts(losses[step:], trend, first=step + 1))
+
+
+def test_a_collapse_right_after_a_restart_is_detected():
+    trend = LossTrend()
+    verdicts(LEARNING, trend)
+    trend.rewind(90)
+    assert verdicts([2.3] * 20, trend, first=91)[-1]
 
 
 @pytest.mark.full

@@ -5,7 +5,6 @@ import io
 import pytest
 from tests.support.command_line import weft_command
 
-from weft.events import Event
 from weft.report.run_display import RunDisplay
 from weft.report.safe_console import SafeConsole
 
@@ -30,7 +29,7 @@ def test_the_phases_precede_the_plan(cluster, tmp_path):
     assert PHASES[1] not in weft_command("explain", *job, check=True).stdout
 
 
-def test_a_terminal_keeps_no_status_line(monkeypatch):
+def test_a_status_line_replaces_the_tasks_progress_bar(monkeypatch):
     monkeypatch.setenv("TERM", "xterm")
     screen = io.StringIO()
 
@@ -39,9 +38,7 @@ def test_a_terminal_keeps_no_status_line(monkeypatch):
 
     display = RunDisplay(SafeConsole(file=screen, force_terminal=True, color_system=None))
     display.on_status("Loading the data")
+    display.on_output(-1, "\rreading 50%")
+    assert visible() == ["Loading the data...", "reading 50%"]
     display.on_status("Building the model")
-    assert visible() == ["Building the model..."]
-    display.on_event(Event(kind="warning", values={"text": "careful"}))
-    display.on_status("Measuring the link")
-    display.leave(KeyboardInterrupt())
-    assert visible() == ["warning: careful", ""]
+    assert visible() == ["Loading the data...", "Building the model...", ""]

@@ -184,7 +184,7 @@ class PeerFolder(contextlib.ExitStack):
         prepared = Prepared(config, pattern, job.facts, self.swarm.plan, [self.place.link], job.total_steps, job.saving)
         result = result_of(prepared, log.totals, self.folder, time.time() - self._joined_at, self.swarm.step)
         self.folder.write(RESULT, result.as_json() | {"world": job.config.workers})
-        log.emit("finished", seconds=result.seconds, metrics=result.metrics)
+        log.emit("finished", seconds=result.seconds, metrics=result.metrics, collapse=log.totals.trend.collapse)
 
 
 def default_path(config: Config) -> Path:

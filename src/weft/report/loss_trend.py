@@ -13,8 +13,8 @@ from weft.report.run_state import discard_after
 
 FIRST_STEPS = 5
 WINDOW = 20
-LOST_PROGRESS = 0.75  # the fraction of its decrease that the loss must have lost again
-MIN_RISE = 0.5  # relative to the best loss
+LOST_PROGRESS = 0.5  # the fraction of its decrease that the loss must have lost again
+MIN_RISE = 0.5  # relative to the best loss; it applies if the progress was within the noise
 FIRST_MARGIN = 2.0  # the first few losses underestimate the noise, so later ones must exceed them by far
 
 
@@ -53,8 +53,8 @@ class LossTrend(msgspec.Struct):
     def rewind(self, step: int) -> None:
         discard_after(self.recent, step)
         if self.first is not None and self.first.step > step:
-            self.first = None
-        if self.best is not None and self.best.step > step:
+            self.first = self.best = None
+        if self.best is not None and self.best.step - WINDOW > step:
             self.best = self.first
 
     @property
@@ -68,7 +68,9 @@ class LossTrend(msgspec.Struct):
             return ""
         mean = fmean(losses)
         progress = self.first.mean - best.mean
-        if mean - best.mean < max(LOST_PROGRESS * progress, MIN_RISE * abs(best.mean)):
+        has_learned = progress > 2 * (best.ceiling - best.mean)
+        min_rise = LOST_PROGRESS * progress if has_learned else MIN_RISE * abs(best.mean)
+        if mean - best.mean < min_rise:
             return ""
         return (
             f"The training loss rose from {format_metric(best.mean)} at step {best.step:,} to {format_metric(mean)} "

@@ -7,8 +7,6 @@ from collections.abc import Mapping
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
-from weft.report.safe_console import ERASE_LINE
-
 if TYPE_CHECKING:  # `weft --help` imports this file
     from rich.console import Console
 
@@ -30,7 +28,6 @@ class RunDisplay:
         self.brief = True  # whether to omit the explanations from the plan
         self.view: LiveView | None = None
         self._is_training = False
-        self._shows_status = False
 
     @cached_property
     def printout(self) -> Printout:
@@ -39,32 +36,21 @@ class RunDisplay:
         return Printout(self.console)
 
     def on_status(self, text: str) -> None:
-        """Show what the run is doing before it trains. In a terminal, the next output replaces this line."""
-        if self._is_training:  # a resize repeats the preflight
-            return
-        self._shows_status = self.console.is_terminal and not self.console.is_dumb_terminal
-        if self._shows_status:
-            self.console.control(ERASE_LINE)
-        end = " " if self._shows_status else "\n"
-        self.console.print(f"{text}...", style="dim", end=end, markup=False, highlight=False, no_wrap=True)
-
-    def _clear_status(self) -> None:
-        if self._shows_status:
-            self._shows_status = False
-            self.console.control(ERASE_LINE)
+        """Print what the run is doing before it trains. A spinner would garble the prompts of ssh and debuggers."""
+        if not self._is_training:  # a resize repeats the preflight
+            self.printout.clear_bar()
+            self.console.print(f"{text}...", style="dim", markup=False, highlight=False)
 
     def on_plan(self, plan: Plan) -> None:
         from weft.report.notebook import NotebookView
         from weft.report.terminal import LiveView, render_plan
 
-        self._clear_status()
         self.printout.flush()
         console = self.console
         console.print(render_plan(plan, self.brief))
         self.view = NotebookView(plan, console) if self.notebook else LiveView(plan, console, console.is_terminal)
 
     def on_event(self, event: Event) -> None:
-        self._clear_status()
         if event.kind == "tracker":
             from weft.report.terminal import output_line, print_unwrapped
 
@@ -91,7 +77,6 @@ class RunDisplay:
             sys.stdout = stdout
 
     def on_output(self, member: int, text: str) -> None:
-        self._clear_status()
         (self.view or self.printout).on_output(member, text)
 
     def on_idle(self) -> None:
@@ -106,7 +91,6 @@ class RunDisplay:
             self.console.print(closing_summary(result, view.summary, view.plan))
 
     def leave(self, error: BaseException | None) -> None:
-        self._clear_status()
         if "printout" in vars(self):  # otherwise, do not import the terminal's modules
             self.printout.flush()
         if self.view is not None:

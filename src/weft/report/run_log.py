@@ -18,6 +18,7 @@ from weft.report.event_merging import BOUNDARIES, FREQUENT, ORDERED, merge
 from weft.report.exporters import Observer
 from weft.report.intervals import MANY_WORKERS
 from weft.report.logged_values import LoggedValues
+from weft.report.loss_trend import Window
 from weft.report.summary import MAX_WARNINGS
 from weft.report.totals import RunTotals
 from weft.report.worker_group import WorkerGroup
@@ -49,7 +50,7 @@ class RunLog:
         self._joined: set[int] = set()  # the workers of other launchers that send their events to this one
         self._peers: list[int] = []  # the current group of a gossip run
         self._has_write_failed = False
-        self._has_collapsed = False
+        self._collapsed_from: Window | None = None
         self._warnings: set[str] = set()
         self._unwritten = deque[Event](maxlen=MAX_UNWRITTEN)  # kept until the disk has room again
         self._merged: dict[object, Event] = {}  # not written yet
@@ -95,6 +96,7 @@ class RunLog:
             return
         logged = self._logged.take(event) if event.kind == "ticks" else None
         self._record(event)
+        loss_step = self.totals.loss_step
         self.totals.add(event)
         if event.kind == "ticks" and self._events.nbytes > self._totals_offset + TOTALS_BYTES:
             self._totals_offset = self._events.nbytes
@@ -111,14 +113,20 @@ class RunLog:
             listener(event)
         if event.kind == "verified" and event.values["outcome"] in ("repaired", "differed"):
             self.emit("warning", text=event.values["text"])
-        if event.kind in ("ticks", "loss") and not self._has_collapsed and self.totals.trend.collapse:
-            self._has_collapsed = True
-            self.emit("warning", text=f"Training appears to have collapsed. {self.totals.trend.collapse}")
+        if self.totals.loss_step > loss_step:
+            self._warn_of_collapse()
         self._follow_membership(event)
         if "own_loss" in event.values and (global_loss := self._losses.add(event)):
             self.on_event(global_loss)
         if logged is not None:
             self.on_event(logged)
+
+    def _warn_of_collapse(self) -> None:
+        """Warn once, and again only if the loss has reached a new low in between."""
+        trend = self.totals.trend
+        if trend.best != self._collapsed_from and trend.collapse:
+            self._collapsed_from = trend.best
+            self.emit("warning", text=f"Training appears to have collapsed. {trend.collapse}")
 
     def _follow_membership(self, event: Event) -> None:
         """Average the losses and the logged values over those peers whose events arrive here."""

@@ -6,14 +6,11 @@ from collections.abc import Iterator
 from typing import Any
 
 from rich.console import Console, ConsoleOptions, RenderableType
-from rich.control import Control
 from rich.live import Live
-from rich.segment import ControlType, Segment
+from rich.segment import Segment
 
 from weft.utils.live_displays import SHOWN
 from weft.utils.safe_text import escape_controls
-
-ERASE_LINE = Control(ControlType.CARRIAGE_RETURN, (ControlType.ERASE_IN_LINE, 2))
 
 
 class SafeConsole(Console):

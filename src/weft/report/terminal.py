@@ -17,7 +17,9 @@ from typing import Any, Self, TypeVar
 
 from rich.ansi import AnsiDecoder
 from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderResult
+from rich.control import Control
 from rich.live import Live
+from rich.segment import ControlType
 from rich.text import Text
 
 from weft.cost import SAME_MEMORY
@@ -53,7 +55,6 @@ from weft.report.intervals import MANY_WORKERS
 from weft.report.lines import LineBuffer
 from weft.report.repeated_lines import MergedLine, RepeatedLines
 from weft.report.run_state import SHARES
-from weft.report.safe_console import ERASE_LINE
 from weft.report.summary import MAX_WARNINGS, RESULT_KEYS, Summary, verified_key
 from weft.report.totals import TRAIN_LOSS_STEPS
 from weft.report.widgets import SHARE_STYLES, CurvePlot, LabeledRows, ProgressBar, share_bar
@@ -448,6 +449,10 @@ class Printout:
         self._other_lines = LineBuffer()
         self._repeated = RepeatedLines(time.monotonic)
 
+    def clear_bar(self) -> None:
+        if self._console.is_terminal and self._lines.unfinished:
+            self._console.control(Control(ControlType.CARRIAGE_RETURN, (ControlType.ERASE_IN_LINE, 2)))
+
     def flush(self) -> None:
         for line in self._repeated.take():
             print_unwrapped(merged_output_line(line), self._console)
@@ -459,9 +464,8 @@ class Printout:
             for line in self._other_lines.add(member, text):
                 self._repeated.add(member, line)
             return
+        self.clear_bar()
         lines = self._lines.add(member, text)
-        if self._console.is_terminal:
-            self._console.control(ERASE_LINE)
         for line in lines:
             print_unwrapped(output_line(member, line), self._console)
         if self._console.is_terminal:
