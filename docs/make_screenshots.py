@@ -51,6 +51,7 @@ def draw(picture: Picture) -> bytes:
     with tempfile.TemporaryDirectory() as folder:
         subprocess.run([sys.executable, "-m", "weft", *picture.command.split(), "result"], cwd=folder, check=True)
         with browser(Path(folder, "profile")) as tab:
+            tab.ask("Emulation.setScrollbarsHidden", hidden=True)  # as in the screenshot, or the page would shift
             tab.open(Path(folder, "result", picture.page), WIDTH)
             top = tab.value(f"document.querySelector({picture.first_element!r}).getBoundingClientRect().top")
             bottom = tab.value(f"document.querySelector({picture.last_element!r}).getBoundingClientRect().bottom")

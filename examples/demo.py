@@ -16,13 +16,13 @@ from weft.machine.linux import die_with_parent
 
 JOB = "codelm -t size=tiny -t layers=1 -t seq_len=16 -t lr=0.004 -t test_windows=2048 --device cpu"
 PATTERNS = "allreduce,allreduce:compress=int8,localsgd:every=3:compress=int8"
-COMPARE = f"compare {JOB} --batch 1024 --steps 36 --network 100mbit --rounds 1 --patterns {PATTERNS}"
+COMPARE = f"compare {JOB} --batch 1024 --steps 36 --network 20mbit --rounds 1 --patterns {PATTERNS}"
 CHAOS = f"chaos {JOB} --batch 192 --steps 60 --compress int8 --faults kill --count 1"
 EXPECTED_SPEEDUP = 1.4
 TIMEOUT_S = 1800
 
 INTRODUCTION = """\
-1. Does a second machine pay off over a 100 Mbit/s link, and with which pattern?
+1. Does a second machine pay off over a 20 Mbit/s link, and with which pattern?
 A small transformer learns the source of Python's standard library. The machines
 are simulated: each is a process with one thread, behind a rate limit that adds
 no latency. The baseline, "one process", is one such machine."""

@@ -58,7 +58,7 @@ PROGRAMS = {
     *(f"scripts/{name}_{when}.py" for name in SHORT for when in ("before", "after")),
     *(f"unmodified/with_{kind}.py" for kind in frameworks.KINDS),
 }
-WITHOUT_TENSORS = {"sites/make_data.py", "flower/run_locally.py"}
+WITHOUT_TENSORS = {"demo.py", "sites/make_data.py", "flower/run_locally.py"}
 
 
 def on_gpus(test):
