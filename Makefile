@@ -25,8 +25,9 @@ EXTRAS_dev := dev,tensorboard,mlflow,wandb,pretrained,prometheus
 install: .venv/.installed-dev
 
 # Compare patterns on two simulated machines with a slow link, and recover from a killed worker.
+# The link is more accurate with tc, which some distributions keep off an ordinary user's PATH.
 demo: .venv/.installed-demo
-	@$(BIN)/python examples/demo.py
+	@PATH="$$PATH:/usr/sbin" $(BIN)/python examples/demo.py
 
 # Train a small convolutional network on handwritten digits under each pattern, and compare the patterns.
 .PHONY: demo-patterns
