@@ -88,12 +88,12 @@ class HostCheck:
             self._due_at[node] = time.monotonic() + session.setup_s
             session.start_check(node, msgspec.to_builtins(self.job))
         match node.check_events:
-            case [Message(_, data), Exited()]:
+            case [*_, Message(_, data), Exited()] if "facts" in data:  # status messages come first
                 facts = msgspec.convert(data["facts"], Facts, strict=False)
                 session.setup_s = max(session.setup_s, data["seconds"])
                 is_different, _ = differing(self.expected.samples, facts.samples)
                 result = "Its data() returns different examples than the first host's." if is_different else facts
-            case [Exited() as exited]:
+            case [*_, Exited() as exited]:
                 result = failure_of(exited, "preflight").cause
             case _:
                 waits = (time.monotonic() - self._due_at[node]) / self.job.config.deadline_s
