@@ -44,7 +44,8 @@ def test_only_a_difference_that_repeats_rejects_the_run(monkeypatch, first, seco
         assert job["config"]["device"] == "cuda"  # a host without its GPU must not pass on its CPU
         loss = next(losses[node.rank])
         reply = Message(-2, {"facts": {"first_loss": loss}, "seconds": 0})
-        node.check_events = [] if loss is HANGS else [reply, Exited(-2, 0, 0)]
+        status = Message(-2, {"status": "Loading the data"})
+        node.check_events = [status] if loss is HANGS else [status, reply, Exited(-2, 0, 0)]
 
     session = SimpleNamespace(
         hosts=[[0], [1]],

@@ -53,7 +53,7 @@ class Outer:
 
 
 def momentum_warnings(outer: Outer, inner: OptimizerFacts) -> list[str]:
-    """Warn of outer momentum on top of SGD's. Adam's is harmless, because its steps are bounded."""
+    """Warn of outer momentum on top of SGD's. DiLoCo is designed for Adam, whose steps are bounded."""
     if not (outer.momentum and inner.name == "SGD" and inner.has_momentum):
         return []
     return [
