@@ -181,8 +181,8 @@ class Task(ABC):
     def data(self) -> tuple[Dataset[Any] | Shards, Dataset[Any] | Shards | Mapping[str, Dataset[Any] | Shards] | None]:
         """Load the training and validation sets.
 
-        Open files and database connections here, so that each worker has its own. For a pandas DataFrame, return its
-        rows: ``table.to_dict("records")``.
+        Every worker calls this method. Let a dataset open its database connection on first use, so that each loader
+        process has its own. For a pandas DataFrame, return its rows: ``table.to_dict("records")``.
 
         Returns:
             A (training, validation) pair. Each is a map-style dataset, which supports ``len`` and ``dataset[i]``, a

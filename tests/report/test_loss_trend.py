@@ -25,6 +25,7 @@ def verdicts(losses, trend=None, first=1):
     [
         pytest.param(LEARNING + [2.3] * 20, id="back to chance"),
         pytest.param(LEARNING + [2.3, np.nan] * 20, id="with skipped steps"),
+        pytest.param(LEARNING + [1e308] * 20, id="almost infinite"),
         pytest.param([2.3] * 5 + [80.0] * 20, id="from the start"),
         pytest.param([*np.linspace(2.0, 1.8, 100), *[7.0] * 20], id="fine-tuning"),
         pytest.param([*np.linspace(-1, -9, 100), *[-1.0] * 20], id="negative"),

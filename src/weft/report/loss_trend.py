@@ -16,6 +16,7 @@ WINDOW = 20
 LOST_PROGRESS = 0.5  # the fraction of its decrease that the loss must have lost again
 MIN_RISE = 0.5  # relative to the best loss; it applies if the progress was within the noise
 FIRST_MARGIN = 2.0  # the first few losses underestimate the noise, so later ones must exceed them by far
+MAX_LOSS = 1e300  # larger losses are clamped, so that sums stay finite
 
 
 class Window(NamedTuple):
@@ -40,6 +41,7 @@ class LossTrend(msgspec.Struct):
     def add(self, step: int, loss: float) -> None:
         if not math.isfinite(loss):  # workers handle such steps
             return
+        loss = min(max(loss, -MAX_LOSS), MAX_LOSS)
         self.recent.append((step, loss))
         del self.recent[:-WINDOW]
         losses = [value for _, value in self.recent]

@@ -151,7 +151,7 @@ def test_the_baseline_has_its_own_color(patterns):
 def test_a_tie_has_no_winner() -> None:
     found = comparison(row("a", learning(1.0)), row("b", learning(1.01)))
     assert "Too close to call" in printed(found)
-    assert "winner" not in printed(found)
+    assert "Use a:" not in printed(found)
     assert render(found).count('<tr class="first">') == 2
 
 

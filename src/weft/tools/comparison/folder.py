@@ -74,17 +74,20 @@ def make_folder(path: Path) -> None:
         raise RunFolderError(f"Cannot create {str(path)!r}: {error.strerror}. Choose another --run-dir.") from error
 
 
+def holds_finished_run(path: Path) -> bool:
+    return RunFolder.holds_run(path) and RunFolder.open(path).result() is not None
+
+
 def is_done(path: Path) -> bool:
     """Return True if ``path`` holds a finished run.
 
     An unfinished run in ``path`` is deleted, because resuming it would distort its timing.
     """
-    if not RunFolder.holds_run(path):
-        return False
-    if RunFolder.open(path).result() is not None:
+    if holds_finished_run(path):
         return True
-    with RunFolder(path).locked():  # the user may have resumed it
-        clear_trial(path)
+    if RunFolder.holds_run(path):
+        with RunFolder(path).locked():  # the user may have resumed it
+            clear_trial(path)
     return False
 
 

@@ -25,7 +25,7 @@ from weft.report.progress import ProgressObserver
 from weft.storage.run_folder import RunFolder
 from weft.tools.comparison.advice import advise, advise_by_throughput, against_baseline, overhead_fraction
 from weft.tools.comparison.entries import BASELINE, Entry, folder_name, parse_entry
-from weft.tools.comparison.folder import save
+from weft.tools.comparison.folder import holds_finished_run, save
 from weft.tools.comparison.goal import derive_goal, goal_from_target, goal_warnings
 from weft.tools.comparison.results import Comparison, Prediction, Row, device_warnings
 from weft.tools.comparison.time_limit import is_far_behind
@@ -250,8 +250,7 @@ class Trials(ABC):
         should_stop = self._should_stop if self.asked.max_slowdown and not self.trials[entry.text] else None
         self._run_began_s = time.monotonic()
         try:
-            is_reused = RunFolder.holds_run(path) and RunFolder.open(path).result() is not None
-            if is_reused:
+            if holds_finished_run(path):  # it will be reused, so collect its warnings from the log
                 observer = ProgressObserver(warnings=self.run_warnings[entry.text])
                 for event in read_events(RunFolder(path).events):
                     observer.on_event(event)
