@@ -17,10 +17,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
 
+import psutil
+
 T = TypeVar("T")
 
 RESULTS = Path(__file__).parent / "results"
 PEERS = Path(__file__).parent / "peers"
+CPU_TIMES_AT_START = psutil.cpu_times()
 
 
 @dataclass(frozen=True)
@@ -164,6 +167,14 @@ def machine(device: str = "cpu") -> dict[str, Any]:
     } | ({"gpus": [torch.cuda.get_device_properties(k).name for k in gpus]} if gpus else {})
 
 
+def stolen_percent() -> float:
+    """Return the share of CPU time that the hypervisor has given to other machines since this benchmark started."""
+    now = psutil.cpu_times()
+    stolen_s = getattr(now, "steal", 0.0) - getattr(CPU_TIMES_AT_START, "steal", 0.0)
+    total_s = sum(now) - sum(CPU_TIMES_AT_START)
+    return round(100 * stolen_s / total_s, 1) if total_s else 0.0
+
+
 def save(
     bench: str,
     where: dict[str, Any],
@@ -179,6 +190,7 @@ def save(
     """
     date = datetime.datetime.now(datetime.UTC).date().isoformat()
     stem = "-".join([bench, *parts, *["cuda"] * ("gpus" in where)])
+    where = where | {"stolen_cpu_percent": stolen_percent()}
     RESULTS.mkdir(exist_ok=True)
     as_json, as_text = RESULTS / f"{stem}.json", RESULTS / f"{stem}.md"
     as_json.write_text(json.dumps({"date": date, "command": command, "machine": where, **figures}, indent=2) + "\n")

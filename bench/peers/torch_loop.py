@@ -1,13 +1,9 @@
 """Baselines for step.py: a plain PyTorch loop on a Weft task, alone or with DDP, Accelerate, Fabric or weft.attach.
 
 The model, data, loss, optimizer and schedule come from the task, so both sides do the same work. Batches are built by
-direct indexing rather than by a DataLoader. Each setting is timed on a new model in the same process. The harness uses
-DDP's fastest setting, and Accelerate and Fabric get the same bucket views.
+direct indexing, or with --loader by a DataLoader, as in a typical user's script.
 
-Rank 0 prints a JSON object with the seconds per step of each setting and the time at which the first step ended.
-
-With --marks, this is a typical user's script instead, for torchrun or `weft launch`. It reads a DataLoader, trains with
-one setting until it is killed, and appends its progress to a file.
+It trains until it is killed, and rank 0 appends its progress to a file.
 """
 
 from __future__ import annotations
@@ -16,10 +12,9 @@ import argparse
 import importlib
 import json
 import os
-import statistics
 import time
 from collections.abc import Callable, Iterator
-from itertools import count, pairwise
+from itertools import chain, count, repeat
 from typing import Any
 
 import torch
@@ -40,7 +35,6 @@ DDP: dict[str, dict[str, bool]] = {
 }
 VIEW = DDP["view+static"]
 BACKENDS = {"cpu": "gloo", "cuda": "nccl"}
-STRETCH_S = 0.2  # the interval at which Weft's workers report their steps
 MARK_S = 0.05
 
 
@@ -49,48 +43,46 @@ def main() -> None:
     parser.add_argument("task", help="module:Class")
     parser.add_argument("--options", type=json.loads, default={}, help="arguments of the task, as JSON")
     parser.add_argument("--batch", type=int, required=True, help="examples per worker and step")
-    parser.add_argument("--warmup", type=int, required=True, help="untimed warmup steps")
-    parser.add_argument("--steps", type=int, required=True, help="timed steps")
-    parser.add_argument(
-        "--settings",
-        nargs="+",
-        choices=[*DDP, "accelerate", "fabric", "attached"],
-        default=["view"],
-        help="settings to time, one after another",
-    )
+    parser.add_argument("--steps", type=int, required=True, help="length of the schedule")
+    parser.add_argument("--setting", choices=[*DDP, "plain", "accelerate", "fabric", "attached"], default="view")
+    parser.add_argument("--loader", action="store_true", help="read a DataLoader, as 'attached' always does")
     parser.add_argument("--device", choices=["cpu", "cuda"], default="cpu")
-    parser.add_argument("--marks", help="train until killed, and append lines of [time, step] to this file")
+    parser.add_argument("--marks", required=True, help="append lines of [time, step] to this file")
     args = parser.parse_args()
-    if "attached" in args.settings and not args.marks:
-        parser.error("the setting 'attached' needs --marks")
 
     torch.set_num_threads(1)
     world, rank = int(os.environ.get("WORLD_SIZE", "1")), int(os.environ.get("RANK", "0"))
     device = torch.device("cpu")
     if args.device == "cuda":
         torch.cuda.set_device(device := torch.device("cuda", int(os.environ.get("LOCAL_RANK", "0"))))
-    if world > 1 and args.settings != ["attached"]:
+    run = weft.attach() if args.setting == "attached" else None
+    if world > 1 and run is None:
         dist.init_process_group(BACKENDS[device.type])
     module, name = args.task.split(":")
     task = getattr(importlib.import_module(module), name)(**args.options)
-    if args.marks:
-        train_as_script(task, args, rank, device)
-        return
-    batches = batches_of(task, args.batch, rank, world, device)
+    model, optimizer, schedule = build(task, args.steps, device)
 
-    first_step_at: list[float] = []
-    step_s = {}
-    for setting in args.settings if world > 1 else ["plain"]:
-        model, optimizer, schedule = build(task, args.warmup + args.steps, device)
-        model, optimizer, backward = prepare(setting, model, optimizer, world, device)
-        step_s[setting] = time_steps(
-            task, model, optimizer, schedule, backward, batches, args.warmup, args.steps, first_step_at
-        )
-    if rank == 0:
-        print(json.dumps({"step_s": step_s, "first_step_at": first_step_at[0]}), flush=True)
-    if world > 1:
-        dist.barrier()
-        os._exit(0)  # torch 2.13 sometimes aborts while shutting down Gloo's threads
+    if run is not None:
+        loader = DataLoader(task.data()[0], args.batch * run.workers, shuffle=True, collate_fn=task.collate)
+        model, optimizer, loader = run.prepare(model, optimizer, loader)
+        batches = chain.from_iterable(repeat(loader))
+        backward = torch.Tensor.backward
+    else:
+        model, optimizer, backward = prepare(args.setting, model, optimizer, world, device)
+        read = loader_batches if args.loader else batches_of
+        batches = read(task, args.batch, rank, world, device)
+
+    marked = 0.0
+    with open(args.marks, "a") as marks:
+        for step, batch in enumerate(batches, 1):
+            optimizer.zero_grad()
+            backward(task.loss(model, batch))
+            optimizer.step()
+            if schedule is not None:
+                schedule.step()
+            if rank == 0 and time.perf_counter() - marked >= MARK_S:
+                marked = now()
+                print(json.dumps([time.time(), step]), file=marks, flush=True)
 
 
 def build(task: Any, steps: int, device: torch.device) -> tuple[Model, Any, Any]:
@@ -99,34 +91,6 @@ def build(task: Any, steps: int, device: torch.device) -> tuple[Model, Any, Any]
     model = task.model().to(device)
     optimizer = task.optimizer([p for p in model.parameters() if p.requires_grad])
     return model, optimizer, task.schedule(optimizer, steps)
-
-
-def train_as_script(task: Any, args: argparse.Namespace, rank: int, device: torch.device) -> None:
-    (setting,) = args.settings
-    run = weft.attach() if setting == "attached" else None
-    model, optimizer, schedule = build(task, args.warmup + args.steps, device)
-    dataset = task.data()[0]
-    if run is None:
-        model = DistributedDataParallel(model, **DDP[setting])
-        loader = DataLoader(dataset, args.batch, sampler=DistributedSampler(dataset), collate_fn=task.collate)
-    else:
-        loader = DataLoader(dataset, args.batch * run.workers, shuffle=True, collate_fn=task.collate)
-        model, optimizer, loader = run.prepare(model, optimizer, loader)
-    steps, marked = 0, 0.0
-    with open(args.marks, "a") as marks:
-        for epoch in count():
-            if run is None:
-                loader.sampler.set_epoch(epoch)
-            for batch in loader:
-                optimizer.zero_grad()
-                task.loss(model, moved(batch, device) if run is None else batch).backward()
-                optimizer.step()
-                if schedule is not None:
-                    schedule.step()
-                steps += 1
-                if rank == 0 and time.perf_counter() - marked >= MARK_S:
-                    marked = now()
-                    print(json.dumps([time.time(), steps]), file=marks, flush=True)
 
 
 def prepare(
@@ -152,30 +116,6 @@ def prepare(
     return wrapped, optimizer, lambda loss: loss.backward()
 
 
-def time_steps(
-    task: Any,
-    model: Model,
-    optimizer: Any,
-    schedule: Any,
-    backward: Callable[[Any], None],
-    batches: Iterator[Any],
-    warmup: int,
-    steps: int,
-    first_step_at: list[float],
-) -> float:
-    def step() -> None:
-        optimizer.zero_grad()
-        backward(task.loss(model, next(batches)))
-        optimizer.step()
-        if schedule is not None:
-            schedule.step()
-        if not first_step_at:
-            now()
-            first_step_at.append(time.time())
-
-    return seconds_per_step(step, warmup, steps)
-
-
 def now() -> float:
     """Return the time at which the GPU, if one is in use, has finished all queued work."""
     if torch.cuda.is_initialized():
@@ -183,15 +123,15 @@ def now() -> float:
     return time.perf_counter()
 
 
-def seconds_per_step(step: Callable[[], None], warmup: int, steps: int) -> float:
-    """Time ``steps`` calls after ``warmup``, and return the median step time over intervals of about STRETCH_S."""
-    marks: list[tuple[float, int]] = []
-    for number in range(warmup + steps):
-        if number >= warmup and (not marks or time.perf_counter() - marks[-1][0] >= STRETCH_S):
-            marks.append((now(), number))
-        step()
-    marks.append((now(), warmup + steps))
-    return statistics.median((b[0] - a[0]) / (b[1] - a[1]) for a, b in pairwise(marks))
+def loader_batches(task: Any, size: int, rank: int, world: int, device: torch.device) -> Iterator[Any]:
+    """Yield this rank's batches from a DataLoader indefinitely."""
+    dataset, _ = task.data()
+    sampler = DistributedSampler(dataset, world, rank)
+    loader = DataLoader(dataset, size, sampler=sampler, collate_fn=task.collate)
+    for epoch in count():
+        sampler.set_epoch(epoch)
+        for batch in loader:
+            yield moved(batch, device)
 
 
 def batches_of(task: Any, size: int, rank: int, world: int, device: torch.device) -> Iterator[Any]:
