@@ -8,7 +8,7 @@ all steps after the warmup, without evaluation or checkpoints. Each worker uses 
 and range of the per-round ratios, and their geometric mean with a 95% confidence interval.
 
 The baselines run with the same torch version in their own environment (bench/peers), which is created on first use.
-DDP counts at its fastest bucket setting, and uses Gloo on CPUs. With --device cuda, it uses NCCL, each worker needs a
+DDP uses its fastest bucket setting, and Gloo on CPUs. With --device cuda, it uses NCCL, each worker needs a
 GPU, and --save writes step-cuda.json.
 
 The scripts_* cases compare three programs that all read a DataLoader: a DDP script under torchrun, the same unmodified

@@ -3,7 +3,7 @@
 The model, data, loss, optimizer and schedule come from the task, so both sides do the same work. Batches are built by
 direct indexing, or with --loader by a DataLoader, as in a typical user's script.
 
-It trains until it is killed, and rank 0 appends its progress to a file.
+The script trains until it is killed, and rank 0 appends its progress to a file.
 """
 
 from __future__ import annotations
