@@ -246,6 +246,10 @@ class FaultyLink(WrappedLink):
         self._step = step
         self._faults = _arm(faults, link.rank if rank is None else rank, link)
 
+    def is_pending(self, fault: Fault) -> bool:
+        """Return whether a later exchange on this link can still trigger ``fault``."""
+        return fault in self._faults
+
     def _intercept(self, name: str, call: Callable[..., T], *inputs: Tensor, output: Tensor | None = None) -> T | None:
         if not self._faults or name == "receive":
             return call(*inputs)

@@ -51,6 +51,7 @@ class Connections:
         self.faults = [Fault.from_dict(fault) for fault in config.faults]
         self.endpoint: Endpoint | None = None
         self.spans: Spans | None = None
+        self._faulty_link: FaultyLink | None = None  # the most recent one
 
         # Connect.
         groups = [g for g in pattern.groups(job.facts, config.workers) if self.rank in g.members or job.joins]
@@ -82,8 +83,10 @@ class Connections:
         """Return the link of a group that has formed after peers left or joined."""
         link = self._group_link(group)
         self._record_calls(WORLD, link)
-        pending = [fault for fault in self.faults if fault.step is None or fault.step > self.current_step()]
-        return self._wrap(link, pending)
+        faults = self.faults
+        if self._faulty_link is not None:
+            faults = [fault for fault in faults if fault.step is None or self._faulty_link.is_pending(fault)]
+        return self._wrap(link, faults)
 
     def _group_link(self, group: PeerGroup) -> Link:
         assert self.endpoint is not None
@@ -96,7 +99,7 @@ class Connections:
         if self.spans is not None:
             link = TracedLink(link, self.spans)
         if faults:
-            link = FaultyLink(link, faults, step=self.current_step, rank=self.rank)
+            link = self._faulty_link = FaultyLink(link, faults, step=self.current_step, rank=self.rank)
         return link
 
 
