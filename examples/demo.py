@@ -18,7 +18,6 @@ JOB = "codelm -t size=tiny -t layers=1 -t seq_len=16 -t lr=0.004 -t test_windows
 PATTERNS = "allreduce,allreduce:compress=int8,localsgd:every=3:compress=int8"
 COMPARE = f"compare {JOB} --batch 1024 --steps 36 --network 20mbit --rounds 1 --patterns {PATTERNS}"
 CHAOS = f"chaos {JOB} --batch 192 --steps 60 --compress int8 --faults kill --count 1"
-EXPECTED_SPEEDUP = 1.4
 TIMEOUT_S = 1800
 
 INTRODUCTION = """\
@@ -63,10 +62,7 @@ def describe_winner(comparison: dict[str, Any]) -> str:
     speedup = winner["speedup"]
     if speedup is None:
         return f"{text}. One machine did not reach the goal."
-    text += f", {speedup:.2f}x as fast as one machine."
-    if speedup < EXPECTED_SPEEDUP:
-        text += f"\nThat is below the expected {EXPECTED_SPEEDUP}x. The two machines need an idle core each."
-    return text
+    return f"{text}, {speedup:.2f}x as fast as one machine."
 
 
 def main() -> None:

@@ -15,12 +15,11 @@ GOAL = Goal(metric="loss", direction="min", value=1.0, asked=False)
 WINNER = row("allreduce", learning(1.0))
 
 
-@pytest.mark.parametrize(("speedup", "is_low"), [(0.8, True), (1.39, True), (1.5, False)])
-def test_the_demo_admits_a_low_speedup(speedup, is_low):
+@pytest.mark.parametrize("speedup", [0.8, 1.5])
+def test_the_demo_reports_the_measured_speedup(speedup):
     found = comparison(WINNER, goal=GOAL, baseline=row("one process", learning(speedup)))
     text = describe_winner(found.as_json())
-    assert f"loss 0.100, {speedup:.2f}x" in text
-    assert ("below the expected 1.4x" in text) == is_low
+    assert text == f"Fastest: allreduce, final loss 0.100, {speedup:.2f}x as fast as one machine."
 
 
 def test_the_demo_fails_if_a_pattern_does():

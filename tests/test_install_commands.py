@@ -1,4 +1,4 @@
-"""Weft is not on PyPI, so installing it by name finds nothing or someone else's package."""
+"""The package named weft on PyPI is an unrelated project, so nothing may install Weft by name."""
 
 import re
 from pathlib import Path
