@@ -89,6 +89,17 @@ def launch(
     save_every: Annotated[
         int | None, typer.Option(min=1, help="Steps between the checkpoints of --recover. [default: by their cost]")
     ] = None,
+    ignore_changed_files: Annotated[
+        bool,
+        typer.Option(
+            "--ignore-changed-files",
+            help="Let --recover return a finished result although a file in the script's arguments has changed.",
+        ),
+    ] = False,
+    ddp_reducer: Annotated[
+        bool,
+        typer.Option("--ddp-reducer", help="Let DDP average the gradients itself, as under torchrun and on GPUs."),
+    ] = False,
     torchrun: Annotated[list[str] | None, typer.Option(hidden=True)] = None,
     standalone: Annotated[bool, typer.Option("--standalone", hidden=True)] = False,
     pattern: Annotated[
@@ -160,6 +171,8 @@ def launch(
         restarts=restarts,
         recovers=recover,
         save_every=save_every or 0,
+        ignores_changed_files=ignore_changed_files,
+        keeps_ddp_reducer=ddp_reducer,
         metrics=metric,
     )
     if not (torchrun or has_torchrun_variables()):

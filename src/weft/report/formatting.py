@@ -40,6 +40,13 @@ def format_count(count: float) -> str:
     return f"{value:g}{unit}"
 
 
+def format_throughput(examples_per_s: float, steps_per_s: float) -> str:
+    """Format the examples per second, or the steps per second if the examples are not counted."""
+    if examples_per_s:
+        return f"{format_count(examples_per_s)} examples/s"
+    return f"{format_count(steps_per_s)} steps/s" if steps_per_s else "no throughput measured"
+
+
 def format_seconds(seconds: float) -> str:
     """Format a duration: 0.104 -> "104 ms", 12.34 -> "12.3 s", 125 -> "2 min 05 s", 3900 -> "1 h 05 min"."""
     if not math.isfinite(seconds):

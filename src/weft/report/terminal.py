@@ -46,6 +46,7 @@ from weft.report.formatting import (
     format_resize,
     format_seconds,
     format_share,
+    format_throughput,
     format_view,
     plan_examples,
     plan_length,
@@ -352,7 +353,7 @@ class LiveView:
             progress,
             *([f"loss {format_metric(s.loss)}"] if s.has_loss else []),
             *([_spent(privacy)] if privacy else []),
-            f"{format_count(s.speed.examples_per_s)} examples/s",
+            format_throughput(s.speed.examples_per_s, s.steps_per_s),
             _shares_text(s.total.shares).plain,
         ]
         if agreed := s.latest(AgreedPayload):
@@ -397,8 +398,10 @@ class LiveView:
         if s.evals:
             at, metrics = s.evals[-1]
             rows.append(("validation", Text.assemble((format_metrics(metrics), "bold"), (f"  at step {at}", "dim"))))
-        speed = f"{format_count(s.speed.examples_per_s)} examples/s"
-        rows.append(("throughput", f"{speed} · {format_count(s.steps_per_s)} steps/s" if s.steps_per_s else speed))
+        speed = format_throughput(s.speed.examples_per_s, s.steps_per_s)
+        if s.speed.examples_per_s and s.steps_per_s:
+            speed += f" · {format_count(s.steps_per_s)} steps/s"
+        rows.append(("throughput", speed))
         if agreed := s.latest(AgreedPayload):
             rows.append(("peers", _agreement(agreed)))
         if sites:
@@ -575,7 +578,9 @@ def _speed(result: Mapping[str, Any]) -> Rows:
     """
     steps, begun = result["steps"], result.get("resumed_at") or 0
     speed = f"{format_count(steps - begun)} steps in {format_seconds(result['seconds'])}"
-    rows: Rows = [("throughput", f"{speed} · {format_count(result['examples_per_s'])} examples/s while training")]
+    if result["examples_per_s"]:
+        speed += f" · {format_count(result['examples_per_s'])} examples/s while training"
+    rows: Rows = [("throughput", speed)]
     if begun:
         whole = f"{format_count(steps)} steps in {format_seconds(number(result['whole_seconds']))}"
         rows = [("whole run", whole), ("resumed", f"at step {begun:,}; since then:"), *rows]

@@ -65,6 +65,11 @@ def attach(
             "--recover does not apply to a script that calls weft.attach(), which saves with run.save(). Launch it "
             "with --restarts instead."
         )
+    if process.spec is not None and process.spec.keeps_ddp_reducer:
+        raise Incompatible(
+            "--ddp-reducer does not apply to a script that calls weft.attach(), which does not use "
+            "DistributedDataParallel. Remove the option."
+        )
     if isinstance(run := process.run, AttachedRun):
         if not run.finished and asked in (ScriptRequest(), process.asked):
             return run

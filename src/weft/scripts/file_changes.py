@@ -1,7 +1,7 @@
 """Detection of the files that a script is about to change.
 
 Concurrent trials redirect these changes to private copies (``isolation``). The equivalence check lets them happen, at
-any path, and undoes them afterward (``equivalence.file_guard``).
+any path, and undoes them afterward (``file_guard``). ``--recover`` tells outputs from inputs (``argument_files``).
 """
 
 from __future__ import annotations

@@ -15,6 +15,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Protocol
 
 from weft.errors import ConfigError, DeadlineExceeded, Mismatch, PeerLost, WeftError, to_wire
+from weft.scripts.argument_files import ArgumentFiles
 from weft.scripts.hints import DECIDE_TOGETHER, hint_for, line_of_script
 from weft.scripts.patching import Patches
 from weft.scripts.spec import ScriptRequest, ScriptSpec, say
@@ -53,6 +54,7 @@ class Process:
         run: The script's run, once it has one.
         asked: The settings that the script has passed to ``weft.attach`` or ``weft.patch_ddp``.
         patches: The wrappers through which Weft observes an unmodified script. ``weft.attach`` removes them.
+        files: The files that the script's arguments name, under ``--recover``.
         on_log: Receives the metrics that the script logs or prints, once it has a run.
     """
 
@@ -62,6 +64,7 @@ class Process:
         self.spec: ScriptSpec | None = None
         self.run: Run | None = None
         self.patches = Patches()
+        self.files = ArgumentFiles()
         self.on_log: Callable[[dict[str, float]], None] = lambda values: None
         self.is_attaching = self.is_intercepted = False
         self.asked, self.world, self.pid = ScriptRequest(), 1, os.getpid()

@@ -37,6 +37,10 @@ from weft.storage.run_folder import RESULT, RunFolder
 PER_WORKER_EVENTS = ("started", "ticks", "usage", "warning", "verified")  # only worker 0 sends the other kinds
 TRACKER_VARIABLES = ("WANDB_", "MLFLOW_", "DATABRICKS_")
 NO_WARMUP = "The codec has no warm-up, because Weft does not know how many steps the script trains."
+LOCAL_COPIES = (
+    "warning: Only the trained model is averaged. If the script keeps its own copy of the weights, such as a moving "
+    "average, that copy stays local and differs between the workers."
+)
 
 
 class Recorder:
@@ -98,6 +102,8 @@ class Recorder:
         if spec is None or spec.trial is None:
             if config.workers > 1 and transport:
                 say(f"{describe_pattern(config)}: {config.workers} workers communicate over {transport}.{remark}")
+                if config.pattern in ("localsgd", "gossip"):
+                    say(LOCAL_COPIES)
             if lacks_warmup(config):
                 say(NO_WARMUP)
             say(f"run folder {os.path.relpath(self.folder.path)}")

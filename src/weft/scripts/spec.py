@@ -72,7 +72,10 @@ class ScriptSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         restarts: The limit on restarts, or None to restart only with ``recovers``, after infrastructure faults.
         recovers: Whether Weft saves and resumes the script's framework.
         save_every: The steps between those saves, or 0 to choose the interval by their cost.
+        ignores_changed_files: Whether a finished call returns its result even if its arguments' files have changed.
+        launch_id: The batch job, a slash, and a token that automatic restarts keep. A requeued job has no token.
         parameters_file: Where worker 0 then saves the trained parameters, for `weft chaos`.
+        keeps_ddp_reducer: Whether DDP averages the gradients itself, without Weft's hook.
         metrics: The values of ``--metric``.
         environment: Extra environment variables.
         env: The names of the variables that ``--env`` forwards to other hosts.
@@ -92,7 +95,10 @@ class ScriptSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     restarts: int | None = None
     recovers: bool = False
     save_every: int = 0
+    ignores_changed_files: bool = False
+    launch_id: str = ""
     parameters_file: str = ""
+    keeps_ddp_reducer: bool = False
     metrics: list[str] = []
     environment: dict[str, str] = {}
     env: list[str] | None = None
@@ -133,6 +139,10 @@ class ScriptSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 NEEDS_A_FRAMEWORK = (
     "--recover needs a script that trains with Hugging Face's Trainer or with Lightning. For your own loop, call "
     "weft.attach(), run.save() and run.load(), and launch it with --restarts instead. See docs/attach.md."
+)
+NEEDS_THE_HOOK = (
+    "--ddp-reducer leaves the gradients to DistributedDataParallel, so Weft cannot apply a pattern, its options or a "
+    "codec. Remove one or the other."
 )
 
 

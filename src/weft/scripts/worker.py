@@ -14,6 +14,7 @@ import msgspec
 
 from weft.clusters.forked_process import ForkedProcessHandle
 from weft.clusters.network_interfaces import interface_of, listen_on_free_port
+from weft.scripts.argument_files import ArgumentFiles
 from weft.scripts.file_changes import watch_files
 from weft.scripts.file_guard import FileGuard
 from weft.scripts.isolation import Mirror
@@ -64,6 +65,9 @@ def follow_script(process: Process, listener: Any, is_allowed: bool) -> None:
         prepare_process_groups(listener, spec.request.deadline_s, is_allowed)
         intercept(process)
 
+    if spec.recovers and spec.command[1:] and not spec.outputs:  # a trial never resumes an earlier launch
+        process.files = ArgumentFiles(spec.command[1:], is_lead=process.handle.spec.member == 0)
+        watch_files(process.files.on_event)
     when_imported("torch", on_torch)
     if process.handle.spec.member == 0:
         capture_output([parse_metric(text) for text in spec.metrics], process.log)

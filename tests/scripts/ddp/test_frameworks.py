@@ -12,6 +12,7 @@ from safetensors.torch import load_file
 from tests.support.reference import distance
 
 from weft.events import read_events
+from weft.scripts.recorder import LOCAL_COPIES
 
 FRAMEWORKS = ("lightning", "sklearn.datasets", "transformers.models.gpt2.modeling_gpt2", "transformers.trainer")
 
@@ -62,7 +63,7 @@ def train(folder, kind, launcher, name):
     env = os.environ | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", "HF_HUB_OFFLINE": "1"}
     done = subprocess.run(command, cwd=folder, env=env, capture_output=True, text=True, timeout=280)
     assert done.returncode == 0, done.stderr
-    assert "weft: warning" not in done.stderr
+    assert "weft: warning" not in done.stderr.replace(LOCAL_COPIES, "")
     saved = load_file(folder / name / "model.safetensors") if kind == "trainer" else torch.load(folder / name, "cpu")
     return saved.get("state_dict", saved)
 

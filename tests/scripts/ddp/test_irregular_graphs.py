@@ -423,6 +423,31 @@ def test_different_numbers_of_calls_for_shared_parameters_are_an_error(tmp_path)
         on_workers(script, tmp_path, WORKERS)
 
 
+def test_the_reducer_of_ddp_lets_one_rank_read_a_gradient_between_its_calls(tmp_path):
+    def script():
+        init_process_group()
+        net = Net(has_three_towers)
+        model = DDP(net)
+        for step in range(2):
+            net.zero_grad()
+            losses = [output.sum() for output in model(*batch_of(step, dist.get_rank()))]
+            for loss in losses if dist.get_rank() == 0 else [sum(losses)]:
+                loss.backward()
+                net.a.weight.grad.norm()
+        return [p.grad for p in net.parameters()]
+
+    with pytest.raises(Incompatible, match="--ddp-reducer"):
+        on_workers(script, tmp_path / "hook", WORKERS)
+    with pytest.raises(Incompatible, match="cannot apply a pattern"):
+        on_workers(script, tmp_path / "local", WORKERS, "localsgd", keeps_ddp_reducer=True)
+
+    reference = Net(has_three_towers)
+    for rank in range(WORKERS):
+        sum(output.sum() for output in reference(*batch_of(1, rank))).backward()
+    expected = [p.grad / WORKERS for p in reference.parameters()]
+    torch.testing.assert_close(on_workers(script, tmp_path, WORKERS, keeps_ddp_reducer=True), [expected] * WORKERS)
+
+
 def test_a_second_output_that_would_stay_local_is_still_an_error(tmp_path):
     """With ``find_unused_parameters``, DDP synchronizes only the first pass."""
     cases = {"one pass per output": Case(has_two_heads, FIND_UNUSED, one_pass_per_output)}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import sys
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
@@ -81,20 +82,26 @@ def script_variables(is_leaf: Callable[[Any], bool]) -> dict[str, Any]:
     variables: dict[str, Any] = {}
     for frame in script_frames():
         variables = frame.f_globals | dict(frame.f_locals) | variables
-    variables = {name: value for name, value in variables.items() if not name.startswith("__")}
+    variables = {name: value for name, value in variables.items() if type(name) is str and not name.startswith("__")}
     found = search(SimpleNamespace(**variables), is_leaf, skip=lambda value: isinstance(value, Dataset | DataLoader))
-    return {".".join(map(str, keys)): value for keys, value in found}
+    named = {}
+    for keys, value in found:
+        with contextlib.suppress(Exception):  # the key of a dict may be any object
+            named[".".join(map(str, keys))] = value
+    return named
 
 
 def is_generator(value: Any) -> bool:
-    return isinstance(value, GENERATORS) and type(value).__name__ != "SystemRandom"
+    with contextlib.suppress(Exception):  # isinstance runs a proxy's code
+        return isinstance(value, GENERATORS) and type(value).__name__ != "SystemRandom"
+    return False
 
 
 def script_generators() -> list[Any]:
     """Return the random generators among the script's variables and the globals of its own modules."""
     found = list(script_variables(is_generator).values())
     for module in list(sys.modules.values()):
-        if type(module) is ModuleType and is_script_file(vars(module).get("__file__") or "<frozen "):
+        if type(module) is ModuleType and is_script_file(str(vars(module).get("__file__") or "<frozen ")):
             found += [value for value in list(vars(module).values()) if issubclass(type(value), GENERATORS)]
     return list(dict.fromkeys(filter(is_generator, found)))
 
@@ -117,8 +124,14 @@ class SamplerState:
         def is_data(value: Any) -> bool:
             return value is self.loader.dataset or isinstance(value, Dataset | nn.Module)
 
-        found = search([self.batch_sampler], self._is_leaf, MAX_DEPTH + 2, skip=is_data)
-        return {plain(keys): _saved(value) for keys, value in found if all(isinstance(key, SCALARS) for key in keys)}
+        snapshot = {}
+        for keys, value in search([self.batch_sampler], self._is_leaf, MAX_DEPTH + 2, skip=is_data):
+            with contextlib.suppress(Exception):  # a value that cannot be copied or compared is not tracked
+                if all(isinstance(key, SCALARS) for key in keys):
+                    saved = _saved(value)
+                    is_same(saved, saved)
+                    snapshot[plain(keys)] = saved
+        return snapshot
 
     def changes(self) -> list[tuple[Keys, Any]]:
         """Return ``(path, value)`` for each sampler attribute that has changed since the loader was prepared."""
@@ -193,7 +206,7 @@ def is_same(first: Any, second: Any) -> bool:
     if type(first) is not type(second):
         return False
     if isinstance(first, Tensor):
-        return torch.equal(first, second)
+        return first.device == second.device and torch.equal(first, second)
     if isinstance(first, dict):
         return first.keys() == second.keys() and all(is_same(first[key], second[key]) for key in first)
     return bool(first == second)
@@ -243,7 +256,9 @@ class UnsavedState:
         for name, value in script_variables(self._is_state).items():
             if id(value) in known or name.rpartition(".")[2] in values:
                 continue
-            now = self._fingerprint(value, known, pointers)
+            now = None
+            with contextlib.suppress(Exception):  # a value that cannot be read is not checked
+                now = self._fingerprint(value, known, pointers)
             if now is None:
                 continue
             first = self._first_seen.setdefault(id(value), now)

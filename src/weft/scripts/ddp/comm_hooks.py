@@ -31,6 +31,10 @@ from weft.scripts.recorder import Recorder
 from weft.scripts.script_model import ScriptModel
 
 SAMPLES, MIN_COSINE = 4096, 0.999
+KEEP_THE_REDUCER = (
+    "If the script works under torchrun, start it with `weft launch --ddp-reducer`, without a codec. Otherwise, add "
+    "up the losses and call backward() once."
+)
 
 
 class CommHook:
@@ -133,6 +137,7 @@ class AllReduceHook(CommHook):
         self._dense_names = {id(p): n for n, p in self.replica.params.items() if n not in self.replica.sparse}
         self._checksum = 0.0  # of the parameters at the latest exchange, unless an optimizer updates them
         self._may_revert = True
+        self._is_complete_somewhere = False  # whether any worker had all gradients at the latest exchange
         self._sample: Tensor | None = None  # of the latest mean, if this step has reverted the state
         self._commit()
 
@@ -154,6 +159,12 @@ class AllReduceHook(CommHook):
             own_flags |= PassFlag.INCOMPLETE
         if self.watcher.is_continued:
             own_flags |= PassFlag.CONTINUED
+            if self._is_complete_somewhere:  # that worker may wait in another collective, so that no error is raised
+                self.recorder.warn(
+                    "A worker calls backward() again although another one already has all its gradients. Training "
+                    f"hangs or fails unless all workers make this call. {KEEP_THE_REDUCER}",
+                    on_any_rank=True,
+                )
         super().after_backward()
         replica = self.replica
         own = collect_gradients(replica.params, replica.sparse, replica.no_gradients())
@@ -177,8 +188,9 @@ class AllReduceHook(CommHook):
             raise Incompatible(
                 "The workers make different numbers of backward() calls after one forward pass. Weft can combine "
                 "such calls only if they cover disjoint parameters, no parameter is ever unused, and the script does "
-                "not keep or read gradients between them. Add up the losses, and call backward() once."
+                f"not keep or read gradients between them. {KEEP_THE_REDUCER}"
             )
+        self._is_complete_somewhere = not all(each & PassFlag.INCOMPLETE for each in flags)
         self.watcher.after_synchronizing(continues=any(each & PassFlag.INCOMPLETE for each in flags))
 
     def _store(self, update: Update) -> None:

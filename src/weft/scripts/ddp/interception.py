@@ -5,8 +5,10 @@ This module is imported as soon as the script has imported torch. The rest of We
 
 from __future__ import annotations
 
+import contextlib
 import sys
 import time
+import weakref
 from collections.abc import Callable, Iterator
 from datetime import timedelta
 from functools import partial
@@ -100,6 +102,7 @@ class Interception:
 
     def __init__(self, process: Process) -> None:
         self.process, self.patches = process, process.patches
+        self._batch_sizes = weakref.WeakKeyDictionary[Any, int]()  # by DataLoader iterator
 
     @property
     def run(self) -> Any:
@@ -121,6 +124,7 @@ class Interception:
             patches.before(DistributedDataParallel, "_check_manual_backward_finalization_supported", release)
         patches.before(Reducer, "prepare_for_backward", eager(self._prepare_reducer))
         patches.around(torch.autograd, "backward", eager(self._backward))
+        patches.around(dataloader.DataLoader, "__iter__", self._iterate)
         patches.around(dataloader._BaseDataLoaderIter, "__next__", self._load)
         for name in ("train", "state_dict", "load_state_dict", "cpu", "__getstate__"):
             patches.before(nn.Module, name, partial(self._before_use, name))
@@ -148,7 +152,7 @@ class Interception:
 
     def _before_forward(self, ddp: DistributedDataParallel, /, *args: Any, **kwargs: Any) -> None:
         if torch.is_grad_enabled():
-            self.run.before_forward(ddp, (args, kwargs))
+            self.run.before_forward(ddp, (*args, kwargs))
 
     def _prepare_reducer(self, reducer: Reducer, /, *args: Any, **kwargs: Any) -> None:
         self.run.expect_gradients(reducer)
@@ -177,6 +181,12 @@ class Interception:
             self.run.in_backward = False
         self.run.after_backward(*args, **kwargs)
 
+    def _iterate(self, iterate: Callable[[Any], Any], loader: Any) -> Any:
+        iterator = iterate(loader)
+        with contextlib.suppress(Exception):  # a custom batch sampler may have no batch size
+            self._batch_sizes[iterator] = int(loader.batch_sampler.batch_size)
+        return iterator
+
     def _load(self, load: Callable[[Any], Any], iterator: Any) -> Any:
         began_s = time.perf_counter()
         try:
@@ -184,6 +194,7 @@ class Interception:
         finally:
             if self.process.run is not None and self.process.is_main_thread:
                 self.run.clock.loading_s += time.perf_counter() - began_s
+                self.run.examples.loader_batch = self._batch_sizes.get(iterator)
 
     def _before_use(self, method: str, module: nn.Module, /, *args: Any, **kwargs: Any) -> None:
         if torch.compiler.is_compiling() or self.process.run is None or not self.process.is_main_thread:

@@ -28,6 +28,7 @@ from weft.machine.allocator import reuse_memory_between_steps
 from weft.scripts.connection import connect_later, open_model_link
 from weft.scripts.ddp.comm_hooks import AllReduceHook, CommHook
 from weft.scripts.ddp.deferral import POINT_TO_POINT, Deferral, blocking_methods, leaves_of_backward
+from weft.scripts.ddp.example_count import ExampleCounter
 from weft.scripts.ddp.interception import eager, is_in_backward_pass
 from weft.scripts.ddp.local_models import AveragingCoordinator, LocalModel, Reason
 from weft.scripts.ddp.recovery.recovery import Recovery
@@ -40,7 +41,7 @@ from weft.scripts.recorder import Recorder, describe_pattern
 from weft.scripts.rendezvous import Rendezvous
 from weft.scripts.request import NEED_ATTACH, has_settings
 from weft.scripts.script_model import facts_of, parameters_of
-from weft.scripts.spec import NEEDS_A_FRAMEWORK
+from weft.scripts.spec import NEEDS_A_FRAMEWORK, NEEDS_THE_HOOK
 
 MAX_UNUSED_STEPS = 2  # a script may step its optimizer before training, to create the optimizer's state
 
@@ -66,6 +67,7 @@ class DDPRun:
         self.replica_check = ReplicaCheck(process.send)
         self.coordinator: AveragingCoordinator | None = None
         self.clock, self.obstacle = StepClock(), ""
+        self.examples = ExampleCounter()
         self.in_backward = self.finished = self._has_gradients = False
         self._awaits_backward = False  # whether the autograd engine will call after_backward
         self._is_zero = False  # whether ZeroRedundancyOptimizer steps a different optimizer on each rank
@@ -92,6 +94,9 @@ class DDPRun:
                 f"{option} needs a script that calls weft.attach(), but this one uses DistributedDataParallel. Remove "
                 "the option, or convert the script (docs/attach.md)."
             )
+        keeps_reducer = spec is not None and spec.keeps_ddp_reducer
+        if keeps_reducer and self.has_settings:  # those of weft.patch_ddp(), which the launcher does not know
+            raise Incompatible(NEEDS_THE_HOOK)
         self._remove_probe()
         why = why_not_adopted(ddp, self.world)
         self.obstacle = why or self.obstacle
@@ -101,7 +106,7 @@ class DDPRun:
             self.replica_check.add(ddp)
         if not self.process.has_deadline and not why:
             self._use_timeout_of(ddp)
-        is_best_left_to_torch = ddp.device.type != "cpu" or self.rendezvous.uses_only_torch
+        is_best_left_to_torch = keeps_reducer or ddp.device.type != "cpu" or self.rendezvous.uses_only_torch
         if why or self.world == 1 or (is_best_left_to_torch and not self.has_settings):
             self._unmanaged[ddp] = 0 if why else ring_all_reduce_bytes(facts.trainable_bytes, self.world)
             return
@@ -168,7 +173,7 @@ class DDPRun:
     # -- the training loop
 
     def before_forward(self, ddp: DistributedDataParallel, inputs: Any) -> None:
-        self.clock.before_forward(inputs)
+        self.clock.before_forward(self._count_examples(inputs))
         for each in self.hooks:
             each.before_gradients()
         if (hook := self._hook_of(ddp)) is not None:
@@ -180,6 +185,19 @@ class DDPRun:
             self.clock.report.bytes_sent += self._unmanaged[ddp] * ddp.require_backward_grad_sync
         elif hook is None and ddp.training:
             self.obstacle = "trains a wrapper that was copied, replaced by another, or created before Weft was set up"
+
+    def _count_examples(self, inputs: Any) -> int:
+        """Return the number of examples, or 0 if it is unknown. Trials need one for their budgets and their ranking."""
+        count = self.examples.count(inputs)
+        spec = self.process.spec
+        if count or spec is None or not spec.outputs or spec.recovers:
+            return count
+        self.recorder.warn(
+            f"Weft cannot count the examples in the model's inputs, and assumes {self.examples.guess} in this batch. "
+            "Use the numbers of examples only to compare trials that have the same batch size.",
+            about="examples",
+        )
+        return self.examples.guess
 
     def expect_gradients(self, reducer: Reducer) -> None:
         """Called when a wrapper or a framework prepares ``reducer`` for a backward pass outside ``no_sync()``."""
@@ -417,7 +435,7 @@ class DDPRun:
     def _before_call(self, module: nn.Module, args: Any) -> None:
         if torch.is_grad_enabled() and not self.in_backward and self.process.is_main_thread:
             self._remove_probe()
-            self.clock.before_forward(args or inputs_of_call())
+            self.clock.before_forward(self._count_examples(args or [inputs_of_call()]))
 
     def _remove_probe(self) -> None:
         if self._probe is not None:

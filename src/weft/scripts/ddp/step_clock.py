@@ -3,10 +3,6 @@
 from __future__ import annotations
 
 import time
-from typing import Any
-
-from torch import Tensor
-from torch.utils._pytree import tree_leaves
 
 from weft.comm.link import Link
 from weft.engine.context import Context, StepReport
@@ -46,12 +42,12 @@ class StepClock:
         self._models.begin()
         return report
 
-    def before_forward(self, inputs: Any) -> None:
+    def before_forward(self, examples: int) -> None:
         if self._is_paused:
             self._began_s, self.loading_s = time.perf_counter(), 0.0
             self._barriers.begin()
         self._is_between_steps = self._is_paused = False
-        self.batch = self.batch or batch_size_of(inputs)
+        self.batch = self.batch or examples
 
     def after_backward(self, world: int) -> None:
         self.report.examples += self.batch * world
@@ -67,13 +63,3 @@ class StepClock:
         self.report, self.loading_s, self._began_s = StepReport(), 0.0, now_s
         self._is_between_steps, self._is_paused = True, False
         return report
-
-
-def batch_size_of(inputs: Any) -> int:
-    """Return the length of the first tensor in a module's inputs, or 1 if there is none."""
-    for leaf in tree_leaves(inputs):
-        if isinstance(leaf, Tensor) and leaf.dim():
-            return leaf.size(0)
-        if isinstance(inner := getattr(leaf, "data", None), dict) and inner:  # such as a tokenizer's output
-            return batch_size_of(inner)
-    return 1

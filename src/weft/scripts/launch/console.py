@@ -12,7 +12,7 @@ from weft.clusters.base import Printed, Streams
 from weft.events import Event
 from weft.job.result import RunResult
 from weft.plan import Plan
-from weft.report.formatting import format_bytes, format_count, format_metric, format_seconds, format_share
+from weft.report.formatting import format_bytes, format_metric, format_seconds, format_share, format_throughput
 from weft.report.summary import Summary
 from weft.scripts.metrics import main_metric
 from weft.scripts.script_log import Warnings, measures_communication
@@ -88,7 +88,7 @@ class ScriptConsole(Warnings):
         assert self.plan is not None
         summary, name = self.summary, main_metric(self.summary.script_metrics)
         metric = [f"{name} {format_metric(summary.script_metrics[name])}"] if name else []
-        parts = [f"step {summary.step}", f"{format_count(summary.speed.examples_per_s)} examples/s", *metric]
+        parts = [f"step {summary.step}", format_throughput(summary.speed.examples_per_s, summary.steps_per_s), *metric]
         return " · ".join([self.plan.pattern, *parts, self._shares(), self._sent()])
 
     def _shares(self) -> str:
@@ -104,7 +104,7 @@ class ScriptConsole(Warnings):
     def show_result(self, result: RunResult) -> None:
         if not self.summary.members:
             return
-        speed = f"{format_count(result.examples_per_s)} examples/s"
+        speed = format_throughput(result.examples_per_s, self.summary.steps_per_s)
         parts = [f"{result.steps:,} steps · {format_seconds(result.seconds)} with startup", speed, self._shares()]
         say(" · ".join([*parts, self._sent()] if result.world > 1 else parts))
         if result.bottleneck and not result.bottleneck.startswith("nothing"):

@@ -52,7 +52,8 @@ def launch_node(spec: ScriptSpec, options: Sequence[str]) -> None:
 
     python = os.environ.get("PYTHON_EXEC", sys.executable)
     if not args.run_path and (args.no_python or python != sys.executable):
-        if spec.request != ScriptRequest() or spec.metrics or spec.recovers or spec.save_every or spec.insecure:
+        flags = (spec.recovers, spec.ignores_changed_files, spec.keeps_ddp_reducer, spec.insecure)
+        if spec.request != ScriptRequest() or spec.metrics or spec.save_every or any(flags):
             raise Incompatible(
                 "With --no-python or PYTHON_EXEC, Weft runs the program as torchrun would, and cannot apply its own "
                 "options. Remove them, or pass the Python script itself."
@@ -136,7 +137,10 @@ class Node:
             folder = open_folder(self._folder, make_config(self.spec.request, self.spec.command, workers))
             store.set("folder", str(folder.path))
             store.set("name", secrets.token_hex(8))
+            store.set("launch", self.spec.launch_id)
         self._folder = store.get("folder").decode()
+        # Another node may be the first one after a restart.
+        self.spec = msgspec.structs.replace(self.spec, launch_id=store.get("launch").decode())
         # A static rendezvous keeps its keys across restarts, and its nodes do not wait for each other.
         is_static = group.spec.rdzv_handler.get_backend() == "static"
         name = f"restart-{restart}" if is_static else store.get("name").decode()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+import secrets
 import signal
 import zlib
 from pathlib import Path
@@ -25,7 +26,7 @@ from weft.scripts.launch.supervisor import OutputSinks, open_session, supervise_
 from weft.scripts.metrics import parse_metric
 from weft.scripts.request import PATTERN, has_settings, make_config, open_folder, request_from_environment
 from weft.scripts.script_log import ScriptLog
-from weft.scripts.spec import NEEDS_A_FRAMEWORK, ScriptSpec, say
+from weft.scripts.spec import NEEDS_A_FRAMEWORK, NEEDS_THE_HOOK, ScriptSpec, say
 from weft.storage.run_folder import RESULT
 
 
@@ -47,9 +48,13 @@ def check_script(spec: ScriptSpec, hosts: str = "") -> Config:
         raise Incompatible("--insecure allows unencrypted traffic between hosts. Add --hosts, or remove the option.")
     if spec.save_every and not spec.recovers:
         raise Incompatible("--save-every sets the interval of the checkpoints of --recover. Add that, or remove it.")
+    if spec.ignores_changed_files and not spec.recovers:
+        raise Incompatible("--ignore-changed-files applies only to --recover. Add that, or remove it.")
     for text in spec.metrics:
         parse_metric(text)
     config = make_config(spec.request, spec.command, spec.workers)
+    if spec.keeps_ddp_reducer and has_settings(config):
+        raise Incompatible(NEEDS_THE_HOOK)
     validation.check(msgspec.structs.replace(config, restarts=spec.restarts, threads=spec.threads or 1))
     check_trackers(config)
     return config
@@ -59,16 +64,18 @@ def with_environment(spec: ScriptSpec) -> ScriptSpec:
     """Add the environment's settings. Under ``--recover``, a batch job gets a folder that survives a requeue."""
     request = spec.request.merged(request_from_environment(os.environ), "the environment")
     job = os.environ.get(JOB_ID) or batch_job(os.environ)
+    is_requeued = os.environ.get("SLURM_RESTART_COUNT", "0") != "0"
     if spec.recovers and job and request.run_dir is None:
         digest = zlib.crc32(repr((spec.command, request.pattern, request.options)).encode())  # a job may run several
         folder = Path("runs", re.sub(r"[^\w.-]", "_", f"{Path(spec.command[0]).stem}-{job}-{digest:08x}"))
-        if (folder / RESULT).exists() and os.environ.get("SLURM_RESTART_COUNT", "0") == "0":
+        if (folder / RESULT).exists() and not is_requeued:
             raise ConfigError(
                 f"This job has already finished the same command in {folder}, and --recover would resume that run. "
                 "Give each run its own --run-dir."
             )
         request = msgspec.structs.replace(request, run_dir=str(folder))
-    return msgspec.structs.replace(spec, request=request)
+    token = "" if job and is_requeued else secrets.token_hex(8)
+    return msgspec.structs.replace(spec, request=request, launch_id=f"{job or ''}/{token}")
 
 
 def check_launch(spec: ScriptSpec, hosts: str = "") -> Config:

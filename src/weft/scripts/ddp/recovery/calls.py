@@ -26,8 +26,9 @@ from torch.utils.data import DataLoader
 
 from weft.engine.training.fingerprints import fingerprint, sampled, short_digest
 from weft.engine.training.object_parts import PLAIN
-from weft.engine.training.traversal import Limits, Traversal, children
+from weft.engine.training.traversal import Limits, Node, Traversal, children
 from weft.errors import Incompatible
+from weft.scripts.argument_files import Digests
 from weft.scripts.hints import is_script_file
 from weft.utils.name_lists import abbreviate_names
 from weft.utils.tracebacks import is_own
@@ -50,6 +51,8 @@ class Call(msgspec.Struct, kw_only=True):
         settings: Digests that are equal at every start of the same call.
         hints: Digests that usually are. They include "line".
         choices: The result of ``Framework.first_choices``.
+        files: The digests of the files that the arguments name, or None if an earlier release has saved the call.
+        launch_id: That of the latest launch that has made the call.
     """
 
     command: list[str]
@@ -60,6 +63,8 @@ class Call(msgspec.Struct, kw_only=True):
     settings: dict[str, str]
     hints: dict[str, str]
     choices: dict[str, Any] = {}
+    files: Digests | None = None
+    launch_id: str = ""
     has_checkpoint: bool = False
     is_finished: bool = False
 
@@ -183,7 +188,7 @@ def _loops_in(file: str) -> list[Any]:
     kinds = (ast.For, ast.While, ast.ListComp, ast.SetComp, ast.DictComp, ast.GeneratorExp)
     try:
         return [node for node in ast.walk(ast.parse("".join(linecache.getlines(file)))) if isinstance(node, kinds)]
-    except SyntaxError:  # the file has been edited since it was imported
+    except (SyntaxError, ValueError, RecursionError):  # the file may have been edited since it was imported
         return []
 
 
@@ -199,38 +204,45 @@ def _plain_digest(value: Any) -> str:
 
     try:
         return fingerprint(value, default=as_plain)[:8]
-    except TypeError:
+    except Exception:  # the script may hold any object, such as a cyclic list or a dead proxy
         return ""
 
 
 def code_checksums() -> dict[str, int]:
     checksums = {}
     for name, module in list(sys.modules.items()):
-        file = getattr(module, "__dict__", {}).get("__file__")
-        if isinstance(file, str) and file.endswith(".py") and is_script_file(file) and not is_own(file):
-            with contextlib.suppress(OSError):
+        with contextlib.suppress(Exception):  # a file may be gone, and a lazy module may fail to load
+            file = getattr(module, "__dict__", {}).get("__file__")
+            if isinstance(file, str) and file.endswith(".py") and is_script_file(file) and not is_own(file):
                 checksums[name] = zlib.crc32(Path(file).read_bytes())
     return checksums
 
 
 def data_digest(data: Any) -> str:
-    """Return a digest of a sample of what a dataset or a loader holds. This runs none of its code."""
+    """Return a digest of a sample of what a dataset or a loader holds, without the parts that raise an error."""
     values: list[Any] = []
     traversal = Traversal({"data": data}, DATA_LIMITS, depth_first=True)
     for node in islice(traversal, DATA_VALUES):
-        value = node.value
-        if isinstance(value, Tensor | np.ndarray):
-            with contextlib.suppress(RuntimeError):  # an unusual layout
-                values.append(short_digest(sampled(value)))
-        elif isinstance(value, (*PLAIN, np.generic)):
-            values.append(value)
-        elif isinstance(value, list | tuple):
-            values.append(len(value))
-            traversal.enter(node, children(value[:: 1 + len(value) // DATA_ITEMS]))
-        elif isinstance(value, DataLoader):
-            traversal.enter(node, children([value.dataset, value.batch_size, getattr(value.sampler, "indices", None)]))
-        elif "_fingerprint" in getattr(value, "__dict__", ()):  # a table of the datasets library
-            values.append(value._fingerprint)
-        elif not callable(value):
-            traversal.enter(node, children(value))
+        with contextlib.suppress(Exception):
+            for value in _visit_data(node, traversal):
+                short_digest(value)  # an error must not cost the digest of the other values
+                values.append(value)
     return short_digest(values)
+
+
+def _visit_data(node: Node, traversal: Traversal) -> Iterator[Any]:
+    """Yield the value that stands for ``node`` in the digest, if any, and enter its children."""
+    value = node.value
+    if isinstance(value, Tensor | np.ndarray):
+        yield short_digest(sampled(value))
+    elif isinstance(value, (*PLAIN, np.generic)):
+        yield value
+    elif isinstance(value, list | tuple):
+        yield len(value)
+        traversal.enter(node, children(value[:: 1 + len(value) // DATA_ITEMS]))
+    elif isinstance(value, DataLoader):
+        traversal.enter(node, children([value.dataset, value.batch_size, getattr(value.sampler, "indices", None)]))
+    elif "_fingerprint" in getattr(value, "__dict__", ()):  # a table of the datasets library
+        yield value._fingerprint
+    elif not callable(value):
+        traversal.enter(node, children(value))

@@ -6,6 +6,7 @@ which is only read, is a folder of the framework's files, with each worker's ran
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -17,7 +18,7 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 
 from weft.comm.link import Link, all_gather_object
-from weft.engine.training.fingerprints import fingerprint, sampled
+from weft.engine.training.fingerprints import fingerprint, sampled, short_digest
 from weft.errors import CheckpointError
 from weft.resilience import checkpoint
 from weft.resilience.checkpoint.state import Slice, decode_with, encode
@@ -148,6 +149,16 @@ class Checkpoints:
 
     def _wait(self) -> None:
         all_gather_object(self.link, None)
+
+
+def holds_result(folder: Path, settings: dict[str, str]) -> bool:
+    """Return True if ``folder`` has the final checkpoint of a call with these settings."""
+    for path in checkpoint.list_checkpoints(folder):
+        with contextlib.suppress(CheckpointError):  # it is damaged, or in format 1
+            meta = checkpoint.read_manifest(path).meta
+            if meta.get("is_finished") and meta.get("settings") == short_digest(settings):
+                return True
+    return False
 
 
 def read_first_format(path: Path) -> FirstFormat:

@@ -1,6 +1,7 @@
 """Assigns a checkpoint folder to each training call of a script, and defers stop signals until a save.
 
 Each call has a folder ``RUN/recovery/call-N``, with its description in ``call.json`` and ordinary checkpoints.
+An empty file ``RUN/recovery/output-DIGEST`` marks each argument whose file the script writes.
 """
 
 from __future__ import annotations
@@ -8,7 +9,7 @@ from __future__ import annotations
 import os
 import signal
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +22,7 @@ from weft.resilience.checkpoint_folder import list_checkpoints
 from weft.resilience.intervals import SaveTimer
 from weft.resilience.inventory import FRAMEWORK_MANIFEST
 from weft.scripts.ddp.recovery.calls import Call, match
-from weft.scripts.ddp.recovery.checkpoints import read_first_format
+from weft.scripts.ddp.recovery.checkpoints import holds_result, read_first_format
 from weft.scripts.process import Process
 from weft.scripts.recorder import Recorder
 from weft.scripts.spec import say
@@ -55,6 +56,8 @@ class Recovery:
         self.finished_events: set[Path] = set()  # the TensorBoard files of the calls that have finished
         self._claimed: list[str] = []
         self._handlers: dict[int, Any] = {}  # the script's, while Weft catches the stop signals
+        self.files = process.files
+        self.files.begin_training(self.root)
         shield_children()
         process.send({"recovers": True})
 
@@ -85,11 +88,18 @@ class Recovery:
 
     def _claim(self, call: Call, length: frozenset[str]) -> tuple[str, Call, bool]:
         earlier = self._earlier_calls()
-        found = match(call, earlier, length)
+        call.files = self.files.digests()
+        call.launch_id = self.spec.launch_id
+        try:
+            found = match(call, earlier, length)
+        except Incompatible as error:
+            raise Incompatible(self._describe_changes(call, earlier.values()) + error.message) from None
         in_order = self.root / f"call-{len(self._claimed) + 1}"
         if found.folder is not None:
             folder = Path(found.folder)
             before = earlier[found.folder]
+            if before.has_checkpoint:
+                self._check_files(call, before, folder)
             call.choices = before.choices
             call.is_finished = before.is_finished and not found.changed
             if call.is_finished and call.is_edited_since(before):
@@ -112,7 +122,10 @@ class Recovery:
         else:
             folder = self.root / f"call-{max(map(_number_of, self._folders())) + 1}"
             if any(each.has_checkpoint for each in earlier.values()):
-                say("This call differs from all saved ones in its settings or data, so it starts from the beginning.")
+                say(
+                    f"{self._describe_changes(call, earlier.values())}This call differs from all saved ones in its "
+                    "settings or data, so it starts from the beginning."
+                )
         folder.mkdir(parents=True, exist_ok=True)
         write_call(folder, call)
         return folder.name, call, found.folder is not None
@@ -144,6 +157,48 @@ class Recovery:
                 f"The run folder holds checkpoints of another command: {' '.join(command)}. Repeat that command to "
                 "continue it, or choose another --run-dir."
             )
+
+    # -- the files that the arguments name
+
+    def _check_files(self, call: Call, before: Call, folder: Path) -> None:
+        """Stop or warn if an input has changed since ``before``, and choose the digests that ``call`` stores."""
+        is_finished = holds_result(folder, call.settings)
+        if before.files is None:
+            if is_finished and call.files:
+                say(f"An earlier release saved {folder}, so {abbreviate_names(sorted(call.files))} cannot be compared.")
+                call.files = None
+            return
+
+        # A new file that the script has not read is probably the output of a subprocess or of native code.
+        known = before.files.keys() | self.files.read
+        call.files = {name: digests for name, digests in (call.files or {}).items() if name in known}
+        is_restart = bool(call.launch_id) and before.launch_id.startswith(call.launch_id)
+        for name in self.files.differing(call.files, before.files):
+            if name in self.files.read and self.files.is_output(name) and not is_restart:
+                say(f"{name} has changed, but the script writes it too, so it does not count as an input.")
+        changes = self._describe_changes(call, [before])
+        if not changes:
+            return
+
+        start_over = "To train from the start, delete that folder or choose another --run-dir."
+        if is_finished and not (is_restart or self.spec.ignores_changed_files):
+            raise Incompatible(
+                f"{changes}The finished result in {folder} may belong to other inputs. {start_over} To use that "
+                "result anyway, add --ignore-changed-files before the script's name."
+            )
+        action = "returns the finished result" if is_finished else "resumes from the checkpoint"
+        self.recorder.warn(f"{changes}This call still {action} in {folder}. {start_over}")
+        if is_finished or is_restart:  # the user has not chosen to train with the new files
+            call.files = before.files
+
+    def _describe_changes(self, call: Call, earlier: Iterable[Call]) -> str:
+        """Return a sentence and a space that name the inputs that differ from those of ``earlier`` calls, or ""."""
+        names: set[str] = set()
+        for before in earlier:
+            if before.has_checkpoint and before.files is not None:
+                names.update(self.files.differing(call.files or {}, before.files))
+        inputs = sorted(name for name in names if not self.files.is_output(name))
+        return f"{abbreviate_names(inputs)} changed since an earlier start of the script. " if inputs else ""
 
     # -- signals
 
