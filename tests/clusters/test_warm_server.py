@@ -35,6 +35,7 @@ class Mine(weft.Task):
 
         seen = dict(cache=trl.CACHE, mish=trl.mish.__name__, scale=trl.SCALE, ready=os.environ["TRL_READY"])
         seen.update(pid=os.getpid(), imported_by=trl.IMPORTED_BY, lazily_by=trl.lazy.IMPORTED_BY)
+        assert trl.CACHE == os.environ.get("TRL_CACHE")
         seen.update(unseeded=trl.UNSEEDED.random(), seeded=trl.SEEDED.random())
         with open(__file__ + ".seen", "a") as file:
             file.write(json.dumps(seen) + "\\n")
@@ -69,7 +70,7 @@ def train(tmp_path, monkeypatch):
         preflight, *workers = map(json.loads, (tmp_path / f"{name}.py.seen").read_text().splitlines())
         assert len(workers) >= 2
         for seen in workers:  # the preflight imports the library in the ordinary way
-            assert all(seen[key] == preflight[key] for key in ("cache", "mish", "scale", "ready", "seeded"))
+            assert all(seen[key] == preflight[key] for key in ("mish", "scale", "ready", "seeded"))
         assert len({seen["unseeded"] for seen in workers}) == len(workers)
         return workers
 
@@ -95,6 +96,7 @@ UNSAFE = {
     "seeded random numbers": {"on_import": "random.random()"},
     "error": {"prelude": "sys.is_prepared = True", "on_import": "import sys\nsys.is_prepared"},
     "crash": {"prelude": "sys.is_prepared = True", "on_import": "hasattr(os.sys, 'is_prepared') or os._exit(1)"},
+    "own cache": {"prelude": "os.environ['TRL_CACHE'] = f'cache-{os.getpid()}'"},
     "local module": {"packages": "project"},
 }
 

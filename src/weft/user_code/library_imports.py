@@ -9,6 +9,7 @@ import importlib.util
 import operator
 import os
 import random
+import re
 import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -19,7 +20,7 @@ from typing import Any
 
 import msgspec
 
-from weft.user_code.pinned_sources import INSTALLED
+from weft.user_code.pinned_sources import INSTALLED, PINNED
 
 #: Libraries that are slow to import, and are routinely imported before a ``DataLoader`` forks.
 LIBRARIES = frozenset(
@@ -30,6 +31,8 @@ LIBRARIES = frozenset(
 PRELOADED = frozenset({"torch", "numpy"})  # their submodules are reported only after one of the libraries
 #: These import bitsandbytes, which initializes CUDA if there is a GPU. No import could be shared after that.
 GPU_PROBES = (".bnb", ".bitsandbytes")
+#: The values with which libraries turn their features on and off.
+SWITCH = re.compile(rb"\d?|true|false|yes|no|on|off|lazy", re.IGNORECASE)
 
 
 class ImportReport(msgspec.Struct, frozen=True):
@@ -46,7 +49,8 @@ def reporting_imports(report: Callable[[ImportReport], None]) -> Iterator[None]:
     """Report the outermost imports of ``LIBRARIES`` as they begin.
 
     The reports end once the task replaces an attribute of a library, because a module that is imported afterward
-    may depend on the replacement.
+    may depend on the replacement. They also end once it sets an environment variable to a value that may differ
+    between processes, such as a temporary folder.
     """
     finder = ImportReporter(report)
     sys.meta_path.insert(0, finder)
@@ -65,6 +69,7 @@ class ImportReporter(importlib.abc.MetaPathFinder):
         self._thread = threading.get_native_id()  # which also differs in a forked process
         self._is_paused = False
         self._environ: dict[bytes, bytes] = {}
+        self._common_environ = dict(os.environb)  # which every worker has at this point of the task
         self._attributes = LibraryAttributes()
         self._unseeded = random.getstate()
 
@@ -84,7 +89,7 @@ class ImportReporter(importlib.abc.MetaPathFinder):
         return spec
 
     def _execute(self, execute: Callable[[ModuleType], None], module: ModuleType) -> None:
-        if self._is_watching and (initializes_cuda(module.__name__) or self._attributes.find_replaced()):
+        if self._is_watching and not self._can_share(module):
             self._is_paused = True
         if not self._is_watching:
             execute(module)
@@ -97,8 +102,15 @@ class ImportReporter(importlib.abc.MetaPathFinder):
         with self._paused():
             execute(module)
             self._attributes.update()
+        self._common_environ = dict(os.environb)
         if not is_seeded:
             self._unseeded = random.getstate()
+
+    def _can_share(self, module: ModuleType) -> bool:
+        if initializes_cuda(module.__name__) or self._attributes.find_replaced():
+            return False
+        new_variables = os.environb.items() - self._common_environ.items()
+        return all(is_constant(value) for _, value in new_variables)
 
     @contextlib.contextmanager
     def _paused(self) -> Iterator[None]:
@@ -151,6 +163,13 @@ class LibraryAttributes:
         for name, (live, saved) in self._modules.items():
             if len(live) != len(saved) or any(map(operator.is_not, live.values(), saved.values())):
                 yield name, live, saved
+
+
+def is_constant(value: bytes) -> bool:
+    """Return True if an environment variable's value is a switch, a library's folder or a literal of the user's."""
+    if SWITCH.fullmatch(value) or INSTALLED.search(os.fsdecode(value)):
+        return True
+    return any(b'"%s"' % value in source or b"'%s'" % value in source for source in PINNED.values())
 
 
 def initializes_cuda(name: str) -> bool:
