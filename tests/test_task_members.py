@@ -9,6 +9,7 @@ from tests.support.recipes import Recipe
 from torch import nn
 
 import weft
+from weft import task_members
 from weft.progress import set_progress
 from weft.task_members import HOOKS, find_hook
 
@@ -100,6 +101,19 @@ def test_attribute_that_is_created_on_first_use():
             return self.progress
 
     assert Counting().count() == 1
+
+
+def test_a_test_for_an_optional_attribute_finds_only_the_progress():
+    class Older(Recipe):
+        pass
+
+    task = Older()
+    assert task.log  # although the name is also a literal of this function
+    assert not task_members.tested_names(Older)
+    assert getattr(task, "log", False) is False
+    assert not hasattr(task, "train_sampler")
+    assert getattr(task, "progress", None) is task.progress
+    assert task_members.tested_names(Older) == {"log", "train_sampler", "progress"}
 
 
 def test_copies_of_the_progress_stay_current():

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import dis
 import inspect
+import sys
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import cache
 from itertools import pairwise
-from types import CodeType
+from types import CodeType, FrameType
 from typing import Any, TypeVar, cast
+from weakref import WeakKeyDictionary
 
 from weft.utils.python_versions import signature
 
@@ -23,6 +26,10 @@ HOOKS = {
     "load_state_dict": ("state",),
 }
 STATE_HOOKS = ("state_dict", "load_state_dict")
+#: The hooks that change the result if both Weft and the task call them.
+WATCHED_HOOKS = ("train_sampler", "after_update")
+
+_tested_names = WeakKeyDictionary[type, set[str]]()
 
 
 class _Fallback:
@@ -48,7 +55,74 @@ class _Fallback:
                 return task.__getattr__(self.name)
             except (AttributeError, KeyError):
                 pass
+        if not _is_compiling() and _is_testing_for(self.name, sys._getframe(1)):
+            tested_names(owner).add(self.name)
+            if self.name != "progress":  # unlike the other members, it may affect the result
+                raise AttributeError(f"{owner.__name__!r} object has no attribute {self.name!r} of its own")
         return self.member.__get__(task, owner)
+
+
+def _is_compiling() -> bool:
+    import torch
+
+    return torch.compiler.is_dynamo_compiling()
+
+
+def _is_testing_for(name: str, caller: FrameType) -> bool:
+    """Return True if ``caller`` is running ``getattr`` or ``hasattr`` with this literal name, and not ``task.name``."""
+    code = caller.f_code
+    return name in code.co_consts and "CALL" in dis.opname[code.co_code[caller.f_lasti]]
+
+
+def tested_names(cls: type) -> set[str]:
+    """Return the live set of the optional members that a task has looked up as if they were its own attributes."""
+    return _tested_names.setdefault(cls, set())
+
+
+class _WatchedHook:
+    """A stand-in for a task's method, which reports the calls that do not come from Weft."""
+
+    def __init__(self, task: Any, name: str, on_call: Callable[[str], None]) -> None:
+        self.__self__ = task
+        self.__name__ = name
+        self.__wrapped__ = getattr(task, name)
+        self._on_call = on_call
+        self._is_running = False
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        if not self._is_running:  # a hook may be recursive
+            self._on_call(self.__name__)
+        return self.__wrapped__(*args, **kwargs)
+
+    def call_as_hook(self, argument: Any) -> Any:
+        self._is_running = True
+        try:
+            return self.__wrapped__(argument)
+        finally:
+            self._is_running = False
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return getattr, (self.__self__, self.__name__)  # ``datasets`` pickles the task to name its cache files
+
+
+@contextmanager
+def watching_own_calls(task: Any, on_call: Callable[[str], None]) -> Iterator[None]:
+    """Pass a hook's name to ``on_call`` whenever the user's code calls it, for example from an optimizer."""
+    names = [name for name in WATCHED_HOOKS if find_hook(task, name) is not None]
+    for name in names:
+        vars(task)[name] = _WatchedHook(task, name, on_call)
+    try:
+        yield
+    finally:
+        for name in names:
+            vars(task).pop(name, None)
+
+
+def double_call_warning(task: Any, hook: str) -> str:
+    return (
+        f"The task calls {type(task).__name__}.{hook} itself, but Weft also calls it as a hook. If the method is not "
+        "meant for Weft, rename it and start a new run."
+    )
 
 
 def fallback(member: T) -> T:
@@ -76,7 +150,8 @@ def why_no_hook(task: Any, name: str) -> str:
 def _own_method(task: Any, name: str) -> Callable[..., Any] | None:
     """Return the method that one of the user's classes defines, unless an attribute hides it."""
     if name in getattr(task, "__dict__", ()):
-        return None
+        attribute = vars(task)[name]
+        return attribute.call_as_hook if isinstance(attribute, _WatchedHook) else None
     for cls in _user_classes(type(task)):
         if name in vars(cls):
             member = vars(cls)[name]

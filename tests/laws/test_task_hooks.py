@@ -3,6 +3,7 @@
 import copy
 import json
 
+import cloudpickle
 import numpy as np
 import pytest
 import torch
@@ -293,6 +294,56 @@ class CalledByOptimizer(Recipe):
 def test_method_that_the_task_calls_indirectly_is_no_hook(tmp_path):
     _, messages = run(CalledByOptimizer, "single", tmp_path)
     assert any("calls it itself" in text for text in messages.warnings)
+
+
+class CalledLater(CalledByOptimizer):
+    def optimizer(self, params):
+        optimizer = Recipe.optimizer(self, params)
+        optimizer.register_step_post_hook(lambda *_, task=self: task.progress.step > 2 and task.after_update(None))
+        return optimizer
+
+    def after_update(self, model):
+        pass
+
+
+def select(task, examples):
+    return [examples[index] for index in task.train_sampler(examples)]
+
+
+class Thinned(Recipe):
+    def train_sampler(self, examples):
+        return range(0, len(examples), 2)
+
+    def data(self):
+        train, validation = super().data()
+        return select(self, 2 * train), validation
+
+
+class Flagged(Recipe):
+    def loss(self, model, batch):
+        return super().loss(model, batch) * getattr(self, "log", 1) * getattr(self, "example_length", 1)
+
+
+class Recursive(Recipe):
+    def after_update(self, model):
+        cloudpickle.dumps(self)
+        for child in model.children():
+            self.after_update(child)
+
+
+@pytest.mark.parametrize(
+    ("task", "warning"),
+    [
+        (CalledLater, "but Weft also calls it"),
+        (Thinned, "train_sampler is not used as a hook"),
+        (Flagged, "looks up 'log'"),
+        (Recursive, None),
+    ],
+)
+def test_own_uses_of_the_optional_names(tmp_path, task, warning):
+    _, messages = run(task, "allreduce", tmp_path, steps=4)
+    assert [warning in text for text in messages.warnings] == ([True] if warning else [])
+    assert_equals_plain_loop(resume(tmp_path)[0], task())
 
 
 class GrowingSampler(Recipe):

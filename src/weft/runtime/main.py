@@ -47,6 +47,7 @@ from weft.runtime.safe_points import drive
 from weft.storage.bounded_json import decode_json
 from weft.storage.run_folder import CHECKPOINTS, DATA, RunFolder
 from weft.task import Task
+from weft.task_members import double_call_warning, watching_own_calls
 from weft.utils.run_record import plain_value
 from weft.utils.status import status_to
 
@@ -229,6 +230,8 @@ def work(handle: ProcessHandle) -> None:
         resume = joiner_resume(job.joins)
 
     with contextlib.ExitStack() as cleanup:
+        cleanup.enter_context(warning_of_own_calls(task, job.facts.hooks, reporter))
+
         # Connect to the other processes.
         connections = Connections(handle, job, pattern, reporter, device, cleanup)
         cleanup.callback(reporter.close)  # report all completed steps, even after an error
@@ -282,6 +285,18 @@ def work(handle: ProcessHandle) -> None:
             if error.bad_step and pattern.recovery.replays_bad_steps and job.joins is None:
                 reporter.send("bad_step", **error.bad_step)
             raise
+
+
+def warning_of_own_calls(task: Task, hooks: list[str], reporter: Reporter) -> contextlib.AbstractContextManager[None]:
+    """Return a context that warns if the task calls one of its ``hooks``, which the preflight has not seen it do."""
+    unreported = set(hooks)
+
+    def warn(hook: str) -> None:
+        if hook in unreported:
+            unreported.remove(hook)
+            reporter.send("warning", text=double_call_warning(task, hook), once=True)
+
+    return watching_own_calls(task, warn)
 
 
 def device_of(spec: MemberSpec, job: Job) -> torch.device:

@@ -26,13 +26,9 @@ MAX_REPEATS = 10
 FOR_CLIENTS = "Remove train_sampler, and weight the examples in the loss instead."
 
 
-def has_sampler_hook(task: Task, config: Config) -> bool:
-    return config.task_hooks and find_hook(task, "train_sampler") is not None
-
-
 def check_sampler_allowed(task: Task, pattern: Pattern, config: Config) -> None:
     """Reject the hook without calling it, in a run that has no data or must not show it any."""
-    if not has_sampler_hook(task, config):
+    if not config.task_hooks or find_hook(task, "train_sampler") is None:
         return
     if pattern.workload.has_private_data:
         raise Incompatible(
@@ -56,11 +52,11 @@ def no_global_batch_error(task: Task) -> Incompatible:
     )
 
 
-def probe_sampler(task: Task, data: Data, pattern: Pattern, config: Config) -> Config:
+def probe_sampler(task: Task, data: Data, pattern: Pattern, config: Config, has_sampler: bool) -> Config:
     """Return ``config`` with the ``sampling`` and the batch size of the task's sampler, and add a note to ``data``."""
     config = msgspec.structs.replace(config, sampling=None)  # a resumed run must measure what a new one would
     source = None
-    if has_sampler_hook(task, config):
+    if has_sampler:
         source = TaskSampler(task, data.train, config, config.total_steps(data.num_train))
     if source is None or source.sampler is None:
         available = len(data.first or ()) if data.num_train is None else data.num_train

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -20,7 +18,7 @@ from weft.engine.training.task_hooks import check_unwritten, digest_of, versions
 from weft.errors import Incompatible
 from weft.progress import set_progress
 from weft.task import Task
-from weft.task_members import HOOKS, STATE_HOOKS, find_hook, why_no_hook
+from weft.task_members import HOOKS, STATE_HOOKS, find_hook, tested_names, why_no_hook
 
 
 def find_hooks(task: Task, pattern: Pattern, config: Config) -> tuple[list[str], list[str]]:
@@ -68,24 +66,23 @@ def _why_not_called(hook: str, pattern: Pattern, config: Config) -> str:
     return ""
 
 
-@contextmanager
-def recording_own_calls(task: Task, hooks: list[str]) -> Iterator[list[Task]]:
-    """Record the calls of ``after_update``, which the task may make itself, as from a hook on its optimizer."""
-    calls: list[Task] = []
-    if "after_update" not in hooks:
-        yield calls
-        return
-    hook: Any = find_hook(task, "after_update")
+def drop_hook(task: Task, hooks: list[str], hook: str) -> list[str]:
+    """Remove a method that the task has called itself from ``hooks``. Return a warning if it was there."""
+    if hook not in hooks:
+        return []
+    hooks.remove(hook)
+    return [f"{type(task).__name__}.{hook} is not used as a hook, because the task calls it itself."]
 
-    def after_update(*args: Any, **kwargs: Any) -> Any:
-        calls.append(task)
-        return hook(*args, **kwargs)
 
-    vars(task)["after_update"] = after_update
-    try:
-        yield calls
-    finally:
-        vars(task).pop("after_update", None)
+def tested_name_warnings(task: Task) -> list[str]:
+    """Return a warning for each ``getattr`` or ``hasattr`` that may mean either Weft's member or the task's own."""
+    results = {"log": "does not find", "progress": "finds"}
+    return [
+        f"{type(task).__name__} looks up {name!r} with getattr or hasattr, which {result} Weft's self.{name}. Write "
+        f"self.{name} if you mean that one, or give your own attribute a default in the class."
+        for name, result in results.items()
+        if name in tested_names(type(task))
+    ]
 
 
 def initial_state(task: Task, hooks: list[str]) -> str:
@@ -98,11 +95,12 @@ def try_after_update(task: Task, model: nn.Module, pattern: Pattern, hooks: list
     """Call the hook once. Return a warning if it changes state that checkpoints omit, or ""."""
     if "after_update" not in hooks:
         return ""
+    after_update: Any = find_hook(task, "after_update")
     attributes = AttributeState(task, model, has_declared_state="state_dict" in hooks)
     set_progress(task, step=1)
     with discard_buffer_writes(model), torch.no_grad():
         before = {} if pattern.capabilities.is_synchronous else versions_of(model, checksum)
-        task.after_update(model)
+        after_update(model)
         if before:
             check_unwritten(task, pattern, before, versions_of(model, checksum))
     set_progress(task, step=0)

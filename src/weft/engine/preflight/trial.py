@@ -58,7 +58,13 @@ from weft.engine.preflight.optimizer import (
 from weft.engine.preflight.private_data import ProbeLoader, carried_data
 from weft.engine.preflight.sampling import check_sampler_allowed, probe_sampler
 from weft.engine.preflight.step_cost import LIGHT_BYTES, is_light, measure_step_cost
-from weft.engine.preflight.task_hooks import find_hooks, initial_state, recording_own_calls, try_after_update
+from weft.engine.preflight.task_hooks import (
+    drop_hook,
+    find_hooks,
+    initial_state,
+    tested_name_warnings,
+    try_after_update,
+)
 from weft.engine.preflight.trial_optimizer import TrialOptimizer
 from weft.engine.preflight.trial_step import describe_moved_parameter, repeated_writes, trial_step
 from weft.engine.preflight.tried_task import TriedTask
@@ -88,6 +94,7 @@ from weft.machine.linux import processor_name
 from weft.machine.resource_limits import memory_left, memory_limits, usable_cores
 from weft.progress import read_fields, set_progress
 from weft.task import Parameters, Task
+from weft.task_members import watching_own_calls
 from weft.utils.name_lists import abbreviate_names
 from weft.utils.run_origin import ProbeResults
 from weft.utils.run_record import plain_value
@@ -165,15 +172,18 @@ def collect_facts(
     name, free_bytes, workers = type(task).__name__, memory_left(), pattern.workload.num_local_batches(config.workers)
     target, why_device = choose_device(config, pattern, per_host, shares_gpus)
     device = torch.device("cpu") if builder.uses_cpu else target
+    own_calls = set[str]()
+    stack.enter_context(watching_own_calls(task, own_calls.add))
     assign_device(task, device)
     set_progress(task, step=0, epoch=0)
     hooks, about_hooks = find_hooks(task, pattern, config)
-    own_calls = stack.enter_context(recording_own_calls(task, hooks))
     report_status("Loading the data")
     seed_everything(key_int(config.seed, "data"))
     data = load_data(task, pattern, config, known, is_spread=bool(config.hosts) or per_host < config.workers)
     samples = [] if data.indexes else samples_of(data.train, data.first)  # shards are checked by their index instead
-    config = probe_sampler(task, data, pattern, config)
+    if "train_sampler" in own_calls and config.sampling is None:  # a resumed run keeps its sampler
+        about_hooks += drop_hook(task, hooks, "train_sampler")
+    config = probe_sampler(task, data, pattern, config, has_sampler="train_sampler" in hooks)
     total_steps = config.total_steps(data.num_train)
     set_progress(task, total_steps=pattern.workload.fixed_updates or total_steps)
     report_status("Building the model")
@@ -258,9 +268,8 @@ def collect_facts(
     recomputed = recomputed_bytes(task, model, batch) if "recompute" in block_options else 0
     test_batches = {key: BatchLoader(each, task, device, casting) for key, each in data.validation_sets.items()}
     has_global_loss = bool(gathered)
-    if own_calls:
-        hooks.remove("after_update")
-        about_hooks.append(f"{name}.after_update is not used as a hook, because the task calls it itself.")
+    if "after_update" in own_calls:
+        about_hooks += drop_hook(task, hooks, "after_update")
     unsaved_by_hook = try_after_update(task, model, pattern, hooks)
     with gathering(gathered):
         evaluation = trial_evaluation(task, pattern, model, params, test_batches)
@@ -284,6 +293,7 @@ def collect_facts(
         precision_warning,
         about_norm,
         *about_hooks,
+        *tested_name_warnings(task),
         eval_mode_warning(model, name),
         gradient_hook_warning(model, name, workers),
         max_norm_warning(model, name, workers),

@@ -24,7 +24,8 @@ SKIPPED_OPTIMIZER_ATTRIBUTES = frozenset(
 
 def children_of(thing: Any) -> Mapping[Any, Any]:
     if isinstance(thing, dict):
-        return thing
+        # A subclass may compute other values than it stores, as transformers' ACT2FN does.
+        return thing if type(thing).__getitem__ is dict.__getitem__ else dict(thing.items())
     if isinstance(thing, SEQUENCES):
         return dict(enumerate(thing))
     if isinstance(thing, MethodType):
@@ -41,6 +42,31 @@ def children_of(thing: Any) -> Mapping[Any, Any]:
     if isinstance(thing, nn.Module | torch.optim.Optimizer):  # hook IDs come from a process-wide counter
         own = {key: part for key, part in own.items() if "_hooks" not in key}
     return own
+
+
+def is_inspectable(value: Any) -> bool:
+    """Return False if even the type, size or attributes of ``value`` cannot be read, as for a dead weak proxy."""
+    try:
+        if isinstance(value, PLAIN):
+            return True
+        if isinstance(value, COLLECTIONS):
+            len(value)
+            iter(value)
+        elif isinstance(value, Tensor):
+            return not nn.parameter.is_lazy(value)
+        else:
+            getattr(value, "__dict__", None)
+    except Exception:
+        return False
+    return True
+
+
+def inspectable_children(thing: Any) -> dict[Any, Any]:
+    """Return the children that can be inspected. The other ones go unchecked, because they must not end a run."""
+    try:
+        return {key: value for key, value in children_of(thing).items() if is_inspectable(value)}
+    except Exception:
+        return {}
 
 
 def set_child(holder: Any, key: Any, part: Any) -> None:
@@ -86,7 +112,10 @@ def refill(container: Any, items: Iterable[Any]) -> None:
 
 
 def has_state_dict(value: Any) -> bool:
-    return callable(getattr(value, "state_dict", None)) and callable(getattr(value, "load_state_dict", None))
+    try:
+        return callable(getattr(value, "state_dict", None)) and callable(getattr(value, "load_state_dict", None))
+    except Exception:  # a dict whose keys are its attributes often raises KeyError
+        return False
 
 
 def hooks_of(thing: nn.Module | torch.optim.Optimizer | Tensor) -> Iterator[Any]:

@@ -27,7 +27,7 @@ from weft.config import Config
 from weft.data.partition import Indices
 from weft.data.seeding import key_int
 from weft.engine.training.loading.epochs import has_set_epoch, why_not_callable
-from weft.engine.training.object_parts import COLLECTIONS, children_of
+from weft.engine.training.object_parts import COLLECTIONS, inspectable_children
 from weft.engine.training.rng_state import (
     GENERATORS,
     generator_state,
@@ -40,6 +40,7 @@ from weft.engine.training.rng_state import (
 from weft.errors import TaskError
 from weft.progress import progress_at, read_fields
 from weft.task import Task
+from weft.task_members import find_hook
 
 #: Samplers whose only state is their ``generator``.
 TORCH_SAMPLERS = (BatchSampler, RandomSampler, SequentialSampler, SubsetRandomSampler, WeightedRandomSampler)
@@ -93,9 +94,10 @@ class TaskSampler:
         self.first_generators = self.generator_states()  # at the start of the epoch
 
     def _create(self) -> Any:
+        train_sampler = find_hook(self.task, "train_sampler") or self.task.train_sampler
         try:
             with self._progress(self.step):
-                sampler = self.task.train_sampler(self.dataset)
+                sampler = train_sampler(self.dataset)
                 self.follows_progress = bool(read_fields(self.task) & {"step", "epoch"})
         except (ValueError, RuntimeError) as error:
             if "process group" not in str(error):
@@ -232,7 +234,7 @@ class TaskSampler:
             "sampler." * depth + name: value
             for depth, each in enumerate(layers_of(self.sampler), 1)
             if not isinstance(each, COLLECTIONS)
-            for name, value in children_of(each).items()
+            for name, value in inspectable_children(each).items()
             if value is not self.dataset
         }
 
