@@ -10,6 +10,7 @@ import safetensors.torch
 import torch
 import torch.nn.functional as F
 from tests.generated.entries import Entry
+from tests.support.awkward_objects import awkward_attributes
 from torch import Tensor, nn
 
 import weft
@@ -107,6 +108,12 @@ class Plain(weft.Task):
 
 class WideBlock(Block):
     hidden = 8 * WIDTH
+
+
+class Uninspectable(Plain):
+    def model(self) -> nn.Module:
+        vars(self).update(awkward_attributes())
+        return super().model()
 
 
 class Wide(Plain):
@@ -509,6 +516,7 @@ MODELS = [
         flagged=dict.fromkeys(PIPELINES, "split the backward pass were excluded"),
     ),
     Model("transformers", Classifier, imports=BERT),
+    Model("uninspectable", Uninspectable),
     Model("derived", Derived),
     Model(  # docs/parameter_server.md, resume.md#starting-from-another-run
         "reference",

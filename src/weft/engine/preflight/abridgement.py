@@ -20,7 +20,7 @@ from torch.nn.utils.weight_norm import WeightNorm
 from torch.utils._pytree import tree_flatten, tree_leaves
 
 from weft.engine.training.activation_memory import SavedBytes
-from weft.engine.training.object_parts import PLAIN, hooks_of
+from weft.engine.training.object_parts import PLAIN, hooks_of, inspectable_children
 from weft.engine.training.step_timer import synchronized_time
 
 ATTRIBUTE = "_weft_abridgement"
@@ -188,7 +188,7 @@ class RecordedForward:
             raise NotImplementedError("the repeated blocks do not run in the order of their definition")
         # Results such as an auxiliary loss may be stored in attributes.
         for source, target in zip(self.block.modules(), skipped.modules(), strict=True):
-            for key, value in vars(source).items():
+            for key, value in inspectable_children(source).items():
                 if isinstance(value, Tensor) or (isinstance(value, PLAIN) and key not in vars(target)):
                     vars(target)[key] = value
         arguments = tree_leaves((args, kwargs))

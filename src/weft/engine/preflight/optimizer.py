@@ -20,6 +20,7 @@ from weft.engine.training.compressed_buffers import momentum_of, set_momentum
 from weft.engine.training.config_changes import outside_configs
 from weft.engine.training.evaluation import has_modes
 from weft.engine.training.fingerprints import fingerprint, sampled
+from weft.engine.training.object_parts import inspectable_children
 from weft.engine.training.optimizers.combined_optimizer import CombinedOptimizer, build_optimizer
 from weft.engine.training.optimizers.elementwise_optimizers import has_hooks
 from weft.engine.training.optimizers.optimizer_state import custom_entries, inner_optimizers
@@ -149,7 +150,7 @@ def held_parameters(task: Task, has_hook: bool = False) -> dict[torch.Tensor, st
     If the task has an ``after_update`` hook, plain tensors count too, because a weight average may consist of them.
     """
     paths: dict[torch.Tensor, str] = {}
-    traversal = Traversal(vars(task), ATTRIBUTE_LIMITS)
+    traversal = Traversal(inspectable_children(task), ATTRIBUTE_LIMITS)
     for node in traversal:
         if isinstance(node.value, nn.Module):
             paths = dict.fromkeys(node.value.parameters(), node.path) | paths

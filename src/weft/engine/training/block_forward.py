@@ -90,7 +90,7 @@ def repeatable(block: nn.Module, forward: Any, args: Any, kwargs: Any) -> Callab
     numpy_rng = np.random.get_state(legacy=False)
     states = {}
     for module in block.modules():
-        state = {key: value for key, value in vars(module).items() if isinstance(value, (Tensor, *PLAIN))}
+        state = {key: value for key, value in vars(module).items() if issubclass(type(value), (Tensor, *PLAIN))}
         states[module] = cloned(state | {"_buffers": module._buffers})
     # The copies keep tensors alive, such as cached keys. The memory plan counts them through saved-tensor hooks.
     report_as_saved(filter(torch.is_tensor, tree_leaves([states, *map(vars, copies.values())])))

@@ -171,7 +171,7 @@ class _ContentPickler(pickle.Pickler):
         file = io.BytesIO()
         try:
             cls(file, protocol=5).dump(value)
-        except (RuntimeError, TypeError, ValueError):  # it is nested too deeply, or holds an unusual tensor
+        except Exception:  # it is nested too deeply, or holds something that cannot be read
             return None
         return zlib.crc32(file.getbuffer())
 

@@ -10,6 +10,7 @@ from operator import attrgetter
 import torch
 from torch import Tensor, nn
 
+from weft.engine.training.object_parts import inspectable_children
 from weft.errors import Incompatible, TaskError
 from weft.task import Task
 
@@ -167,7 +168,7 @@ def noting_outside_parameters(task: Task, model: nn.Module) -> Iterator[None]:
         yield
     except RuntimeError as error:
         own = {id(p) for p in model.parameters()}
-        for key, value in vars(task).items():
+        for key, value in inspectable_children(task).items():
             if isinstance(value, nn.Module) and any(id(p) not in own for p in value.parameters()):
                 error.add_note(
                     f"The task has parameters of its own in self.{key}. They are not trained, and --dtype does not "

@@ -120,7 +120,7 @@ def undos_of_object(value: Any) -> Iterator[Undo]:
             yield partial(restore_items, value, list(value))
     elif isinstance(value, dict):
         if len(value) <= MAX_COPIED_ITEMS:
-            yield partial(restore_children, value, dict(value))
+            yield partial(restore_children, value, dict(children_of(value)))
     elif not isinstance(value, tuple | type | FunctionType | MethodType | partial):
         yield partial(restore_children, value, dict(children_of(value)))
 

@@ -34,6 +34,7 @@ from weft.engine.training.forward_backward import ForwardBackward, Precision
 from weft.engine.training.loading.dataset_state import DatasetState
 from weft.engine.training.loading.keyed_batches import make_batch_loader
 from weft.engine.training.loading.lazy_handles import remember_unread
+from weft.engine.training.object_parts import inspectable_children
 from weft.engine.training.precision import without_compilation
 from weft.engine.training.rng_state import generator_state, seed_everything
 from weft.engine.training.running_buffers import buffer_slots, discard_writes
@@ -71,7 +72,7 @@ def why_not_repeatable(ctx: Context) -> str:
     side_effects = ctx.facts.side_effects
     if writes := side_effects.writes_parameter or side_effects.writes_large_attribute:
         return f"{writes}."
-    if any(isinstance(value, Iterator) for value in vars(ctx.task).values()):
+    if any(isinstance(value, Iterator) for value in inspectable_children(ctx.task).values()):
         return "The task holds an iterator, which another call of its loss could advance."
     return ""
 

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from weft.engine.facts import Casting
 from weft.engine.training.batch_placement import place_model, tensors_in
-from weft.engine.training.object_parts import children_of
+from weft.engine.training.object_parts import inspectable_children
 from weft.engine.training.quantized_layers import prevent_repacking
 from weft.engine.training.traversal import MAX_ITEMS
 from weft.task import DEVICE_ATTR, Task
@@ -89,11 +89,11 @@ def _attributes(task: Task) -> Iterator[tuple[str, Any]]:
     def walk(path: str, value: Any, depth: int) -> Iterator[tuple[str, Any]]:
         yield path, value
         if isinstance(value, list | tuple | dict) and depth < MAX_DEPTH and len(value) <= MAX_ITEMS:
-            for key, item in children_of(value).items():
+            for key, item in inspectable_children(value).items():
                 yield from walk(f"{path}[{key!r}]", item, depth + 1)
 
     of_classes = {name: value for cls in type(task).__mro__[::-1] for name, value in vars(cls).items()}
-    for name, value in {**of_classes, **children_of(task)}.items():
+    for name, value in (inspectable_children(of_classes) | inspectable_children(task)).items():
         yield from walk(f"self.{name}", value, 0)
 
 

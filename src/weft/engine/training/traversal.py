@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections import defaultdict, deque
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from functools import partial
 from math import inf
 from types import FunctionType, MethodType, SimpleNamespace
@@ -14,7 +15,7 @@ import numpy as np
 from torch import Tensor
 from torch.utils.data import Dataset
 
-from weft.engine.training.object_parts import COLLECTIONS, PLAIN, children_of, has_state_dict
+from weft.engine.training.object_parts import COLLECTIONS, PLAIN, children_of, has_state_dict, is_inspectable
 from weft.engine.training.rng_state import GENERATORS
 
 Child = tuple[Any, Any, Any]  # holder, key, value
@@ -100,9 +101,13 @@ class Traversal:
         return isinstance(node.value, COLLECTIONS) and len(node.value) > self.limits.items
 
     def enter(self, node: Node, children: Iterable[Child]) -> None:
-        """Visit ``children`` later, unless the node's object was seen before or exceeds a limit."""
-        if not self.has_seen(node) and not self.exceeds_limits(node):
-            self.expand(node, children)
+        """Visit ``children`` later, unless the node's object was seen before or exceeds a limit.
+
+        Whatever raises an error when it is read is left out.
+        """
+        with suppress(Exception):
+            if not self.has_seen(node) and not self.exceeds_limits(node):
+                self.expand(node, (child for child in children if is_inspectable(child[2])))
 
     def expand(self, node: Node, children: Iterable[Child] = ()) -> None:
         """Mark the node's object as seen and visit ``children`` later, without the checks of ``enter``."""

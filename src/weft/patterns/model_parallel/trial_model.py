@@ -264,6 +264,9 @@ def settings_of(block: nn.Module) -> dict[tuple[str, str], object]:
 
 def comparable(setting: object) -> object:
     """Return a hashable form of a module's attribute, such as a stride or an activation function."""
-    if isinstance(setting, tuple | list):
-        return tuple(map(comparable, setting))
-    return setting if isinstance(setting, PLAIN) else getattr(setting, "__name__", type(setting))
+    try:
+        if isinstance(setting, tuple | list):
+            return tuple(map(comparable, setting))
+        return setting if isinstance(setting, PLAIN) else getattr(setting, "__name__", type(setting))
+    except Exception:
+        return type(setting)

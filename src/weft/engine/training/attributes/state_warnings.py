@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from io import IOBase
 
-from weft.engine.training.object_parts import has_state_dict
+from weft.engine.training.object_parts import has_state_dict, inspectable_children
 from weft.task import Task
 from weft.utils.name_lists import abbreviate_names
 
@@ -29,7 +29,7 @@ def omitted_state_warning(names: Sequence[str], pattern: str) -> str:
 
 def iterator_warning(task: Task) -> str:
     """Return a warning if the task holds an iterator, such as a second loader, whose position is not saved."""
-    for name, value in vars(task).items():
+    for name, value in inspectable_children(task).items():
         if not isinstance(value, Iterator) or isinstance(value, IOBase):
             continue
         if not has_state_dict(task) and not has_state_dict(value):

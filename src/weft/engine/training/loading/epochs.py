@@ -10,7 +10,7 @@ from torch.utils.data import ConcatDataset, IterableDataset
 
 from weft.data.seeding import key_int
 from weft.engine.training.loading.reach import Reach
-from weft.engine.training.object_parts import COLLECTIONS, children_of
+from weft.engine.training.object_parts import COLLECTIONS, inspectable_children
 from weft.engine.training.rng_state import preserve_cpu_rng, seed_cpu
 from weft.task import Task
 
@@ -65,10 +65,10 @@ def parts_of(dataset: Any, seen: set[int]) -> list[Any]:
     seen.add(id(dataset))
     parts = []
     if not has_set_epoch(dataset) and not isinstance(dataset, COLLECTIONS):
-        for value in children_of(dataset).values():
+        for value in inspectable_children(dataset).values():
             candidates: Iterable[Any] = [value]
             if isinstance(value, dict | list | tuple) and len(value) <= MAX_PARTS:
-                candidates = children_of(value).values()
+                candidates = inspectable_children(value).values()
             for candidate in filter(is_map_style, candidates):
                 parts += parts_of(candidate, seen)
     return [*parts, dataset]

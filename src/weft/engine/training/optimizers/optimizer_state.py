@@ -12,6 +12,7 @@ import torch
 from torch import nn
 
 from weft.engine.training.memory_layout import in_layout_of
+from weft.engine.training.object_parts import inspectable_children
 from weft.engine.training.optimizers.elementwise_optimizers import PER_PARAMETER, is_per_element
 from weft.engine.training.saved_tensors import place_like
 from weft.errors import CheckpointError, Incompatible
@@ -64,7 +65,7 @@ INNER = "inner optimizer "
 def inner_optimizers(optimizer: torch.optim.Optimizer) -> list[torch.optim.Optimizer]:
     """Return the optimizers that ``optimizer`` wraps, as attributes or inside a list, tuple or dict attribute."""
     found: list[torch.optim.Optimizer] = []
-    for value in vars(optimizer).values():
+    for value in inspectable_children(vars(optimizer)).values():
         many = value.values() if type(value) is dict else value if type(value) in (list, tuple) else [value]
         found += [each for each in many if isinstance(each, torch.optim.Optimizer)]
     return found
