@@ -29,6 +29,7 @@ transformers.logging.disable_progress_bar()
 
 class FineTune(weft.Task):
     defaults = weft.Defaults(batch=32, epochs=3)
+    local_attributes = ("rows", "RATES")  # real sites have their own rows, and use the server's learning rate
 
     def __init__(
         self,

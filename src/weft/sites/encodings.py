@@ -2,7 +2,8 @@
 
 The server's values are public, so it sends their digests and each site compares them. Values that only ``data()``
 creates are compared between sites. A plain digest of those could be inverted by guessing, so each pair of sites keys
-its digests with a secret that the server does not have.
+its digests with a secret that the server does not have. The search can mistake records for such a value, so a
+private run compares only the declared ones between sites.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from weft.engine.training.traversal import ENCODING_LIMITS, Node, Traversal, chi
 from weft.engine.training.validation_sets import (
     sets_of,
 )
+from weft.sites import adapters
 from weft.task import Shared, Task
 
 Digests = dict[str, bytes]  # by attribute path
@@ -62,11 +64,15 @@ class Search:
 
     Attributes:
         digests: A digest of each value that was found.
+        recognized: The values among them that are encodings, as opposed to the model's settings, by path.
+        adapters: The paths among them that are settings of LoRA adapters.
         passed_over: The maps and lists that were not recognized as encodings, by path.
     """
 
     def __init__(self, task: Task, model: nn.Module, datasets: Sequence[Any] = ()) -> None:
         self.digests: Digests = {}
+        self.recognized: dict[str, Any] = {}
+        self.adapters: set[str] = set()
         self.passed_over: dict[str, Any] = {}
         self._module = type(task).__module__
         self._left_out: set[int] = set()  # the IDs of values that another path may reach too
@@ -81,10 +87,7 @@ class Search:
         for name, dataset in sets_of(by_path.pop("validation_set", None)).items():
             by_path[f"validation_set.{name}" if name else "validation_set"] = dataset
         sizes = [len(dataset) for dataset in by_path.values()]
-        roots = {f"self.{name}": value for name, value in attributes_of(task).items()}
-        roots |= globals_of(task)
-        roots |= by_path
-        self._search(roots, [*sizes, sum(sizes)], is_model=False)
+        self._search(roots_of(task) | by_path, [*sizes, sum(sizes)], is_model=False)
         for path, module in model.named_modules(prefix="model"):
             settings = {
                 f"{path}.{name}": value
@@ -94,12 +97,30 @@ class Search:
             self._search(settings, (), is_model=True)
             for name in getattr(module, "__constants__", ()):  # such as kernel_size, which describe_layers covers
                 self.passed_over.pop(f"{path}.{name}", None)
+            self._add_adapters(path, module)
+
+    def _add_adapters(self, prefix: str, module: nn.Module) -> None:
+        try:
+            settings = adapters.settings_of(module)
+        except (AttributeError, KeyError, TypeError, ValueError):  # an unknown layout is listed as not compared
+            return
+        for name in (*settings, *adapters.covered_in(module)):
+            self.passed_over.pop(f"{prefix}.{name}", None)
+        for name, value in settings.items():
+            path = f"{prefix}.{name}"
+            if not f"{path}.".startswith(self._prefixes):
+                self.digests.setdefault(path, digest_of(value))
+                self.adapters.add(path)
 
     def not_compared(self, shared: Iterable[Any]) -> list[str]:
         """Return one path for each map or list that was passed over, unless it is among the ``shared`` values."""
+        return self.distinct(self.passed_over, shared)
+
+    def distinct(self, values: Mapping[str, Any], shared: Iterable[Any]) -> list[str]:
+        """Return one path for each of the ``values`` that is neither local nor among the ``shared`` ones."""
         known = self._left_out | set(map(id, shared))
         paths: dict[int, str] = {}
-        for path, value in self.passed_over.items():
+        for path, value in values.items():
             if id(value) not in known:
                 paths.setdefault(id(value), path)
         return list(paths.values())
@@ -126,6 +147,7 @@ class Search:
             encoding = _as_encoding(path, value, sizes)
             if encoding:
                 self.digests[path] = digest_of(encoding)
+                self.recognized[path] = value
                 continue
             if _is_worth_naming(node, sizes):
                 self.passed_over[path] = value
@@ -144,6 +166,11 @@ def attributes_of(task: Task) -> dict[str, Any]:
 
 def globals_of(task: Task) -> dict[str, Any]:
     return getattr(sys.modules.get(type(task).__module__), "__dict__", {})
+
+
+def roots_of(task: Task) -> dict[str, Any]:
+    """Return the attributes of a task and the global variables of its file, by path."""
+    return {f"self.{name}": value for name, value in attributes_of(task).items()} | globals_of(task)
 
 
 def local_names(task: Task) -> list[str]:

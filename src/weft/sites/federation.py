@@ -35,7 +35,7 @@ from weft.privacy.secure_sum.primitives import RingVector, Terms
 from weft.privacy.secure_sum.server import RoundAbandoned, secure_sum
 from weft.progress import set_progress
 from weft.report.summary import RESULT_KEYS
-from weft.sites import encodings, messages, shared_attributes
+from weft.sites import adapters, encodings, messages, shared_attributes
 from weft.sites.messages import (
     Answer,
     Cohort,
@@ -111,6 +111,8 @@ class Federation:
         self.schedule = make_schedule(task, self.optimizer, pattern.rounds, schedule_metric)
         options = {name: value for name, value in registry.options_of(pattern).items() if name != "sites"}
         model = describe_model(self.model)
+        search = encodings.Search(task, self.model)
+        self._has_adapters = bool(search.adapters)
         self.offer = Offer(
             messages.VERSION,
             run,
@@ -122,7 +124,7 @@ class Federation:
             dtype,
             len(names),
             describe_layers(self.model, self.optimizer),
-            encodings.Search(task, self.model).digests | shared_attributes.server_digests(task, self.model),
+            search.digests | shared_attributes.server_digests(task, self.model),
         )
         self.sites: dict[str, Ready] = {}  # those that have ever been admitted
         self.server = self._make_server([])
@@ -179,9 +181,21 @@ class Federation:
             self.warn(f"Site {name} withholds {', '.join(ready.withheld)[:MAX_REASON]}, {effect}.")
         if not ready.is_verified:
             self.warn_once(encodings.UNVERIFIED)
+        self._warn_of_older_release(name, ready)
         self.sites[name] = ready
         self.out_of_budget.discard(name)  # its operator may have raised a limit
         return ""
+
+    def _warn_of_older_release(self, name: str, ready: Ready) -> None:
+        keyed = dict(ready.encodings)
+        confirmed = keyed.pop(shared_attributes.CONFIRMATION, {})
+        if self._has_adapters and adapters.CONFIRMATION not in confirmed:
+            self.warn_once(f"Site {name} did not compare its LoRA configuration with the server's. Upgrade Weft there.")
+        if self.pattern.privacy and any(digests.keys() - self.offer.encodings.keys() for digests in keyed.values()):
+            self.warn_once(
+                f"Site {name} sent digests of values that the task does not declare. They may depend on its records, "
+                "and are not compared with sites of this release. Upgrade Weft there."
+            )
 
     def _make_server(self, running: Sequence[str]) -> FederatedServer:
         buffers = {name: buffer for name, buffer in self.model.named_buffers() if name in running}

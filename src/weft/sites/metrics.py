@@ -71,6 +71,24 @@ class SharedMetrics:
                 shared.inputs[metric] = []
         return shared
 
+    def drop_unused_sums(self) -> None:
+        """Keep only the sums that the server needs to run ``summarise``. The others may be named after records."""
+        totals = _random_totals(self.task, self.shapes)
+        packed = {
+            metric: torch.cat(self._views(metric, totals)).tolist() for metric, sums in self.inputs.items() if sums
+        }
+        if not packed:
+            return
+        expected = {metric: self.compute(metric, values) for metric, values in packed.items()}
+        unsent = self.shapes.keys() - {name for sums in self.inputs.values() for name in sums}
+        # A validation set needs its loss for as long as it has any other sum.
+        for name in sorted(unsent, key=lambda name: (name.rpartition("/")[2] == "loss", name)):
+            shapes = {other: shape for other, shape in self.shapes.items() if other != name}
+            fewer = SharedMetrics(self.task, shapes, self.inputs)
+            results = {metric: fewer.compute(metric, values) for metric, values in packed.items()}
+            if all(math.isfinite(expected[metric]) and is_same(results[metric], expected[metric]) for metric in packed):
+                self.shapes = shapes
+
     def size(self, metric: str) -> int:
         return sum(math.prod(self.shapes[name]) + 1 for name in self.inputs[metric]) or 2
 

@@ -100,7 +100,7 @@ class Site:
             body = Declined(error.message, isinstance(error, OutOfBudget))
         except Exception as error:
             self.failure = error
-            body = Declined(error.message if isinstance(error, Refused) else TASK_FAILED)
+            body = Declined(error.reason if isinstance(error, Refused) else TASK_FAILED)
         answer = Answer(body, self.epsilon(precise=isinstance(request, Evaluate)))
         data = messages.encode(answer)
         self.state.record(self._run, self._round, type(body).__name__, data, self._details(answer))

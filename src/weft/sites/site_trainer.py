@@ -68,9 +68,17 @@ CHECKSUM_TOLERANCE = 1e-5  # the same seed can give slightly different values on
 
 
 class Refused(WeftError):
-    """Raised when the site turns down a request. The message is also sent to the server, so it must quote no data."""
+    """Raised when the site turns down a request.
+
+    Attributes:
+        reason: The text that is sent to the server, which must quote no data. The default is the message.
+    """
 
     code = 2
+
+    def __init__(self, message: str, reason: str = "") -> None:
+        super().__init__(message)
+        self.reason = reason or self.message
 
 
 class SiteTrainer:
@@ -106,6 +114,8 @@ class SiteTrainer:
         self.logged = [] if pattern.privacy else logged
         shared = [each for each in names if each in facts.metric_goals and self._examples_of(each) >= file.min_examples]
         self.metrics = SharedMetrics.probe(load_task(ref), task, facts.sums, shared)
+        if pattern.privacy:
+            self.metrics.drop_unused_sums()
         self.buffers, self.watcher = (
             ModelBuffers(self.model, running, name),
             ParameterWatcher(self.model, self.params, name),
@@ -173,12 +183,16 @@ class SiteTrainer:
 
     def _check_model(self, running: Collection[str]) -> None:
         own, theirs = describe_model(self.model), self.offer.model or describe_model(self.model)
-        for name in dict.fromkeys([*own, *theirs]):
+        for name in dict.fromkeys([*theirs, *own]):
             here, there = own.get(name), theirs.get(name)
             if here is None or there is None or _layout(here) != _layout(there):
+                # The site's shapes and names can come from its records, as the size of a vocabulary does.
+                where = "a tensor that the server lacks" if there is None else repr(name)
+                reason = f"The site's model differs from the server's in {where}. The details stay at the site."
                 raise Refused(
                     f"The site's model differs from the server's: {name!r} is {_layout(here)} at the site and "
-                    f"{_layout(there)} at the server. Use the same task options for the model."
+                    f"{_layout(there)} at the server. Use the same task options for the model.",
+                    reason if self.pattern.privacy else "",
                 )
             is_sent = here.trainable or name in running
             if not is_sent and abs(here.checksum - there.checksum) > CHECKSUM_TOLERANCE * here.magnitude:
@@ -189,7 +203,7 @@ class SiteTrainer:
 
     def _compare_encodings(self, data: SiteData) -> Agreement:
         try:
-            agreement = Agreement(data, self.model, self.offer, self.file.knows_other_sites)
+            agreement = Agreement(data, self.model, self.offer, self.file.knows_other_sites, bool(self.pattern.privacy))
         except NotComparable as error:
             raise Refused(error.message) from None
         if agreement.refusal:
