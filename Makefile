@@ -63,7 +63,7 @@ test-flower: .venv-flower/.installed
 
 # Install the wheel in a new environment, and compare its training with a plain loop. test-latest takes the newest
 # dependencies that resolve for PYTHON, and test-oldest the lower bounds in pyproject.toml.
-BOUNDED_EXTRAS := tasks,fast,privacy,sites,tensorboard,prometheus
+BOUNDED_EXTRAS := tasks,fast,privacy,sites,tensorboard,prometheus,pretrained
 PINS_latest := true
 PINS_oldest := $(PYTHON) tests/versions/lower_bounds.py
 

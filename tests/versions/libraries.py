@@ -136,6 +136,18 @@ def check_trackers() -> None:
     assert any(EventAccumulator(str(events)).Reload().Tags()[kind] for kind in ("scalars", "tensors"))
 
 
+def check_recovery() -> None:
+    """Exercise transformers, peft and Accelerate, with a resume in the second epoch and between two log entries."""
+    for workers in (1, 2):
+        script = f"--nproc-per-node {workers} ../user/with_trainer.py"
+        shell(f"torchrun --standalone --local-addr 127.0.0.1 {script} calm-{workers} 0")
+        output = shell(f"weft launch --recover --save-every 14 {script} killed-{workers} 17")
+        assert "Resuming from step 14" in output, output
+        assert "weft: warning" not in output, output
+        expected = torch.load(f"calm-{workers}/result.pt")
+        torch.testing.assert_close(torch.load(f"killed-{workers}/result.pt"), expected, rtol=0, atol=0)
+
+
 REQUIRED = {
     "tables": check_tables,
     "command line": check_command_line,
@@ -149,4 +161,5 @@ EXTRAS = {
     "privacy": check_privacy,
     "sites": check_sites,
     "tensorboard and prometheus": check_trackers,
+    "pretrained, --recover": check_recovery,
 }

@@ -48,12 +48,17 @@ LOCAL_MODELS = Feature(
 
 WITHOUT_RECOVERY = "remove --recover, and use --restarts with the script's own checkpoints"
 
+#: The lower bounds in pyproject.toml. --recover warns about an older version.
+OLDEST_TESTED = {"transformers": "4.57", "peft": "0.18"}
+
 TRAINER_RECOVERY = Feature(
     "--recover",
     {
         "transformers:Trainer": "_get_output_dir _issue_warnings_after_load _load_from_checkpoint "
         "_load_optimizer_and_scheduler _load_rng_state _save_checkpoint current_flos get_batch_samples "
-        "is_deepspeed_enabled is_fsdp_enabled set_initial_training_values",
+        "is_deepspeed_enabled is_fsdp_enabled set_initial_training_values _globalstep_last_logged "
+        "_maybe_log_save_evaluate",
+        "transformers.trainer": "skip_first_batches",
         "transformers:TrainingArguments": "push_to_hub restore_callback_states_from_checkpoint save_on_each_node "
         "save_only_model save_strategy save_total_limit",
     },

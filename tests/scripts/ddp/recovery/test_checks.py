@@ -2,8 +2,12 @@
 
 import itertools
 import json
+import os
+import re
 import shutil
+import sys
 from functools import partial
+from pathlib import Path
 
 import pytest
 import torch
@@ -18,6 +22,7 @@ from weft.scripts.ddp.recovery.random_state import random_state
 
 hf = pytest.importorskip("transformers")
 from tests.scripts.ddp.recovery import trainer_script  # noqa: E402
+from transformers.activations import ACT2FN  # noqa: E402
 
 pytestmark = pytest.mark.multiprocess
 plain = partial(trainer_script.train, [])
@@ -51,13 +56,121 @@ class LateCopy(hf.TrainerCallback):
 def test_state_that_cannot_be_restored_is_named(tmp_path, callback, words):
     _, (warning,) = compare_with_twin(tmp_path, partial(train_with, callback), [9], save_every=5)
     assert words in warning
-    verified = json.loads((tmp_path / "project" / "run" / "result.json").read_text())["verified"]
-    assert [words in text for text in verified["differed"].values()] == [True]
+    assert [words in text for text in verified_in(tmp_path)["differed"].values()] == [True]
+
+
+def verified_in(root):
+    return json.loads((root / "project" / "run" / "result.json").read_text())["verified"]
+
+
+class OwnModel(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.layer = torch.nn.Linear(3, 1)
+        self.activation = ACT2FN["silu"]
+
+    def forward(self, x, extra=None):
+        return {"loss": (self.activation(self.layer(x)) - 1).square().mean()}
+
+
+def train_own_model(change=lambda trainer: None, kind=hf.Trainer):
+    hf.set_seed(0)
+    trainer = kind(OwnModel(), trainer_script.arguments(), train_dataset=[{"x": x} for x in torch.randn(40, 3)])
+    change(trainer)
+    return trainer.train().training_loss, trainer.model.state_dict()
+
+
+def test_a_model_that_names_act2fn_is_fully_checked(tmp_path):
+    assert compare_with_twin(tmp_path, train_own_model, [9], save_every=6) == ([], [])
+    assert not verified_in(tmp_path)["not_checked"]
+
+
+class Unreadable(dict):
+    def items(self):
+        raise OSError("closed")
+
+    values = items
+
+
+class UnreadableOnOneRank(hf.TrainerCallback):
+    def state_dict(self):
+        if os.environ["RANK"] == "0":
+            raise OSError("closed")
+        return {}
+
+    def load_state_dict(self, state):
+        pass
+
+
+def with_callback(trainer):
+    trainer.add_callback(UnreadableOnOneRank())
+
+
+def with_attribute(trainer):
+    trainer.table = Unreadable()
+
+
+def with_setting(trainer):
+    trainer.args.gradient_checkpointing_kwargs = Unreadable()
+
+
+def with_batch(trainer):
+    trainer.data_collator = lambda rows: hf.default_data_collator(rows) | {"extra": torch.empty(1, dtype=torch.bits8)}
+
+
+@pytest.mark.parametrize(
+    ("change", "check", "subject"),
+    [
+        (with_callback, "restored_attributes", "UnreadableOnOneRank"),
+        (with_attribute, "restored_attributes", "trainer.table"),
+        (with_setting, "next_examples", "gradient_checkpointing_kwargs"),
+        (with_batch, "next_examples", "batch"),
+    ],
+)
+def test_an_object_that_raises_is_not_checked_and_the_rest_is_restored(tmp_path, change, check, subject):
+    assert compare_with_twin(tmp_path, partial(train_own_model, change), [9], save_every=6) == ([], [])
+    assert subject in verified_in(tmp_path)["not_checked"][check]
+
+
+def test_a_stored_result_for_an_unreadable_setting_has_a_warning(tmp_path, capfd):
+    for is_repeated in (False, True):
+        finish(tmp_path, partial(train_own_model, with_setting))
+        assert ("may belong to other inputs" in capfd.readouterr().err) == is_repeated
+
+
+@pytest.mark.parametrize("is_assigned_once", [False, True])
+def test_a_loss_that_holds_the_wrapper_must_get_it_again(tmp_path, is_assigned_once):
+    class WithLoss(hf.Trainer):
+        def compute_loss(self, model, inputs, **kwargs):
+            if not is_assigned_once or self.state.global_step == 0:
+                self.loss.model = model
+            return self.loss.model(**inputs)["loss"]
+
+    def add_loss(trainer):
+        trainer.loss = torch.nn.ModuleDict({"model": trainer.model})
+
+    differing, warnings = compare_with_twin(tmp_path, partial(train_own_model, add_loss, WithLoss), [7], save_every=6)
+    if is_assigned_once:
+        assert any("wrapped model to trainer.loss.model again" in text for text in warnings)
+    else:
+        assert (differing, warnings) == ([], [])
+        assert "repeated_losses" in verified_in(tmp_path)["checked"]
+
+
+@pytest.mark.parametrize(("library", "version"), [("transformers", "4.56.2"), ("peft", "0.17.1")])
+def test_a_version_below_the_declared_bound_has_a_warning(tmp_path, monkeypatch, library, version):
+    pytest.importorskip(library)
+    monkeypatch.setattr(sys.modules[library], "__version__", version)
+    finish(tmp_path, plain)
+    project = (Path(__file__).parents[4] / "pyproject.toml").read_text()
+    (bound,) = re.findall(rf'"{library}>=(\d+\.\d+)', project)
+    (warning,) = warnings_in(tmp_path)
+    assert f"{library} {bound} and later, but {version} is" in warning
 
 
 def test_weights_that_were_not_loaded_stop_the_run(tmp_path, monkeypatch):
     start_and_kill(tmp_path, plain, 7, save_every=5)
-    monkeypatch.setattr(LiveState, "load_weights", lambda self, saved: Survey(self.framework))
+    monkeypatch.setattr(LiveState, "load_weights", lambda self, saved: Survey(self.framework, self.inspection))
     with pytest.raises(CheckpointError, match="does not have the saved values"):
         finish(tmp_path, plain, save_every=5)
 

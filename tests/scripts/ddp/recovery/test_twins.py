@@ -114,3 +114,48 @@ def test_trl(tmp_path, method):
         return trainer.train().training_loss, trainer.model.state_dict(), trainer.state.log_history
 
     assert compare_with_twin(tmp_path, script, [8], save_every=5) == ([], [])
+
+
+@pytest.mark.parametrize("kill_at", [9, AFTER_TRAINING])
+def test_sentence_transformers(tmp_path, capfd, kill_at):
+    """Its loss holds the DDP wrapper, its batch sampler needs the epoch, and its model card has evaluators as keys."""
+    st = pytest.importorskip("sentence_transformers")
+    import datasets
+    import tokenizers
+    import transformers as hf
+    from sentence_transformers.sentence_transformer import evaluation, losses
+
+    base = str(tmp_path / "base")
+    words = tokenizers.Tokenizer(tokenizers.models.WordLevel({str(k): k for k in range(16)}, "2"))
+    words.pre_tokenizer = tokenizers.pre_tokenizers.WhitespaceSplit()
+    hf.PreTrainedTokenizerFast(tokenizer_object=words, pad_token="0").save_pretrained(base)
+    script_of("trainer").new_model().bert.save_pretrained(base)
+    pairs = {
+        "anchor": [f"{k % 7} {k // 7} 8" for k in range(40)],
+        "positive": [f"9 {k % 7} {k // 7}" for k in range(40)],
+    }
+    options = {"use_cpu": True, "report_to": [], "disable_tqdm": True, "save_strategy": "no"}
+    options |= {"per_device_train_batch_size": 4, "batch_sampler": "no_duplicates", "learning_rate": 0.02}
+    options |= {"max_steps": 12, "logging_steps": 4, "eval_strategy": "steps", "eval_steps": 3}
+
+    def new_evaluator(name):
+        return evaluation.EmbeddingSimilarityEvaluator(*pairs.values(), list(range(40)), name=name, write_csv=False)
+
+    def script():
+        hf.set_seed(0)
+        model = st.SentenceTransformer(base, device="cpu", local_files_only=True)
+        new_evaluator("before")(model)
+        trainer = st.SentenceTransformerTrainer(
+            model,
+            st.SentenceTransformerTrainingArguments("out", **options),
+            datasets.Dataset.from_dict(pairs),
+            loss=losses.MatryoshkaLoss(model, losses.MultipleNegativesRankingLoss(model), [8, 4]),
+            evaluator=new_evaluator("during"),
+        )
+        loss = trainer.train().training_loss
+        card = model.model_card_data
+        scores = {evaluator.name: each for evaluator, each in card.eval_results_dict.items()}
+        return loss, model.state_dict(), trainer.state.log_history, card.training_logs, scores
+
+    assert compare_with_twin(tmp_path, script, [kill_at], save_every=6) == ([], [])
+    assert "weft: warning" not in capfd.readouterr().err

@@ -19,7 +19,9 @@ OPTIONS = {
     "plateau": {"lr_scheduler_type": "reduce_lr_on_plateau", "lr_scheduler_kwargs": {"patience": 0}},
     "cosine": {"lr_scheduler_type": "cosine", "warmup_steps": 3},
     "adafactor": {"optim": "adafactor"},
-    "by_length": {"train_sampling_strategy": "group_by_length"},
+    "by_length": {"group_by_length": True}
+    if hasattr(hf.TrainingArguments, "group_by_length")
+    else {"train_sampling_strategy": "group_by_length"},
     "bf16": {"bf16": True},
     "neftune": {"neftune_noise_alpha": 5.0},
     "smoothing": {"label_smoothing_factor": 0.1},

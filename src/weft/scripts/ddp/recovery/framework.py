@@ -24,6 +24,11 @@ class Framework(abc.ABC):
     def model(self) -> nn.Module: ...
 
     @property
+    def wrapper(self) -> nn.Module | None:
+        """The wrapper around the model, such as DDP, if the framework passes one to the script."""
+        return None
+
+    @property
     @abc.abstractmethod
     def optimizers(self) -> list[Optimizer]: ...
 

@@ -25,16 +25,17 @@ from weft.engine.training.attributes.changes import ChangeCodec, NotSaved
 from weft.engine.training.attributes.snapshots import NO_STATE, SAVED, STATE_DICT, UNSEEN, Snapshot, take_snapshots
 from weft.engine.training.fingerprints import LARGE, fingerprint, sampled, short_digest
 from weft.engine.training.loading.reach import named_globals
-from weft.engine.training.object_parts import CONTAINERS, PLAIN, assign, children_of, has_state_dict
+from weft.engine.training.object_parts import COLLECTIONS, CONTAINERS, PLAIN, assign, children_of, has_state_dict
 from weft.engine.training.restored_state import verify_optimizer, verify_weights
 from weft.engine.training.traversal import ATOMS, MAX_ITEMS, SEARCHED_TYPES, Node, is_opaque, path_of
 from weft.errors import CheckpointError
 from weft.resilience.checkpoint import materialize
 from weft.resilience.checkpoint.state import NAME_OF, encode
 from weft.scripts.ddp.recovery.framework import Framework
+from weft.scripts.ddp.recovery.inspection import Inspection, describe_error
 from weft.utils.name_lists import abbreviate_names
 from weft.utils.tracebacks import is_library
-from weft.verification import Verifier
+from weft.verification import Check, Verifier
 
 MODEL = "model"
 GLOBALS = "globals of "
@@ -57,31 +58,56 @@ class Survey:
 
     Attributes:
         tensors: The parameters and buffers by name. Those of the model have the names of its state dict.
+        objects: The objects that may be keys of a dict, such as evaluators, by path.
+        wrappers: The paths that refer to the framework's wrapper around the model. Each start creates its own.
     """
 
-    def __init__(self, framework: Framework) -> None:
+    def __init__(self, framework: Framework, inspection: Inspection) -> None:
         self.framework = framework
+        self.inspection = inspection
+        self.objects: dict[str, Any] = {}
+        self.wrappers: set[str] = set()
         model = framework.model
         self.roots: dict[str, Any] = dict(model.named_modules(prefix=MODEL))
         self.roots |= {name: root for name, root in framework.roots().items() if root is not None}
         self._packages = {_package_of(root) for root in self.roots.values()} - FRAMEWORKS
         self._root_ids = set(map(id, self.roots.values()))
         self._globals: dict[int, set[str]] = {}
-        self._add_globals()
+        with inspection.of("the global variables"):
+            self._add_globals()
         self.tensors = dict([*model.named_parameters(), *model.named_buffers()])
         self.names = {id(tensor): name for name, tensor in self.tensors.items()}
-        self.snapshots = take_snapshots(self.roots, {}, inspect=self._inspect)
+        self._unreadable: set[str] = set()
+        self._root = ""  # the one that is being inspected
+        self.snapshots = self._take_snapshots()
+
+    def _take_snapshots(self) -> dict[str, Snapshot]:
+        """Start over without each root that raises an error, so that the others are still saved."""
+        while True:
+            try:
+                return take_snapshots(self.roots, {}, inspect=self._inspect)
+            except Exception as error:
+                if self._root in self._unreadable:
+                    raise
+                self._unreadable.add(self._root)
+                self.inspection.fail(self._root, describe_error(error))
 
     def _add_globals(self) -> None:
         """Add the global variables that the methods of the script's classes name."""
         kinds = dict.fromkeys(kind for root in self.roots.values() for kind in type(root).__mro__)
         for method in [*(each for kind in kinds for each in vars(kind).values()), *self.roots.values()]:
-            for variables, name, _ in named_globals(method) if isinstance(method, FunctionType) else ():
+            for variables, name, _ in named_globals(method) if type(method) is FunctionType else ():
                 self.roots[f"{GLOBALS}{variables.get('__name__')}"] = variables
                 self._globals.setdefault(id(variables), set()).add(name)
 
     def _inspect(self, node: Node) -> Snapshot | Mapping[Any, Any] | None:
         value = node.value
+        self._root = node.keys[0]
+        if self._root in self._unreadable:
+            return Snapshot(UNSEEN)
+        if isinstance(value, nn.Module) and value is self.framework.wrapper:
+            self.wrappers.add(_readable(node.keys))
+            return NOTHING
         if isinstance(value, Tensor):
             return self._inspect_tensor(node)
         if id(value) in self._globals:
@@ -92,6 +118,8 @@ class Survey:
             return dict(enumerate(value))
         if isinstance(value, dict) and next(iter(value), None) in self._root_ids:  # a cache of this process
             return NOTHING
+        if isinstance(value, dict) and len(value) <= MAX_ITEMS and not isinstance(next(iter(value), None), ATOMS):
+            self.objects |= {f"key {number} of {node.path}": key for number, key in enumerate(value)}
         if isinstance(value, (*ATOMS, Enum)):
             return None
         if (parts := self.framework.parts(value)) is not None:
@@ -104,6 +132,7 @@ class Survey:
             return {key: part for key, part in children_of(value).items() if key != "param_groups"}
         if is_opaque(value) or isinstance(value, (*SEARCHED_TYPES, nn.Module)) or has_state_dict(value):
             return None
+        self.objects[node.path] = value
         return None if node.depth == 0 or self._is_searched(value) else NOTHING
 
     def _inspect_tensor(self, node: Node) -> Snapshot:
@@ -135,6 +164,8 @@ class Survey:
         """Yield the values that have no searched parts, each with its snapshot in ``baseline``."""
 
         def walk(holder: Any, keys: tuple[Any, ...], value: Any, was: Snapshot, now: Snapshot) -> Iterator[Leaf]:
+            if now.kind == UNSEEN and not (issubclass(type(value), COLLECTIONS) and len(value) > MAX_ITEMS):
+                self.inspection.fail(_readable(keys), "it raises an error or exceeds the limits of the search")
             if now.parts is None and now.kind not in (NO_STATE, SAVED):
                 yield Leaf(_readable(tuple(map(self._name_of_key, keys))), holder, keys[-1], was, now)
             if len(now.parts or ()) > MAX_ITEMS and was == now:  # data
@@ -145,17 +176,38 @@ class Survey:
                 yield from walk(value, (*keys, key), values[key], before, part)
 
         for name, now in self.snapshots.items():
-            yield from walk(None, (name,), self.roots[name], baseline.snapshots.get(name, NOTHING), now)
+            with self.inspection.of(name):
+                yield from walk(None, (name,), self.roots[name], baseline.snapshots.get(name, NOTHING), now)
 
 
 class LateObjects(ChangeCodec):
-    """A codec that also encodes the objects that hooks create, because these hooks run again before a restore."""
+    """A codec that also encodes the objects that hooks create, because these hooks run again before a restore.
+
+    Args:
+        objects: What every start of the script creates, by path. As the key of a dict, it is stored as that path.
+    """
+
+    def __init__(self, tensors: Mapping[str, Tensor], device: torch.device, objects: Mapping[str, Any]) -> None:
+        super().__init__(tensors, device)
+        self.objects = objects
+        self._paths = {id(each): path for path, each in objects.items() if type(each).__hash__ is object.__hash__}
+
+    def _encode_key(self, key: Any, path: str) -> list[Any]:
+        return ["object", self._paths[id(key)]] if id(key) in self._paths else super()._encode_key(key, path)
+
+    def _decode_key(self, kind: str, key: Any) -> Any:
+        return self.objects[key] if kind == "object" else super()._decode_key(kind, key)
 
     def encode(self, value: Any, was: Snapshot | None, now: Snapshot, path: str) -> Any:
         is_new = was is None or was.kind != now.kind
         if is_new and now.kind != UNSEEN and type(value) not in CONTAINERS.values():
             was = Snapshot(now.kind, None, {})
-        change = super().encode(value, was, now, path)
+        try:
+            change = super().encode(value, was, now, path)
+        except NotSaved:
+            raise
+        except Exception as error:  # the other attributes of its root are still saved
+            raise NotSaved(f"{path} ({describe_error(error)})") from error
         return _without_numpy(change) if now.kind == STATE_DICT else change
 
     def apply(self, value: Any, kind: str, saved: Any, *more: Any) -> Any:
@@ -176,13 +228,15 @@ class LateObjects(ChangeCodec):
 class LiveState:
     """Saves and restores the objects of one call. Create it before the framework changes any of them."""
 
-    def __init__(self, framework: Framework) -> None:
+    def __init__(self, framework: Framework, verifier: Verifier) -> None:
         self.framework = framework
+        self.verifier = verifier
+        self.inspection = Inspection(verifier, Check.RESTORED_ATTRIBUTES)
         self.reset_baseline()
 
     def reset_baseline(self) -> None:
         """Treat the current attributes as those that every start of the script creates."""
-        self.baseline = Survey(self.framework)
+        self.baseline = Survey(self.framework, self.inspection)
 
     def hints(self) -> dict[str, str]:
         """Return digests of the initial weights, and of the plain values that cannot be a time or a path."""
@@ -195,15 +249,16 @@ class LiveState:
         return {"attributes": short_digest([numbers, words]), "initial weights": short_digest(weights)}
 
     def state(self) -> dict[str, Any]:
-        survey = Survey(self.framework)
+        survey = Survey(self.framework, self.inspection)
         codec = self._codec(survey.tensors)
         changes = {}
         lost: list[str] = []
         for name, now in survey.snapshots.items():
             was = self.baseline.snapshots.get(name, NOTHING)
-            if was != now:
-                changes[name], unsaved = codec.encode_root(survey.roots[name], was, now, name)
-                lost += unsaved
+            with self.inspection.of(name):
+                if was != now:
+                    changes[name], unsaved = codec.encode_root(survey.roots[name], was, now, name)
+                    lost += unsaved
         storable = {name: tensor for name, tensor in survey.tensors.items() if is_storable(tensor)}
         trained = [name for name, tensor in survey.tensors.items() if tensor.requires_grad]
         optimizers = [_optimizer_state(each, survey.names) for each in self.framework.optimizers]
@@ -216,6 +271,8 @@ class LiveState:
             "attributes": changes,
             "digests": [[path, digest] for path, digest in self._digests(survey).items()],
             "lost": lost,
+            "not_inspected": list(self.inspection.failures.items()),
+            "wrappers": sorted(survey.wrappers),
         }
 
     def _digests(self, survey: Survey) -> dict[str, Any]:
@@ -230,13 +287,14 @@ class LiveState:
         return digests
 
     def _codec(self, tensors: Mapping[str, Tensor]) -> ChangeCodec:
-        return LateObjects(tensors, next((p.device for p in self.framework.model.parameters()), torch.device("cpu")))
+        device = next((p.device for p in self.framework.model.parameters()), torch.device("cpu"))
+        return LateObjects(tensors, device, self.baseline.objects)
 
     @torch.no_grad()
     def load_weights(self, saved: Mapping[str, Any]) -> Survey:
         """Load those of the saved parameters and buffers that exist."""
         _repeat_pruning(self.framework.model, saved["model"])
-        survey = Survey(self.framework)
+        survey = Survey(self.framework, self.inspection)
         for name, stored in saved["model"].items():
             tensor = survey.tensors.get(name)
             if tensor is None or not is_storable(tensor):
@@ -248,12 +306,14 @@ class LiveState:
         return survey
 
     @torch.no_grad()
-    def load(self, saved: Mapping[str, Any], rename: Callable[[str], str], verifier: Verifier) -> list[str]:
+    def load(self, saved: Mapping[str, Any], rename: Callable[[str], str]) -> list[str]:
         """Restore and verify everything, with ``rename`` applied to all strings. Return the paths of what differs.
 
         Raises:
             CheckpointError: If the model's weights differ from the saved ones.
         """
+        for subject, reason in saved.get("not_inspected", ()):
+            self.inspection.fail(subject, reason)
         survey = self.load_weights(saved)
         parameters = set(saved["parameters"])
         own = {name for name, p in self.framework.model.named_parameters() if is_storable(p)}
@@ -277,17 +337,18 @@ class LiveState:
             for key, change in changes if name in survey.roots else ():
                 try:
                     codec.apply_to_root(survey.roots[name], key, change)
-                except (NotSaved, KeyError, RuntimeError):  # it refers to an object that no longer exists
+                except Exception:  # the object no longer exists, or rejects the change
                     differing.append(path_of((name, key)))
 
         # Creating or loading a scheduler may change the learning rate, so the optimizers come last.
         for optimizer, state in zip(self.framework.optimizers, saved["optimizers"], strict=False):
             if state is not None:
                 _load_optimizer(optimizer, state, survey.tensors)
-                verify_optimizer(verifier, _without_numpy(optimizer.state_dict()), state)
+                with Inspection(self.verifier, Check.RESTORED_OPTIMIZER).of("the optimizer"):
+                    verify_optimizer(self.verifier, _without_numpy(optimizer.state_dict()), state)
 
-        survey = Survey(self.framework)
-        verify_weights(verifier, survey.tensors, saved["model"], saved["model"])
+        survey = Survey(self.framework, self.inspection)
+        verify_weights(self.verifier, survey.tensors, saved["model"], saved["model"])
         differing += [name.lstrip("/") for name in saved["model"] if name not in survey.tensors]
         expected = dict(tree_map_only(str, rename, saved["digests"]))
         found = self._digests(survey)
@@ -298,7 +359,8 @@ class LiveState:
         """Undo what hooks have assigned since the call began. The checkpoint lists only values that had changed."""
         for leaf in survey.leaves(self.baseline):
             if leaf.now != leaf.was and leaf.was.kind in PLAIN and leaf.now.kind in PLAIN:
-                assign(leaf.holder, leaf.key, _plain_value(leaf.was))
+                with self.inspection.of(leaf.path):
+                    assign(leaf.holder, leaf.key, _plain_value(leaf.was))
 
 
 def is_storable(tensor: Tensor) -> bool:
@@ -361,7 +423,7 @@ def _plain_value(snapshot: Snapshot) -> Any:
 
 
 def _package_of(value: Any) -> str:
-    return type(value).__module__.partition(".")[0]
+    return str(type(value).__module__).partition(".")[0]
 
 
 def _readable(keys: tuple[Any, ...]) -> str:

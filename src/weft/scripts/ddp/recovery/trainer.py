@@ -14,11 +14,13 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from weft.errors import CheckpointError, Incompatible
-from weft.internals.ddp import TRAINER_RECOVERY
+from weft.internals.ddp import OLDEST_TESTED, TRAINER_RECOVERY
+from weft.internals.versions import installed_version, is_older
+from weft.resilience.checkpoint import materialize
 from weft.scripts.ddp.recovery.checkpoints import Restored
 from weft.scripts.ddp.recovery.framework import Framework, class_names, named_callbacks
 from weft.scripts.ddp.recovery.recovery import Recovery
@@ -54,6 +56,12 @@ LOADING_METHODS = ("_load_from_checkpoint", "_load_optimizer_and_scheduler", "_l
 
 def train(recovery: Recovery, original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
     """Run ``Trainer.train``, from Weft's latest checkpoint if there is one."""
+    for library, oldest in OLDEST_TESTED.items():
+        if library in sys.modules and is_older(library, oldest):
+            recovery.recorder.warn(
+                f"--recover is tested with {library} {oldest} and later, but {installed_version(library)} is "
+                f"installed. A resumed run may differ from an uninterrupted one. Upgrade {library}."
+            )
     TRAINER_RECOVERY.require()
     if trainer.is_fsdp_enabled or trainer.is_deepspeed_enabled:
         raise Incompatible(
@@ -62,7 +70,7 @@ def train(recovery: Recovery, original: Callable[..., Any], trainer: Any, /, *ar
     bound = inspect.signature(original).bind(trainer, *args, **kwargs)
     framework = HuggingFace(trainer, bound.arguments)
     with TrainingCall(recovery, framework) as call:
-        observe(trainer, call)
+        observe(trainer, call, framework.running_loss)
         resumed = call.resumed
         if resumed is None:
             chosen = bound.arguments.get("resume_from_checkpoint")
@@ -76,7 +84,37 @@ def train(recovery: Recovery, original: Callable[..., Any], trainer: Any, /, *ar
         return type(result)(*framework.result)
 
 
-def observe(trainer: Any, call: TrainingCall) -> None:
+class RunningLoss:
+    """The sum of the losses since the last log entry, which transformers 4 keeps in a local variable.
+
+    Attributes:
+        current: That variable after the latest step. It is None if the sum is an attribute, which is saved anyway.
+        restored: The saved sum, until it has been added to the first loss after a resume.
+    """
+
+    def __init__(self, trainer: Any) -> None:
+        self.trainer = trainer
+        self.current: Tensor | None = None
+        self.restored: Tensor | None = None
+
+    def observe(self, tr_loss: Tensor, *args: Any, **kwargs: Any) -> None:
+        is_attribute = any(each is tr_loss for each in vars(self.trainer).values())
+        self.current = None if is_attribute else tr_loss  # logging resets it in place
+
+    def carry_over(self, loss: Tensor) -> Tensor:
+        """Return what the trainer must add to its variable for a batch with this ``loss``."""
+        if self.restored is None:
+            return loss
+        trainer = self.trainer
+        total = self.restored.to(loss.device)
+        self.restored = None
+        if trainer.args.logging_nan_inf_filter and not loss.isfinite():  # the trainer substitutes the mean
+            steps = trainer.state.global_step - trainer._globalstep_last_logged
+            loss = total / (steps + 1)
+        return total + loss
+
+
+def observe(trainer: Any, call: TrainingCall, running_loss: RunningLoss) -> None:
     """Wrap the trainer's methods, because a callback sees neither the batch nor the loss."""
 
     def load_batches(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -89,7 +127,7 @@ def observe(trainer: Any, call: TrainingCall) -> None:
         call.before_step(trainer.state.global_step, inputs)
         loss = original(model, inputs, *args, **kwargs)
         call.on_loss(loss)
-        return loss
+        return running_loss.carry_over(loss)
 
     def before_checkpoint(model: Any, trial: Any, *args: Any, **kwargs: Any) -> None:
         folder = Path(trainer._get_output_dir(trial))
@@ -102,6 +140,7 @@ def observe(trainer: Any, call: TrainingCall) -> None:
     call.patches.around(trainer, "get_batch_samples", load_batches)
     call.patches.around(trainer, "training_step", train_on_batch)
     call.patches.before(trainer, "_save_checkpoint", before_checkpoint)
+    call.patches.before(trainer, "_maybe_log_save_evaluate", running_loss.observe)
 
 
 def prepare_resume(trainer: Any, call: TrainingCall, resumed: Restored) -> None:
@@ -122,7 +161,17 @@ def prepare_resume(trainer: Any, call: TrainingCall, resumed: Restored) -> None:
             call.draws.planned_starts.extend(resumed.own["draws"]["starts"])
             call.draws.planned_batches.extend(resumed.own["draws"]["batches"])
 
+    def skip_within_epoch(skip: Callable[..., Any], dataloader: Any, *args: Any, **kwargs: Any) -> Any:
+        """Keep the loader for the rest of the epoch from shuffling as in the first epoch."""
+        rest = skip(dataloader, *args, **kwargs)
+        if hasattr(dataloader, "iteration") and "base_dataloader" in vars(rest):
+            rest.iteration = dataloader.iteration  # older versions of Accelerate reset it
+            # Skipping wraps the sampler, which hides it from set_epoch(). The base loader still skips.
+            vars(rest)["batch_sampler"] = dataloader.batch_sampler
+        return rest
+
     patches.around(torch, "load", load_safely)
+    patches.around(sys.modules["transformers.trainer"], "skip_first_batches", skip_within_epoch)
     if resumed.is_first_format:
         patches.replace(trainer, "_issue_warnings_after_load", lambda keys: convert_names(trainer, keys, resumed.files))
         return
@@ -174,11 +223,19 @@ class HuggingFace(Framework):
         self.trainer = trainer
         self.arguments = dict(arguments)
         self.result: list[Any] = []
+        self.running_loss = RunningLoss(trainer)
 
     @property
     def model(self) -> nn.Module:
         model: nn.Module | None = self.trainer.model
         return nn.Module() if model is None else model  # a search creates it for each trial
+
+    @property
+    def wrapper(self) -> nn.Module | None:
+        wrapper: nn.Module | None = self.trainer.model_wrapped
+        if wrapper is None or wrapper is self.model:
+            return None
+        return wrapper if self.model in wrapper.modules() else None  # the script may have replaced the model
 
     @property
     def optimizers(self) -> list[Optimizer]:
@@ -245,7 +302,12 @@ class HuggingFace(Framework):
         if trainer.args.process_index == 0:
             trainer.state.save_to_json(folder / STATE)
         summary = json.dumps(trainer.state.log_history[-1:] if is_finished else [])  # it has this rank's mean loss
-        return {"has_own_files": has_own_files, "result": self.result, "summary": summary}
+        return {
+            "has_own_files": has_own_files,
+            "result": self.result,
+            "summary": summary,
+            "running_loss": self.running_loss.current,
+        }
 
     def _save_own_files(self, folder: Path) -> None:
         trainer = self.trainer
@@ -277,6 +339,7 @@ class HuggingFace(Framework):
         if restored.is_finished:
             state.log_history[-1:] = json.loads(restored.own["framework"]["summary"])
         self.result = restored.own["framework"]["result"]
+        self.running_loss.restored = materialize(restored.own["framework"].get("running_loss"))
 
 
 def _integration_of(callback: Any) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import re
 import time
@@ -20,6 +21,7 @@ from weft.scripts.checksums import are_close, checksum
 from weft.scripts.ddp.recovery.calls import MODEL, Call, code_checksums, current_place, data_digest
 from weft.scripts.ddp.recovery.checkpoints import Checkpoints, Restored
 from weft.scripts.ddp.recovery.framework import Framework
+from weft.scripts.ddp.recovery.inspection import Inspection
 from weft.scripts.ddp.recovery.live_state import LiveState, is_storable
 from weft.scripts.ddp.recovery.outputs import Outputs, flush_events
 from weft.scripts.ddp.recovery.random_state import LoaderDraws, random_state, set_random_state
@@ -59,9 +61,10 @@ class TrainingCall:
         self._step: int | None = None  # the latest one that has begun
         self._losses: dict[int, float] = {}  # from earlier starts, by the number of steps since the checkpoint
         self._is_exact = True
+        self._inputs = Inspection(self.verifier, Check.NEXT_EXAMPLES)
 
     def __enter__(self) -> Self:
-        self.live = LiveState(self.framework)
+        self.live = LiveState(self.framework, self.verifier)
         self.folder, self.call, self.is_repeated = self.recovery.claim(self._describe, self.framework.LENGTH)
         self.checkpoints = Checkpoints(self.folder, self.recovery.link, self.recorder.config.keep)
         if name := self.recovery.on_lead(self._roll_back):
@@ -69,6 +72,11 @@ class TrainingCall:
             self._first_step = self.resumed.meta.get("first_step", 0)
             if self.is_lead and self.resumed.is_finished:
                 say(f"This call has already finished, at step {self.resumed.step}. Loading its result.")
+                if unknown := list(self._inputs.failures):
+                    self.recorder.warn(
+                        f"Weft could not inspect {abbreviate_names(unknown)}, so the stored result in {self.folder} "
+                        "may belong to other inputs. To train the call again, delete that folder."
+                    )
             elif self.is_lead:
                 say(f"Resuming from step {self.resumed.step}.")
         trained = self.resumed.step - (self._first_step or 0) if self.resumed else 0
@@ -97,15 +105,21 @@ class TrainingCall:
             "folders": short_digest([paths, self.framework.output_folders()]),
             "data": data_digest(self.framework.data),
         }
+        with self._inputs.of("the initial model"):
+            hints |= self.live.hints()
         settings[MODEL] = self._shapes()
+        digests = dict.fromkeys(settings, "")
+        for name, value in settings.items():
+            with self._inputs.of(f"the setting {name}"):
+                digests[name] = short_digest(value)
         return Call(
             command=self.recovery.command,
             workers=self.recovery.spec.workers,
             code=code_checksums(),
             loops=place.loops,
             may_repeat=place.may_repeat,
-            settings={name: short_digest(value) for name, value in settings.items()},
-            hints=hints | self.live.hints(),
+            settings=digests,
+            hints=hints,
             choices=self.framework.first_choices(),
         )
 
@@ -199,7 +213,11 @@ class TrainingCall:
         self._count += 1
         if not is_due(self._count):
             return
-        value = loss.detach().mean().item()
+        value = None
+        with Inspection(self.verifier, Check.REPEATED_LOSSES).of("the loss"):
+            value = loss.detach().mean().item()
+        if value is None:
+            return
         if self._count not in self._losses:
             with (self._journal / LOSSES).open("a") as file:
                 file.write(f"\n{self._count} {value!r} .")
@@ -243,10 +261,13 @@ class TrainingCall:
         if has_settings(self.recorder.config):
             self.framework.model.state_dict()  # averages the workers' models
         state = self.live.state()
-        self.recovery.agree(0)
+        if self.resumed and (holders := self.resumed.own.get("wrappers")) and not state["wrappers"]:
+            why = f"the script has not assigned the wrapped model to {abbreviate_names(holders)} again"
+            self._differs(Check.RESTORED_ATTRIBUTES, why)
+        (lacks_tensors,) = self.recovery.agree(not state["has_all_tensors"])  # the framework's save is a collective
         self.checkpoints.clear_scratch()
-        state["framework"] = self.framework.save(self.checkpoints.scratch, is_finished, state["has_all_tensors"])
-        state |= {"random": random, "draws": self.draws.state(), "batch": checksum(batch)}
+        state["framework"] = self.framework.save(self.checkpoints.scratch, is_finished, not lacks_tensors)
+        state |= {"random": random, "draws": self.draws.state(), "batch": self._checksum(batch)}
         set_random_state(random)
         meta: dict[str, Any] = {"is_finished": is_finished, "first_step": self._first_step}
         if self.is_lead:
@@ -261,6 +282,11 @@ class TrainingCall:
         if self.is_lead:
             self._after_save(is_finished)
         self.recovery.process.send({"saved": step})
+
+    def _checksum(self, batch: Any) -> float:
+        with self._inputs.of("a batch"):
+            return checksum(batch)
+        return math.nan
 
     def _after_save(self, is_finished: bool) -> None:
         for leftover in list(self.folder.glob("partial-*")):
@@ -293,7 +319,10 @@ class TrainingCall:
         set_random_state(resumed.own["random"])
         if resumed.is_finished:
             return
-        if are_close([resumed.own["batch"], checksum(batch)]):
+        checksums = [resumed.own["batch"], self._checksum(batch)]
+        if any(map(math.isnan, checksums)):
+            self.verifier.skipped(Check.NEXT_EXAMPLES, "Weft could not inspect the batch.")
+        elif are_close(checksums):
             self.verifier.passed(Check.NEXT_EXAMPLES)
         else:
             self._differs(
@@ -317,8 +346,11 @@ class TrainingCall:
             return text
 
         self.framework.restore(resumed, rename)
-        if differing := self.live.load(resumed.own, rename, self.verifier):
+        if differing := self.live.load(resumed.own, rename):
             self._differs(Check.RESTORED_ATTRIBUTES, f"{abbreviate_names(differing)} could not be restored")
+        elif unknown := list(self.live.inspection.failures):
+            if self.is_lead:
+                say(f"Weft could not inspect {abbreviate_names(unknown)}, so any state there may not be restored.")
         else:
             self.verifier.passed(Check.RESTORED_ATTRIBUTES)
         if not self.is_lead:
