@@ -51,6 +51,9 @@ class Shared:
     schemas and tokenizers. If the server's value is missing, None, empty or a property of the task, the sites compare
     theirs with each other, and each needs a ``roster``.
 
+    Under differential privacy, sites compare a value that the server lacks only if it is declared. Epsilon does not
+    cover its digest, so never declare records.
+
     Args:
         *names: Attributes of the task or global variables of its file. A dotted name continues with attributes, keys or
             indices, and may start with ``model``, ``train_set`` or ``validation_set``.
@@ -149,7 +152,8 @@ class Task(ABC):
     #: instead.
     private_data: ClassVar[bool] = False
     #: Attributes that may differ between real sites, such as "patients" or "model.scale". Weft refuses a site if any
-    #: other list of names, vocabulary or setting of the model differs.
+    #: other list of names, vocabulary or setting of the model differs. A private run compares only those that the
+    #: server has too or that ``Shared`` declares.
     local_attributes: ClassVar[Collection[str]] = ()
     #: The ``torch.device`` on which this process computes. Weft sets it before it calls ``data``, so it is the CPU in
     #: ``__init__`` and outside a run. If the task has its own attribute or option of this name, Weft leaves that alone.
