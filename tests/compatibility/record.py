@@ -4,6 +4,8 @@
 
 It records the Weft that the interpreter imports. For another release, use that release's interpreter, or put the
 absolute path of its ``src`` folder on PYTHONPATH. The interpreter needs the ``dev`` extra.
+
+The checkpoints of --recover hold their working directory under a checksum, so record them with TMPDIR=/home/user.
 """
 
 from __future__ import annotations
@@ -14,6 +16,7 @@ import datetime
 import json
 import os
 import platform
+import re
 import shutil
 import signal
 import subprocess
@@ -30,6 +33,7 @@ from tests.compatibility import cases
 from tests.compatibility.public_api import describe_api
 from tests.compatibility.stored import EMPTY, PROJECT, RELEASES, replace_text
 from tests.support import s3
+from tests.support.gossip_kills import wait_until
 
 import weft
 from weft.tasks.digits import DigitsMLP
@@ -72,6 +76,39 @@ def record_frozen() -> None:
     shutil.copy(PROGRAMS / "frozen_task.py", ".")
     start_run("frozen", task="frozen_task.py", workers=2, steps=150, dtype="float64")
     finish_run("frozen")
+
+
+def record_state() -> None:
+    """Record a task's declared state, in an ordinary run and in the folder of a peer that has left a gossip run."""
+    shutil.copy(PROGRAMS / "stateful_task.py", ".")
+    start_run("stateful", task="stateful_task.py", workers=2, steps=150, dtype="float64")
+    finish_run("stateful")
+
+    options = "--pattern gossip --workers 2 --max-workers 3 --steps 150 --dtype float64 --run-dir first"
+    with running_weft("run", "stateful_task.py", *options.split()) as output:
+        address = wait_for_text(output, r"weft join (\S+:\d+)")[1]
+        with running_weft("join", address, "--run-dir", "peer"):
+            wait_for_text(Path("peer", "events.jsonl"), '"ticks"')
+    shutil.rmtree("first")
+    finish_run("peer")
+
+
+@contextlib.contextmanager
+def running_weft(*arguments: str) -> Iterator[Path]:
+    """Run a command with slow steps until the block ends. Yield the file of its output."""
+    env = os.environ | {"STEP_S": "1", "COLUMNS": "200"}
+    with tempfile.NamedTemporaryFile() as output:
+        process = subprocess.Popen([sys.executable, "-m", "weft", *arguments], env=env, stdout=output, stderr=output)
+        try:
+            yield Path(output.name)
+        finally:
+            process.terminate()
+            process.wait(TIMEOUT_S)
+
+
+def wait_for_text(path: Path, pattern: str) -> re.Match[str]:
+    wait_until(lambda: path.exists() and re.search(pattern, path.read_text()), f"{path} contains {pattern}", 0.2)
+    return re.search(pattern, path.read_text())
 
 
 def record_bucket() -> None:
@@ -240,6 +277,7 @@ PARTS: dict[str, Callable[[], None]] = {
     "imports": record_imports,
     "runs": record_runs,
     "frozen": record_frozen,
+    "state": record_state,
     "bucket": record_bucket,
     "script": record_script,
     "recovery": record_recovery,

@@ -15,16 +15,19 @@ from weft.events import read_events
 
 pytestmark = [pytest.mark.multiprocess, pytest.mark.usefixtures("default_split")]
 
-#: One run per format and kind of checkpoint file: format 1, the slices and frozen weights of format 2, and format 3.
+#: One run per format and kind of checkpoint file: format 1, the slices and frozen weights of format 2, format 3,
+#: a task's declared state, and the folder of a joined peer.
 ON_EVERY_COMMIT = {
     ("0.1.0-8b96ea8", "allreduce"): pytest.mark.smoke,
     ("0.1.0-24115124", "sharded"): pytest.mark.ci,
     ("0.1.0-24115124", "frozen"): pytest.mark.smoke,
     ("0.5.0-a6dd4a1d", "sharded"): pytest.mark.ci,
+    ("0.5.0-672ec2a1", "stateful"): pytest.mark.ci,
+    ("0.5.0-672ec2a1", "peer"): pytest.mark.ci,
 }
 RUNS = [
     pytest.param(path.parent.name, case, marks=ON_EVERY_COMMIT.get((path.parent.name, case), ()))
-    for case in (*cases.PATTERN_OPTIONS, "frozen")
+    for case in (*cases.PATTERN_OPTIONS, "frozen", "stateful", "peer")
     for path in sorted(RELEASES.glob(f"*/{case}"))
 ]
 

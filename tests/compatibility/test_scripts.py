@@ -29,7 +29,9 @@ def check_recovery(project, release, framework):
     assert result["weights"] == pytest.approx(expected["weights"], abs=TOLERANCE)
 
 
-@pytest.mark.parametrize("release", releases_with("recover-lightning", {"0.1.0-24115124": "ci"}))
+@pytest.mark.parametrize(
+    "release", releases_with("recover-lightning", {"0.1.0-24115124": "ci", "0.5.0-672ec2a1": "ci"})
+)
 def test_a_lightning_script_recovers(tmp_path, release):
     check_recovery(tmp_path, release, "lightning")
 

@@ -27,6 +27,8 @@ def test_stored_files_contain_no_local_paths_or_host_names():
         ("0.1.0-24115124/sharded/checkpoints/*/manifest.json", b'"weft_checkpoint": 2'),
         ("0.1.0-24115124/frozen/checkpoints/frozen/*.safetensors", b"0.weight"),
         ("0.5.0-a6dd4a1d/sharded/checkpoints/*/manifest.json", b'"weft_checkpoint": 3'),
+        ("0.5.0-672ec2a1/stateful/checkpoints/*/task-1.safetensors", b"mean_target"),
+        ("0.5.0-672ec2a1/recover-lightning/recovery/*/step-*/worker-0.safetensors", b"model.target"),
     ],
 )
 def test_stored_runs_cover_each_checkpoint_format(files, content):

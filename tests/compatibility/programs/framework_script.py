@@ -18,11 +18,13 @@ class Model(nn.Module):
         super().__init__()
         self.layers = nn.Sequential(nn.Dropout(0.2), nn.Linear(4, 1))
         self.steps = itertools.count()  # a resume does not restore it
+        self.target = 1.0  # no checkpoint of a framework holds it
 
     def forward(self, x):
         if str(next(self.steps)) == os.environ.get("FAIL_AFTER"):
             raise RuntimeError("The script was asked to fail.")
-        return {"loss": (self.layers(x) - 1).square().mean()}
+        self.target += 0.1
+        return {"loss": (self.layers(x) - self.target).square().mean()}
 
 
 def train_with_lightning(model, examples):
