@@ -21,6 +21,7 @@ class KillOnce(hf.TrainerCallback):
             os.kill(os.getpid(), signal.SIGKILL)
 
 
+os.environ["OMP_NUM_THREADS"] = "1"  # Accelerate warns without it
 torch.set_num_threads(1)
 hf.set_seed(0)
 config = hf.BertConfig(vocab_size=16, hidden_size=8, intermediate_size=8, num_attention_heads=2, num_hidden_layers=1)

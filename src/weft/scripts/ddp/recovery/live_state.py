@@ -190,7 +190,7 @@ class LateObjects(ChangeCodec):
     def __init__(self, tensors: Mapping[str, Tensor], device: torch.device, objects: Mapping[str, Any]) -> None:
         super().__init__(tensors, device)
         self.objects = objects
-        self._paths = {id(each): path for path, each in objects.items() if type(each).__hash__ is object.__hash__}
+        self._paths = {id(each): path for path, each in objects.items() if _has_identity(each)}
 
     def _encode_key(self, key: Any, path: str) -> list[Any]:
         return ["object", self._paths[id(key)]] if id(key) in self._paths else super()._encode_key(key, path)
@@ -370,6 +370,12 @@ def is_storable(tensor: Tensor) -> bool:
 
 def _address(tensor: Tensor) -> int:
     return tensor.untyped_storage().data_ptr() if is_storable(tensor) else 0
+
+
+def _has_identity(value: Any) -> bool:
+    """Return True if a dict finds ``value`` by its identity, unlike a number or a tuple."""
+    kind: Any = type(value)
+    return value is not None and kind.__hash__ is object.__hash__
 
 
 def _is_sharded(value: Any) -> bool:

@@ -213,10 +213,10 @@ class TrainingCall:
         self._count += 1
         if not is_due(self._count):
             return
-        value = None
-        with Inspection(self.verifier, Check.REPEATED_LOSSES).of("the loss"):
+        inspection = Inspection(self.verifier, Check.REPEATED_LOSSES)
+        with inspection.of("the loss"):
             value = loss.detach().mean().item()
-        if value is None:
+        if inspection.failures:
             return
         if self._count not in self._losses:
             with (self._journal / LOSSES).open("a") as file:
@@ -284,9 +284,10 @@ class TrainingCall:
         self.recovery.process.send({"saved": step})
 
     def _checksum(self, batch: Any) -> float:
+        result = math.nan
         with self._inputs.of("a batch"):
-            return checksum(batch)
-        return math.nan
+            result = checksum(batch)
+        return result
 
     def _after_save(self, is_finished: bool) -> None:
         for leftover in list(self.folder.glob("partial-*")):
