@@ -89,6 +89,13 @@ class TestLaunches:
         assert "warning: config, stamped changed" in launch("-w2", "--ignore-changed-files")
         assert (tmp_path / "result").read_text() == "1"
 
+    def test_an_edit_is_noticed_in_a_config_that_the_script_saves_again(self, tmp_path, launch):
+        (tmp_path / "train.py").write_text(SCRIPT + 'Path("config").write_text("1.0")')
+        launch()
+        launch()
+        (tmp_path / "config").write_text("5")
+        assert "config changed" in launch(fails=True)
+
     @pytest.mark.parametrize("agent", [[], ["--standalone", "--local-addr=127.0.0.1"]], ids=["weft", "torch"])
     def test_a_restart_continues_but_does_not_bypass_the_check(self, tmp_path, launch, agent):
         (tmp_path / "fault").write_text("after")
@@ -125,11 +132,14 @@ def test_the_forms_of_an_argument(tmp_path, monkeypatch, argument):
     assert name.endswith("a.yml")
 
 
-def test_a_large_file_is_compared_by_its_size(tmp_path):
+def test_a_large_file_is_compared_by_a_sample(tmp_path):
     file = tmp_path / "large data"
     file.touch()
     os.truncate(file, MAX_BYTES + 1)
-    assert ArgumentFiles([f"--data={file}"]).digests() == {str(file): [f"{MAX_BYTES + 1} bytes"]}
+    zeros = ArgumentFiles([f"--data={file}"]).digests()
+    file.write_bytes(bytes(MAX_BYTES // 2 + 1) + b"1" * (MAX_BYTES // 2))
+    files = ArgumentFiles([f"--data={file}"])
+    assert files.differing(files.digests(), zeros) == [str(file)]
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,9 @@ from typing import Any
 
 from weft.scripts.file_changes import CHANGES, changed_paths, is_within
 
-MAX_BYTES = 16 << 20  # a larger file is compared only by its size
+MAX_BYTES = 16 << 20  # a larger file is compared by evenly spaced blocks
+BLOCKS = 64
+BLOCK_BYTES = 1 << 16
 #: For each file, its digests at the start of the script and after the script has rewritten it.
 Digests = dict[str, list[str]]
 
@@ -31,10 +33,15 @@ def possible_paths(arguments: Iterable[str]) -> Iterator[str]:
 
 def file_digest(path: str) -> str:
     """Return a digest of a regular file, or "" for anything else. Reading a pipe would take the script's input."""
-    with contextlib.suppress(OSError):
-        if os.path.isfile(path):
-            size = os.path.getsize(path)
-            return f"{size} bytes" if size > MAX_BYTES else hashlib.sha256(Path(path).read_bytes()).hexdigest()[:16]
+    if not os.path.isfile(path):
+        return ""
+    with contextlib.suppress(OSError), open(path, "rb") as file:
+        size = os.path.getsize(path)
+        if size <= MAX_BYTES:
+            blocks = [file.read()]
+        else:
+            blocks = [os.pread(file.fileno(), BLOCK_BYTES, start) for start in range(0, size, size // BLOCKS)]
+        return hashlib.sha256(b"".join([b"%d " % size, *blocks])).hexdigest()[:16]
     return ""
 
 
@@ -59,6 +66,7 @@ class ArgumentFiles:
         self._at_start = {name: file_digest(path) for name, path in self._paths.items() if is_lead}
         self._replaced: set[str] = set()  # before training, like the next one
         self._appended: set[str] = set()
+        self._outputs: set[str] = set()
         self._folder: Path | None = None
 
     def on_event(self, event: str, args: tuple[Any, ...]) -> None:
@@ -91,17 +99,28 @@ class ArgumentFiles:
         # A file that the script both reads and replaces during its setup, such as a completed config, is an input.
         self._mark_outputs(self._appended | (self._replaced - self.read))
 
-    def _mark_outputs(self, names: Iterable[str]) -> None:
+    def _mark_outputs(self, names: set[str]) -> None:
+        self._outputs |= names
         for marker in map(self._marker, names):
             marker.parent.mkdir(parents=True, exist_ok=True)
-            marker.touch()
+            marker.write_text("")
+
+    def record_outputs(self) -> None:
+        """Store the digests of what this worker has written, so that a later edit is noticed. Call this at exit."""
+        for name in self._outputs & self.read:
+            with contextlib.suppress(OSError):
+                self._marker(name).write_text(file_digest(self._paths[name]))
 
     def _marker(self, name: str) -> Path:
         assert self._folder is not None
         return self._folder / f"output-{hashlib.sha256(os.fsencode(name)).hexdigest()[:16]}"
 
     def is_output(self, name: str) -> bool:
-        return self._marker(name).exists()
+        """Return True if the script writes the file, unless it has read a version that it has not left itself."""
+        marker = self._marker(name)
+        if not marker.exists():
+            return False
+        return name not in self.read or marker.read_text() in ("", self._at_start.get(name))
 
     def digests(self) -> Digests:
         digests = {}

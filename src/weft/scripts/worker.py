@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import builtins
 import os
 import runpy
@@ -68,6 +69,7 @@ def follow_script(process: Process, listener: Any, is_allowed: bool) -> None:
     if spec.recovers and spec.command[1:] and not spec.outputs:  # a trial never resumes an earlier launch
         process.files = ArgumentFiles(spec.command[1:], is_lead=process.handle.spec.member == 0)
         watch_files(process.files.on_event)
+        atexit.register(process.files.record_outputs)
     when_imported("torch", on_torch)
     if process.handle.spec.member == 0:
         capture_output([parse_metric(text) for text in spec.metrics], process.log)

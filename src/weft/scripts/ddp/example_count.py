@@ -24,7 +24,8 @@ class ExampleCounter:
     def __init__(self) -> None:
         self.guess = 1
         self.loader_batch: int | None = None
-        self._levels: dict[int, list[int]] = {}  # which lengths have equaled a full batch, by the number of lengths
+        # Which lengths have equaled a full batch, by the number of lengths and the batch size.
+        self._levels: dict[tuple[int, int | None], list[int]] = {}
 
     def count(self, arguments: Iterable[Any]) -> int:
         """Return the number of examples in the arguments of a forward pass, or 0 if it is unknown."""
@@ -37,9 +38,10 @@ class ExampleCounter:
             return lengths[0]
 
         # Keep the first match, because the last batch of an epoch may be smaller.
+        key = (len(lengths), self.loader_batch)
         if matching := [level for level, length in enumerate(lengths) if length == self.loader_batch]:
-            self._levels.setdefault(len(lengths), matching)
-        return min((lengths[level] for level in self._levels.get(len(lengths), ())), default=0)
+            self._levels.setdefault(key, matching)
+        return min((lengths[level] for level in self._levels.get(key, ())), default=0)
 
 
 def _lengths(values: Iterable[Any]) -> tuple[list[int], bool]:

@@ -1,7 +1,8 @@
 """Assigns a checkpoint folder to each training call of a script, and defers stop signals until a save.
 
 Each call has a folder ``RUN/recovery/call-N``, with its description in ``call.json`` and ordinary checkpoints.
-An empty file ``RUN/recovery/output-DIGEST`` marks each argument whose file the script writes.
+A file ``RUN/recovery/output-DIGEST`` marks each argument whose file the script writes. If the script also reads that
+file, the marker holds its digest at the last exit.
 """
 
 from __future__ import annotations
