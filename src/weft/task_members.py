@@ -26,8 +26,6 @@ HOOKS = {
     "load_state_dict": ("state",),
 }
 STATE_HOOKS = ("state_dict", "load_state_dict")
-#: The hooks that change the result if both Weft and the task call them.
-WATCHED_HOOKS = ("train_sampler", "after_update")
 
 _tested_names = WeakKeyDictionary[type, set[str]]()
 
@@ -106,16 +104,40 @@ class _WatchedHook:
 
 
 @contextmanager
-def watching_own_calls(task: Any, on_call: Callable[[str], None]) -> Iterator[None]:
-    """Pass a hook's name to ``on_call`` whenever the user's code calls it, for example from an optimizer."""
-    names = [name for name in WATCHED_HOOKS if find_hook(task, name) is not None]
-    for name in names:
-        vars(task)[name] = _WatchedHook(task, name, on_call)
+def watching_after_update(task: Any, on_call: Callable[[str], None]) -> Iterator[None]:
+    """Pass the hook's name to ``on_call`` whenever the user's code calls it, for example from an optimizer."""
+    if find_hook(task, "after_update") is None:
+        yield
+        return
+    vars(task)["after_update"] = _WatchedHook(task, "after_update", on_call)
     try:
         yield
     finally:
-        for name in names:
-            vars(task).pop(name, None)
+        vars(task).pop("after_update", None)
+
+
+@contextmanager
+def recording_sampler_calls(task: Any) -> Iterator[list[Any]]:
+    """Collect the arguments of the task's own calls of ``train_sampler``.
+
+    This patches the class, because a task may serialize its own attributes, for example to log its options.
+    """
+    arguments: list[Any] = []
+    owner: Any = next((cls for cls in _user_classes(type(task)) if "train_sampler" in vars(cls)), object)
+    method = vars(owner).get("train_sampler")
+    if not inspect.isfunction(method):
+        yield arguments
+        return
+
+    def train_sampler(self: Any, *args: Any, **kwargs: Any) -> Any:
+        arguments.extend([*args, *kwargs.values()])
+        return method(self, *args, **kwargs)
+
+    owner.train_sampler = train_sampler
+    try:
+        yield arguments
+    finally:
+        owner.train_sampler = method
 
 
 def double_call_warning(task: Any, hook: str) -> str:

@@ -346,6 +346,24 @@ def test_own_uses_of_the_optional_names(tmp_path, task, warning):
     assert_equals_plain_loop(resume(tmp_path)[0], task())
 
 
+class Measured(Thinned):
+    def data(self):
+        json.dumps({name: value for name, value in vars(self).items() if not name.startswith("_")})
+        train, validation = Recipe.data(self)
+        self.epoch_size = len(select(self, train))
+        return train, validation
+
+    def loss(self, model, batch):
+        self.log("odd", (batch["id"] % 2).sum())
+        return super().loss(model, batch)
+
+
+def test_sampler_that_the_task_only_measures_is_a_hook(tmp_path):
+    result, messages = run(Measured, "single", tmp_path)
+    assert {row["train_odd"] for row in result.history()} == {0}
+    assert any("but Weft also calls it" in text for text in messages.warnings)
+
+
 class GrowingSampler(Recipe):
     def train_sampler(self, dataset):
         return torch.utils.data.SequentialSampler(range(1 + self.progress.epoch))

@@ -47,7 +47,7 @@ from weft.runtime.safe_points import drive
 from weft.storage.bounded_json import decode_json
 from weft.storage.run_folder import CHECKPOINTS, DATA, RunFolder
 from weft.task import Task
-from weft.task_members import double_call_warning, watching_own_calls
+from weft.task_members import double_call_warning, watching_after_update
 from weft.utils.run_record import plain_value
 from weft.utils.status import status_to
 
@@ -288,7 +288,7 @@ def work(handle: ProcessHandle) -> None:
 
 
 def warning_of_own_calls(task: Task, hooks: list[str], reporter: Reporter) -> contextlib.AbstractContextManager[None]:
-    """Return a context that warns if the task calls one of its ``hooks``, which the preflight has not seen it do."""
+    """Return a context that warns if the task calls ``after_update`` although that is one of the run's ``hooks``."""
     unreported = set(hooks)
 
     def warn(hook: str) -> None:
@@ -296,7 +296,7 @@ def warning_of_own_calls(task: Task, hooks: list[str], reporter: Reporter) -> co
             unreported.remove(hook)
             reporter.send("warning", text=double_call_warning(task, hook), once=True)
 
-    return watching_own_calls(task, warn)
+    return watching_after_update(task, warn)
 
 
 def device_of(spec: MemberSpec, job: Job) -> torch.device:

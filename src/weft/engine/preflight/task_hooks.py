@@ -18,7 +18,7 @@ from weft.engine.training.task_hooks import check_unwritten, digest_of, versions
 from weft.errors import Incompatible
 from weft.progress import set_progress
 from weft.task import Task
-from weft.task_members import HOOKS, STATE_HOOKS, find_hook, tested_names, why_no_hook
+from weft.task_members import HOOKS, STATE_HOOKS, double_call_warning, find_hook, tested_names, why_no_hook
 
 
 def find_hooks(task: Task, pattern: Pattern, config: Config) -> tuple[list[str], list[str]]:
@@ -71,7 +71,25 @@ def drop_hook(task: Task, hooks: list[str], hook: str) -> list[str]:
     if hook not in hooks:
         return []
     hooks.remove(hook)
-    return [f"{type(task).__name__}.{hook} is not used as a hook, because the task calls it itself."]
+    return [
+        f"{type(task).__name__}.{hook} is not used as a hook, because the task calls it itself. To keep the hook, let "
+        "the task call a method with another name."
+    ]
+
+
+def settle_sampler(task: Task, hooks: list[str], sampled: list[Any], train: Any, config: Config) -> list[str]:
+    """Drop ``train_sampler`` from ``hooks`` if ``data`` has already applied it. Return any warning.
+
+    Args:
+        sampled: The arguments with which ``data`` has called the method.
+        train: The training set. A sampler for this very set has not been used to select its examples.
+    """
+    if not sampled or "train_sampler" not in hooks:
+        return []
+    is_resumed_with_sampler = config.sampling is not None
+    if is_resumed_with_sampler or any(dataset is train for dataset in sampled):
+        return [double_call_warning(task, "train_sampler")]
+    return drop_hook(task, hooks, "train_sampler")
 
 
 def tested_name_warnings(task: Task) -> list[str]:

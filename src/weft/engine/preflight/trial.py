@@ -62,6 +62,7 @@ from weft.engine.preflight.task_hooks import (
     drop_hook,
     find_hooks,
     initial_state,
+    settle_sampler,
     tested_name_warnings,
     try_after_update,
 )
@@ -94,7 +95,7 @@ from weft.machine.linux import processor_name
 from weft.machine.resource_limits import memory_left, memory_limits, usable_cores
 from weft.progress import read_fields, set_progress
 from weft.task import Parameters, Task
-from weft.task_members import watching_own_calls
+from weft.task_members import recording_sampler_calls, watching_after_update
 from weft.utils.name_lists import abbreviate_names
 from weft.utils.run_origin import ProbeResults
 from weft.utils.run_record import plain_value
@@ -173,16 +174,16 @@ def collect_facts(
     target, why_device = choose_device(config, pattern, per_host, shares_gpus)
     device = torch.device("cpu") if builder.uses_cpu else target
     own_calls = set[str]()
-    stack.enter_context(watching_own_calls(task, own_calls.add))
+    stack.enter_context(watching_after_update(task, own_calls.add))
     assign_device(task, device)
     set_progress(task, step=0, epoch=0)
     hooks, about_hooks = find_hooks(task, pattern, config)
     report_status("Loading the data")
     seed_everything(key_int(config.seed, "data"))
-    data = load_data(task, pattern, config, known, is_spread=bool(config.hosts) or per_host < config.workers)
+    with recording_sampler_calls(task) as sampled:
+        data = load_data(task, pattern, config, known, is_spread=bool(config.hosts) or per_host < config.workers)
     samples = [] if data.indexes else samples_of(data.train, data.first)  # shards are checked by their index instead
-    if "train_sampler" in own_calls and config.sampling is None:  # a resumed run keeps its sampler
-        about_hooks += drop_hook(task, hooks, "train_sampler")
+    about_hooks += settle_sampler(task, hooks, sampled, data.train, config)
     config = probe_sampler(task, data, pattern, config, has_sampler="train_sampler" in hooks)
     total_steps = config.total_steps(data.num_train)
     set_progress(task, total_steps=pattern.workload.fixed_updates or total_steps)

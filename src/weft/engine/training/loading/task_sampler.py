@@ -40,7 +40,6 @@ from weft.engine.training.rng_state import (
 from weft.errors import TaskError
 from weft.progress import progress_at, read_fields
 from weft.task import Task
-from weft.task_members import find_hook
 
 #: Samplers whose only state is their ``generator``.
 TORCH_SAMPLERS = (BatchSampler, RandomSampler, SequentialSampler, SubsetRandomSampler, WeightedRandomSampler)
@@ -94,10 +93,9 @@ class TaskSampler:
         self.first_generators = self.generator_states()  # at the start of the epoch
 
     def _create(self) -> Any:
-        train_sampler = find_hook(self.task, "train_sampler") or self.task.train_sampler
         try:
             with self._progress(self.step):
-                sampler = train_sampler(self.dataset)
+                sampler = self.task.train_sampler(self.dataset)
                 self.follows_progress = bool(read_fields(self.task) & {"step", "epoch"})
         except (ValueError, RuntimeError) as error:
             if "process group" not in str(error):
