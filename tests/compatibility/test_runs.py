@@ -22,8 +22,8 @@ ON_EVERY_COMMIT = {
     ("0.1.0-24115124", "sharded"): pytest.mark.ci,
     ("0.1.0-24115124", "frozen"): pytest.mark.smoke,
     ("0.5.0-a6dd4a1d", "sharded"): pytest.mark.ci,
-    ("0.5.0-672ec2a1", "stateful"): pytest.mark.ci,
-    ("0.5.0-672ec2a1", "peer"): pytest.mark.ci,
+    ("0.5.0-672ec2a1", "stateful"): pytest.mark.smoke,
+    ("0.5.0-672ec2a1", "peer"): pytest.mark.smoke,
 }
 RUNS = [
     pytest.param(path.parent.name, case, marks=ON_EVERY_COMMIT.get((path.parent.name, case), ()))

@@ -209,6 +209,7 @@ class Recorded(Augmenting):
 
 
 @pytest.mark.parametrize("privacy", [{}, {"privacy": {"kind": "client", "epsilon": 8, "delta": 0.01}}])
+@pytest.mark.smoke
 def test_private_run_seeds_augmentation_from_os_entropy(tmp_path, privacy):
     options = {"clients": 2, "rounds": 1} | privacy
     for name in "ab":

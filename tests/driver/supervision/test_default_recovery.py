@@ -126,7 +126,7 @@ class DiesInThirdSnapshot(Slow):
         return super().model()
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_kill_while_the_single_snapshot_is_overwritten_restarts_from_its_checkpoint(tmp_path, monkeypatch):
     monkeypatch.setattr("weft.job.saving.SECOND_SHARE", 0.0)
     watch = AtSteps({})
