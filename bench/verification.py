@@ -31,15 +31,15 @@ from weft.tasks.digits import Digits
 
 TIMES = "BENCH_CHECK_TIMES"  # the file to which the workers append
 CHECKS = (
-    "weft.engine.training.witness:load_examples",
-    "weft.engine.training.witness:add_loss",
-    "weft.engine.training.training_state:TrainingState.reload",
-    "weft.engine.training.training_state:TrainingState.verify",
-    "weft.engine.training.split_check:SplitCheck.measure_reference",
-    "weft.engine.training.split_check:SplitCheck.verify",
-    "weft.engine.training.shared_batches:SharedBatches._compare",
-    "weft.engine.training.training_data:digest_of",
-    "weft.engine.training.loading.comparison:BatchComparison.accepts",
+    "weft.engine.checks.witness:load_examples",
+    "weft.engine.checks.witness:add_loss",
+    "weft.engine.state.training_state:TrainingState.reload",
+    "weft.engine.state.training_state:TrainingState.verify",
+    "weft.engine.checks.split_loss:SplitCheck.measure_reference",
+    "weft.engine.checks.split_loss:SplitCheck.verify",
+    "weft.engine.feed.shared_batches:SharedBatches._compare",
+    "weft.engine.step.training_data:digest_of",
+    "weft.engine.feed.loading.comparison:BatchComparison.accepts",
     "weft.resilience.deletion:Superseded.objection",
 )
 #: name -> (task class, pattern, steps of the full and the quick benchmark)

@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from weft.driver import join as join
     from weft.driver import resume as resume
     from weft.driver import run as run
-    from weft.engine.training.global_batch.gather import gather as gather
-    from weft.engine.training.optimizers.outer_optimizer import Outer as Outer
+    from weft.engine.optimizers.outer_optimizer import Outer as Outer
+    from weft.engine.step.global_batch.gather import gather as gather
     from weft.errors import ConfigError as ConfigError
     from weft.errors import Interrupted as Interrupted
     from weft.errors import MemberFailed as MemberFailed
@@ -72,7 +72,7 @@ _HOMES = {
     "MemberFailed": "weft.errors",
     "Mesh": "weft.patterns.model_parallel.mesh",
     "Observer": "weft.report.exporters",
-    "Outer": "weft.engine.training.optimizers.outer_optimizer",
+    "Outer": "weft.engine.optimizers.outer_optimizer",
     "ParameterServer": "weft.patterns.parameter_server.pattern",
     "Personal": "weft.patterns.federated.options",
     "Pipeline": "weft.patterns.model_parallel.pipeline_pattern",
@@ -92,7 +92,7 @@ _HOMES = {
     "chaos": "weft.tools.chaos.api",
     "compare": "weft.tools.comparison.api",
     "export": "weft.finished_run.model_export",
-    "gather": "weft.engine.training.global_batch.gather",
+    "gather": "weft.engine.step.global_batch.gather",
     "history": "weft.job.result",
     "join": "weft.driver",
     "patch_ddp": "weft.scripts.api",
@@ -120,6 +120,8 @@ def _require_linux() -> None:
 
 
 def __getattr__(name: str) -> Any:
+    if name in _moved.MODULES:
+        return importlib.import_module(f"weft.{name}")
     if name not in _HOMES:
         raise AttributeError(f"module 'weft' has no attribute {name!r}")
     if _HOMES[name] not in ("weft.errors", "weft.task"):  # tasks and errors are usable on any platform

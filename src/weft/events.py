@@ -268,7 +268,7 @@ class VerifiedPayload(TypedDict):
 
 
 class WitnessPayload(TypedDict):
-    """What a resume from the run's last checkpoint compares. ``weft.engine.training.witness`` explains the keys."""
+    """What a resume from the run's last checkpoint compares. ``weft.engine.checks.witness`` explains the keys."""
 
     step: int
     sampling: str

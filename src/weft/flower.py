@@ -17,7 +17,7 @@ from flwr.app import ConfigRecord, Context, Message, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid, ServerApp
 
-from weft.engine.training.optimizers.metric_schedule import MetricSchedule
+from weft.engine.optimizers.metric_schedule import MetricSchedule
 from weft.errors import ConfigError, Incompatible, WeftError, reject_urls
 from weft.job.task_loading import check_task
 from weft.patterns.federated.deployed import check_deployable, quorum_of
@@ -31,7 +31,7 @@ from weft.sites.server import MAX_FAILED_ROUNDS, START_S
 from weft.sites.site import TASK_FAILED, Site
 from weft.sites.site_file import SiteFile
 from weft.task import Task
-from weft.task_log import PREFIX
+from weft.task_support.logged_values import PREFIX
 from weft.utils.safe_text import sanitize
 
 __all__ = ["client_app", "server_app"]

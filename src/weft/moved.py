@@ -12,6 +12,7 @@ from typing import Any
 #: Where each module is now, without the prefix "weft.".
 MODULES = {
     "options": "settings.options",
+    "progress": "task_support.progress",
     "update": "engine.update",
     "patterns.aspects": "engine.aspects",
     "patterns.base": "engine.pattern",
@@ -19,12 +20,12 @@ MODULES = {
     "patterns.facts": "engine.facts",
     "patterns.update": "engine.update",
     "patterns.training": "engine.training",
-    "patterns.training.exchange": "engine.training.exchange",
+    "patterns.training.exchange": "engine.step.exchange",
     "patterns.training.gradient_all_reduce": "engine.training.gradient_all_reduce",
     "patterns.training.gradient_mean": "engine.training.gradient_all_reduce",
     "patterns.training.loop": "engine.training.loop",
-    "patterns.training.optimizers": "engine.training.optimizers",
-    "patterns.training.optimizers.optimizer_state": "engine.training.optimizers.optimizer_state",
+    "patterns.training.optimizers": "engine.optimizers",
+    "patterns.training.optimizers.optimizer_state": "engine.optimizers.optimizer_state",
     "patterns.training.replica": "engine.training.replica",
 }
 #: Where each name is now, if it has been renamed or has moved on its own.

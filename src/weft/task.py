@@ -8,11 +8,11 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, cast
 
-from weft.batch_size import first_length, recorded_examples
 from weft.errors import TaskError
-from weft.progress import Progress, progress_of
-from weft.task_log import record
-from weft.task_members import fallback
+from weft.task_support.batch_size import first_length, recorded_examples
+from weft.task_support.logged_values import record
+from weft.task_support.members import fallback
+from weft.task_support.progress import Progress, progress_of
 
 if TYPE_CHECKING:
     import torch

@@ -14,8 +14,8 @@ from weft.codecs.fused import codecs
 from weft.codecs.quantize import Sign
 from weft.comm.link import Link
 from weft.engine.facts import ParamFact
+from weft.engine.gradients.compression_plan import CompressionPlan
 from weft.engine.training.compressed_buffers import make_buffers
-from weft.engine.training.compression_plan import CompressionPlan
 
 pytestmark = pytest.mark.ci
 UNEVEN_HOSTS = [(3, 0), (1,), (2, 5, 4)]

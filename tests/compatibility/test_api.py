@@ -7,6 +7,9 @@ import pytest
 from tests.compatibility.public_api import describe_api, find_breaks
 from tests.compatibility.stored import RELEASES, releases_with
 
+import weft
+from weft.tasks.digits import DigitsMLP
+
 #: Changes between the commits of 0.1.0. Do not add to them.
 CHANGED_WITHIN_FIRST_VERSION = {
     # The later form was released too, so restoring the earlier one would break other programs.
@@ -42,10 +45,14 @@ def test_the_documented_imports_work(release):
 def test_a_former_import_path_gives_the_same_object():
     from weft.patterns.training import exchange
 
-    from weft.engine.training.exchange import Exchange
+    from weft.engine.step.exchange import Exchange
 
     assert exchange.Exchange is Exchange
     assert not hasattr(exchange, "Missing")
+
+
+def test_the_progress_keeps_its_documented_path():
+    assert isinstance(DigitsMLP().progress, weft.progress.Progress)
 
 
 @pytest.mark.parametrize(

@@ -15,11 +15,11 @@ from torch import nn
 
 import weft
 from weft.engine.facts import Casting
-from weft.engine.training.batch_placement import BatchPlacer
-from weft.engine.training.batches import count_examples
-from weft.engine.training.loading import loader_process
-from weft.engine.training.loading.loader_process import LoaderProcess
-from weft.engine.training.task_device import place_modules
+from weft.engine.feed.batches import count_examples
+from weft.engine.feed.loading import loader_process
+from weft.engine.feed.loading.loader_process import LoaderProcess
+from weft.engine.model.batch_placement import BatchPlacer
+from weft.engine.model.task_device import place_modules
 
 pytestmark = [pytest.mark.gpus(2), pytest.mark.multiprocess]
 GPU = torch.device("cuda", 1)
@@ -156,7 +156,7 @@ def test_a_loader_that_cannot_start_or_deliver_leaves_nothing_behind():
         LoaderProcess(itertools.count, 60)
     assert psutil.Process().num_fds() <= before
 
-    failing = patch("weft.engine.training.loading.item_ring.read_item", side_effect=RuntimeError("out of memory"))
+    failing = patch("weft.engine.feed.loading.item_ring.read_item", side_effect=RuntimeError("out of memory"))
     with failing, closing(LoaderProcess(itertools.count, 60)) as loader, pytest.raises(OSError, match="out of memory"):
         loader.take()
     assert "batch receiver" not in {thread.name for thread in threading.enumerate()}

@@ -16,8 +16,8 @@ import weft
 from weft.comm.link import SoloLink
 from weft.config import COMMON_PART
 from weft.engine.facts import Casting
-from weft.engine.training.batch_placement import place_model
-from weft.engine.training.task_device import assign_device
+from weft.engine.model.batch_placement import place_model
+from weft.engine.model.task_device import assign_device
 from weft.errors import Incompatible
 from weft.resilience.checkpoint import frozen_checksums, store
 from weft.resilience.checkpoint.writer import PartWriter

@@ -11,7 +11,7 @@ from tests.support.reference import Regression
 from torch import nn
 
 import weft
-from weft.engine.training.lazy_safetensors import LazyFile
+from weft.engine.model.lazy_safetensors import LazyFile
 from weft.errors import WeftError
 from weft.finished_run.difference import final_parameters
 from weft.patterns.model_parallel.replica import initial_weights

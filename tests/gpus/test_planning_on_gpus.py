@@ -18,8 +18,8 @@ import weft
 from weft.driver.planning.memory import shortage_of
 from weft.driver.planning.prepare import prepare
 from weft.driver.request import make_config, open_cluster
+from weft.engine.model.precision import SETTINGS, full_precision
 from weft.engine.preflight.trial import preflight
-from weft.engine.training.precision import SETTINGS, full_precision
 from weft.errors import ConfigError, NotEquivalent
 from weft.patterns import registry
 from weft.report.exporters import SilentObserver

@@ -30,7 +30,9 @@ def costs_of(folder, pattern, workers, width=32, depth=8):
     [
         pytest.param("ddp", AllReduce(clip_norm=1.0, accumulate=2), 2, 512, id="ddp"),
         pytest.param("fsdp", Sharded(clip_norm=1.0), 2, 64, id="fsdp"),
-        pytest.param("hsdp", Sharded(clip_norm=1.0, accumulate=2, replicas=2), 4, 64, id="hsdp", marks=pytest.mark.full),
+        pytest.param(
+            "hsdp", Sharded(clip_norm=1.0, accumulate=2, replicas=2), 4, 64, id="hsdp", marks=pytest.mark.full
+        ),
     ],
 )
 def test_costs_match_plain_pytorch(tmp_path, peer, pattern, workers, width):

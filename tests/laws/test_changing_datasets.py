@@ -20,9 +20,9 @@ import torch
 from torch.utils.data import ConcatDataset, Dataset, Subset, default_collate
 
 import weft
-from weft.engine.training.loading import loaders
-from weft.engine.training.loading.comparison import BatchComparison
-from weft.engine.training.loading.dataset_state import DatasetState
+from weft.engine.feed.loading import loaders
+from weft.engine.feed.loading.comparison import BatchComparison
+from weft.engine.feed.loading.dataset_state import DatasetState
 from weft.errors import MemberFailed
 from weft.testing import raise_error
 from weft.verification import Verifier

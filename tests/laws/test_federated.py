@@ -25,7 +25,7 @@ from weft.codecs.spec import parse as parse_codec
 from weft.config import Config
 from weft.data.partition import parse
 from weft.data.seeding import key_int, shuffled
-from weft.engine.training.client_data import validation_indices
+from weft.engine.feed.client_data import validation_indices
 from weft.errors import ConfigError, Incompatible, MemberFailed, TaskError
 from weft.events import read_events
 from weft.finished_run.difference import final_parameters

@@ -29,8 +29,8 @@ from torch.utils.data import IterableDataset
 import weft
 from weft.data.partition import parse
 from weft.data.sampler import Sampler
-from weft.engine.training.grouping import recheck
-from weft.engine.training.grouping.embedding_rows import adding_rows, large_tables
+from weft.engine.checks import grouped_recheck as recheck
+from weft.engine.gradients.embedding_rows import adding_rows, large_tables
 from weft.errors import Incompatible, MemberFailed
 from weft.testing import kill
 
@@ -457,7 +457,7 @@ class ReadsGradients(PerExample):
 
 
 def test_a_loss_that_computes_gradients_gets_dense_ones(tmp_path, monkeypatch):
-    monkeypatch.setattr("weft.engine.training.grouping.embedding_rows.MIN_ELEMENTS", 0)
+    monkeypatch.setattr("weft.engine.gradients.embedding_rows.MIN_ELEMENTS", 0)
     result, _ = run(ReadsGradients, "single", tmp_path, cluster="inprocess", **capped("single"))
     assert_equals_plain_loop(result, PerExample())
 

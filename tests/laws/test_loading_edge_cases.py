@@ -13,7 +13,7 @@ from tests.support.training import EQUAL
 from torch.utils.data import IterableDataset
 
 import weft
-from weft.engine.training.loading.dataset_state import DatasetState
+from weft.engine.feed.loading.dataset_state import DatasetState
 from weft.errors import MemberFailed
 from weft.finished_run.difference import final_parameters
 from weft.testing import raise_error

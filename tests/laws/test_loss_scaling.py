@@ -16,7 +16,7 @@ import weft
 from weft import AllReduce, LocalSGD, Mesh, Sharded, Tensor
 from weft.comm.link import SoloLink
 from weft.data.seeding import key_int
-from weft.engine.training.loss_scaler import LossScaler
+from weft.engine.gradients.loss_scaler import LossScaler
 from weft.errors import WeftError
 from weft.events import read_events
 from weft.finished_run.difference import final_parameters

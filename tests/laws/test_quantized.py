@@ -13,7 +13,7 @@ from torch import nn
 import weft
 from weft.driver.request import make_config
 from weft.engine.preflight.trial import preflight
-from weft.engine.training.model_state import load_weights
+from weft.engine.state.model_state import load_weights
 from weft.errors import Incompatible
 from weft.patterns.model_parallel import trial_model
 from weft.resilience.checkpoint import check_same_model

@@ -14,7 +14,7 @@ from torch import nn
 
 import weft
 from weft.data.sampler import ResumableSampler
-from weft.engine.training.model_state import ModelState
+from weft.engine.state.model_state import ModelState
 from weft.errors import CheckpointError
 from weft.events import read_events
 from weft.storage.run_folder import RunFolder

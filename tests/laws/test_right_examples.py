@@ -17,7 +17,7 @@ from tests.support.training import EQUAL
 from torch.utils.data import IterableDataset, default_collate
 
 import weft
-from weft.engine.training.loading.stream_feed import StreamFeed
+from weft.engine.feed.loading.stream_feed import StreamFeed
 from weft.errors import Incompatible, MemberFailed
 from weft.finished_run.difference import final_parameters
 from weft.testing import raise_error

@@ -14,7 +14,7 @@ from torch.utils.data import IterableDataset
 
 import weft
 from weft.data import Shards
-from weft.engine.training.loading import global_batches
+from weft.engine.feed.loading import global_batches
 from weft.testing import kill
 
 pytestmark = pytest.mark.full

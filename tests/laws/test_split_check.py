@@ -14,9 +14,9 @@ from torch.distributed.tensor import DTensor
 from torch.utils.data import IterableDataset
 
 import weft
-from weft.engine.training import split_check
-from weft.engine.training.block_forward import BlockForward
-from weft.engine.training.fingerprints import LARGE
+from weft.engine.checks import split_loss as split_check
+from weft.engine.inspection.fingerprints import LARGE
+from weft.engine.model.block_forward import BlockForward
 from weft.finished_run.difference import final_parameters
 
 pytestmark = pytest.mark.multiprocess

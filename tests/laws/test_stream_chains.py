@@ -13,13 +13,13 @@ from tests.support.reference import Regression
 
 from weft.data.seeding import key_int
 from weft.engine.facts import Casting, LoadingFacts
+from weft.engine.feed.batches import BatchLoader
+from weft.engine.feed.loading.stream_feed import StreamFeed
+from weft.engine.feed.loading.stream_libraries import count_shards, indivisible_stage, stream_of
+from weft.engine.feed.loading.streams import StreamReader
+from weft.engine.feed.stream_ties import tie_to_task
+from weft.engine.inspection.rng_state import seed_everything
 from weft.engine.preflight.loading import probe_stream
-from weft.engine.training.batches import BatchLoader
-from weft.engine.training.loading.stream_feed import StreamFeed
-from weft.engine.training.loading.stream_libraries import count_shards, indivisible_stage, stream_of
-from weft.engine.training.loading.streams import StreamReader
-from weft.engine.training.rng_state import seed_everything
-from weft.engine.training.stream_ties import tie_to_task
 from weft.resilience.checkpoint.state import decode, encode
 from weft.verification import Verifier
 

@@ -21,10 +21,10 @@ from torch.utils.data import TensorDataset
 import weft
 from weft.data import Shards
 from weft.engine.facts import Casting
-from weft.engine.training.batches import BatchLoader
-from weft.engine.training.loading.stream_feed import StreamFeed
-from weft.engine.training.loading.streams import StreamReader
-from weft.engine.training.rng_state import host_rng_state, seed_everything, set_host_rng_state
+from weft.engine.feed.batches import BatchLoader
+from weft.engine.feed.loading.stream_feed import StreamFeed
+from weft.engine.feed.loading.streams import StreamReader
+from weft.engine.inspection.rng_state import host_rng_state, seed_everything, set_host_rng_state
 from weft.errors import ConfigError, DataError, Incompatible, MemberFailed, TaskError
 from weft.events import read_events
 from weft.finished_run.difference import final_parameters
@@ -340,7 +340,7 @@ def test_validation_stream_is_evaluated_in_full(tmp_path: Path) -> None:
 
 
 def test_endless_validation_stream_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("weft.engine.training.data_feed.MAX_VALIDATION_EXAMPLES", 100)
+    monkeypatch.setattr("weft.engine.feed.data_feed.MAX_VALIDATION_EXAMPLES", 100)
     task = WithData(Counting(50), Counting(1000))
     assert_rejected(DataError, "validation stream Counting exceeds 100", "take(", task=task, tmp_path=tmp_path)
 

@@ -19,7 +19,7 @@ from tests.support.tiers import rest_soak
 from torch import Tensor, nn
 
 from weft.engine.facts import PipelineFacts
-from weft.engine.training.blocks import find_blocks
+from weft.engine.model.blocks import find_blocks
 from weft.errors import ConfigError, Incompatible, TaskError
 from weft.patterns.model_parallel.mesh import Mesh
 from weft.patterns.model_parallel.pipeline.preflight import learn as learn_stages

@@ -510,7 +510,7 @@ def test_one_step_detects_a_missing_update(tmp_path, monkeypatch):
 
 def test_the_reference_does_not_inherit_the_layout_of_the_gradients(tmp_path, monkeypatch):
     checked(tmp_path / "right", Strided(), workers=2)
-    monkeypatch.setattr("weft.engine.training.collected_gradients.in_layout_of", lambda tensor, param: tensor)
+    monkeypatch.setattr("weft.engine.gradients.collected_gradients.in_layout_of", lambda tensor, param: tensor)
     assert "at step 1: the gradients agree" in str(refused(tmp_path, Strided(), workers=2))
 
 

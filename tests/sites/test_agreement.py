@@ -13,7 +13,7 @@ from tests.support.sites import NAMES, Clinic
 
 import weft
 from weft.data.shards import Reader, Shards
-from weft.engine.training.evaluation import MetricTotals
+from weft.engine.evaluation.metrics import MetricTotals
 from weft.errors import ConfigError, DataError
 from weft.finished_run.difference import final_parameters
 from weft.privacy.secure_sum.messages import MaskedInput

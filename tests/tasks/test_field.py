@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 import weft
 from weft import Gossip
-from weft.engine.training.pictures import picture_of, png
+from weft.engine.evaluation.pictures import picture_of, png
 from weft.errors import TaskError
 from weft.events import read_events
 from weft.report.html import render

@@ -14,7 +14,7 @@ from tests.support.few_examples import few_examples
 
 import weft
 from weft.data.partition import parse
-from weft.engine.training.batches import keys_of, labels_of
+from weft.engine.feed.batches import keys_of, labels_of
 from weft.errors import ConfigError
 from weft.finished_run.difference import final_parameters
 from weft.tasks.fraud import (

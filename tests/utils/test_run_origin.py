@@ -15,8 +15,8 @@ from tests.support.origin import TASK, two_folders
 import weft
 from weft.driver.request import make_config
 from weft.driver.restarted_jobs import find_run_folder
+from weft.engine.inspection.fingerprints import sample_of
 from weft.engine.preflight.data_samples import samples_of
-from weft.engine.training.fingerprints import sample_of
 from weft.errors import RunFolderError
 from weft.events import read_events
 from weft.finished_run.difference import final_parameters

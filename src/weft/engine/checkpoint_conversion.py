@@ -12,9 +12,9 @@ from typing import Any
 
 from weft.config import COMMON_PART
 from weft.engine.aspects import CLIENTS, HELD_BACK, INNER, LOCAL, OUTER, OUTER_MOMENTUM, OWN, PAST, SERVED, UNSENT
-from weft.engine.training.attributes.saved_attributes import ATTRIBUTES
+from weft.engine.attributes.saved_attributes import ATTRIBUTES
+from weft.engine.optimizers.optimizer_state import mean_state
 from weft.engine.training.compressed_buffers import STATE, with_momentum
-from weft.engine.training.optimizers.optimizer_state import mean_state
 
 Parts = Mapping[str, Mapping[str, Any]]
 

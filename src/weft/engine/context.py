@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from weft.engine.facts import Facts
 from weft.engine.pattern import Pattern
 from weft.resilience.scoreboard import Scoreboard, Scores
-from weft.task_log import TaskLog
+from weft.task_support.logged_values import TaskLog
 from weft.verification import Verifier
 
 if TYPE_CHECKING:

@@ -15,8 +15,8 @@ from typing import Any
 import msgspec
 from torch import Tensor
 
-from weft.engine.training.huggingface_meta import META_KEY, Pretrained, plain_key
-from weft.engine.training.lazy_safetensors import FileTensor, LazyFile
+from weft.engine.model.huggingface_meta import META_KEY, Pretrained, plain_key
+from weft.engine.model.lazy_safetensors import FileTensor, LazyFile
 from weft.errors import CheckpointError, ConfigError, Incompatible, TaskError
 from weft.finished_run.huggingface_weights import WITHOUT_EXPORT, SavedWeights
 from weft.finished_run.tensor_files import write_safetensors

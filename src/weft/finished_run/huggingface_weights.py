@@ -17,7 +17,7 @@ from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
-from weft.engine.training.huggingface_meta import Pretrained
+from weft.engine.model.huggingface_meta import Pretrained
 from weft.errors import Incompatible
 from weft.internals.integrations import HUGGING_FACE_EXPORT, WEIGHT_CONVERSION
 from weft.resilience.checkpoint import StoredTensor

@@ -13,20 +13,20 @@ from weft.clusters import SCRIPT
 from weft.config import COMMON_PART, TaskRef, is_reference
 from weft.data.seeding import key_int
 from weft.engine.facts import Casting
-from weft.engine.training.batch_placement import enter_training, place_model
-from weft.engine.training.quantized_layers import load_scales, prevent_repacking
-from weft.engine.training.rng_state import preserve_host_rng, seed_everything
+from weft.engine.inspection.rng_state import preserve_host_rng, seed_everything
+from weft.engine.model.batch_placement import enter_training, place_model
+from weft.engine.model.quantized_layers import load_scales, prevent_repacking
 from weft.errors import CheckpointError, Incompatible, RunFolderError
 from weft.job.pattern_references import earlier_pattern
 from weft.job.task_loading import load_task, mark_private
 from weft.patterns import registry
-from weft.progress import PROGRESS_ATTR, set_progress
 from weft.resilience import checkpoint
 from weft.resilience.checkpoint import Checkpoint
 from weft.resilience.inventory import current_checkpoints
 from weft.resilience.scoreboard import Best, Scores
 from weft.storage.run_folder import FINISHED, RunFolder, finished_steps
 from weft.task import Task
+from weft.task_support.progress import PROGRESS_ATTR, set_progress
 
 
 def result_checkpoint(folder: RunFolder, steps: int, best: int | None) -> Checkpoint:

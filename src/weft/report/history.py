@@ -22,7 +22,7 @@ from weft.report.formatting import (
     format_view,
 )
 from weft.report.run_state import MemberKey, MemberTotals, RunState, activity_seconds
-from weft.task_log import PREFIX
+from weft.task_support.logged_values import PREFIX
 
 
 @dataclass

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from weft.events import Event, number
-from weft.task_log import TaskLog
+from weft.task_support.logged_values import TaskLog
 
 
 class LoggedValues:

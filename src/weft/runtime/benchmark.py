@@ -24,8 +24,8 @@ from weft.config import Config, Measurements
 from weft.cost import LinkSpeed, all_reduce_bytes
 from weft.engine.context import SafePoint
 from weft.engine.facts import Facts, OptimizerFacts, ParamFact
-from weft.engine.training.compression_plan import CompressionPlan
-from weft.engine.training.devices import choose_device, gpu_uuid, worker_device
+from weft.engine.gradients.compression_plan import CompressionPlan
+from weft.engine.model.devices import choose_device, gpu_uuid, worker_device
 from weft.job.measurements import (
     MeasureRequest,
     ScheduleRequest,

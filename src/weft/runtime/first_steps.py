@@ -13,9 +13,9 @@ from weft.comm.link import WORLD, Link
 from weft.config import Config, TaskRef
 from weft.engine.context import Context, SafePoint
 from weft.engine.facts import Facts
+from weft.engine.model.devices import worker_device
 from weft.engine.pattern import CommGroup
-from weft.engine.training.devices import worker_device
-from weft.engine.training.exchange import Exchange
+from weft.engine.step.exchange import Exchange
 from weft.engine.training.replica import Replica
 from weft.engine.update import Update
 from weft.job.task_loading import load_task

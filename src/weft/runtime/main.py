@@ -17,13 +17,13 @@ from weft.config import COMMON_PART, Config
 from weft.data.shards import Index
 from weft.engine.context import Context, ElasticContext, Resume
 from weft.engine.facts import Facts
+from weft.engine.model.devices import joiner_device, worker_device
+from weft.engine.model.task_device import explaining_device_errors
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.data_samples import require_same_data
 from weft.engine.preflight.sampling import adopt_sampling
 from weft.engine.preflight.trial import preflight
-from weft.engine.training.devices import joiner_device, worker_device
-from weft.engine.training.global_batch.group import checking_gathers
-from weft.engine.training.task_device import explaining_device_errors
+from weft.engine.step.global_batch.group import checking_gathers
 from weft.errors import ConfigError, RunFolderError, WeftError
 from weft.job import validation
 from weft.job.spec import Job
@@ -47,7 +47,7 @@ from weft.runtime.safe_points import drive
 from weft.storage.bounded_json import decode_json
 from weft.storage.run_folder import CHECKPOINTS, DATA, RunFolder
 from weft.task import Task
-from weft.task_members import double_call_warning, watching_after_update
+from weft.task_support.members import double_call_warning, watching_after_update
 from weft.utils.run_record import plain_value
 from weft.utils.status import status_to
 

@@ -16,7 +16,7 @@ from weft.engine.context import SafePoint, StepReport
 from weft.events import TICK_SUMS, Event
 from weft.machine.resource_usage import Usage
 from weft.report.intervals import quiet_s
-from weft.task_log import LoggedSums
+from weft.task_support.logged_values import LoggedSums
 
 TICK_S = 0.2
 USAGE_S = 1.0

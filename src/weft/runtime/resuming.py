@@ -16,10 +16,10 @@ from weft.config import COMMON_PART, part_of
 from weft.engine.aspects import HELD_BACK, INNER
 from weft.engine.checkpoint_conversion import Parts, drop_extra_state
 from weft.engine.context import Resume
+from weft.engine.inspection.rng_state import HOST_RANDOM
 from weft.engine.pattern import Pattern, dropped_state
+from weft.engine.state.task_hooks import OWNERS, PART_PREFIX, TASK_STATE, state_part
 from weft.engine.training.compressed_buffers import STATE
-from weft.engine.training.rng_state import HOST_RANDOM
-from weft.engine.training.task_hooks import OWNERS, PART_PREFIX, TASK_STATE, state_part
 from weft.errors import BucketError, CheckpointError
 from weft.job.spec import LOST_PARENT, SNAPSHOT, AttemptStart, Job
 from weft.patterns import registry

@@ -12,8 +12,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from weft.batch_size import container_values
-from weft.engine.training.divergence_check import SAMPLES
+from weft.engine.checks.divergence import SAMPLES
+from weft.task_support.batch_size import container_values
 
 
 def checksum(value: Any) -> float:

@@ -14,8 +14,8 @@ from weft.codecs.spec import NONE
 from weft.comm.link import all_gather_object
 from weft.engine.context import Resume
 from weft.engine.facts import Facts
+from weft.engine.gradients.flat_buffers import all_finite
 from weft.engine.training.compressed_buffers import CompressedBuffers
-from weft.engine.training.flat_buffers import all_finite
 from weft.engine.training.gradient_all_reduce import GradientAllReduce
 from weft.engine.update import Update
 from weft.errors import Incompatible

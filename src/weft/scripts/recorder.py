@@ -18,7 +18,7 @@ from weft.config import Config
 from weft.cost import BETWEEN_HOSTS, HIERARCHICAL, all_reduce_bytes
 from weft.engine.context import StepReport
 from weft.engine.facts import Facts
-from weft.engine.training.compression_plan import IN_COLLECTIVES, TOO_SMALL, CompressionPlan, traffic_warnings
+from weft.engine.gradients.compression_plan import IN_COLLECTIVES, TOO_SMALL, CompressionPlan, traffic_warnings
 from weft.errors import RunFolderError
 from weft.events import Event
 from weft.machine.resource_usage import Usage

@@ -16,9 +16,9 @@ from weft.comm.link import Link
 from weft.config import Config
 from weft.engine.context import Context, StepReport
 from weft.engine.facts import BufferFact, Facts, OptimizerFacts, ParamFact
-from weft.engine.training.collected_gradients import collect_gradients
-from weft.engine.training.optimizers.optimizer_state import dtype_name
-from weft.engine.training.running_buffers import saved_buffers
+from weft.engine.gradients.collected_gradients import collect_gradients
+from weft.engine.model.running_buffers import saved_buffers
+from weft.engine.optimizers.optimizer_state import dtype_name
 from weft.engine.update import Update
 from weft.errors import Incompatible
 from weft.patterns import registry

@@ -23,15 +23,15 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from torch import nn
 from torch.utils.data import ConcatDataset, Subset, TensorDataset
 
-from weft.batch_size import is_tensor
 from weft.comm.identity import Identity, Party
 from weft.data.schema import Schema
-from weft.engine.training.traversal import ENCODING_LIMITS, Node, Traversal, children
-from weft.engine.training.validation_sets import (
+from weft.engine.feed.validation_sets import (
     sets_of,
 )
+from weft.engine.inspection.traversal import ENCODING_LIMITS, Node, Traversal, children
 from weft.sites import adapters
 from weft.task import Shared, Task
+from weft.task_support.batch_size import is_tensor
 
 Digests = dict[str, bytes]  # by attribute path
 

@@ -14,10 +14,10 @@ import torch
 from torch import Tensor
 
 from weft.comm.identity import Party
-from weft.engine.training.exchange import trainable
-from weft.engine.training.optimizers.combined_optimizer import build_optimizer
-from weft.engine.training.optimizers.metric_schedule import make_schedule
-from weft.engine.training.optimizers.optimizer_state import options_of
+from weft.engine.optimizers.combined_optimizer import build_optimizer
+from weft.engine.optimizers.metric_schedule import make_schedule
+from weft.engine.optimizers.optimizer_state import options_of
+from weft.engine.step.exchange import trainable
 from weft.patterns import registry
 from weft.patterns.federated.aggregation import ClientWeights
 from weft.patterns.federated.client.upload import clip_updates
@@ -33,7 +33,6 @@ from weft.privacy.accounting import Mechanism
 from weft.privacy.secure_sum.messages import Advertise, SecureRequest
 from weft.privacy.secure_sum.primitives import RingVector, Terms
 from weft.privacy.secure_sum.server import RoundAbandoned, secure_sum
-from weft.progress import set_progress
 from weft.report.summary import RESULT_KEYS
 from weft.sites import adapters, encodings, messages, shared_attributes
 from weft.sites.messages import (
@@ -54,8 +53,9 @@ from weft.sites.metrics import SharedMetrics, from_ring
 from weft.sites.server_model import describe_layers, describe_model, describe_task, make_model
 from weft.sites.tensors import BadTensors, pack, read_update
 from weft.task import Parameters, Task
-from weft.task_log import RESERVED as RESERVED_LOGGED
-from weft.task_log import TaskLog
+from weft.task_support.logged_values import RESERVED as RESERVED_LOGGED
+from weft.task_support.logged_values import TaskLog
+from weft.task_support.progress import set_progress
 
 MAX_REASON = 1000  # the characters of a site's refusal that are shown
 RESERVED = {*RESULT_KEYS, "epsilon", "privacy", "kind"} - {"loss"}  # names that a site must not use for a metric

@@ -12,7 +12,7 @@ from typing import Annotated, Any
 import msgspec
 
 from weft.privacy.secure_sum.messages import Message, SecureReply, SecureRequest
-from weft.task_log import LoggedSums
+from weft.task_support.logged_values import LoggedSums
 
 VERSION = 2  # Offer, Answer and Declined must stay readable by every version, which can then report a mismatch
 SMALL_BYTES = 16 << 20  # the limit for a message without tensors

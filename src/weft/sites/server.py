@@ -12,14 +12,14 @@ import msgspec
 
 from weft.comm.identity import Identity, read_roster
 from weft.config import COMMON_PART
+from weft.engine.checks.restored_state import verify_optimizer, verify_weights
 from weft.engine.context import Context, Resume, SafePoint, StepReport
-from weft.engine.training.huggingface_meta import huggingface_meta
-from weft.engine.training.model_state import first_names
-from weft.engine.training.optimizers.hyperparameters import adopt_hyperparameters
-from weft.engine.training.optimizers.metric_schedule import MetricSchedule, step_on_scores
-from weft.engine.training.optimizers.optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name
-from weft.engine.training.quantized_layers import load_scales
-from weft.engine.training.restored_state import verify_optimizer, verify_weights
+from weft.engine.model.huggingface_meta import huggingface_meta
+from weft.engine.model.quantized_layers import load_scales
+from weft.engine.optimizers.hyperparameters import adopt_hyperparameters
+from weft.engine.optimizers.metric_schedule import MetricSchedule, step_on_scores
+from weft.engine.optimizers.optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name
+from weft.engine.state.model_state import first_names
 from weft.errors import ConfigError, WeftError
 from weft.job.validation import join_address
 from weft.patterns.federated.deployed import DeployedFederated

@@ -13,15 +13,15 @@ from weft.comm.identity import Identity, read_roster
 from weft.config import Config
 from weft.data.seeding import key_int
 from weft.engine.facts import BufferFact, Casting, Facts, FederatedFacts, NoisePlan, ParamFact
+from weft.engine.inspection.fingerprints import GOLDEN, sampled
+from weft.engine.inspection.rng_state import seed_everything
 from weft.engine.metric_goals import KNOWN_GOALS, goals_of
+from weft.engine.model.batch_placement import enter_training, place_model
+from weft.engine.optimizers.combined_optimizer import build_optimizer
+from weft.engine.optimizers.hyperparameters import record_hyperparameters
+from weft.engine.optimizers.optimizer_state import dtype_name
 from weft.engine.preflight.model import check_complex, check_lazy, trainable
 from weft.engine.preflight.optimizer import check_optimizer, check_schedule, monitored_metric
-from weft.engine.training.batch_placement import enter_training, place_model
-from weft.engine.training.fingerprints import GOLDEN, sampled
-from weft.engine.training.optimizers.combined_optimizer import build_optimizer
-from weft.engine.training.optimizers.hyperparameters import record_hyperparameters
-from weft.engine.training.optimizers.optimizer_state import dtype_name
-from weft.engine.training.rng_state import seed_everything
 from weft.errors import ConfigError, TaskError
 from weft.job.task_digest import MAIN
 from weft.job.validation import join_address

@@ -8,14 +8,14 @@ from weft.config import Config, TaskRef
 from weft.data.schema import Schema
 from weft.data.seeding import key_int
 from weft.data.shards import Reader, Shards, scanned_schemas
-from weft.engine.training.batches import check_map_style
-from weft.engine.training.devices import choose_device
-from weft.engine.training.rng_state import seed_everything
-from weft.engine.training.task_device import assign_device
-from weft.engine.training.validation_sets import (
+from weft.engine.feed.batches import check_map_style
+from weft.engine.feed.validation_sets import (
     map_sets,
     read_streams,
 )
+from weft.engine.inspection.rng_state import seed_everything
+from weft.engine.model.devices import choose_device
+from weft.engine.model.task_device import assign_device
 from weft.errors import DataError
 from weft.job.task_loading import load_task, mark_private
 from weft.sites.site_file import SiteFile

@@ -12,7 +12,7 @@ import msgspec
 
 from weft.comm.grpc_stream import BadMessage, ClientStream, Unreachable
 from weft.comm.identity import Identity, Party, read_roster
-from weft.engine.training.task_device import explaining_device_errors
+from weft.engine.model.task_device import explaining_device_errors
 from weft.errors import CommError, ConfigError, PeerLost, TaskError, WeftError
 from weft.patterns import registry
 from weft.patterns.federated.pattern import Federated
@@ -23,7 +23,7 @@ from weft.sites.site import Site
 from weft.sites.site_file import SiteFile
 from weft.sites.site_trainer import Refused
 from weft.sites.tensors import pack
-from weft.task_log import PREFIX
+from weft.task_support.logged_values import PREFIX
 from weft.utils.tracebacks import for_user
 
 Say = Callable[[str], None]

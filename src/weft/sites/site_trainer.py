@@ -13,28 +13,28 @@ import torch
 from weft.config import Config, TaskRef
 from weft.data.partition import Indices
 from weft.data.seeding import key_int
+from weft.engine.evaluation.metrics import MetricTotals
 from weft.engine.facts import Facts
+from weft.engine.feed.batches import BatchLoader, count_examples
+from weft.engine.feed.loading.epochs import Epochs
+from weft.engine.feed.loading.keyed_batches import PrivateBatchLoader
+from weft.engine.feed.validation_sets import (
+    sets_of,
+)
+from weft.engine.inspection.rng_state import seed_everything
+from weft.engine.model.parameters import ParameterWatcher
+from weft.engine.model.running_buffers import ModelBuffers
+from weft.engine.model.task_device import build_model
+from weft.engine.optimizers.combined_optimizer import build_optimizer
+from weft.engine.optimizers.optimizer_state import options_of
 from weft.engine.preflight.data import INFERRED_TYPES
 from weft.engine.preflight.data_samples import samples_of
 from weft.engine.preflight.sampling import check_no_sampler
 from weft.engine.preflight.task_hooks import check_no_after_update
 from weft.engine.preflight.trial import preflight
-from weft.engine.training.batches import BatchLoader, count_examples
-from weft.engine.training.evaluation import MetricTotals
-from weft.engine.training.exchange import trainable
-from weft.engine.training.loading.epochs import Epochs
-from weft.engine.training.loading.keyed_batches import PrivateBatchLoader
-from weft.engine.training.model_state import first_names
-from weft.engine.training.optimizers.combined_optimizer import build_optimizer
-from weft.engine.training.optimizers.optimizer_state import options_of
-from weft.engine.training.parameters import ParameterWatcher
+from weft.engine.state.model_state import first_names
+from weft.engine.step.exchange import trainable
 from weft.engine.training.replica import late_buffer_error
-from weft.engine.training.rng_state import seed_everything
-from weft.engine.training.running_buffers import ModelBuffers
-from weft.engine.training.task_device import build_model
-from weft.engine.training.validation_sets import (
-    sets_of,
-)
 from weft.errors import UnknownName, WeftError
 from weft.job.task_loading import load_task
 from weft.patterns.federated.client.client import Client
@@ -50,7 +50,6 @@ from weft.patterns.federated.privacy_options import MIN_SECURE_CLIENTS
 from weft.patterns.federated.privacy_plan import example_rate
 from weft.patterns.federated.rounds import RoundRequest
 from weft.privacy.accounting import Mechanism
-from weft.progress import set_progress
 from weft.sites import encodings
 from weft.sites.agreement import Agreement
 from weft.sites.messages import TRAIN_LOSS, Metrics, Offer, Ready, TensorInfo, Train, Update
@@ -61,8 +60,9 @@ from weft.sites.site_data import SiteData, load_site_data
 from weft.sites.site_file import SiteFile
 from weft.sites.tensors import pack, unpack
 from weft.task import Parameters
-from weft.task_log import PREFIX, TaskLog
-from weft.task_members import find_hook
+from weft.task_support.logged_values import PREFIX, TaskLog
+from weft.task_support.members import find_hook
+from weft.task_support.progress import set_progress
 
 CHECKSUM_TOLERANCE = 1e-5  # the same seed can give slightly different values on another processor
 

@@ -10,7 +10,7 @@ import safetensors.torch
 import torch
 from torch import Tensor
 
-from weft.engine.training.flat_buffers import all_finite
+from weft.engine.gradients.flat_buffers import all_finite
 from weft.errors import WeftError
 from weft.patterns.federated.client_updates import ClientUpdates
 from weft.patterns.federated.compression import ClientCompression

@@ -101,7 +101,7 @@ def test_a_default_pipeline_equals_one_process(tmp_path):
 
 @pytest.mark.full
 def test_balancing_keeps_the_local_batches_equal(tmp_path, monkeypatch):
-    monkeypatch.setattr("weft.engine.training.exchange.WorkerModel.seconds", property(lambda self: 1 + self.ctx.rank))
+    monkeypatch.setattr("weft.engine.step.exchange.WorkerModel.seconds", property(lambda self: 1 + self.ctx.rank))
     settings = {"cluster": "inprocess", "workers": 2, "steps": 40, "batch": 24, "dtype": "float64"}
     with pytest.warns(UserWarning, match="depends on which examples"):
         weft.run(Contrastive(), run_dir=tmp_path / "even", **settings)

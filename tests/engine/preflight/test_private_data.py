@@ -14,8 +14,8 @@ from torch.utils.data import Dataset, Subset, TensorDataset, default_collate
 import weft
 from weft.config import Config, TaskRef
 from weft.engine.facts import Casting
+from weft.engine.feed.loading.keyed_batches import PrivateBatchLoader
 from weft.engine.preflight.trial import preflight
-from weft.engine.training.loading.keyed_batches import PrivateBatchLoader
 from weft.errors import Incompatible
 
 pytestmark = pytest.mark.full

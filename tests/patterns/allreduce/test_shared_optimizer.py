@@ -24,9 +24,9 @@ from weft.comm.shm import Region, ShmLink, supported
 from weft.config import COMMON_PART, Config, TaskRef
 from weft.cost import all_reduce_bytes
 from weft.engine.context import Context, Resume
+from weft.engine.optimizers.elementwise_optimizers import ELEMENTWISE, PER_PARAMETER, is_per_element
 from weft.engine.preflight.trial import preflight
 from weft.engine.training.loop import set_up, train
-from weft.engine.training.optimizers.elementwise_optimizers import ELEMENTWISE, PER_PARAMETER, is_per_element
 from weft.errors import ConfigError, Incompatible, TaskError
 from weft.events import read_events
 from weft.finished_run.difference import final_parameters

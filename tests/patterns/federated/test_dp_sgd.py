@@ -15,7 +15,7 @@ from tests.support.reference import Regression
 from torch import nn
 
 from weft import Privacy
-from weft.engine.training.optimizers.optimizer_state import options_of
+from weft.engine.optimizers.optimizer_state import options_of
 from weft.patterns.federated.client.clipped_gradients import ClippedGradients, fastest_method
 from weft.patterns.federated.client.dp_sgd import PrivateTrainer
 from weft.patterns.federated.client.upload import UploadChain

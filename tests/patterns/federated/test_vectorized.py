@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 import weft
 from weft.engine.facts import Casting
-from weft.engine.training.batches import BatchLoader
+from weft.engine.feed.batches import BatchLoader
 from weft.patterns.federated.client.vectorized import why_not_vectorizable
 from weft.tasks.digits import Digits, DigitsMLP
 

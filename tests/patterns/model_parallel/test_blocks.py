@@ -10,7 +10,7 @@ import torch
 from tests.support.reference import Regression
 from torch import nn
 
-from weft.engine.training.blocks import find_blocks
+from weft.engine.model.blocks import find_blocks
 from weft.errors import TaskError
 from weft.patterns.model_parallel.blocks import is_gathered_at_once
 from weft.tasks.codelm import CodeLM

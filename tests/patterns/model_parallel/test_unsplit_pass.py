@@ -8,7 +8,7 @@ from tests.support.reference import Regression
 from torch import nn
 from torch.multiprocessing.reductions import StorageWeakRef
 
-from weft.engine.training.activation_memory import discarding_activations
+from weft.engine.model.activation_memory import discarding_activations
 from weft.patterns.model_parallel.replica.deferred_init import DeferredInit
 from weft.patterns.model_parallel.replica.unsplit_pass import block_by_block
 

@@ -11,7 +11,7 @@ from weft.codecs.spec import NONE
 from weft.config import Config
 from weft.cost import BETWEEN_HOSTS, HIERARCHICAL
 from weft.engine.facts import Facts
-from weft.engine.training.compression_plan import IN_COLLECTIVES, CompressionPlan, traffic_warnings
+from weft.engine.gradients.compression_plan import IN_COLLECTIVES, CompressionPlan, traffic_warnings
 
 IN_MESSAGES = ("gossip", "ps", "federated")  # with a codec, these patterns send the same messages in another size
 

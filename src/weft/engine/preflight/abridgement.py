@@ -19,9 +19,9 @@ from torch.nn.utils.parametrize import ParametrizationList
 from torch.nn.utils.weight_norm import WeightNorm
 from torch.utils._pytree import tree_flatten, tree_leaves
 
-from weft.engine.training.activation_memory import SavedBytes
-from weft.engine.training.object_parts import PLAIN, hooks_of, inspectable_children
-from weft.engine.training.step_timer import synchronized_time
+from weft.engine.inspection.object_parts import PLAIN, hooks_of, inspectable_children
+from weft.engine.model.activation_memory import SavedBytes
+from weft.engine.step.step_timer import synchronized_time
 
 ATTRIBUTE = "_weft_abridgement"
 SEEN = "_weft_seen"  # tensor attribute: a representative has received the tensor

@@ -10,6 +10,9 @@ from torch import nn
 
 from weft.config import Config
 from weft.engine.facts import LoadingFacts
+from weft.engine.feed.batches import BatchLoader
+from weft.engine.inspection.fingerprints import fingerprint
+from weft.engine.model.parameters import hooked_parameter
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.batch_state import batch_state_warning
 from weft.engine.preflight.buffer_averaging import buffer_averaging_warning
@@ -20,9 +23,6 @@ from weft.engine.preflight.gradient_averaging import gradient_averaging_warning
 from weft.engine.preflight.loss import COUPLED, LoadBatch, loss_weighting_warning, min_batch_size
 from weft.engine.preflight.metrics import EvaluationFindings, metrics_warning
 from weft.engine.preflight.trial_step import StepFindings
-from weft.engine.training.batches import BatchLoader
-from weft.engine.training.fingerprints import fingerprint
-from weft.engine.training.parameters import hooked_parameter
 from weft.task import Task
 from weft.utils.run_origin import ProbeResults, Sample
 from weft.version import __version__

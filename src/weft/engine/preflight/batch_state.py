@@ -10,11 +10,11 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from weft.engine.attributes.attribute_state import Location
+from weft.engine.inspection.object_parts import set_child
+from weft.engine.inspection.rng_state import seed_everything
+from weft.engine.model.precision import full_precision
 from weft.engine.preflight.loss import LoadBatch, preserve_model_state, spread_indices
-from weft.engine.training.attributes.attribute_state import Location
-from weft.engine.training.object_parts import set_child
-from weft.engine.training.precision import full_precision
-from weft.engine.training.rng_state import seed_everything
 from weft.task import Task
 from weft.utils.name_lists import abbreviate_names
 

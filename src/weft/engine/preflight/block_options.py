@@ -10,9 +10,9 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
 from torch.utils.checkpoint import checkpoint
 
-from weft.engine.training.activation_memory import SavedBytes
-from weft.engine.training.block_forward import BlockForward, wrap_blocks
-from weft.engine.training.blocks import find_blocks
+from weft.engine.model.activation_memory import SavedBytes
+from weft.engine.model.block_forward import BlockForward, wrap_blocks
+from weft.engine.model.blocks import find_blocks
 from weft.errors import Incompatible
 from weft.internals.versions import is_older
 from weft.task import Task

@@ -10,10 +10,10 @@ import torch
 from torch import Tensor, nn
 
 from weft.data.partition import Indices
+from weft.engine.inspection.rng_state import seed_everything
+from weft.engine.model.precision import full_precision
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.loss import MAX_PROBE, LoadBatch, half_size, preserve_model_state, spread_indices
-from weft.engine.training.precision import full_precision
-from weft.engine.training.rng_state import seed_everything
 from weft.task import Task
 from weft.utils.name_lists import abbreviate_names
 

@@ -11,11 +11,11 @@ from torch import nn
 from weft.config import Config
 from weft.data.partition import Indices
 from weft.engine.aspects import Workload
+from weft.engine.evaluation.metrics import evaluating
+from weft.engine.feed.batches import count_examples
+from weft.engine.model.precision import without_compilation
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.loss import COUPLED, LoadBatch, preserve_model_state, spread_indices
-from weft.engine.training.batches import count_examples
-from weft.engine.training.evaluation import evaluating
-from weft.engine.training.precision import without_compilation
 from weft.task import Task
 
 PROBE_EXAMPLES = 3

@@ -17,11 +17,10 @@ from weft.data.shard_sampler import ShardSampler
 from weft.data.shards import MB, Index, Shards, scanned_schemas
 from weft.data.train_test_overlap import count_leaked
 from weft.engine.facts import LoadingFacts
-from weft.engine.pattern import Pattern
-from weft.engine.training.batches import BatchLoader, check_map_style, groups_of
-from weft.engine.training.client_data import clients_of, small_clients_warning, validation_indices
-from weft.engine.training.data_feed import as_indexable
-from weft.engine.training.loading.stream_libraries import (
+from weft.engine.feed.batches import BatchLoader, check_map_style, groups_of
+from weft.engine.feed.client_data import clients_of, small_clients_warning, validation_indices
+from weft.engine.feed.data_feed import as_indexable
+from weft.engine.feed.loading.stream_libraries import (
     HUGGING_FACE_SLICES,
     count_shards,
     hugging_face_stages,
@@ -30,8 +29,7 @@ from weft.engine.training.loading.stream_libraries import (
     name_of,
     stream_of,
 )
-from weft.engine.training.object_parts import has_state_dict
-from weft.engine.training.validation_sets import (
+from weft.engine.feed.validation_sets import (
     check_sets,
     first_set,
     has_names,
@@ -40,9 +38,11 @@ from weft.engine.training.validation_sets import (
     read_streams,
     sets_of,
 )
+from weft.engine.inspection.object_parts import has_state_dict
+from weft.engine.pattern import Pattern
 from weft.errors import ConfigError, DataError, Incompatible, TaskError
-from weft.progress import read_fields
 from weft.task import Task
+from weft.task_support.progress import read_fields
 
 ASSIGNMENT_BYTES = 24  # the least memory per example while the examples are assigned to their owners
 INFERRED_TYPES = (

@@ -15,10 +15,10 @@ import torch
 from torch.utils.data import IterableDataset
 
 from weft.engine.facts import Facts, LoadingFacts
-from weft.engine.training.fingerprints import GOLDEN, sample_of
-from weft.engine.training.loading.dataset_state import DatasetState
-from weft.engine.training.loading.lazy_handles import remember_unread
-from weft.engine.training.rng_state import preserve_host_rng
+from weft.engine.feed.loading.dataset_state import DatasetState
+from weft.engine.feed.loading.lazy_handles import remember_unread
+from weft.engine.inspection.fingerprints import GOLDEN, sample_of
+from weft.engine.inspection.rng_state import preserve_host_rng
 from weft.errors import DataError
 from weft.task import Task
 from weft.utils.run_origin import DEFAULT_HASH_SEED, HASH_SEED, Sample, differing

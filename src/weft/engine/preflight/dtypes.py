@@ -17,10 +17,9 @@ from torch import Tensor, nn
 from torch.func import functional_call
 
 from weft.cost import AUTO
+from weft.engine.evaluation.metrics import first_evaluation
 from weft.engine.facts import Casting
-from weft.engine.preflight.abridgement import Abridgement
-from weft.engine.preflight.loss import preserve_model_state
-from weft.engine.training.batch_placement import (
+from weft.engine.model.batch_placement import (
     MAX_LIST_NAMES,
     BatchPlacer,
     dotted_name,
@@ -28,7 +27,8 @@ from weft.engine.training.batch_placement import (
     item_name,
     placeable_fields,
 )
-from weft.engine.training.evaluation import first_evaluation
+from weft.engine.preflight.abridgement import Abridgement
+from weft.engine.preflight.loss import preserve_model_state
 from weft.task import Task
 
 PROBE_EXAMPLES = MAX_LIST_NAMES  # examples

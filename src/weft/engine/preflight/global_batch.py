@@ -11,16 +11,16 @@ import torch
 from torch import Tensor, nn
 
 from weft.config import Config
+from weft.engine.evaluation.metrics import evaluating
 from weft.engine.facts import GlobalBatchFacts
+from weft.engine.feed.batches import count_examples
+from weft.engine.model.parameters import sync_batch_norm_warning
+from weft.engine.model.precision import full_precision, without_compilation
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.loss import FEW, ROUNDING_EPS, LoadBatch, spread_indices
-from weft.engine.training.batches import count_examples
-from weft.engine.training.evaluation import evaluating
-from weft.engine.training.global_batch.batch_norm import sync_batch_norms
-from weft.engine.training.global_batch.gather import gathering
-from weft.engine.training.parameters import sync_batch_norm_warning
-from weft.engine.training.precision import full_precision, without_compilation
-from weft.engine.training.side_effects import undoing_side_effects
+from weft.engine.side_effects import undoing_side_effects
+from weft.engine.step.global_batch.batch_norm import sync_batch_norms
+from weft.engine.step.global_batch.gather import gathering
 from weft.errors import Incompatible
 from weft.task import Task
 

@@ -18,7 +18,14 @@ import torch
 from torch import Tensor, nn
 
 from weft.data.partition import Indices
+from weft.engine.attributes.attribute_state import Location
+from weft.engine.evaluation.metrics import evaluating
 from weft.engine.facts import summarize_names
+from weft.engine.feed.batches import count_examples
+from weft.engine.inspection.rng_state import random_state
+from weft.engine.model.batch_placement import set_modes
+from weft.engine.model.precision import full_precision, without_compilation
+from weft.engine.model.rounding import rounding_tolerance
 from weft.engine.preflight.batch_state import preserve_attributes
 from weft.engine.preflight.loss import (
     COUPLED,
@@ -31,13 +38,6 @@ from weft.engine.preflight.loss import (
 )
 from weft.engine.preflight.routers import RouterFinder
 from weft.engine.tolerances import base_tolerance
-from weft.engine.training.attributes.attribute_state import Location
-from weft.engine.training.batch_placement import set_modes
-from weft.engine.training.batches import count_examples
-from weft.engine.training.evaluation import evaluating
-from weft.engine.training.precision import full_precision, without_compilation
-from weft.engine.training.rng_state import random_state
-from weft.engine.training.rounding import rounding_tolerance
 from weft.task import Task
 
 Gradient = dict[str, Tensor]  # the sketch of each trainable parameter's gradient

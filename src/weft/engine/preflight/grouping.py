@@ -23,18 +23,18 @@ from weft.config import Config
 from weft.data.length_groups import Limits, group, overhead_tokens
 from weft.data.partition import DIVIDED
 from weft.data.partition import parse as parse_partitioner
+from weft.engine.checks.grouped_loss import RANDOM, Examples, checking, describe_dependence, grouping_error
+from weft.engine.checks.split_loss import DTYPES, FloatDtypes
 from weft.engine.facts import Facts, GroupingFacts
+from weft.engine.feed.batches import BatchLoader
+from weft.engine.feed.loading.grouper import lengths_of
+from weft.engine.inspection.rng_state import preserve_cpu_rng, random_state, seed_cpu
+from weft.engine.model.precision import full_precision, without_compilation
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.data import Data, probe_source
 from weft.engine.preflight.loss import preserve_model_state, spread_indices
 from weft.engine.preflight.mixed_precision import Float32Forward
-from weft.engine.training.batches import BatchLoader
-from weft.engine.training.grouping.loss_check import RANDOM, Examples, checking, describe_dependence, grouping_error
-from weft.engine.training.loading.grouper import lengths_of
-from weft.engine.training.precision import full_precision, without_compilation
-from weft.engine.training.rng_state import preserve_cpu_rng, random_state, seed_cpu
-from weft.engine.training.split_check import DTYPES, FloatDtypes
 from weft.errors import Incompatible
 from weft.task import Task
 from weft.utils.tracebacks import one_line

@@ -16,27 +16,27 @@ from weft.data.partition import DIVIDED, Indices
 from weft.data.seeding import key_int
 from weft.data.shards import Reader
 from weft.engine.facts import LoadingFacts, Seeding
-from weft.engine.pattern import Pattern
-from weft.engine.preflight.data import Data
-from weft.engine.training.batches import BatchCollator
-from weft.engine.training.fingerprints import sample_of
-from weft.engine.training.loading.dataset_state import DatasetState
-from weft.engine.training.loading.open_stream import Cursor
-from weft.engine.training.loading.stream_libraries import (
+from weft.engine.feed.batches import BatchCollator
+from weft.engine.feed.loading.dataset_state import DatasetState
+from weft.engine.feed.loading.open_stream import Cursor
+from weft.engine.feed.loading.stream_libraries import (
     indivisible_stage,
     is_hugging_face,
     may_have_exact_state,
     name_of,
     without_prefetching,
 )
-from weft.engine.training.loading.streams import StreamReader
-from weft.engine.training.rng_state import cpu_rng_state, preserve_cpu_rng, seed_cpu, seed_everything
+from weft.engine.feed.loading.streams import StreamReader
+from weft.engine.inspection.fingerprints import sample_of
+from weft.engine.inspection.rng_state import cpu_rng_state, preserve_cpu_rng, seed_cpu, seed_everything
+from weft.engine.pattern import Pattern
+from weft.engine.preflight.data import Data
 from weft.errors import CheckpointError, DataError
 from weft.internals.training import LOADERS
 from weft.internals.versions import installed_version
-from weft.progress import read_fields
 from weft.resilience.checkpoint.state import encode
 from weft.task import Task
+from weft.task_support.progress import read_fields
 from weft.utils.name_lists import abbreviate_names
 from weft.utils.run_origin import Sample
 from weft.utils.tracebacks import one_line

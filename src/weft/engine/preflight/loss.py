@@ -18,14 +18,14 @@ from torch.utils._pytree import tree_flatten
 from torch.utils.data import Subset, TensorDataset
 
 from weft.data.partition import Indices
+from weft.engine.evaluation.metrics import evaluating
+from weft.engine.evaluation.validation import EVAL_BATCH_FACTOR
+from weft.engine.feed.batches import count_examples, targets_of
+from weft.engine.inspection.rng_state import preserve_host_rng
+from weft.engine.model.activation_memory import discarding_activations
+from weft.engine.model.precision import full_precision, without_compilation
+from weft.engine.model.running_buffers import buffer_slots, discard_writes
 from weft.engine.preflight.mixed_precision import Float32Forward, is_half
-from weft.engine.training.activation_memory import discarding_activations
-from weft.engine.training.batches import count_examples, targets_of
-from weft.engine.training.evaluation import evaluating
-from weft.engine.training.precision import full_precision, without_compilation
-from weft.engine.training.rng_state import preserve_host_rng
-from weft.engine.training.running_buffers import buffer_slots, discard_writes
-from weft.engine.training.validation import EVAL_BATCH_FACTOR
 from weft.task import Task
 
 LoadBatch = Callable[[Indices], Any]  # builds the training batch with the given examples

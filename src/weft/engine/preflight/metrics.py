@@ -12,16 +12,16 @@ from typing import Any, NamedTuple
 import numpy as np
 from torch import Tensor, nn
 
+from weft.engine.attributes.attribute_state import AttributeState
+from weft.engine.evaluation.metrics import MetricTotals, evaluate_batch, evaluating, first_evaluation
+from weft.engine.evaluation.pictures import has_picture, picture_of
+from weft.engine.evaluation.validation import EVAL_BATCH_FACTOR
+from weft.engine.feed.batches import BatchLoader
 from weft.engine.metric_goals import by_set, goals_of, qualified
+from weft.engine.model.precision import full_precision
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.loss import MAX_PROBE, preserve_model_state
 from weft.engine.preflight.trial_step import snapshot, written
-from weft.engine.training.attributes.attribute_state import AttributeState
-from weft.engine.training.batches import BatchLoader
-from weft.engine.training.evaluation import MetricTotals, evaluate_batch, evaluating, first_evaluation
-from weft.engine.training.pictures import has_picture, picture_of
-from weft.engine.training.precision import full_precision
-from weft.engine.training.validation import EVAL_BATCH_FACTOR
 from weft.errors import Incompatible
 from weft.task import Task
 from weft.utils.name_lists import abbreviate_names

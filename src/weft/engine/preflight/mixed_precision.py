@@ -11,7 +11,7 @@ from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map
 
-from weft.engine.training.precision import autocast_to, is_full_precision
+from weft.engine.model.precision import autocast_to, is_full_precision
 from weft.errors import Incompatible
 from weft.task import Task
 

@@ -16,19 +16,19 @@ from torch.nn.parameter import is_lazy
 
 from weft.config import Config
 from weft.engine.facts import Casting, SavedModel, ShardingFacts
+from weft.engine.feed.batches import BatchCollator
+from weft.engine.model.batch_placement import place_model
+from weft.engine.model.device_map import check_device_map
+from weft.engine.model.quantized_layers import check_not_cast, quantized_layers
+from weft.engine.model.running_buffers import saved_buffers
+from weft.engine.model.task_device import place_modules
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.data import Data
 from weft.engine.preflight.dtypes import choose
 from weft.engine.preflight.mixed_precision import autocasting
 from weft.engine.preflight.parent_weights import check_parent
-from weft.engine.training.batch_placement import place_model
-from weft.engine.training.batches import BatchCollator
-from weft.engine.training.device_map import check_device_map
-from weft.engine.training.model_state import load_weights
-from weft.engine.training.quantized_layers import check_not_cast, quantized_layers
-from weft.engine.training.running_buffers import saved_buffers
-from weft.engine.training.task_device import place_modules
+from weft.engine.state.model_state import load_weights
 from weft.errors import TaskError
 from weft.resilience.checkpoint import check_same_model
 from weft.task import Task

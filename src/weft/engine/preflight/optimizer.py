@@ -11,25 +11,25 @@ from typing import Any
 import torch
 from torch import nn
 
+from weft.engine.attributes.attribute_state import AttributeState
+from weft.engine.attributes.state_warnings import omitted_state_warning, unsavable_state_warning
+from weft.engine.evaluation.metrics import has_modes
+from weft.engine.inspection.fingerprints import fingerprint, sampled
+from weft.engine.inspection.object_parts import inspectable_children
+from weft.engine.inspection.traversal import ATOMS, ATTRIBUTE_LIMITS, Traversal, children, is_opaque
 from weft.engine.metric_goals import NO_VALIDATION
+from weft.engine.model.config_changes import outside_configs
+from weft.engine.model.parameters import describe_foreign_parameter
+from weft.engine.optimizers.combined_optimizer import CombinedOptimizer, build_optimizer
+from weft.engine.optimizers.elementwise_optimizers import has_hooks
+from weft.engine.optimizers.optimizer_state import custom_entries, inner_optimizers
+from weft.engine.optimizers.parameter_replacement import foreign_parameters_message
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.loss import preserve_model_state
-from weft.engine.training.attributes.attribute_state import AttributeState
-from weft.engine.training.attributes.state_warnings import omitted_state_warning, unsavable_state_warning
 from weft.engine.training.compressed_buffers import momentum_of, set_momentum
-from weft.engine.training.config_changes import outside_configs
-from weft.engine.training.evaluation import has_modes
-from weft.engine.training.fingerprints import fingerprint, sampled
-from weft.engine.training.object_parts import inspectable_children
-from weft.engine.training.optimizers.combined_optimizer import CombinedOptimizer, build_optimizer
-from weft.engine.training.optimizers.elementwise_optimizers import has_hooks
-from weft.engine.training.optimizers.optimizer_state import custom_entries, inner_optimizers
-from weft.engine.training.parameter_replacement import foreign_parameters_message
-from weft.engine.training.parameters import describe_foreign_parameter
-from weft.engine.training.traversal import ATOMS, ATTRIBUTE_LIMITS, Traversal, children, is_opaque
 from weft.errors import Incompatible, TaskError
-from weft.progress import progress_at
 from weft.task import Parameters, Task
+from weft.task_support.progress import progress_at
 
 
 def check_optimizer(optimizer: Any, params: dict[str, nn.Parameter], name: str) -> None:

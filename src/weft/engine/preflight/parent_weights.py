@@ -7,9 +7,9 @@ from collections.abc import Collection, Iterable, Mapping
 
 from torch import Tensor, nn
 
+from weft.engine.attributes.extra_state import tensors_of
 from weft.engine.facts import summarize_names
-from weft.engine.training.attributes.extra_state import tensors_of
-from weft.engine.training.model_state import first_names, matching_state
+from weft.engine.state.model_state import first_names, matching_state
 from weft.errors import CheckpointError
 from weft.resilience.checkpoint import describe_differences
 

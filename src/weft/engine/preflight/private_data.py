@@ -12,15 +12,15 @@ from torch import nn
 from torch.utils.data import Subset
 
 from weft.data.partition import Indices
+from weft.engine.attributes.attribute_state import AttributeState
+from weft.engine.checks.grouped_loss import copy_of
+from weft.engine.feed.batches import BatchLoader, count_examples
+from weft.engine.feed.loading.keyed_batches import PrivateBatchLoader
+from weft.engine.inspection.fingerprints import sample_of
+from weft.engine.inspection.rng_state import cpu_rng_state, generator_state, preserve_host_rng, seed_everything
+from weft.engine.model.batch_placement import tensors_in
+from weft.engine.model.precision import full_precision
 from weft.engine.preflight.loss import ROUNDING_EPS, LoadBatch, preserve_model_state, spread_indices
-from weft.engine.training.attributes.attribute_state import AttributeState
-from weft.engine.training.batch_placement import tensors_in
-from weft.engine.training.batches import BatchLoader, count_examples
-from weft.engine.training.fingerprints import sample_of
-from weft.engine.training.grouping.loss_check import copy_of
-from weft.engine.training.loading.keyed_batches import PrivateBatchLoader
-from weft.engine.training.precision import full_precision
-from weft.engine.training.rng_state import cpu_rng_state, generator_state, preserve_host_rng, seed_everything
 from weft.task import Task
 
 PART = 4  # examples in each half of a probe batch

@@ -10,13 +10,13 @@ import msgspec
 
 from weft.config import Config, Sampling
 from weft.engine.facts import Facts
+from weft.engine.feed.loading.epochs import has_set_epoch, parts_of
+from weft.engine.feed.loading.task_sampler import TaskSampler
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.data import Data
-from weft.engine.training.loading.epochs import has_set_epoch, parts_of
-from weft.engine.training.loading.task_sampler import TaskSampler
 from weft.errors import ConfigError, Incompatible
 from weft.task import Task
-from weft.task_members import find_hook
+from weft.task_support.members import find_hook
 
 #: The preflight reads about this many indices, unless --epochs needs a length that only counting can give.
 MAX_INDICES = 200_000

@@ -9,10 +9,10 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from weft.engine.attributes.attribute_state import AttributeState
+from weft.engine.inspection.fingerprints import checksum, sampled
+from weft.engine.inspection.rng_state import preserve_host_rng, seed_everything
 from weft.engine.pattern import Pattern
-from weft.engine.training.attributes.attribute_state import AttributeState
-from weft.engine.training.fingerprints import checksum, sampled
-from weft.engine.training.rng_state import preserve_host_rng, seed_everything
 from weft.errors import Incompatible
 from weft.task import Task
 from weft.utils.name_lists import abbreviate_names

@@ -8,17 +8,17 @@ import torch
 from torch import nn
 
 from weft.config import Config
+from weft.engine.attributes.attribute_state import FROZEN, AttributeState
+from weft.engine.attributes.settings import Settings
+from weft.engine.inspection.fingerprints import checksum
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.loss import discard_buffer_writes
 from weft.engine.preflight.optimizer import unsaved_state_warning
-from weft.engine.training.attributes.attribute_state import FROZEN, AttributeState
-from weft.engine.training.attributes.settings import Settings
-from weft.engine.training.fingerprints import checksum
-from weft.engine.training.task_hooks import check_unwritten, digest_of, versions_of
+from weft.engine.state.task_hooks import check_unwritten, digest_of, versions_of
 from weft.errors import Incompatible
-from weft.progress import set_progress
 from weft.task import Task
-from weft.task_members import HOOKS, STATE_HOOKS, double_call_warning, find_hook, tested_names, why_no_hook
+from weft.task_support.members import HOOKS, STATE_HOOKS, double_call_warning, find_hook, tested_names, why_no_hook
+from weft.task_support.progress import set_progress
 
 
 def find_hooks(task: Task, pattern: Pattern, config: Config) -> tuple[list[str], list[str]]:

@@ -18,7 +18,23 @@ from weft.codecs.spec import AUTO
 from weft.config import Config
 from weft.data.seeding import key_int
 from weft.data.shards import Index
+from weft.engine.attributes.state_warnings import iterator_warning
 from weft.engine.facts import BufferFact, Facts, FederatedFacts, OptimizerFacts, ParamFact, SavedModel
+from weft.engine.feed.batches import BatchLoader, count_examples
+from weft.engine.inspection.fingerprints import initial_fingerprints
+from weft.engine.inspection.rng_state import seed_everything
+from weft.engine.model.config_changes import ConfigChanges
+from weft.engine.model.devices import choose_device
+from weft.engine.model.parameters import (
+    check_not_compiled,
+    gradient_hook_warning,
+    max_norm_warning,
+)
+from weft.engine.model.running_buffers import BufferWriteDetector
+from weft.engine.model.task_device import assign_device, explaining_device_errors
+from weft.engine.optimizers.combined_optimizer import build_optimizer
+from weft.engine.optimizers.elementwise_optimizers import ELEMENTWISE
+from weft.engine.optimizers.hyperparameters import record_hyperparameters
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.added_parameters import why_not as why_not_settled
@@ -70,32 +86,16 @@ from weft.engine.preflight.trial_optimizer import TrialOptimizer
 from weft.engine.preflight.trial_step import describe_moved_parameter, repeated_writes, trial_step
 from weft.engine.preflight.tried_task import TriedTask
 from weft.engine.preflight.written_parameters import parameter_write_warning
-from weft.engine.training.attributes.state_warnings import iterator_warning
-from weft.engine.training.batches import BatchLoader, count_examples
-from weft.engine.training.config_changes import ConfigChanges
-from weft.engine.training.devices import choose_device
-from weft.engine.training.fingerprints import initial_fingerprints
-from weft.engine.training.global_batch.batch_norm import convert_batch_norms
-from weft.engine.training.global_batch.gather import gathering
-from weft.engine.training.optimizers.combined_optimizer import build_optimizer
-from weft.engine.training.optimizers.elementwise_optimizers import ELEMENTWISE
-from weft.engine.training.optimizers.hyperparameters import record_hyperparameters
-from weft.engine.training.parameters import (
-    check_not_compiled,
-    gradient_hook_warning,
-    max_norm_warning,
-)
-from weft.engine.training.rng_state import seed_everything
-from weft.engine.training.running_buffers import BufferWriteDetector
-from weft.engine.training.step_timer import synchronized_time
-from weft.engine.training.task_device import assign_device, explaining_device_errors
+from weft.engine.step.global_batch.batch_norm import convert_batch_norms
+from weft.engine.step.global_batch.gather import gathering
+from weft.engine.step.step_timer import synchronized_time
 from weft.errors import Incompatible
 from weft.machine.allocator import reuse_memory_between_steps
 from weft.machine.linux import processor_name
 from weft.machine.resource_limits import memory_left, memory_limits, usable_cores
-from weft.progress import read_fields, set_progress
 from weft.task import Parameters, Task
-from weft.task_members import recording_sampler_calls, watching_after_update
+from weft.task_support.members import recording_sampler_calls, watching_after_update
+from weft.task_support.progress import read_fields, set_progress
 from weft.utils.name_lists import abbreviate_names
 from weft.utils.run_origin import ProbeResults
 from weft.utils.run_record import plain_value

@@ -5,8 +5,8 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from weft.engine.training.optimizers.elementwise_optimizers import ELEMENTWISE, has_hooks
-from weft.engine.training.step_timer import synchronized_time
+from weft.engine.optimizers.elementwise_optimizers import ELEMENTWISE, has_hooks
+from weft.engine.step.step_timer import synchronized_time
 
 PART_BYTES = 16 << 20  # of parameters that are stepped together
 

@@ -11,7 +11,19 @@ import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
+from weft.engine.attributes.attribute_state import AttributeState, Location
 from weft.engine.facts import SideEffects
+from weft.engine.feed.batches import check_loss, count_examples
+from weft.engine.inspection.fingerprints import LARGE, checksum
+from weft.engine.inspection.rng_state import random_state
+from weft.engine.model.parameters import (
+    ParameterWatcher,
+    check_no_outside_parameters,
+    noting_outside_parameters,
+)
+from weft.engine.model.running_buffers import BufferWriteDetector
+from weft.engine.optimizers.elementwise_optimizers import ELEMENTWISE, has_hooks
+from weft.engine.optimizers.optimizer_state import check_state, options_of
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.backward import first_backward
@@ -23,19 +35,7 @@ from weft.engine.preflight.optimizer import (
 )
 from weft.engine.preflight.step_inputs import StepInputs, check_step_inputs
 from weft.engine.preflight.trial_optimizer import TrialOptimizer
-from weft.engine.training.attributes.attribute_state import AttributeState, Location
-from weft.engine.training.batches import check_loss, count_examples
-from weft.engine.training.fingerprints import LARGE, checksum
-from weft.engine.training.optimizers.elementwise_optimizers import ELEMENTWISE, has_hooks
-from weft.engine.training.optimizers.optimizer_state import check_state, options_of
-from weft.engine.training.parameters import (
-    ParameterWatcher,
-    check_no_outside_parameters,
-    noting_outside_parameters,
-)
-from weft.engine.training.rng_state import random_state
-from weft.engine.training.running_buffers import BufferWriteDetector
-from weft.engine.training.side_effects import MAX_COPIED_BYTES
+from weft.engine.side_effects import MAX_COPIED_BYTES
 from weft.errors import Incompatible, TaskError
 from weft.task import Task
 

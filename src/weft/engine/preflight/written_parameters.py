@@ -7,7 +7,7 @@ from typing import Any
 
 from torch import nn
 
-from weft.engine.training.rng_state import seed_everything
+from weft.engine.inspection.rng_state import seed_everything
 from weft.task import Task
 from weft.utils.name_lists import abbreviate_names
 

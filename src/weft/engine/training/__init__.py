@@ -1,1 +1,1 @@
-"""The training loop, data loading and gradient exchange that patterns share."""
+"""The training loop, the replica that it trains, and the gradient all-reduce that patterns share."""

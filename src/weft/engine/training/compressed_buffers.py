@@ -19,8 +19,8 @@ from weft.codecs.spec import NONE, CodecSpec, is_compressed, parse
 from weft.comm.link import GpuQueue, Link
 from weft.config import COMMON_PART, part_of
 from weft.data.seeding import key_int
-from weft.engine.training.exchange import WorkerModel
-from weft.engine.training.flat_buffers import Buckets, FlatBuffers, Started
+from weft.engine.gradients.flat_buffers import Buckets, FlatBuffers, Started
+from weft.engine.step.exchange import WorkerModel
 from weft.errors import TaskError
 from weft.resilience.checkpoint import materialize
 

@@ -21,6 +21,10 @@ from weft.comm.float16 import sum_dtype
 from weft.comm.link import Link, all_gather_object
 from weft.config import COMMON_PART
 from weft.engine.aspects import NUM_COLUMNS, tail_numel
+from weft.engine.checks.finite_values import CODEC_ADVICE, GRADIENT_ADVICE, LOSS, MESSAGES
+from weft.engine.gradients.flat_buffers import Buckets, FlatBuffers, flat_buffer, local_tensors
+from weft.engine.model.running_buffers import fill_lowest
+from weft.engine.step.exchange import Exchange, WorkerModel, request_flags
 from weft.engine.training.compressed_buffers import (
     STATE,
     CompressedBuffers,
@@ -29,17 +33,13 @@ from weft.engine.training.compressed_buffers import (
     make_buffers,
     take_momentum,
 )
-from weft.engine.training.exchange import Exchange, WorkerModel, request_flags
-from weft.engine.training.finite_check import CODEC_ADVICE, GRADIENT_ADVICE, LOSS, MESSAGES
-from weft.engine.training.flat_buffers import Buckets, FlatBuffers, flat_buffer, local_tensors
 from weft.engine.training.replica import Replica
-from weft.engine.training.running_buffers import fill_lowest
 from weft.engine.update import Dense, Entry, SparseEntry, Update, multiply
 from weft.errors import TaskError
 
 if TYPE_CHECKING:
+    from weft.engine.checks.divergence import DivergenceCheck
     from weft.engine.context import Resume
-    from weft.engine.training.divergence_check import DivergenceCheck
 
 
 class RunningBuffers:

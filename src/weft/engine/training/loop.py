@@ -16,13 +16,13 @@ from typing import Any
 
 from weft.comm.link import WORLD
 from weft.config import COMMON_PART, part_of
+from weft.engine.checks.finite_values import FiniteCheck
+from weft.engine.checks.witness import recording_witness, verify_witness
 from weft.engine.context import Context, SafePoint, StepReport
-from weft.engine.training.exchange import Exchange
-from weft.engine.training.finite_check import FiniteCheck
-from weft.engine.training.optimizers.metric_schedule import step_on_scores
+from weft.engine.optimizers.metric_schedule import step_on_scores
+from weft.engine.step.exchange import Exchange
+from weft.engine.step.traffic_meter import Meter
 from weft.engine.training.replica import Replica
-from weft.engine.training.traffic_meter import Meter
-from weft.engine.training.witness import recording_witness, verify_witness
 from weft.machine.allocator import reuse_memory_between_steps
 from weft.resilience.checkpoint.writer import SLICES, slices_in
 

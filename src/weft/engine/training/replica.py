@@ -15,45 +15,45 @@ from torch.utils._pytree import tree_leaves
 from weft.comm.link import Link
 from weft.data.seeding import key_int
 from weft.engine.aspects import AUTOCAST_DTYPES
+from weft.engine.attributes.attribute_state import AttributeState
+from weft.engine.attributes.saved_attributes import SavedAttributes
+from weft.engine.checks.grouped_recheck import recheck_loss
+from weft.engine.checks.split_loss import SplitCheck
 from weft.engine.context import Context
-from weft.engine.training.attributes.attribute_state import AttributeState
-from weft.engine.training.attributes.saved_attributes import SavedAttributes
-from weft.engine.training.batch_placement import place_model
-from weft.engine.training.block_forward import wrap_blocks
-from weft.engine.training.byzantine import ByzantineWorkers
-from weft.engine.training.collected_gradients import assign_gradients, collect_gradients
-from weft.engine.training.exchange import WorkerModel
-from weft.engine.training.forward_backward import ForwardBackward, Precision
-from weft.engine.training.global_batch.batch_norm import convert_batch_norms
-from weft.engine.training.global_batch.group import BatchGroup
-from weft.engine.training.grouping.embedding_rows import adding_rows, large_tables
-from weft.engine.training.grouping.grouped_data import GroupedTrainingData
-from weft.engine.training.grouping.recheck import recheck_loss
-from weft.engine.training.joint_training_data import JointTrainingData
-from weft.engine.training.loading.dataset_state import DatasetState
-from weft.engine.training.loss_scaler import LOSS_SCALE, LOW_SCALE, LossScaler
-from weft.engine.training.model_state import ModelState, first_names
-from weft.engine.training.optimizers.combined_optimizer import build_optimizer
-from weft.engine.training.optimizers.metric_schedule import make_schedule
-from weft.engine.training.optimizers.optimizer_state import optimizer_state_by_name
-from weft.engine.training.parameters import ParameterWatcher
-from weft.engine.training.precision import autocast_to
-from weft.engine.training.rng_state import optimizer_step_rng, seed_everything, seed_torch
-from weft.engine.training.split_check import SplitCheck
-from weft.engine.training.step_timer import GpuStepTimer
-from weft.engine.training.task_device import assign_device, place_modules
-from weft.engine.training.task_hooks import TaskHooks
-from weft.engine.training.training_data import TrainingData
-from weft.engine.training.training_state import TrainingState
-from weft.engine.training.validation import Validation
-from weft.engine.training.validation_sets import (
+from weft.engine.evaluation.validation import Validation
+from weft.engine.feed.loading.dataset_state import DatasetState
+from weft.engine.feed.validation_sets import (
     read_streams,
 )
+from weft.engine.gradients.byzantine import ByzantineWorkers
+from weft.engine.gradients.collected_gradients import assign_gradients, collect_gradients
+from weft.engine.gradients.embedding_rows import adding_rows, large_tables
+from weft.engine.gradients.loss_scaler import LOSS_SCALE, LOW_SCALE, LossScaler
+from weft.engine.inspection.rng_state import optimizer_step_rng, seed_everything, seed_torch
+from weft.engine.model.batch_placement import place_model
+from weft.engine.model.block_forward import wrap_blocks
+from weft.engine.model.parameters import ParameterWatcher
+from weft.engine.model.precision import autocast_to
+from weft.engine.model.task_device import assign_device, place_modules
+from weft.engine.optimizers.combined_optimizer import build_optimizer
+from weft.engine.optimizers.metric_schedule import make_schedule
+from weft.engine.optimizers.optimizer_state import optimizer_state_by_name
+from weft.engine.state.model_state import ModelState, first_names
+from weft.engine.state.task_hooks import TaskHooks
+from weft.engine.state.training_state import TrainingState
+from weft.engine.step.exchange import WorkerModel
+from weft.engine.step.forward_backward import ForwardBackward, Precision
+from weft.engine.step.global_batch.batch_norm import convert_batch_norms
+from weft.engine.step.global_batch.group import BatchGroup
+from weft.engine.step.grouped_data import GroupedTrainingData
+from weft.engine.step.joint_training_data import JointTrainingData
+from weft.engine.step.step_timer import GpuStepTimer
+from weft.engine.step.training_data import TrainingData
 from weft.engine.update import Transform, Update, apply_all
 from weft.errors import TaskError
 from weft.machine.resource_usage import PeakMemory
-from weft.progress import set_progress
 from weft.task import Parameters, Task
+from weft.task_support.progress import set_progress
 
 
 class Replica(WorkerModel):

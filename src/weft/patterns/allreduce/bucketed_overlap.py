@@ -24,10 +24,10 @@ from weft.codecs.base import AllToAll, Exchanging, Gather, Sum
 from weft.codecs.spec import NONE
 from weft.comm.async_all_reduce import AsyncAllReduce, OverlappedTime
 from weft.comm.link import WORLD, Link
-from weft.engine.training.collected_gradients import collect_gradients
+from weft.engine.gradients.collected_gradients import collect_gradients
+from weft.engine.gradients.flat_buffers import FlatBuffers, largest_magnitude
+from weft.engine.step.exchange import WorkerModel
 from weft.engine.training.compressed_buffers import CompressedBuffers, send_payloads
-from weft.engine.training.exchange import WorkerModel
-from weft.engine.training.flat_buffers import FlatBuffers, largest_magnitude
 from weft.engine.training.gradient_all_reduce import GradientAllReduce
 from weft.engine.training.replica import Replica
 from weft.engine.update import Update

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from weft import cost
 from weft.codecs.spec import NONE, is_compressed
-from weft.engine.training.compression_plan import CompressionPlan
+from weft.engine.gradients.compression_plan import CompressionPlan
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -27,6 +27,7 @@ from weft.engine.aspects import (
     tail_numel,
 )
 from weft.engine.facts import Facts
+from weft.engine.gradients.compression_plan import CompressionPlan
 from weft.engine.option_checks import (
     check_accumulate,
     check_autocast,
@@ -35,7 +36,6 @@ from weft.engine.option_checks import (
     why_codec_not_equivalent,
 )
 from weft.engine.pattern import CommGroup, Pattern, Role
-from weft.engine.training.compression_plan import CompressionPlan
 from weft.errors import ConfigError, Incompatible
 from weft.patterns.allreduce.buckets import assign_buckets
 from weft.plan import LinkPlan

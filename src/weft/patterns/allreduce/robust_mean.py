@@ -18,9 +18,9 @@ from weft.codecs.momentum import Momentum, RunningMomentum
 from weft.comm.link import Link
 from weft.config import COMMON_PART, part_of
 from weft.engine.context import Resume
-from weft.engine.training.byzantine import ByzantineWorkers, flattened, unflatten_into
+from weft.engine.gradients.byzantine import ByzantineWorkers, flattened, unflatten_into
+from weft.engine.gradients.flat_buffers import FlatBuffers
 from weft.engine.training.compressed_buffers import STATE, extract_velocity, take_momentum
-from weft.engine.training.flat_buffers import FlatBuffers
 from weft.engine.training.gradient_all_reduce import GradientAllReduce
 from weft.engine.training.replica import Replica
 from weft.errors import TaskError

@@ -21,10 +21,10 @@ from torch import Tensor, nn
 from torch.optim.lr_scheduler import LRScheduler
 
 from weft.comm.link import Link, all_gather_object
-from weft.engine.training.flat_buffers import FlatBuffers, flat_buffer, movable, owns_storage
+from weft.engine.gradients.flat_buffers import FlatBuffers, flat_buffer, movable, owns_storage
+from weft.engine.optimizers.elementwise_optimizers import ELEMENTWISE, has_hooks, is_per_element
+from weft.engine.optimizers.optimizer_state import LARGE, describe_state, optimizer_state_by_name, scalar
 from weft.engine.training.gradient_all_reduce import GradientAllReduce
-from weft.engine.training.optimizers.elementwise_optimizers import ELEMENTWISE, has_hooks, is_per_element
-from weft.engine.training.optimizers.optimizer_state import LARGE, describe_state, optimizer_state_by_name, scalar
 from weft.engine.training.replica import Replica
 from weft.engine.update import ClipNorm, Dense, Entry, Update, norm
 from weft.errors import TaskError

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
+from weft.engine.checks.divergence import DivergenceCheck
 from weft.engine.context import Context
-from weft.engine.training.divergence_check import DivergenceCheck
-from weft.engine.training.exchange import Exchange
+from weft.engine.step.exchange import Exchange
 from weft.engine.training.gradient_all_reduce import GradientAllReduce
 from weft.engine.training.replica import Replica
 from weft.engine.update import ClipNorm

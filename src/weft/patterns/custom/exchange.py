@@ -13,13 +13,13 @@ from weft.comm.link import SoloLink
 from weft.config import part_of
 from weft.engine.aspects import OWN
 from weft.engine.context import Context, Resume
-from weft.engine.training.collected_gradients import collect_gradients
-from weft.engine.training.exchange import Exchange
+from weft.engine.gradients.collected_gradients import collect_gradients
+from weft.engine.inspection.rng_state import preserve_host_rng
+from weft.engine.model.saved_tensors import place_like
+from weft.engine.optimizers.optimizer_state import load_optimizer_state_by_name
+from weft.engine.step.exchange import Exchange
 from weft.engine.training.gradient_all_reduce import GradientAllReduce, RunningBuffers
-from weft.engine.training.optimizers.optimizer_state import load_optimizer_state_by_name
 from weft.engine.training.replica import Replica
-from weft.engine.training.rng_state import preserve_host_rng
-from weft.engine.training.saved_tensors import place_like
 from weft.engine.update import Update
 from weft.errors import ConfigError
 from weft.patterns.custom.aliasing import pack, unpack

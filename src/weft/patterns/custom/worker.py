@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Literal
 
-from weft.batch_size import is_tensor
+from weft.task_support.batch_size import is_tensor
 
 if TYPE_CHECKING:
     from torch import Tensor, nn

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from weft.comm.float16 import sum_dtype
-from weft.engine.training.running_buffers import fill_lowest
+from weft.engine.model.running_buffers import fill_lowest
 from weft.engine.update import multiply
 from weft.patterns.federated.client.control_variates import DriftCorrection
 from weft.patterns.federated.client_updates import ClientUpdates, rows_of, stacked_zeros
@@ -19,7 +19,7 @@ from weft.patterns.federated.global_model import GlobalModel
 from weft.patterns.federated.pattern import Federated, update_weights
 from weft.patterns.federated.rounds import RoundRequest
 from weft.patterns.federated.server_optimizer import effective_steps
-from weft.task_log import TaskLog
+from weft.task_support.logged_values import TaskLog
 
 
 class ClientWeights(NamedTuple):

@@ -9,8 +9,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from weft.engine.training.flat_buffers import all_finite
-from weft.task_log import LoggedSums
+from weft.engine.gradients.flat_buffers import all_finite
+from weft.task_support.logged_values import LoggedSums
 
 ALIGNED = 16  # in elements, so that parameters in a shared buffer start at a cache line
 

@@ -47,11 +47,11 @@ from weft.engine.aspects import (
     tail_numel,
 )
 from weft.engine.facts import Facts
+from weft.engine.gradients.compression_plan import TOO_SMALL, CompressionPlan
 from weft.engine.metric_goals import by_set, of_first_set
 from weft.engine.option_checks import USE_SCHEDULE
 from weft.engine.pattern import CommGroup, Role
 from weft.engine.report_sections import Section
-from weft.engine.training.compression_plan import TOO_SMALL, CompressionPlan
 from weft.errors import ConfigError, Incompatible, TaskError
 from weft.patterns.federated import privacy_plan
 from weft.patterns.federated.forecast import first_rounds, forecast

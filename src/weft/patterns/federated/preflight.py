@@ -7,20 +7,20 @@ from typing import cast
 import numpy as np
 from msgspec.structs import replace
 
+from weft.engine.attributes.attribute_state import AttributeState
 from weft.engine.facts import Facts
+from weft.engine.feed.batches import count_examples
+from weft.engine.optimizers.combined_optimizer import build_optimizer
+from weft.engine.optimizers.parameter_replacement import optimizer_parameters
 from weft.engine.preflight.private_data import ProbeLoader, mixes_examples
 from weft.engine.preflight.tried_task import TriedTask
-from weft.engine.training.attributes.attribute_state import AttributeState
-from weft.engine.training.batches import count_examples
-from weft.engine.training.optimizers.combined_optimizer import build_optimizer
-from weft.engine.training.parameter_replacement import optimizer_parameters
 from weft.errors import Incompatible
 from weft.patterns.federated.client.clipped_gradients import PROBE_EXAMPLES, ClippedGradients, fastest_method
 from weft.patterns.federated.client.personalization import personal_parameter_names
 from weft.patterns.federated.pattern import MIN_VECTORIZED_CLIENTS, Federated
 from weft.patterns.federated.privacy_plan import plan_noise
-from weft.progress import read_fields
 from weft.task import Task
+from weft.task_support.progress import read_fields
 
 UNEQUAL_WEIGHTS = (
     "The task's loss is not a plain mean over the examples of a batch. Run the task without privacy on public data to "

@@ -24,15 +24,15 @@ import torch
 
 from weft.data.partition import Indices
 from weft.engine.context import Context
-from weft.engine.training.byzantine import LABEL_FLIP, ByzantineWorkers
-from weft.engine.training.client_data import clients_of, validation_indices
-from weft.engine.training.data_feed import IndexedFeed
-from weft.engine.training.forward_backward import Precision
-from weft.engine.training.optimizers.optimizer_state import options_of
+from weft.engine.evaluation.validation import Validation
+from weft.engine.feed.client_data import clients_of, validation_indices
+from weft.engine.feed.data_feed import IndexedFeed
+from weft.engine.gradients.byzantine import LABEL_FLIP, ByzantineWorkers
+from weft.engine.inspection.rng_state import seed_everything
+from weft.engine.optimizers.optimizer_state import options_of
+from weft.engine.step.forward_backward import Precision
+from weft.engine.step.step_timer import StepTimer
 from weft.engine.training.replica import Replica
-from weft.engine.training.rng_state import seed_everything
-from weft.engine.training.step_timer import StepTimer
-from weft.engine.training.validation import Validation
 from weft.engine.update import Dense, Update
 from weft.patterns.federated.aggregation import ClientWeights, client_weights
 from weft.patterns.federated.client.client import Client

@@ -13,7 +13,7 @@ import msgspec
 from weft.codecs.spec import NONE
 from weft.data.seeding import keyed
 from weft.engine.facts import Facts
-from weft.engine.training.compression_plan import CompressionPlan
+from weft.engine.gradients.compression_plan import CompressionPlan
 from weft.patterns.federated.device_simulation import Fleet, Round
 from weft.patterns.federated.settings import FederatedOptions
 

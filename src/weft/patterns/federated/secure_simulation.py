@@ -20,7 +20,7 @@ from weft.privacy.secure_sum.client import SecureClient
 from weft.privacy.secure_sum.messages import SecureReply, SecureRequest
 from weft.privacy.secure_sum.primitives import RingVector
 from weft.privacy.secure_sum.server import secure_sum
-from weft.task_log import TaskLog
+from weft.task_support.logged_values import TaskLog
 
 CURVE = ec.SECP256R1()
 

@@ -20,7 +20,7 @@ from weft.patterns.federated.global_model import GlobalModel
 from weft.patterns.federated.pattern import Federated
 from weft.privacy.noise import RandomStream
 from weft.privacy.secure_sum.primitives import RingLayout, RingVector, Terms
-from weft.task_log import TaskLog
+from weft.task_support.logged_values import TaskLog
 
 WIDE_RANGE = 2.0**31  # the largest loss, weight or buffer value; these have 64 bits, so their step is 2**-32
 LOGGED_SIZE = 3  # a logged value has a sum, a weight, and a flag for a sum that is out of range

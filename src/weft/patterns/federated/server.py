@@ -9,9 +9,9 @@ import torch
 from torch import Tensor
 
 from weft.engine.aspects import PAST, SERVED
-from weft.engine.training.byzantine import ByzantineWorkers
-from weft.engine.training.optimizers.elementwise_optimizers import unwrapped_step
-from weft.engine.training.optimizers.optimizer_state import (
+from weft.engine.gradients.byzantine import ByzantineWorkers
+from weft.engine.optimizers.elementwise_optimizers import unwrapped_step
+from weft.engine.optimizers.optimizer_state import (
     load_optimizer_state_by_name,
     optimizer_state_by_name,
     options_of,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from weft.engine.context import Context
-from weft.engine.training.exchange import Exchange
+from weft.engine.step.exchange import Exchange
 from weft.patterns.federated.exchange import ClientMean
 from weft.patterns.federated.pattern import Federated
 from weft.patterns.federated.replica import FederatedReplica

@@ -17,7 +17,7 @@ from weft.codecs.base import CodecKeys
 from weft.codecs.factory import build_codec, preload_kernels
 from weft.codecs.spec import CodecSpec, is_compressed
 from weft.comm.link import Link
-from weft.engine.training.flat_buffers import FlatBuffers
+from weft.engine.gradients.flat_buffers import FlatBuffers
 
 
 def compressible_names(tensors: Mapping[str, Tensor]) -> list[str]:

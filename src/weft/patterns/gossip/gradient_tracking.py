@@ -9,8 +9,8 @@ import torch
 from torch import nn
 
 from weft.comm.link import SoloLink
-from weft.engine.training.collected_gradients import dense
-from weft.engine.training.flat_buffers import FlatBuffers
+from weft.engine.gradients.collected_gradients import dense
+from weft.engine.gradients.flat_buffers import FlatBuffers
 from weft.engine.update import Dense, Update
 
 

@@ -17,8 +17,8 @@ import msgspec
 from weft.comm.link import Link, SoloLink, all_gather_object
 from weft.config import COMMON_PART
 from weft.engine.context import Context, Resume, SafePoint
+from weft.engine.optimizers.metric_schedule import MetricSchedule
 from weft.engine.training.loop import run, set_up
-from weft.engine.training.optimizers.metric_schedule import MetricSchedule
 from weft.errors import Incompatible
 from weft.patterns.gossip.grouping import NO_MODEL, Grouping
 from weft.patterns.gossip.mixing import Mixing

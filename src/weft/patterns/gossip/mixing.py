@@ -17,12 +17,12 @@ from weft.comm.float16 import widened
 from weft.comm.link import SoloLink, all_gather_object
 from weft.config import part_of
 from weft.engine.aspects import OWN
-from weft.engine.training.byzantine import ByzantineWorkers
-from weft.engine.training.exchange import PeriodicExchange
-from weft.engine.training.flat_buffers import FlatBuffers, all_finite
+from weft.engine.gradients.byzantine import ByzantineWorkers
+from weft.engine.gradients.flat_buffers import FlatBuffers, all_finite
+from weft.engine.optimizers.optimizer_state import load_optimizer_state_by_name
+from weft.engine.optimizers.outer_optimizer import Outer
+from weft.engine.step.exchange import PeriodicExchange
 from weft.engine.training.gradient_all_reduce import GradientAllReduce
-from weft.engine.training.optimizers.optimizer_state import load_optimizer_state_by_name
-from weft.engine.training.optimizers.outer_optimizer import Outer
 from weft.engine.update import Update, multiply
 from weft.errors import CommError, TaskError
 from weft.patterns.gossip.compressed_mixing import CompressedMixing, compressible_names

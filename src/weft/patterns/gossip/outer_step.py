@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from weft.engine.training.optimizers.outer_optimizer import Outer
+from weft.engine.optimizers.outer_optimizer import Outer
 
 
 class OuterStep:

@@ -40,10 +40,10 @@ from weft.engine.aspects import (
     Recovery,
 )
 from weft.engine.facts import Facts
+from weft.engine.gradients.compression_plan import CompressionPlan
+from weft.engine.optimizers.outer_optimizer import Outer, momentum_warnings
 from weft.engine.option_checks import check_accumulate, check_autocast, check_clip_norm
 from weft.engine.pattern import CommGroup, Pattern, Role
-from weft.engine.training.compression_plan import CompressionPlan
-from weft.engine.training.optimizers.outer_optimizer import Outer, momentum_warnings
 from weft.errors import ConfigError, Incompatible
 from weft.patterns.gossip.graph import (
     AUTO,

@@ -10,11 +10,11 @@ from torch import Tensor
 
 from weft.data.partition import Indices
 from weft.engine.context import Context
-from weft.engine.training.exchange import WorkerModel
-from weft.engine.training.forward_backward import ForwardBackward, LocalLoss, Precision
-from weft.engine.training.pictures import emit_picture, has_picture
+from weft.engine.evaluation.pictures import emit_picture, has_picture
+from weft.engine.evaluation.validation import Validation
+from weft.engine.step.exchange import WorkerModel
+from weft.engine.step.forward_backward import ForwardBackward, LocalLoss, Precision
 from weft.engine.training.replica import Replica
-from weft.engine.training.validation import Validation
 from weft.engine.update import Update
 
 #: Extra validation metrics: the peers' RMS distance from the mean model relative to its norm, the fraction of skipped

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from weft.aggregate.combine import Combine
 from weft.comm.link import Link
-from weft.engine.training.byzantine import ByzantineWorkers, flattened, unflatten_into
+from weft.engine.gradients.byzantine import ByzantineWorkers, flattened, unflatten_into
 
 
 @dataclass

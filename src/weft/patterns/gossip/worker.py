@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from weft.engine.context import Context
-from weft.engine.training.exchange import Exchange
+from weft.engine.step.exchange import Exchange
 from weft.engine.training.replica import Replica
 from weft.engine.update import ClipNorm
 from weft.patterns.gossip.mixing import Mixing

@@ -10,7 +10,7 @@ from typing import Any
 from weft.codecs.spec import NONE
 from weft.cost import LinkSpeed
 from weft.engine.facts import Facts
-from weft.engine.training.compression_plan import CompressionPlan
+from weft.engine.gradients.compression_plan import CompressionPlan
 
 PERIOD = 20
 MIN_PERIOD = 5

@@ -10,7 +10,7 @@ from weft.config import Config
 from weft.cost import BytesFor
 from weft.engine.aspects import CostModel, round_header_numel
 from weft.engine.facts import Facts
-from weft.engine.training.compression_plan import CompressionPlan
+from weft.engine.gradients.compression_plan import CompressionPlan
 from weft.patterns.local_sgd.settings import LocalSGDOptions
 from weft.patterns.model_parallel.device_mesh import DATA, SHARDED
 from weft.plan import LinkPlan

@@ -10,9 +10,9 @@ from torch import Tensor, nn
 from weft.comm.link import Link, SoloLink
 from weft.engine.aspects import round_header_numel
 from weft.engine.context import Context
+from weft.engine.gradients.flat_buffers import FlatBuffers, flat_buffer
+from weft.engine.step.exchange import needs_exact_weights
 from weft.engine.training.compressed_buffers import make_buffers
-from weft.engine.training.exchange import needs_exact_weights
-from weft.engine.training.flat_buffers import FlatBuffers, flat_buffer
 from weft.engine.training.gradient_all_reduce import zero_weight_error
 from weft.engine.update import multiply
 

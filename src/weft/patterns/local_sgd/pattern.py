@@ -30,9 +30,9 @@ from weft.engine.aspects import (
     Recovery,
 )
 from weft.engine.facts import Facts
+from weft.engine.gradients.compression_plan import CompressionPlan
+from weft.engine.optimizers.outer_optimizer import Outer, momentum_warnings
 from weft.engine.pattern import CommGroup, Role
-from weft.engine.training.compression_plan import CompressionPlan
-from weft.engine.training.optimizers.outer_optimizer import Outer, momentum_warnings
 from weft.errors import ConfigError, Incompatible
 from weft.internals.feature import Feature
 from weft.patterns.allreduce.pattern import AllReduce

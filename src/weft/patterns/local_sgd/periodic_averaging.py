@@ -10,15 +10,15 @@ from weft.comm.float16 import widened
 from weft.comm.link import SoloLink
 from weft.config import COMMON_PART, part_of
 from weft.engine.aspects import LOCAL, OUTER_MOMENTUM
+from weft.engine.gradients.flat_buffers import FlatBuffers
+from weft.engine.optimizers.optimizer_state import load_optimizer_state_by_name
+from weft.engine.step.exchange import PeriodicExchange, WorkerModel, request_flags
 from weft.engine.training.compressed_buffers import STATE
-from weft.engine.training.exchange import PeriodicExchange, WorkerModel, request_flags
-from weft.engine.training.flat_buffers import FlatBuffers
 from weft.engine.training.gradient_all_reduce import (
     GradientAllReduce,
     RunningBuffers,
     sync_late_buffers,
 )
-from weft.engine.training.optimizers.optimizer_state import load_optimizer_state_by_name
 from weft.engine.update import Update
 from weft.patterns.local_sgd.costs import ISLAND
 from weft.patterns.local_sgd.fragment import Fragment

@@ -9,8 +9,8 @@ import msgspec
 
 from weft.codecs.spec import NONE, usages
 from weft.engine.facts import Facts
+from weft.engine.optimizers.outer_optimizer import Outer
 from weft.engine.pattern import Pattern
-from weft.engine.training.optimizers.outer_optimizer import Outer
 from weft.errors import ConfigError
 from weft.patterns.allreduce.pattern import AllReduce
 from weft.patterns.model_parallel.sharded import Sharded

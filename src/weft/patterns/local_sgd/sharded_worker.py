@@ -15,8 +15,8 @@ from torch import Tensor, nn
 
 from weft.engine.aspects import LOCAL, OUTER_MOMENTUM
 from weft.engine.context import Context, Resume
+from weft.engine.step.exchange import SNAPSHOT, STOP, Exchange
 from weft.engine.training.compressed_buffers import CompressedBuffers
-from weft.engine.training.exchange import SNAPSHOT, STOP, Exchange
 from weft.patterns.local_sgd.pattern import LocalSGD
 from weft.patterns.local_sgd.periodic_averaging import PeriodicAveraging, island_optimizer
 from weft.patterns.local_sgd.streaming import StreamingAveraging

@@ -24,8 +24,8 @@ from weft.comm.grace_period import GRACE
 from weft.comm.trace_spans import SECOND_THREAD
 from weft.engine.aspects import LOCAL, OUTER_MOMENTUM
 from weft.engine.context import Resume
+from weft.engine.step.exchange import WorkerModel
 from weft.engine.training.compressed_buffers import CompressedBuffers
-from weft.engine.training.exchange import WorkerModel
 from weft.engine.training.gradient_all_reduce import RunningBuffers, add_running_buffers, sync_late_buffers
 from weft.errors import CommError, DeadlineExceeded
 from weft.patterns.local_sgd.costs import ROUNDS

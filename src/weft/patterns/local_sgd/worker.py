@@ -6,7 +6,7 @@ import importlib
 from typing import cast
 
 from weft.engine.context import Context
-from weft.engine.training.exchange import Exchange
+from weft.engine.step.exchange import Exchange
 from weft.engine.training.replica import Replica
 from weft.patterns.local_sgd.pattern import LocalSGD
 from weft.patterns.local_sgd.periodic_averaging import PeriodicAveraging

@@ -11,13 +11,13 @@ from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
+from weft.engine.evaluation.metrics import first_evaluation
 from weft.engine.facts import Facts
+from weft.engine.model.precision import without_compilation
+from weft.engine.optimizers.parameter_replacement import replaced_parameters
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.loss import preserve_model_state
 from weft.engine.preflight.tried_task import TriedTask
-from weft.engine.training.evaluation import first_evaluation
-from weft.engine.training.parameter_replacement import replaced_parameters
-from weft.engine.training.precision import without_compilation
 from weft.patterns.model_parallel.parameter_checks import check_results
 from weft.utils.tracebacks import one_line
 

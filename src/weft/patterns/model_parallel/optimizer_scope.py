@@ -7,13 +7,13 @@ from collections.abc import Mapping, Sequence
 import torch
 from torch import Tensor, nn
 
+from weft.engine.checks.divergence import numeric_options
+from weft.engine.inspection.rng_state import preserve_host_rng, random_state, seed_everything
+from weft.engine.optimizers.combined_optimizer import build_optimizer
+from weft.engine.optimizers.elementwise_optimizers import ELEMENTWISE
+from weft.engine.optimizers.optimizer_state import options_of
+from weft.engine.optimizers.parameter_replacement import optimizer_parameters, replaced_parameters
 from weft.engine.preflight.gradient_averaging import sketch
-from weft.engine.training.divergence_check import numeric_options
-from weft.engine.training.optimizers.combined_optimizer import build_optimizer
-from weft.engine.training.optimizers.elementwise_optimizers import ELEMENTWISE
-from weft.engine.training.optimizers.optimizer_state import options_of
-from weft.engine.training.parameter_replacement import optimizer_parameters, replaced_parameters
-from weft.engine.training.rng_state import preserve_host_rng, random_state, seed_everything
 from weft.errors import Incompatible
 from weft.task import Task
 

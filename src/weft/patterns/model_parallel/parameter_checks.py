@@ -16,12 +16,12 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_flatten
 
 from weft.comm.process_group_backend import process_groups
-from weft.engine.training.blocks import find_blocks
-from weft.engine.training.evaluation import evaluating
-from weft.engine.training.optimizers.combined_optimizer import build_optimizer
-from weft.engine.training.optimizers.elementwise_optimizers import ELEMENTWISE, has_hooks
-from weft.engine.training.parameter_replacement import optimizer_parameters, replaced_parameters
-from weft.engine.training.parameters import hooked_parameter
+from weft.engine.evaluation.metrics import evaluating
+from weft.engine.model.blocks import find_blocks
+from weft.engine.model.parameters import hooked_parameter
+from weft.engine.optimizers.combined_optimizer import build_optimizer
+from weft.engine.optimizers.elementwise_optimizers import ELEMENTWISE, has_hooks
+from weft.engine.optimizers.parameter_replacement import optimizer_parameters, replaced_parameters
 from weft.errors import Incompatible, TaskError, WeftError
 from weft.patterns.model_parallel.dtensors import SAFE_WHEN_SHARDED, ReadFullValues, local, placed_like
 from weft.patterns.model_parallel.simulated_peers import SimulatedPeers

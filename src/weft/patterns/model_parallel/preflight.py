@@ -8,14 +8,14 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
+from weft.engine.evaluation.metrics import first_evaluation
 from weft.engine.facts import Facts, PipelineFacts, TensorFacts, summarize_names
+from weft.engine.model.block_forward import BlockForward
+from weft.engine.model.blocks import find_blocks, kind_of
+from weft.engine.model.precision import full_precision
+from weft.engine.optimizers.parameter_replacement import check_optimizer_uses_params
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.tried_task import TriedTask
-from weft.engine.training.block_forward import BlockForward
-from weft.engine.training.blocks import find_blocks, kind_of
-from weft.engine.training.evaluation import first_evaluation
-from weft.engine.training.parameter_replacement import check_optimizer_uses_params
-from weft.engine.training.precision import full_precision
 from weft.errors import Incompatible, TaskError
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.blocks import is_gathered_at_once

@@ -22,15 +22,15 @@ from weft.codecs.selection import format_size
 from weft.config import Config
 from weft.data.seeding import key_int
 from weft.engine.facts import Casting, ShardingFacts, summarize_names
+from weft.engine.inspection.object_parts import PLAIN, hooks_of
+from weft.engine.inspection.rng_state import preserve_host_rng, seed_everything
+from weft.engine.model.batch_placement import place_model
+from weft.engine.model.blocks import find_blocks, with_own_parameters
+from weft.engine.model.parameters import check_not_compiled, hooked_parameter
+from weft.engine.model.quantized_layers import check_not_quantized
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.model import ModelBuilder, restored_on_error
 from weft.engine.preflight.trial_step import NON_FINITE_LOSS
-from weft.engine.training.batch_placement import place_model
-from weft.engine.training.blocks import find_blocks, with_own_parameters
-from weft.engine.training.object_parts import PLAIN, hooks_of
-from weft.engine.training.parameters import check_not_compiled, hooked_parameter
-from weft.engine.training.quantized_layers import check_not_quantized
-from weft.engine.training.rng_state import preserve_host_rng, seed_everything
 from weft.errors import Incompatible, WeftError
 from weft.machine.resource_limits import memory_left
 from weft.patterns.model_parallel.base import SplitPattern

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from weft.engine.checks.divergence import DivergenceCheck
 from weft.engine.context import Context
-from weft.engine.training.divergence_check import DivergenceCheck
-from weft.engine.training.exchange import Exchange
+from weft.engine.step.exchange import Exchange
 from weft.engine.update import ClipNorm
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.replica.gradient_exchange import SplitMean

@@ -28,7 +28,7 @@ import msgspec
 from weft.errors import CommError
 from weft.patterns.parameter_server.membership import ServerStatus, View
 from weft.resilience.scoreboard import Scores
-from weft.task_log import LoggedSums
+from weft.task_support.logged_values import LoggedSums
 
 
 class ProtocolMessage(

@@ -16,29 +16,29 @@ from torch import Tensor, nn
 from weft.comm.send_buffers import Bytes, SendBufferPool
 from weft.config import COMMON_PART
 from weft.data.seeding import key_int
+from weft.engine.attributes.extra_state import tensors_of
+from weft.engine.checks.restored_state import verify_optimizer, verify_weights
 from weft.engine.context import Context
 from weft.engine.facts import Facts
-from weft.engine.training.attributes.extra_state import tensors_of
-from weft.engine.training.batch_placement import place_model
-from weft.engine.training.exchange import needs_exact_weights, trainable
-from weft.engine.training.flat_buffers import all_finite
-from weft.engine.training.model_state import first_names, load_weights, retie_weights
-from weft.engine.training.optimizers.combined_optimizer import build_optimizer
-from weft.engine.training.optimizers.elementwise_optimizers import has_hooks, is_per_element
-from weft.engine.training.optimizers.hyperparameters import adopt_hyperparameters
-from weft.engine.training.optimizers.metric_schedule import make_schedule
-from weft.engine.training.optimizers.optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name
-from weft.engine.training.parameter_replacement import replaced_parameters
-from weft.engine.training.quantized_layers import load_scales, scales_of
-from weft.engine.training.restored_state import verify_optimizer, verify_weights
-from weft.engine.training.rng_state import optimizer_step_rng, seed_everything
+from weft.engine.gradients.flat_buffers import all_finite
+from weft.engine.inspection.rng_state import optimizer_step_rng, seed_everything
+from weft.engine.model.batch_placement import place_model
+from weft.engine.model.quantized_layers import load_scales, scales_of
+from weft.engine.optimizers.combined_optimizer import build_optimizer
+from weft.engine.optimizers.elementwise_optimizers import has_hooks, is_per_element
+from weft.engine.optimizers.hyperparameters import adopt_hyperparameters
+from weft.engine.optimizers.metric_schedule import make_schedule
+from weft.engine.optimizers.optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name
+from weft.engine.optimizers.parameter_replacement import replaced_parameters
+from weft.engine.state.model_state import first_names, load_weights, retie_weights
+from weft.engine.step.exchange import needs_exact_weights, trainable
 from weft.errors import Incompatible, TaskError
 from weft.patterns.parameter_server.pattern import ParameterServer
 from weft.patterns.parameter_server.tensor_layout import IndexedRows, ShardLayout, pieces_with_widths
-from weft.progress import set_progress
 from weft.resilience.checkpoint import check_same_model
 from weft.resilience.checkpoint.same_model import fixed_shape
 from weft.task import Parameters
+from weft.task_support.progress import set_progress
 
 BLOCK = 1 << 18  # elements per block, so that aggregation stays in the CPU cache
 

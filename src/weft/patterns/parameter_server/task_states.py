@@ -11,7 +11,7 @@ import safetensors.torch
 from weft.config import COMMON_PART
 from weft.engine.context import Context
 from weft.engine.facts import Facts
-from weft.engine.training.task_hooks import OWNERS, TASK_STATE, digest_of, owners_of, state_part
+from weft.engine.state.task_hooks import OWNERS, TASK_STATE, digest_of, owners_of, state_part
 from weft.errors import CommError
 from weft.patterns.parameter_server import messages as m
 from weft.resilience.checkpoint.state import decode, encode

@@ -15,7 +15,7 @@ import torch
 
 from weft.codecs.spec import NONE
 from weft.engine.context import Context, SafePoint
-from weft.engine.training.flat_buffers import movable
+from weft.engine.gradients.flat_buffers import movable
 from weft.engine.training.loop import MEMORY_STEPS
 from weft.engine.update import Dense, Update
 from weft.errors import TaskError
@@ -28,7 +28,7 @@ from weft.patterns.parameter_server.shard import describe, untrained
 from weft.patterns.parameter_server.task_states import pack_state
 from weft.patterns.parameter_server.tensor_layout import bytes_of, copy_all, shard_layouts, tensor_view
 from weft.patterns.parameter_server.worker_model import WorkerReplica
-from weft.task_log import TaskLog
+from weft.task_support.logged_values import TaskLog
 
 
 class ParameterTransfer:

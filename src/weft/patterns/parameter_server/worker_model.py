@@ -12,14 +12,14 @@ from torch.utils.data import IterableDataset
 from weft.config import COMMON_PART
 from weft.data.sampler import Draw
 from weft.data.seeding import key_int
+from weft.engine.attributes.extra_state import load_extra_state, place_extra_state
+from weft.engine.checks.witness import recording_witness, verify_witness
 from weft.engine.context import Context
-from weft.engine.training.attributes.extra_state import load_extra_state, place_extra_state
-from weft.engine.training.data_feed import Feed, SampledFeed, Split, make_feed
-from weft.engine.training.forward_backward import ForwardBackward, Precision
-from weft.engine.training.loading.epochs import Epochs
+from weft.engine.feed.data_feed import Feed, SampledFeed, Split, make_feed
+from weft.engine.feed.loading.epochs import Epochs
+from weft.engine.inspection.rng_state import seed_everything
+from weft.engine.step.forward_backward import ForwardBackward, Precision
 from weft.engine.training.replica import Replica
-from weft.engine.training.rng_state import seed_everything
-from weft.engine.training.witness import recording_witness, verify_witness
 from weft.engine.update import Update
 from weft.errors import Incompatible, TaskError
 from weft.patterns.parameter_server.pattern import ParameterServer

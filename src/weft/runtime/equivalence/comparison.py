@@ -12,9 +12,9 @@ import torch
 from torch import Tensor
 
 from weft.clusters.base import ProcessHandle
+from weft.engine.model.precision import full_precision
+from weft.engine.model.rounding import rounding_tolerance
 from weft.engine.preflight.batch_state import preserve_attributes
-from weft.engine.training.precision import full_precision
-from weft.engine.training.rounding import rounding_tolerance
 from weft.errors import Incompatible
 from weft.job.equivalence_plan import GRADIENTS, PARAMETERS, EquivalenceRequest
 from weft.job.equivalence_result import Equivalence, StepComparison

@@ -19,8 +19,8 @@ from torch import Tensor, nn
 
 from weft.clusters.base import ProcessHandle
 from weft.config import TaskRef
-from weft.engine.training.exchange import Exchange
-from weft.engine.training.precision import full_precision, use_full_precision
+from weft.engine.model.precision import full_precision, use_full_precision
+from weft.engine.step.exchange import Exchange
 from weft.engine.training.replica import Replica
 from weft.engine.update import Dense, Update
 from weft.job.equivalence_plan import GRADIENTS, PARAMETERS, EquivalenceRequest

@@ -16,16 +16,11 @@ from weft.data.partition import parse as parse_partitioner
 from weft.data.sampler import part_of
 from weft.data.seeding import key_int
 from weft.data.shards import Shards
+from weft.engine.attributes.attribute_state import AttributeState
 from weft.engine.context import Context
-from weft.engine.training.attributes.attribute_state import AttributeState
-from weft.engine.training.data_feed import make_feed, weighted_batch
-from weft.engine.training.devices import worker_device
-from weft.engine.training.exchange import trainable
-from weft.engine.training.global_batch.batch_norm import convert_batch_norms
-from weft.engine.training.loading.grouper import Grouper
-from weft.engine.training.optimizers.combined_optimizer import build_optimizer
-from weft.engine.training.optimizers.metric_schedule import make_schedule
-from weft.engine.training.rng_state import (
+from weft.engine.feed.data_feed import make_feed, weighted_batch
+from weft.engine.feed.loading.grouper import Grouper
+from weft.engine.inspection.rng_state import (
     host_rng_state,
     optimizer_step_rng,
     preserve_host_rng,
@@ -34,14 +29,19 @@ from weft.engine.training.rng_state import (
     seed_torch,
     set_host_rng_state,
 )
-from weft.engine.training.task_device import assign_device, build_model
-from weft.engine.training.training_data import split_microbatches
+from weft.engine.model.devices import worker_device
+from weft.engine.model.task_device import assign_device, build_model
+from weft.engine.optimizers.combined_optimizer import build_optimizer
+from weft.engine.optimizers.metric_schedule import make_schedule
+from weft.engine.step.exchange import trainable
+from weft.engine.step.global_batch.batch_norm import convert_batch_norms
+from weft.engine.step.training_data import split_microbatches
 from weft.job.equivalence_plan import EquivalenceRequest
 from weft.patterns import registry
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel
-from weft.progress import set_progress
 from weft.task import Parameters, Task
-from weft.task_members import find_hook
+from weft.task_support.members import find_hook
+from weft.task_support.progress import set_progress
 
 
 class ReferenceLoop:

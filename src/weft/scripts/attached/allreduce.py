@@ -11,7 +11,7 @@ from torch.optim import Optimizer
 
 from weft.codecs.spec import NONE
 from weft.engine.context import Resume
-from weft.engine.training.collected_gradients import assign_gradients
+from weft.engine.gradients.collected_gradients import assign_gradients
 from weft.errors import Incompatible
 from weft.patterns.allreduce.bucketed_overlap import OverlappedAllReduce
 from weft.resilience.state_broadcast import broadcast_state

@@ -15,19 +15,19 @@ from weft import events
 from weft.comm.link import all_gather_object
 from weft.config import COMMON_PART, part_of
 from weft.engine.aspects import INNER
+from weft.engine.attributes.extra_state import place_extra_state
 from weft.engine.checkpoint_conversion import drop_extra_state
 from weft.engine.context import Resume
-from weft.engine.pattern import dropped_state
-from weft.engine.training.attributes.extra_state import place_extra_state
-from weft.engine.training.huggingface_meta import huggingface_meta
-from weft.engine.training.optimizers.optimizer_state import (
+from weft.engine.inspection.rng_state import generator_state, set_generator_state
+from weft.engine.model.huggingface_meta import huggingface_meta
+from weft.engine.model.quantized_layers import load_scales
+from weft.engine.model.saved_tensors import place_like
+from weft.engine.optimizers.optimizer_state import (
     load_optimizer_state_by_name,
     mean_state,
     optimizer_state_by_name,
 )
-from weft.engine.training.quantized_layers import load_scales
-from weft.engine.training.rng_state import generator_state, set_generator_state
-from weft.engine.training.saved_tensors import place_like
+from weft.engine.pattern import dropped_state
 from weft.errors import CheckpointError
 from weft.patterns import registry
 from weft.resilience import checkpoint

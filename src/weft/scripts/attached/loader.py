@@ -24,7 +24,7 @@ from torch.utils.data import (
 
 from weft.comm.link import Link, all_gather_object
 from weft.data.seeding import key_int
-from weft.engine.training.rng_state import generator_state, set_generator_state
+from weft.engine.inspection.rng_state import generator_state, set_generator_state
 from weft.errors import DataError, Incompatible
 from weft.scripts.attached import sampling
 from weft.scripts.attached.batch_accounting import is_evaluating

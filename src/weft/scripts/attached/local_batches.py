@@ -9,7 +9,7 @@ from torch import Tensor
 from torch.utils._pytree import tree_flatten, tree_map, tree_map_only, tree_unflatten
 
 from weft.comm.link import Link, all_gather_object
-from weft.engine.training.batch_placement import tensors_in
+from weft.engine.model.batch_placement import tensors_in
 from weft.errors import DataError
 
 MARK = "_weft_share"  # the attribute that tags a batch's tensors with their LocalBatch

@@ -15,8 +15,8 @@ from torch.optim import Optimizer
 from weft.codecs.spec import NONE
 from weft.comm.link import WORLD, all_gather_object
 from weft.engine.context import Resume
-from weft.engine.training.collected_gradients import assign_gradients
-from weft.engine.training.optimizers.outer_optimizer import Outer
+from weft.engine.gradients.collected_gradients import assign_gradients
+from weft.engine.optimizers.outer_optimizer import Outer
 from weft.errors import Incompatible
 from weft.patterns.gossip.mixing import Mixing
 from weft.patterns.gossip.pattern import Gossip

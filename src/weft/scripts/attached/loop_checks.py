@@ -18,7 +18,7 @@ from torch.nn.modules.batchnorm import _NormBase
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from weft.engine.training.running_buffers import saved_buffers
+from weft.engine.model.running_buffers import saved_buffers
 from weft.errors import Incompatible
 from weft.scripts.attached.local_batches import LocalBatch
 from weft.scripts.attached.lockstep import Call, Lockstep

@@ -9,7 +9,7 @@ from torch.optim import Optimizer
 
 from weft.comm.link import WORLD, Link
 from weft.engine.context import StepReport
-from weft.engine.training.traffic_meter import Meter
+from weft.engine.step.traffic_meter import Meter
 from weft.scripts.recorder import Recorder
 
 

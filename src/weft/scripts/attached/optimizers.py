@@ -12,7 +12,7 @@ from torch.amp import GradScaler
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from weft.engine.training.optimizers.optimizer_state import inner_optimizers
+from weft.engine.optimizers.optimizer_state import inner_optimizers
 from weft.errors import Incompatible
 from weft.scripts.script_model import parameters_of
 

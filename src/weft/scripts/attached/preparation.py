@@ -10,8 +10,8 @@ from torch import nn
 
 from weft.clusters.base import resolve
 from weft.comm.link import Link, all_gather_object
-from weft.engine.training.parameters import max_norm_warning, sync_batch_norm_warning
-from weft.engine.training.quantized_layers import scales_of
+from weft.engine.model.parameters import max_norm_warning, sync_batch_norm_warning
+from weft.engine.model.quantized_layers import scales_of
 from weft.errors import Incompatible
 from weft.internals.scripts import ATTACHED
 from weft.patterns import registry

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from weft.comm.link import Link
 from weft.data.seeding import key_int
-from weft.engine.training.rng_state import (
+from weft.engine.inspection.rng_state import (
     generator_state,
     host_rng_state,
     preserve_cpu_rng,

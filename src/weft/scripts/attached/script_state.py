@@ -18,9 +18,9 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils._pytree import tree_leaves
 from torch.utils.data import DataLoader, Dataset
 
-from weft.engine.training.object_parts import COLLECTIONS, SEQUENCES, children_of, refill, set_child
-from weft.engine.training.rng_state import GENERATORS, generator_state, set_generator_state
-from weft.engine.training.traversal import ATOMS, MAX_ITEMS, SCRIPT_LIMITS, Traversal, children
+from weft.engine.inspection.object_parts import COLLECTIONS, SEQUENCES, children_of, refill, set_child
+from weft.engine.inspection.rng_state import GENERATORS, generator_state, set_generator_state
+from weft.engine.inspection.traversal import ATOMS, MAX_ITEMS, SCRIPT_LIMITS, Traversal, children
 from weft.scripts.checksums import checksum_of_samples
 from weft.scripts.hints import is_script_file
 

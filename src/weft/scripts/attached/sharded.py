@@ -17,8 +17,8 @@ from torch.optim import Optimizer
 from weft.comm.link import Link, T, WrappedLink, all_gather_object
 from weft.comm.nccl_groups import make_mesh, nccl_groups
 from weft.comm.process_group_backend import process_groups
+from weft.engine.optimizers.elementwise_optimizers import ELEMENTWISE
 from weft.engine.training.gradient_all_reduce import RunningBuffers, sync_late_buffers
-from weft.engine.training.optimizers.elementwise_optimizers import ELEMENTWISE
 from weft.errors import Incompatible, Mismatch
 from weft.patterns.model_parallel.dtensors import distributed_like, full_tensor, local
 from weft.patterns.model_parallel.replica.live_sharding import (

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_map
 
-from weft.engine.training.memory_layout import in_layout_of
+from weft.engine.model.memory_layout import in_layout_of
 from weft.patterns.model_parallel.dtensors import distributed_like, full_tensor
 from weft.patterns.model_parallel.replica.live_sharding import forget_forward
 from weft.patterns.model_parallel.replica.optimizer_step import local_state

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from weft.engine.context import Resume
-from weft.engine.training.memory_layout import in_layout_of
+from weft.engine.model.memory_layout import in_layout_of
 from weft.errors import Mismatch
 from weft.scripts.attached.lockstep import Call, Position
 from weft.scripts.attached.loop_checks import BufferCheck

@@ -13,8 +13,8 @@ import torch
 from torch.optim import Optimizer
 
 from weft.comm.link import name_ranks
-from weft.engine.training.divergence_check import numeric_options
-from weft.engine.training.optimizers.optimizer_state import options_of
+from weft.engine.checks.divergence import numeric_options
+from weft.engine.optimizers.optimizer_state import options_of
 from weft.errors import Mismatch
 from weft.resilience.state_broadcast import broadcast_state
 from weft.scripts.attached.lockstep import Call, Position

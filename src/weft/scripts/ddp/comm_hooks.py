@@ -14,7 +14,7 @@ from torch.nn.parallel import DistributedDataParallel
 from weft.codecs.spec import NONE
 from weft.comm.link import Link
 from weft.engine.facts import Facts
-from weft.engine.training.collected_gradients import coalesced, collect_gradients
+from weft.engine.gradients.collected_gradients import coalesced, collect_gradients
 from weft.engine.update import Dense, Update
 from weft.errors import Incompatible
 from weft.scripts.ddp.reducer import GradientWatcher, reduced_parameters

@@ -8,7 +8,7 @@ from typing import Any
 from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
-from weft.batch_size import container_values
+from weft.task_support.batch_size import container_values
 
 
 class ExampleCounter:

@@ -6,7 +6,7 @@ import time
 
 from weft.comm.link import Link
 from weft.engine.context import Context, StepReport
-from weft.engine.training.traffic_meter import Meter
+from weft.engine.step.traffic_meter import Meter
 
 
 class StepClock:

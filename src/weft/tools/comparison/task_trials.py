@@ -10,9 +10,9 @@ from typing import Any
 
 from weft.clusters.interrupts import Interrupts
 from weft.driver.planning.prepare import Prepared
+from weft.engine.gradients.compression_plan import TOO_SMALL
 from weft.engine.metric_goals import NO_VALIDATION
 from weft.engine.pattern import describe_failure
-from weft.engine.training.compression_plan import TOO_SMALL
 from weft.errors import ConfigError
 from weft.patterns import registry
 from weft.plan import Plan

@@ -18,7 +18,7 @@ from torch import Tensor
 from weft.clusters.base import ProcessHandle
 from weft.comm.shm import supported
 from weft.comm.torch_distributed import has_nccl
-from weft.engine.training.precision import full_precision
+from weft.engine.model.precision import full_precision
 from weft.errors import CommError
 from weft.machine.resource_limits import memory_left, usable_cores
 from weft.report.formatting import format_bytes

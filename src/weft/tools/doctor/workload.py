@@ -21,8 +21,8 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from weft.clusters.base import ProcessHandle
 from weft.data.sampler import Sampler
-from weft.progress import set_progress
 from weft.task import Parameters, Task
+from weft.task_support.progress import set_progress
 from weft.tools.doctor.checks import EXAMPLES_PER_WORKER, MEASURED, TIMED_STEPS
 from weft.tools.doctor.task import Block
 

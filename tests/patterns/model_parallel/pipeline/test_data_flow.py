@@ -13,8 +13,8 @@ from torch.utils.checkpoint import checkpoint
 
 import weft
 from weft.data.seeding import key_int
+from weft.engine.optimizers.parameter_replacement import replace_parameters
 from weft.engine.preflight.abridgement import Abridgement
-from weft.engine.training.parameter_replacement import replace_parameters
 from weft.errors import TaskError
 from weft.patterns.model_parallel.pipeline import stage_profiler
 from weft.patterns.model_parallel.pipeline.backward import full_backward, input_gradient, needing_gradients

@@ -12,14 +12,14 @@ from torch import Tensor
 
 from weft.data.partition import Indices
 from weft.data.seeding import keyed
+from weft.engine.evaluation.metrics import MetricTotals, evaluate_batch, evaluating
+from weft.engine.evaluation.validation import EVAL_BATCH_FACTOR, MetricSums
 from weft.engine.facts import Facts
+from weft.engine.inspection.rng_state import preserve_host_rng
 from weft.engine.metric_goals import of_first_set
-from weft.engine.training.evaluation import MetricTotals, evaluate_batch, evaluating
-from weft.engine.training.optimizers.optimizer_state import options_of
+from weft.engine.model.running_buffers import ModelBuffers, discard_writes
+from weft.engine.optimizers.optimizer_state import options_of
 from weft.engine.training.replica import Replica
-from weft.engine.training.rng_state import preserve_host_rng
-from weft.engine.training.running_buffers import ModelBuffers, discard_writes
-from weft.engine.training.validation import EVAL_BATCH_FACTOR, MetricSums
 from weft.patterns.federated.client.client import Client
 from weft.patterns.federated.client.local_training import ClientTrainer
 from weft.patterns.federated.client.personalization import PersonalModels

@@ -20,10 +20,10 @@ from torch.func import vmap
 from torch.utils._pytree import tree_flatten, tree_unflatten
 
 from weft.data.partition import Indices
-from weft.engine.training.batches import check_loss, count_examples
-from weft.engine.training.evaluation import evaluating
-from weft.engine.training.exchange import trainable
-from weft.engine.training.precision import full_precision
+from weft.engine.evaluation.metrics import evaluating
+from weft.engine.feed.batches import check_loss, count_examples
+from weft.engine.model.precision import full_precision
+from weft.engine.step.exchange import trainable
 from weft.engine.update import EPSILON
 from weft.patterns.federated.client.functional import TOLERANCE, substituted
 from weft.task import Task

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 
 from weft.comm.float16 import sum_dtype, widened
 from weft.comm.link import Link
-from weft.engine.training.flat_buffers import FlatBuffers
+from weft.engine.gradients.flat_buffers import FlatBuffers
 from weft.patterns.federated.client_state import ClientState
 from weft.patterns.federated.pattern import Federated
 

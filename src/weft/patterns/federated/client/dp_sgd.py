@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from weft.data.partition import Indices
-from weft.engine.training.rng_state import preserve_host_rng, seed_everything
+from weft.engine.inspection.rng_state import preserve_host_rng, seed_everything
 from weft.patterns.federated.client.clipped_gradients import ClippedGradients, Method
 from weft.patterns.federated.client.local_training import ClientTrainer, LocalResult
 from weft.patterns.federated.rounds import RoundRequest

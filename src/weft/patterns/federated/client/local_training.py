@@ -13,16 +13,16 @@ from torch import Tensor, nn
 
 from weft.data.partition import Indices
 from weft.data.seeding import key_int, shuffled
-from weft.engine.training.batches import check_loss, count_examples
-from weft.engine.training.optimizers.combined_optimizer import build_optimizer
-from weft.engine.training.optimizers.elementwise_optimizers import ELEMENTWISE, has_hooks
-from weft.engine.training.rng_state import seed_everything
+from weft.engine.feed.batches import check_loss, count_examples
+from weft.engine.inspection.rng_state import seed_everything
+from weft.engine.optimizers.combined_optimizer import build_optimizer
+from weft.engine.optimizers.elementwise_optimizers import ELEMENTWISE, has_hooks
 from weft.patterns.federated.client.control_variates import DriftCorrection
 from weft.patterns.federated.global_model import GlobalModel
 from weft.patterns.federated.rounds import RoundRequest
 from weft.patterns.federated.server_optimizer import set_options
 from weft.task import Parameters, Task
-from weft.task_log import LoggedSums, TaskLog
+from weft.task_support.logged_values import LoggedSums, TaskLog
 
 ROUND_BITS = 32  # the round number is shifted by this much, so that it shares one key with the client number
 

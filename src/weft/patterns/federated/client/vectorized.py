@@ -19,12 +19,12 @@ from torch.fx.experimental.proxy_tensor import make_fx
 from torch.utils._pytree import tree_flatten, tree_unflatten
 
 from weft.data.partition import Indices
-from weft.engine.training.attributes.attribute_state import AttributeState
-from weft.engine.training.batches import count_examples
-from weft.engine.training.data_feed import report_once
-from weft.engine.training.memory_layout import in_layout_of
-from weft.engine.training.optimizers.elementwise_optimizers import is_per_element, unwrapped_step
-from weft.engine.training.precision import full_precision
+from weft.engine.attributes.attribute_state import AttributeState
+from weft.engine.feed.batches import count_examples
+from weft.engine.feed.data_feed import report_once
+from weft.engine.model.memory_layout import in_layout_of
+from weft.engine.model.precision import full_precision
+from weft.engine.optimizers.elementwise_optimizers import is_per_element, unwrapped_step
 from weft.errors import TaskError
 from weft.patterns.federated.client.client import Client
 from weft.patterns.federated.client.control_variates import DriftCorrection
@@ -35,7 +35,7 @@ from weft.patterns.federated.client.vectorized_batches import ClientGroup, Group
 from weft.patterns.federated.client_selection import ClientSelection
 from weft.patterns.federated.client_updates import ClientUpdates, stacked_zeros
 from weft.task import Task
-from weft.task_log import LoggedSums, TaskLog
+from weft.task_support.logged_values import LoggedSums, TaskLog
 
 PROBE_BATCH_SIZE = 32  # the batch size of the preflight check
 

@@ -13,7 +13,7 @@ import msgspec
 
 from weft.codecs.spec import AUTO, NONE, parse, usages
 from weft.engine.facts import ParamFact
-from weft.engine.training.compression_plan import CompressionPlan
+from weft.engine.gradients.compression_plan import CompressionPlan
 from weft.errors import Incompatible
 from weft.patterns.model_parallel.forecast.model_split import ModelSplit, trainable
 

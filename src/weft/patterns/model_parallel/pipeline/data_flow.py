@@ -16,12 +16,12 @@ from torch.multiprocessing.reductions import StorageWeakRef
 from torch.utils._pytree import tree_leaves, tree_map_only
 from torch.utils.weak import WeakIdKeyDictionary
 
+from weft.engine.evaluation.metrics import evaluating
 from weft.engine.facts import DataFlow
+from weft.engine.inspection.object_parts import PLAIN
+from weft.engine.model.activation_memory import version_of
+from weft.engine.model.blocks import kind_of
 from weft.engine.preflight.abridgement import Abridgement
-from weft.engine.training.activation_memory import version_of
-from weft.engine.training.blocks import kind_of
-from weft.engine.training.evaluation import evaluating
-from weft.engine.training.object_parts import PLAIN
 from weft.errors import TaskError
 from weft.patterns.model_parallel.pipeline.indirect_inputs import IndirectInputs
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel

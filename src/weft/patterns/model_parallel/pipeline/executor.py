@@ -15,11 +15,11 @@ from torch import Tensor, nn
 
 from weft.comm.channel import NcclChannel, TensorChannel, close_all, fail_together
 from weft.engine.context import Context
-from weft.engine.training.batches import check_loss
-from weft.engine.training.parameter_replacement import replace_parameters
-from weft.engine.training.precision import initial_gradient
-from weft.engine.training.rng_state import preserve_host_rng, seed_everything
-from weft.engine.training.running_buffers import discard_writes
+from weft.engine.feed.batches import check_loss
+from weft.engine.inspection.rng_state import preserve_host_rng, seed_everything
+from weft.engine.model.precision import initial_gradient
+from weft.engine.model.running_buffers import discard_writes
+from weft.engine.optimizers.parameter_replacement import replace_parameters
 from weft.errors import CommError, PeerLost
 from weft.patterns.model_parallel.pipeline.backward import (
     full_backward,
@@ -33,7 +33,7 @@ from weft.patterns.model_parallel.pipeline.stage_dry_run import meta_parameters
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel, ignore
 from weft.patterns.model_parallel.pipeline.tape import Boundary
 from weft.patterns.model_parallel.pipeline.time_chunks import Wave
-from weft.task_log import TaskLog
+from weft.task_support.logged_values import TaskLog
 
 
 class ForwardResult(NamedTuple):

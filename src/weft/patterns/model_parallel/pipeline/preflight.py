@@ -10,8 +10,8 @@ from typing import Any
 from torch import nn
 
 from weft.engine.facts import PipelineFacts, TensorFacts
+from weft.engine.model.blocks import find_blocks
 from weft.engine.preflight.abridgement import Abridgement
-from weft.engine.training.blocks import find_blocks
 from weft.errors import Incompatible, TaskError
 from weft.patterns.model_parallel.pipeline.data_flow import TaskCall, extend_to_skipped_blocks, trace_data_flow
 from weft.patterns.model_parallel.pipeline.stage_dry_run import DryRun

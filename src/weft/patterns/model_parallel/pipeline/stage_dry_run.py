@@ -11,10 +11,10 @@ import torch
 from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
 
+from weft.engine.inspection.rng_state import preserve_host_rng, seed_everything
+from weft.engine.model.rounding import NOISE_FACTOR, rounding_tolerance
+from weft.engine.optimizers.parameter_replacement import replaced_parameters
 from weft.engine.tolerances import base_tolerance
-from weft.engine.training.parameter_replacement import replaced_parameters
-from weft.engine.training.rng_state import preserve_host_rng, seed_everything
-from weft.engine.training.rounding import NOISE_FACTOR, rounding_tolerance
 from weft.patterns.model_parallel.pipeline.backward import full_backward, input_gradient, needing_gradients
 from weft.patterns.model_parallel.pipeline.data_flow import TaskCall
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel

@@ -13,9 +13,9 @@ from msgspec.structs import replace
 from torch import Tensor, nn
 
 from weft.engine.facts import ItemFact
+from weft.engine.model.activation_memory import SavedBytes
 from weft.engine.preflight.abridgement import Abridgement
-from weft.engine.training.activation_memory import SavedBytes
-from weft.engine.training.step_timer import synchronized_time
+from weft.engine.step.step_timer import synchronized_time
 from weft.machine.child_processes import background_load
 from weft.machine.resource_usage import retain_freed_memory
 from weft.patterns.model_parallel.pipeline.backward import (

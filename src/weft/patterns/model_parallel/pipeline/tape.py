@@ -23,8 +23,8 @@ from torch import Tensor, nn
 from torch._C import DisableTorchFunction
 from torch.overrides import TorchFunctionMode
 
-from weft.engine.training.activation_memory import local_tensor
-from weft.engine.training.object_parts import PLAIN
+from weft.engine.inspection.object_parts import PLAIN
+from weft.engine.model.activation_memory import local_tensor
 from weft.errors import TaskError
 from weft.patterns.model_parallel.dtensors import full_tensor
 from weft.patterns.model_parallel.torch_functions import tensors_of, value_inputs, with_stand_in

@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_map_only
 
 from weft.engine.facts import PipelineFacts
-from weft.engine.training.precision import full_precision
+from weft.engine.model.precision import full_precision
 from weft.errors import Incompatible, TaskError
 from weft.patterns.model_parallel.pipeline.backward import full_backward, needing_gradients, take_grad
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel

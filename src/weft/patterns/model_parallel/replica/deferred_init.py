@@ -34,10 +34,10 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 
-from weft.engine.training.batch_placement import is_dense
-from weft.engine.training.fingerprints import fingerprint
-from weft.engine.training.lazy_safetensors import FileTensor, lazy_safetensors
-from weft.engine.training.object_parts import hooks_of
+from weft.engine.inspection.fingerprints import fingerprint
+from weft.engine.inspection.object_parts import hooks_of
+from weft.engine.model.batch_placement import is_dense
+from weft.engine.model.lazy_safetensors import FileTensor, lazy_safetensors
 from weft.patterns.model_parallel.forecast.plan_notes import LARGE_BYTES
 from weft.patterns.model_parallel.torch_functions import tensors_of
 from weft.utils.tracebacks import is_library, one_line

@@ -12,7 +12,7 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_map
 
 from weft.comm.link import Link
-from weft.engine.training.precision import without_compilation
+from weft.engine.model.precision import without_compilation
 from weft.patterns.model_parallel.dtensors import SAFE_WHEN_SHARDED
 from weft.patterns.model_parallel.replica.fsdp_layout import fsdp_groups
 

@@ -12,7 +12,7 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_map_only
 from torch.utils.weak import WeakIdKeyDictionary
 
-from weft.engine.training.task_hooks import GET_DATA, SET_DATA
+from weft.engine.state.task_hooks import GET_DATA, SET_DATA
 from weft.errors import Incompatible
 from weft.patterns.model_parallel.dtensors import distributed_like, full_tensor
 from weft.patterns.model_parallel.replica.borrowed_parameters import BorrowedParameters

@@ -12,8 +12,8 @@ from torch.distributed.tensor import DTensor
 from weft.comm.link import all_gather_object
 from weft.comm.torch_distributed.stream_queue import bounded_groups
 from weft.config import COMMON_PART, part_of
+from weft.engine.gradients.flat_buffers import FlatBuffers
 from weft.engine.training.compressed_buffers import STATE, CompressedBuffers, make_buffers
-from weft.engine.training.flat_buffers import FlatBuffers
 from weft.engine.training.gradient_all_reduce import GradientAllReduce, RunningBuffers
 from weft.engine.update import ClipNorm, Dense, Update, multiply
 from weft.errors import Mismatch

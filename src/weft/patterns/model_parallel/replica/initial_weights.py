@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from weft.comm.link import all_gather_object, name_ranks
-from weft.engine.training.fingerprints import fingerprint
+from weft.engine.inspection.fingerprints import fingerprint
 from weft.errors import TaskError
 from weft.machine.resource_limits import memory_left, memory_limits
 from weft.patterns.model_parallel.device_mesh import DATA, PIPELINE, SHARDED, TENSOR

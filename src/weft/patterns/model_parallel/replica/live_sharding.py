@@ -16,8 +16,8 @@ from torch.distributed.tensor import DTensor
 from torch.nn.utils import clip_grad
 from torch.utils.weak import WeakIdKeyDictionary
 
-from weft.engine.training.blocks import outermost, with_own_parameters
-from weft.engine.training.parameter_replacement import keeping_attributes
+from weft.engine.model.blocks import outermost, with_own_parameters
+from weft.engine.optimizers.parameter_replacement import keeping_attributes
 from weft.errors import Incompatible
 from weft.patterns.model_parallel.dtensors import full_tensor, local
 from weft.patterns.model_parallel.replica.fsdp_hooks import GatherLog, gathered_gradient, install_hooks

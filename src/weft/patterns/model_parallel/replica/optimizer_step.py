@@ -12,9 +12,9 @@ from torch import Tensor, nn
 from torch.distributed.tensor import DTensor, Replicate
 from torch.distributed.tensor.experimental import implicit_replication
 
-from weft.engine.training.optimizers.combined_optimizer import build_optimizer
-from weft.engine.training.optimizers.elementwise_optimizers import ELEMENTWISE, PER_PARAMETER, is_per_element
-from weft.engine.training.parameter_replacement import optimizer_parameters, replaced_parameters
+from weft.engine.optimizers.combined_optimizer import build_optimizer
+from weft.engine.optimizers.elementwise_optimizers import ELEMENTWISE, PER_PARAMETER, is_per_element
+from weft.engine.optimizers.parameter_replacement import optimizer_parameters, replaced_parameters
 from weft.engine.update import tensor_norms
 from weft.patterns.model_parallel.dtensors import ReadFullValues, distributed_like, local, num_copies
 from weft.patterns.model_parallel.replica.mesh_position import MeshPosition

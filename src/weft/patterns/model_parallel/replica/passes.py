@@ -13,8 +13,8 @@ from torch.distributed.tensor import DTensor
 
 from weft.data.partition import Indices
 from weft.data.seeding import key_int
-from weft.engine.training.blocks import find_blocks
-from weft.engine.training.forward_backward import ForwardBackward, LocalLoss
+from weft.engine.model.blocks import find_blocks
+from weft.engine.step.forward_backward import ForwardBackward, LocalLoss
 from weft.errors import TaskError
 from weft.patterns.model_parallel.device_mesh import PIPELINE
 from weft.patterns.model_parallel.dtensors import full_tensor, local, placed_like

@@ -11,16 +11,16 @@ import torch
 from torch import nn
 
 from weft.comm.link import Link, all_gather_object
-from weft.engine.training.batch_placement import place_model
-from weft.engine.training.blocks import find_blocks
-from weft.engine.training.forward_backward import ForwardBackward, Precision
-from weft.engine.training.global_batch.batch_norm import convert_batch_norms
-from weft.engine.training.model_state import ModelState, first_names
-from weft.engine.training.parameter_replacement import keeping_attributes
+from weft.engine.evaluation.validation import Validation
+from weft.engine.feed.shared_batches import SharedBatches
+from weft.engine.model.batch_placement import place_model
+from weft.engine.model.blocks import find_blocks
+from weft.engine.optimizers.parameter_replacement import keeping_attributes
+from weft.engine.state.model_state import ModelState, first_names
+from weft.engine.state.task_hooks import TaskHooks
+from weft.engine.step.forward_backward import ForwardBackward, Precision
+from weft.engine.step.global_batch.batch_norm import convert_batch_norms
 from weft.engine.training.replica import Replica
-from weft.engine.training.shared_batches import SharedBatches
-from weft.engine.training.task_hooks import TaskHooks
-from weft.engine.training.validation import Validation
 from weft.engine.update import Update
 from weft.errors import TaskError
 from weft.machine.resource_usage import release_large_blocks, retain_freed_memory

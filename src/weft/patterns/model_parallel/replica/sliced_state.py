@@ -13,21 +13,21 @@ from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
 from weft.comm.link import all_gather_object
-from weft.engine.facts import ParamFact
-from weft.engine.training.attributes.extra_state import (
+from weft.engine.attributes.extra_state import (
     load_extra_state,
     place_extra_state,
     tensors_of,
     with_extra_state,
 )
-from weft.engine.training.exchange import WorkerModel
-from weft.engine.training.model_state import ModelState, matching_state, retie_weights
-from weft.engine.training.optimizers.optimizer_state import (
+from weft.engine.facts import ParamFact
+from weft.engine.optimizers.optimizer_state import (
     load_optimizer_state_by_name,
     optimizer_state_by_name,
     scalar,
     shapes,
 )
+from weft.engine.state.model_state import ModelState, matching_state, retie_weights
+from weft.engine.step.exchange import WorkerModel
 from weft.patterns.model_parallel.device_mesh import DATA, PIPELINE
 from weft.patterns.model_parallel.dtensors import (
     ReadFullValues,

@@ -10,8 +10,8 @@ import torch
 from torch.distributed.tensor import DTensor
 from torch.utils._pytree import KeyPath, keystr, tree_leaves_with_path, tree_map_with_path
 
-from weft.engine.training.exchange import WorkerModel
-from weft.engine.training.task_hooks import TaskHooks
+from weft.engine.state.task_hooks import TaskHooks
+from weft.engine.step.exchange import WorkerModel
 from weft.patterns.model_parallel.dtensors import full_tensor, placed_like, region_of
 from weft.patterns.model_parallel.replica.fsdp_layout import fsdp_groups
 from weft.patterns.model_parallel.replica.full_tensors import FullTensorSemantics, WritableParameters, layout_of

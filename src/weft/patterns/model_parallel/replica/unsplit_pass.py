@@ -12,8 +12,8 @@ from torch import Tensor, nn
 from torch.utils._python_dispatch import _disable_current_modes
 
 from weft.engine.context import Context
-from weft.engine.training.blocks import find_blocks
-from weft.engine.training.rng_state import seed_everything
+from weft.engine.inspection.rng_state import seed_everything
+from weft.engine.model.blocks import find_blocks
 
 
 @contextmanager

@@ -6,9 +6,9 @@ from typing import Any
 
 import torch
 
-from weft.engine.training.evaluation import validate_sums
-from weft.engine.training.rng_state import preserve_host_rng
-from weft.engine.training.validation import MetricSums, Validation, ValidationSet
+from weft.engine.evaluation.metrics import validate_sums
+from weft.engine.evaluation.validation import MetricSums, Validation, ValidationSet
+from weft.engine.inspection.rng_state import preserve_host_rng
 from weft.errors import Incompatible, WeftError
 from weft.patterns.model_parallel.device_mesh import SHARDED
 from weft.patterns.model_parallel.dtensors import full_tensor

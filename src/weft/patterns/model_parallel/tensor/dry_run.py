@@ -18,13 +18,13 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_flatten
 
 from weft.comm.process_group_backend import process_groups
+from weft.engine.evaluation.metrics import evaluating
 from weft.engine.facts import TensorFacts
+from weft.engine.model.activation_memory import SavedBytes
+from weft.engine.model.blocks import find_blocks
 from weft.engine.preflight.abridgement import Abridgement
-from weft.engine.training.activation_memory import SavedBytes
-from weft.engine.training.blocks import find_blocks
-from weft.engine.training.evaluation import evaluating
-from weft.engine.training.model_state import first_names
-from weft.engine.training.step_timer import synchronized_time
+from weft.engine.state.model_state import first_names
+from weft.engine.step.step_timer import synchronized_time
 from weft.errors import CommError, Incompatible
 from weft.patterns.model_parallel.simulated_peers import SimulatedPeers
 from weft.patterns.model_parallel.tensor.dtensor_patches import ForbidWritesToCopies

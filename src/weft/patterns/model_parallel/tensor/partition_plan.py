@@ -20,8 +20,8 @@ from msgspec.structs import replace
 from torch import nn
 
 from weft.engine.facts import TensorFacts
+from weft.engine.model.blocks import find_blocks, kind_of
 from weft.engine.preflight.abridgement import Abridgement
-from weft.engine.training.blocks import find_blocks, kind_of
 from weft.errors import Incompatible, TaskError, WeftError
 from weft.patterns.model_parallel.tensor.dry_run import BufferLost, dry_run
 from weft.patterns.model_parallel.tensor.dtensor_patches import as_another_rank

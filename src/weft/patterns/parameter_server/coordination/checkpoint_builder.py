@@ -11,9 +11,9 @@ import torch
 from weft.config import COMMON_PART
 from weft.data.seeding import key_int
 from weft.engine.context import Context
-from weft.engine.training.config_changes import ConfigChanges, merged, saved_changes
-from weft.engine.training.data_feed import make_feed
-from weft.engine.training.rng_state import host_rng_state, seed_everything
+from weft.engine.feed.data_feed import make_feed
+from weft.engine.inspection.rng_state import host_rng_state, seed_everything
+from weft.engine.model.config_changes import ConfigChanges, merged, saved_changes
 from weft.patterns.parameter_server.shard import FullModel, merge_shard_states
 from weft.patterns.parameter_server.tensor_layout import ShardLayout
 

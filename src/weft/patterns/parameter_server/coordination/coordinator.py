@@ -11,7 +11,7 @@ import msgspec
 
 from weft.comm.endpoint import Lost, Silent
 from weft.engine.context import LeadershipLost, SafePoint, StepReport
-from weft.engine.training.evaluation import MetricTotals
+from weft.engine.evaluation.metrics import MetricTotals
 from weft.errors import Incompatible, PeerLost
 from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.coordination.batch_closing import BatchClosing
@@ -25,7 +25,7 @@ from weft.patterns.parameter_server.shard import describe, untrained
 from weft.patterns.parameter_server.task_states import TaskStates
 from weft.patterns.parameter_server.tensor_layout import bytes_of
 from weft.patterns.parameter_server.work_queue import Patience, Share, WorkQueue
-from weft.task_log import TaskLog
+from weft.task_support.logged_values import TaskLog
 
 SMALL_SHARD_BYTES = 64 << 10  # up to this size, saving two messages matters more than transferring shards in parallel
 

@@ -8,7 +8,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from weft.engine.training.evaluation import MetricTotals
+from weft.engine.evaluation.metrics import MetricTotals
 
 
 class DistributedEvaluation:

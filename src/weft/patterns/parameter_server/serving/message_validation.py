@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import cast
 
 from weft.engine.context import Context
-from weft.engine.training.evaluation import MetricTotals
+from weft.engine.evaluation.metrics import MetricTotals
 from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.compression import ShardCompressor
 from weft.patterns.parameter_server.membership import View

@@ -9,7 +9,7 @@ from typing import Any, cast
 from weft.comm.endpoint import Lost
 from weft.comm.send_buffers import Bytes
 from weft.engine.context import Context, SafePoint, StepReport
-from weft.engine.training.optimizers.metric_schedule import step_on_scores
+from weft.engine.optimizers.metric_schedule import step_on_scores
 from weft.engine.update import EPSILON
 from weft.errors import CommError
 from weft.patterns.parameter_server import messages as m

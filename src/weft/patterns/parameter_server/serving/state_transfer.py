@@ -9,7 +9,7 @@ import msgspec
 import numpy as np
 import torch
 
-from weft.engine.training.optimizers.optimizer_state import dtype_name
+from weft.engine.optimizers.optimizer_state import dtype_name
 from weft.errors import CommError, WeftError
 from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.tensor_layout import bytes_of

@@ -18,10 +18,10 @@ from torch.utils.data import default_collate
 
 from weft.comm.link import all_gather_object
 from weft.data.seeding import key_int
+from weft.engine.checks.divergence import numeric_options
+from weft.engine.inspection.rng_state import generator_state, host_rng_state
+from weft.engine.optimizers.optimizer_state import options_of
 from weft.engine.tolerances import TOLERANCES
-from weft.engine.training.divergence_check import numeric_options
-from weft.engine.training.optimizers.optimizer_state import options_of
-from weft.engine.training.rng_state import generator_state, host_rng_state
 from weft.errors import Incompatible, NotEquivalent, WeftError
 from weft.scripts.attached.equivalence.replay import Replay, Tape
 from weft.scripts.attached.local_batches import LocalBatch

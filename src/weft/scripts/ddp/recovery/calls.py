@@ -24,9 +24,9 @@ import numpy as np
 from torch import Tensor
 from torch.utils.data import DataLoader
 
-from weft.engine.training.fingerprints import fingerprint, sampled, short_digest
-from weft.engine.training.object_parts import PLAIN
-from weft.engine.training.traversal import Limits, Node, Traversal, children
+from weft.engine.inspection.fingerprints import fingerprint, sampled, short_digest
+from weft.engine.inspection.object_parts import PLAIN
+from weft.engine.inspection.traversal import Limits, Node, Traversal, children
 from weft.errors import Incompatible
 from weft.scripts.argument_files import Digests
 from weft.scripts.hints import is_script_file

@@ -18,7 +18,7 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 
 from weft.comm.link import Link, all_gather_object
-from weft.engine.training.fingerprints import fingerprint, sampled, short_digest
+from weft.engine.inspection.fingerprints import fingerprint, sampled, short_digest
 from weft.errors import CheckpointError
 from weft.resilience import checkpoint
 from weft.resilience.checkpoint.state import Slice, decode_with, encode

@@ -21,13 +21,13 @@ from torch.nn.utils import prune
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_map_only
 
-from weft.engine.training.attributes.changes import ChangeCodec, NotSaved
-from weft.engine.training.attributes.snapshots import NO_STATE, SAVED, STATE_DICT, UNSEEN, Snapshot, take_snapshots
-from weft.engine.training.fingerprints import LARGE, fingerprint, sampled, short_digest
-from weft.engine.training.loading.reach import named_globals
-from weft.engine.training.object_parts import COLLECTIONS, CONTAINERS, PLAIN, assign, children_of, has_state_dict
-from weft.engine.training.restored_state import verify_optimizer, verify_weights
-from weft.engine.training.traversal import ATOMS, MAX_ITEMS, SEARCHED_TYPES, Node, is_opaque, path_of
+from weft.engine.attributes.changes import ChangeCodec, NotSaved
+from weft.engine.attributes.snapshots import NO_STATE, SAVED, STATE_DICT, UNSEEN, Snapshot, take_snapshots
+from weft.engine.checks.restored_state import verify_optimizer, verify_weights
+from weft.engine.inspection.fingerprints import LARGE, fingerprint, sampled, short_digest
+from weft.engine.inspection.object_parts import COLLECTIONS, CONTAINERS, PLAIN, assign, children_of, has_state_dict
+from weft.engine.inspection.reach import named_globals
+from weft.engine.inspection.traversal import ATOMS, MAX_ITEMS, SEARCHED_TYPES, Node, is_opaque, path_of
 from weft.errors import CheckpointError
 from weft.resilience.checkpoint import materialize
 from weft.resilience.checkpoint.state import NAME_OF, encode

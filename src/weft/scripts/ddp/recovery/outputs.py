@@ -16,7 +16,7 @@ from typing import Any
 
 import msgspec
 
-from weft.engine.training.fingerprints import short_digest
+from weft.engine.inspection.fingerprints import short_digest
 
 ENTRIES = "entries.jsonl"
 

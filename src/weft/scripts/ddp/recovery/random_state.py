@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import dataloader
 
-from weft.engine.training.rng_state import host_rng_state, set_host_rng_state
+from weft.engine.inspection.rng_state import host_rng_state, set_host_rng_state
 from weft.scripts.patching import Patches
 
 RandomState = dict[str, Tensor]

@@ -14,7 +14,7 @@ import torch
 from safetensors.torch import save_file
 from torch import Tensor
 
-from weft.engine.training.fingerprints import fingerprint, short_digest
+from weft.engine.inspection.fingerprints import fingerprint, short_digest
 from weft.errors import CheckpointError
 from weft.resilience.deletion import Incomplete, delete_checkpoint, report_deletions
 from weft.scripts.checksums import are_close, checksum

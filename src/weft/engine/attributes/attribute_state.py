@@ -1,0 +1,192 @@
+"""Tracking of training state that no state_dict covers, such as counters, weight averages or slow weights.
+
+The plain attributes of the task, the model, the optimizer and their hooks are compared with a snapshot taken after
+construction. A resumed run constructs the objects again and then applies the saved changes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+
+from weft.engine.attributes.changes import ChangeCodec
+from weft.engine.attributes.snapshots import NO_STATE, Snapshot, take_snapshots
+from weft.engine.inspection.fingerprints import fingerprint, short_digest
+from weft.engine.inspection.object_parts import children_of, hooks_of
+from weft.engine.inspection.traversal import Node, is_opaque, path_of
+from weft.engine.model.running_buffers import saved_buffers
+from weft.engine.optimizers.optimizer_state import inner_optimizers
+from weft.task import Task
+
+FROZEN = "frozen parameters"
+INITIAL = "initial values"  # digests of what the changed attributes were after construction
+
+
+class Location(NamedTuple):
+    path: str
+    holder: Any  # the object whose ``children_of`` contains the value
+    key: Any
+
+    @property
+    def value(self) -> Any:
+        return children_of(self.holder).get(self.key)
+
+
+class AttributeState:
+    """Tracks changes to the plain attributes of a task, model and optimizer, so that checkpoints can include them.
+
+    Create the tracker after the model and optimizer, but before loading a checkpoint. With ``has_declared_state``,
+    the task's ``state_dict`` is saved elsewhere, and replaces the search of the task.
+    """
+
+    def __init__(
+        self,
+        task: Task,
+        model: nn.Module,
+        optimizer: Optimizer | None = None,
+        schedule: LRScheduler | None = None,
+        has_declared_state: bool = False,
+    ) -> None:
+        self.optimizer = optimizer
+        self.schedule = schedule
+        self.params = dict(model.named_parameters())
+        saved = saved_buffers(model)
+        buffers = {name: buffer for name, buffer in model.named_buffers() if name in saved}
+        device = next((p.device for p in model.parameters()), torch.device("cpu"))
+        self.codec = ChangeCodec(self.params | buffers, device)
+        self.roots = _roots(task, model, optimizer)
+        self._declared = task if has_declared_state and not isinstance(task, nn.Module) else object()
+        self.baseline = self._snapshots()
+
+    def _snapshots(self) -> dict[str, Snapshot]:
+        def skip_declared(node: Node) -> Snapshot | None:
+            return Snapshot(NO_STATE) if node.value is self._declared else None
+
+        snapshots = take_snapshots(self.roots, self.codec.tensor_names, self.optimizer, self.schedule, skip_declared)
+        frozen = [name for name, p in self.params.items() if not p.requires_grad]
+        return snapshots | {FROZEN: Snapshot(list, frozen)}
+
+    def _initial_digests(self, paths: Iterable[str]) -> dict[str, str]:
+        """Return a digest of these values after construction, by path. For a container, it covers only the type."""
+        wanted = set(paths)
+        holders = {path[:end] for path in wanted for end, character in enumerate(path) if character == "."}
+        digests = {}
+        pending = list(self.baseline.items())
+        while pending:
+            path, snapshot = pending.pop()
+            if path in wanted:
+                kind = getattr(snapshot.kind, "__name__", snapshot.kind)
+                digests[path] = short_digest([kind, snapshot.content])
+            if path in holders:
+                pending += [(path_of((path, key)), part) for key, part in (snapshot.parts or {}).items()]
+        return digests
+
+    def overridden(self, saved: Mapping[str, Any]) -> list[str]:
+        """Return the paths of the values in ``saved`` that had another value after construction than they have now."""
+        before = saved.get(INITIAL, {})
+        now = self._initial_digests(before)
+        return [path for path, digest in before.items() if now.get(path, digest) != digest]
+
+    def changed(self) -> list[str]:
+        """Return the paths of the attributes that have changed."""
+        return [each.path for each in self.places()]
+
+    def places(self) -> list[Location]:
+        """Return the locations of the values that have changed since construction."""
+        places: list[Location] = []
+        for name, now in self._snapshots().items():
+            places += _changed_locations(self.baseline[name], now, Location(name, self.roots, name))
+        return places
+
+    def changed_values(self) -> dict[str, str]:
+        """Return a fingerprint of each changed attribute, by path. Only the class of a custom object is compared."""
+        return {
+            each.path: fingerprint(each.value, quick=True, default=lambda other: type(other).__name__)
+            for each in self.places()
+        }
+
+    def optimizer_tensors(self) -> list[str]:
+        """Return the paths of tensors in attributes of the optimizer and of hooks, whether or not they changed."""
+        paths: list[str] = []
+        for name, snapshot in self._snapshots().items():
+            if isinstance(self.roots.get(name), Optimizer) or name.startswith("hook "):
+                paths += _tensor_paths(snapshot, name)
+        return paths
+
+    def state(self) -> tuple[dict[str, Any], list[str]]:
+        """Return the changes to pass to ``load``, and a description of each changed value that cannot be saved."""
+        state: dict[str, Any] = {}
+        paths: list[str] = []
+        lost: list[str] = []
+        for name, now in self._snapshots().items():
+            was = self.baseline[name]
+            if was == now:
+                continue
+            if name == FROZEN:
+                state[name] = now.content
+                continue
+            paths += [place.path for place in _changed_locations(was, now, Location(name, self.roots, name))]
+            changes, unsaved = self.codec.encode_root(self.roots[name], was, now, name)
+            lost += unsaved
+            if changes:
+                state[name] = changes
+        initial = self._initial_digests(paths)
+        if state and initial:
+            state[INITIAL] = {path: initial[path] for path in paths if path in initial}
+        return state, lost
+
+    @torch.no_grad()
+    def load(self, saved: Mapping[str, Any]) -> None:
+        """Apply the saved changes. Changes to objects that the task no longer creates are skipped."""
+        for name in saved.get(FROZEN, ()):
+            self.params[name].requires_grad_(False)
+        for name, changes in saved.items():
+            if name not in self.roots:
+                continue
+            for key, change in changes:
+                self.codec.apply_to_root(self.roots[name], key, change)
+
+
+def _roots(task: Task, model: nn.Module, optimizer: Optimizer | None) -> dict[str, Any]:
+    """Return the objects to search, under the names used in messages and checkpoints."""
+    roots: dict[str, Any] = {"self": task}
+    roots.update(model.named_modules(prefix="model"))
+    optimizers = [] if optimizer is None else [optimizer, *inner_optimizers(optimizer)]
+    for index, each in enumerate(optimizers):
+        name = type(each).__name__
+        roots[f"{name} {index}" if index else name] = each
+    hooked: list[Any] = [*optimizers, *model.modules(), *model.parameters()]
+    hooks = [hook for each in hooked for hook in hooks_of(each) if not is_opaque(hook)]
+    for index, hook in enumerate(hooks):
+        name = getattr(hook, "__name__", type(hook).__name__)
+        roots[f"hook {index} ({name})"] = hook
+    return roots
+
+
+def _changed_locations(was: Snapshot | None, now: Snapshot, at: Location) -> Iterator[Location]:
+    """Yield the locations of the values that changed between two snapshots of the object ``at``.
+
+    For a container, the changed items are yielded instead of the container itself.
+    """
+    if was == now or now.kind == NO_STATE:
+        return
+    before = {} if was is None else was.parts
+    if not now.parts or before is None:
+        yield at
+        return
+    holder = at.value
+    for key, snapshot in now.parts.items():
+        child = Location(path_of((at.path, key)), holder, key)
+        yield from _changed_locations(before.get(key), snapshot, child)
+
+
+def _tensor_paths(snapshot: Snapshot, *keys: Any) -> Iterator[str]:
+    if snapshot.kind is Tensor:
+        yield path_of(keys)
+    for key, part in (snapshot.parts or {}).items():
+        yield from _tensor_paths(part, *keys, key)

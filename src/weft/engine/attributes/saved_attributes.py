@@ -1,0 +1,56 @@
+"""Saving and loading of a worker's changed attributes, with warnings about those that cannot be saved."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from weft.config import COMMON_PART, part_of
+from weft.engine.attributes.attribute_state import AttributeState
+from weft.engine.attributes.state_warnings import (
+    overridden_state_warning,
+    reset_state_warning,
+    unsavable_state_warning,
+)
+from weft.engine.context import Context, Resume
+from weft.engine.model.config_changes import outside_configs
+from weft.utils.run_record import OPTION
+
+ATTRIBUTES = "attributes"  # the checkpoint key
+
+
+class SavedAttributes:
+    def __init__(self, ctx: Context, attributes: AttributeState) -> None:
+        self.ctx = ctx
+        self.attributes = attributes
+        self.warned = set[str]()  # unsavable attributes that were already reported
+        self.was_reset = False  # the checkpoint being resumed has no attributes
+
+    def load(self, resume: Resume) -> None:
+        """Load this worker's attributes if it saved its own, and otherwise those of rank 0."""
+        own = resume.parts.get(part_of(self.ctx.pattern.recovery.writer_for(self.ctx.rank)), {})
+        saved = own.get(ATTRIBUTES, resume.parts[COMMON_PART].get(ATTRIBUTES))
+        self.was_reset = saved is None
+        saved = dict(saved or {})
+        if "self" in saved:  # an option that training modifies starts again if the user has changed it
+            saved["self"] = [
+                (name, change) for name, change in saved["self"] if f"{OPTION}{name}" not in resume.changed
+            ]
+        if resume.is_task_changed:
+            restarted = {f"self.{name.removeprefix(OPTION)}" for name in resume.changed if name.startswith(OPTION)}
+            paths = self.attributes.overridden(saved)
+            paths = [path for path in paths if ".".join(path.split(".")[:2]) not in restarted]
+            if paths:
+                self.ctx.emit("warning", text=overridden_state_warning(paths), once=True)
+        self.attributes.load(saved)
+
+    def state(self) -> dict[str, Any]:
+        state, lost = self.attributes.state()
+        if self.ctx.rank == 0 and self.was_reset and state:
+            if reset := outside_configs(self.attributes.places()):
+                self.ctx.emit("warning", text=reset_state_warning(reset))
+        self.was_reset = False
+        new = sorted({*lost} - self.warned)
+        if self.ctx.rank == 0 and new:
+            self.warned.update(new)
+            self.ctx.emit("warning", text=unsavable_state_warning(new))
+        return state

@@ -1,0 +1,56 @@
+"""Warnings about training state that a resumed run resets."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from io import IOBase
+
+from weft.engine.inspection.object_parts import has_state_dict, inspectable_children
+from weft.task import Task
+from weft.utils.name_lists import abbreviate_names
+
+
+def unsavable_state_warning(names: Sequence[str]) -> str:
+    """Return a warning about state that no checkpoint can hold."""
+    return (
+        f"Training changes {abbreviate_names(names)}, which cannot be saved in a checkpoint, so a resumed run resets "
+        "it. Create it together with the model or optimizer, and give its class state_dict() and load_state_dict()."
+    )
+
+
+def omitted_state_warning(names: Sequence[str], pattern: str) -> str:
+    """Return a warning about state that this pattern's checkpoints omit, although other patterns save it."""
+    return (
+        f"Training changes {abbreviate_names(names)}, which pattern {pattern!r} does not save, so a resumed run "
+        "resets it. Give the task state_dict() and load_state_dict() methods for it, or keep it in "
+        "optimizer.state[parameter] or a buffer (register_buffer). Or use --pattern allreduce, which saves it."
+    )
+
+
+def iterator_warning(task: Task) -> str:
+    """Return a warning if the task holds an iterator, such as a second loader, whose position is not saved."""
+    for name, value in inspectable_children(task).items():
+        if not isinstance(value, Iterator) or isinstance(value, IOBase):
+            continue
+        if not has_state_dict(task) and not has_state_dict(value):
+            return (
+                f"Checkpoints do not hold {type(task).__name__}.{name}, so a resumed run resets it. If training "
+                "draws from it, sample with the global generator of torch or NumPy instead."
+            )
+    return ""
+
+
+def reset_state_warning(names: Sequence[str]) -> str:
+    """Return a warning that attributes were reset because the checkpoint being resumed does not contain them."""
+    return (
+        f"Training changes {abbreviate_names(names)}, which was reset because the checkpoint that this run resumed "
+        "from does not contain it."
+    )
+
+
+def overridden_state_warning(names: Sequence[str]) -> str:
+    """Return a warning that the checkpoint replaces values that a changed task has created."""
+    return (
+        f"The changed task starts with another {abbreviate_names(names)}, but the checkpoint overrides that, because "
+        "training has changed it. For an option to take effect, read it where it is used instead of at construction."
+    )

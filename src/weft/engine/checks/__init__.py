@@ -1,0 +1,1 @@
+"""The comparisons with which a worker verifies itself during a run. ``weft.verification`` lists their outcomes."""

@@ -1,0 +1,121 @@
+"""The check that grouping does not change the loss, which the preflight and the workers share.
+
+It compares the loss of two short examples and a longer one with the weighted mean over those two groups.
+"""
+
+from __future__ import annotations
+
+import copy
+import math
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from itertools import islice
+from typing import Any
+
+import numpy as np
+import torch
+from torch import nn
+from torch.utils._pytree import tree_map
+
+from weft.data.partition import Indices
+from weft.engine.evaluation.metrics import evaluating
+from weft.engine.facts import Facts
+from weft.engine.feed.batches import BatchLoader, count_examples
+from weft.engine.feed.loading.grouper import lengths_of
+from weft.engine.model.activation_memory import discarding_activations
+from weft.engine.model.batch_placement import tensors_in
+from weft.engine.model.precision import full_precision
+from weft.engine.tolerances import base_tolerance
+from weft.task import Task
+
+REPEATS = 4  # a difference counts only if it is the same this many more times
+MIN_SCALE = 0.1  # the rounding error of a small loss is that of the larger values from which it is computed
+RANDOM = "The loss is random, even in eval mode."
+REMEDY = (
+    "Mask the padding, and define num_examples(self, batch) if the loss is a mean over tokens. If it compares examples "
+    "with each other, remove example_length."
+)
+
+
+class Examples:
+    """Fetched examples, from which a check builds its batches."""
+
+    def __init__(self, batches: BatchLoader, indices: Indices, examples: list[Any]) -> None:
+        self.batches = batches
+        self.indices = indices
+        self.examples = examples
+
+    def batch(self, positions: Sequence[int]) -> Any:
+        examples = [copy_of(self.examples[k]) for k in positions]
+        return self.batches.place(self.batches.collated(examples, self.indices[list(positions)]), len(examples))
+
+    def shapes(self, *positions: int) -> list[torch.Size]:
+        return [tensor.shape for _, tensor in tensors_in(self.batch(positions)) if not tensor.is_nested]
+
+    def probe_batches(self, task: Task) -> list[Any]:
+        """Return a batch of short examples, one of an example that would pad them, and one of all these."""
+        lengths = lengths_of(task, self.examples)
+        order = np.argsort(lengths, kind="stable").tolist()
+        counted = (k for k in order[:-1] if count_examples(task, self.batch([k])))  # the others would show nothing
+        short = list(islice(counted, 2)) or order[:1]
+        unpadded = self.shapes(short[-1])
+        longer = (k for k in order if lengths[k] > 2 * lengths[short[-1]] and self.shapes(k) != unpadded)
+        long = next(longer, order[-1])
+        return [self.batch(positions) for positions in (short, [long], [*short, long])]
+
+
+def copy_of(example: Any) -> Any:
+    """Copy an example, which collate may modify. A deep copy of a tensor would copy the dataset that it views."""
+    return tree_map(lambda x: x.clone() if torch.is_tensor(x) else copy.deepcopy(x), example)
+
+
+@contextmanager
+def checking(model: nn.Module, facts: Facts, in_eval_mode: bool) -> Iterator[None]:
+    with (
+        full_precision(),
+        evaluating(model, gradients=True) if in_eval_mode else nullcontext(),
+        nullcontext() if facts.evaluates_with_gradients else discarding_activations(),
+    ):
+        yield
+
+
+def grouping_error(
+    task: Task,
+    batches: Sequence[Any],
+    loss_of: Callable[[Any], torch.Tensor | None],
+    dtype: str,
+    largest: Callable[[float], float] = float,
+) -> float | None:
+    """Return by how many tolerances grouping changes the loss of the ``probe_batches``, or None if the loss is random.
+
+    Args:
+        loss_of: Returns None on the ranks of a split model that do not have the loss.
+        dtype: The least precise dtype of the computation.
+        largest: Returns the maximum of its argument over the ranks that compute together.
+    """
+    weights = [count_examples(task, batch) for batch in batches[:2]]
+    tolerance = max(base_tolerance("split", each) for each in (dtype, "float32"))
+
+    def measure() -> float:
+        losses = [loss_of(copy.deepcopy(batch)) for batch in batches]
+        *parts, together = (math.nan if loss is None else float(loss.detach()) for loss in losses)
+        if not any(weights):
+            return 0.0
+        apart = sum(loss * weight for loss, weight in zip(parts, weights, strict=True) if weight) / sum(weights)
+        if not math.isfinite(together):  # training reports that itself
+            return 0.0
+        if not math.isfinite(apart):  # as with the variance of one example
+            return 1 / tolerance
+        return abs(together - apart) / (tolerance * max(MIN_SCALE, abs(together)))
+
+    error = largest(measure())
+    if error > 1 and any(abs(largest(measure()) - error) > 0.1 for _ in range(REPEATS)):
+        return None
+    return error
+
+
+def describe_dependence(task: Task) -> str:
+    return (
+        f"{type(task).__name__}.loss depends on the padding or on which examples are together in a batch, so grouping "
+        f"them by example_length changes the result. {REMEDY}"
+    )

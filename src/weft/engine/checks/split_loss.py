@@ -1,0 +1,295 @@
+"""The check that splitting a model, or wrapping its blocks, does not change its loss.
+
+Both losses come from the initial weights, one micro-batch and one seed. The reference is the worker's own model, just
+before it is split. The comparison follows right afterward, before any weights are loaded.
+"""
+
+from __future__ import annotations
+
+import copy
+import math
+import zlib
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
+from torch.utils._pytree import tree_leaves
+from torch.utils.data import IterableDataset
+
+from weft.comm.link import Link, SoloLink
+from weft.data.seeding import key_int
+from weft.data.shards import Shards
+from weft.engine.context import Context
+from weft.engine.feed.data_feed import report_once
+from weft.engine.feed.loading.dataset_state import DatasetState
+from weft.engine.feed.loading.keyed_batches import make_batch_loader
+from weft.engine.feed.loading.lazy_handles import remember_unread
+from weft.engine.feed.validation_sets import (
+    first_set,
+    open_shards,
+)
+from weft.engine.inspection.fingerprints import fingerprint
+from weft.engine.inspection.object_parts import inspectable_children
+from weft.engine.inspection.rng_state import generator_state, seed_everything
+from weft.engine.model.activation_memory import discarding_activations
+from weft.engine.model.batch_placement import tensors_in
+from weft.engine.model.precision import without_compilation
+from weft.engine.model.running_buffers import buffer_slots, discard_writes
+from weft.engine.model.task_device import place_modules
+from weft.engine.side_effects import own_generators, undoing_side_effects, writable_part
+from weft.engine.step.forward_backward import ForwardBackward, Precision
+from weft.engine.step.training_data import MIN_BATCH_WITH_STATISTICS
+from weft.engine.tolerances import TOLERANCES, base_tolerance
+from weft.errors import CommError
+from weft.utils.tracebacks import one_line
+from weft.verification import Check
+
+DTYPES = list(TOLERANCES["split"])  # from the most to the least precise
+NOISE_TRIALS = 3
+NOISE_MARGIN = 10  # by which a difference must exceed the noise, which so few trials may underestimate
+PERTURBATION_EPS = 2
+NO_REQUEST = -1
+
+
+def is_new_layout(ctx: Context) -> bool:
+    """Return False for temporary workers, and if the same task has saved the checkpoint under the same layout."""
+    if not ctx.run_dir:
+        return False
+    resume = ctx.resume
+    if resume is None or resume.is_task_changed:
+        return True
+    saved = (resume.meta.get("pattern"), resume.meta.get("pattern_options"), resume.world)
+    return saved != (ctx.config.pattern, ctx.config.pattern_options, ctx.world)
+
+
+def why_not_repeatable(ctx: Context) -> str:
+    """Return why a further call of the loss could change the result, or ""."""
+    side_effects = ctx.facts.side_effects
+    if writes := side_effects.writes_parameter or side_effects.writes_large_attribute:
+        return f"{writes}."
+    if any(isinstance(value, Iterator) for value in inspectable_children(ctx.task).values()):
+        return "The task holds an iterator, which another call of its loss could advance."
+    return ""
+
+
+class SplitCheck:
+    """Compares the loss before and after a model is split or wrapped. All workers of a split model take part.
+
+    Attributes:
+        is_due: Whether ``verify`` will compare the losses.
+        keeps_kernels: Whether the workers run the reference's operations, with the same rounding and random numbers.
+    """
+
+    def __init__(self, ctx: Context, datasets: tuple[Any, Any], microbatches: int, precision: Precision) -> None:
+        self.ctx = ctx
+        self.datasets = datasets
+        self.microbatches = microbatches
+        self.precision = precision
+        self.options = ctx.pattern.workload.block_options
+        self.is_split = ctx.world > 1 and ctx.pattern.capabilities.splits_model
+        self.is_due = bool(self.is_split or self.options) and is_new_layout(ctx)
+        self.link: Link = ctx.link if self.is_split else SoloLink()
+        self.seed = key_int(ctx.config.seed, "split") >> 1
+        has_gpu_stages = ctx.facts.pipeline is not None and ctx.device.type == "cuda"  # the GPUs may differ
+        self.keeps_kernels = not ("compile" in self.options or ctx.facts.tensor or has_gpu_stages)
+        self._batch: Any = None
+        self._expected = math.nan
+        self._dtype = ""
+        self._has_stage_generators = False  # only the first rank knows
+
+    def measure_reference(
+        self,
+        model: nn.Module,
+        running: Callable[[Callable[..., None]], AbstractContextManager[Any]] = nullcontext,
+        assist: Callable[[int], None] | None = None,
+    ) -> None:
+        """Compute the loss of the unchanged ``model`` on the first rank, or report why that is impossible.
+
+        Args:
+            running: Returns the context in which the model can run. It calls its argument after each block.
+            assist: Runs on the other ranks whenever ``running`` calls its argument with a number, which it receives.
+        """
+        if not self.is_due:
+            return
+        why_not = why_not_repeatable(self.ctx) or self._load_batch()
+        if not why_not and self.link.rank == 0:
+            why_not = self._run_reference(model, running)
+            self._share(1, self._expected, DTYPES.index(self._dtype))
+        elif not why_not:
+            is_done, value, dtype = self._share(0, 0, 0)
+            while not is_done:  # each block counts as progress, so a large model does not exceed the timeout
+                if assist is not None and value != NO_REQUEST:
+                    assist(int(value))
+                is_done, value, dtype = self._share(0, 0, 0)
+            self._expected = value
+            self._dtype = DTYPES[int(dtype)]
+        self.is_due = math.isfinite(self._expected)
+        if not self.is_due and self.link.rank == 0:
+            self.ctx.verifier.skipped(Check.SPLIT_LOSS, why_not or "The loss of the initial weights is not finite.")
+
+    def _share(self, *values: float) -> list[float]:
+        """Return the sum of each value over the ranks."""
+        with _disable_current_modes():
+            shared = torch.tensor(values, dtype=torch.float64, device="cpu")
+            self.link.all_reduce([shared])
+            return shared.tolist()
+
+    def _notify(self, request: int = NO_REQUEST) -> None:
+        self._share(0, request, 0)
+
+    def _load_batch(self) -> str:
+        """Load the same batch on all ranks, or return why that failed."""
+        ctx = self.ctx
+        dataset, validation_set = self.datasets
+        name = "training"
+        # Each rank must read only what it trains on, and a generator that is created on first use cannot be rewound.
+        if isinstance(dataset, IterableDataset | Shards) or ctx.facts.loading.why_in_worker:
+            if validation_set is None:
+                return "It cannot take examples from this training set, and the task has no validation set."
+            dataset = first_set(open_shards(validation_set, ctx.facts.indexes, partial(report_once, ctx)))
+            name = "validation"
+
+        # With the size of a real micro-batch, training reuses what is compiled for this one.
+        size = math.ceil(ctx.config.batch / ctx.pattern.workload.num_local_batches(ctx.world) / self.microbatches)
+        size = max(size, MIN_BATCH_WITH_STATISTICS if ctx.facts.running else ctx.facts.least_examples)
+        why_not = ""
+        digest = -1
+        try:
+            sources = {"train" if name == "training" else name: dataset, "collate": ctx.task.collate}
+            remember_unread(ctx.unread, **sources)
+            with DatasetState(**sources).preserved(ctx.facts.loading.counters):
+                seed_everything(self.seed)
+                self._batch = copy.deepcopy(make_batch_loader(dataset, ctx, name)(np.arange(size) % len(dataset)))
+            digest = zlib.crc32(fingerprint(list(tensors_in(self._batch)), default=repr).encode())
+        except Exception as error:  # training reports it, if it ever loads these examples
+            why_not = f"Its batch cannot be loaded ({type(error).__name__}: {one_line(error)})."
+        extremes = torch.tensor([digest, -digest], device="cpu")
+        self.link.all_reduce([extremes], "max")
+        if extremes.sum():
+            return why_not or "The workers load other examples, despite their common seed."
+        return why_not
+
+    def _run_reference(self, model: nn.Module, running: Callable[..., AbstractContextManager[Any]]) -> str:
+        ctx = self.ctx
+        dtypes = FloatDtypes()
+        if ctx.device.type == "cuda" and not self.keeps_kernels:
+            dtypes.names.add("float16")  # TF32 has the same precision
+        place_modules(ctx.task, model, ctx.device)
+        generators = own_generators(ctx.task, model) if ctx.facts.pipeline is not None else []
+        running_slots = buffer_slots(model, {buffer.name for buffer in ctx.facts.running})
+        try:
+            batch = copy.deepcopy(self._batch)
+            with (
+                undoing_side_effects(ctx.task, model),
+                without_compilation(),
+                running(self._notify),
+                discard_writes([slot for slots in running_slots.values() for slot in slots]),
+                discarding_activations(),
+                self.precision(),
+                dtypes,
+            ):
+                seed_everything(self.seed)
+                self._expected = float(ctx.task.loss(model, batch).detach())
+                self._has_stage_generators = any(generator_state(each) != state for each, state in generators)
+        except CommError:
+            raise
+        except Exception as error:
+            return f"The unchanged model cannot compute the loss here ({type(error).__name__}: {one_line(error)})."
+        finally:
+            self._dtype = max(dtypes.names.intersection(DTYPES), key=DTYPES.index, default="float32")
+        return ""
+
+    def verify(self, passes: ForwardBackward) -> None:
+        """Compute the loss as the workers now do, and stop the run if it differs from the reference."""
+        if not math.isfinite(self._expected):
+            return
+        loss = self._loss(passes, self.seed)
+        difference = abs(loss - self._expected)
+        scale = max(1.0, abs(self._expected))
+        tolerance = base_tolerance("split", self._dtype) * scale
+        # The loss of an untrained model hardly depends on its function, so half precision would excuse almost anything.
+        expected_error = min(tolerance, base_tolerance("split", "float32") * scale) if self.keeps_kernels else tolerance
+        if difference <= expected_error:
+            self.ctx.verifier.passed(Check.SPLIT_LOSS)
+        elif why_unfair := self._why_unfair(passes, loss, difference):
+            self.ctx.verifier.skipped(
+                Check.SPLIT_LOSS, f"The loss is {loss:.6g} instead of {self._expected:.6g}, but {why_unfair}."
+            )
+        else:
+            self.ctx.verifier.mismatch(
+                Check.SPLIT_LOSS, self._describe_mismatch(loss), is_certain=difference > tolerance
+            )
+        self._batch = None
+        if "compile" in self.options:  # or torch would compile for any shape, if the first real batch has another one
+            torch._dynamo.pgo.reset_code_state()
+
+    def _loss(self, passes: ForwardBackward, seed: int) -> float:
+        """Return the loss of the workers of the first local batch, on all ranks."""
+        ctx = self.ctx
+        trial = passes.trial_loss(copy.deepcopy(self._batch), seed, compiles="compile" in self.options)
+        is_first = not self.is_split or ctx.pattern.workload.local_batch_of(ctx.rank, ctx.world) == 0
+        return self._share(trial.loss if is_first and trial else 0.0)[0]
+
+    def _why_unfair(self, passes: ForwardBackward, loss: float, difference: float) -> str:
+        """Return a harmless cause of the ``difference`` between the losses, or "" if there is none."""
+        model = passes.worker.model
+        if self._share(self._has_stage_generators)[0]:
+            return "each stage draws other numbers from the task's own generator"
+        eps = PERTURBATION_EPS * torch.finfo(getattr(torch, self._dtype)).eps
+        for trial in range(1, NOISE_TRIALS + 1):
+            with perturbed_parameters(model, eps, trial):
+                other = self._loss(passes, self.seed if self.keeps_kernels else self.seed + trial)
+            if difference <= NOISE_MARGIN * abs(other - loss):
+                return "rounding or random numbers can change it that much"
+        return ""
+
+    def _describe_mismatch(self, loss: float) -> str:
+        changes = [f"{option}=true" for option in self.options]
+        if self.is_split:
+            changes.insert(0, f"pattern {self.ctx.pattern.name!r}")
+        return (
+            f"With {' and '.join(changes)}, {type(self.ctx.task).__name__}.loss is {loss:.6g} on a micro-batch for "
+            f"which the unchanged model gives {self._expected:.6g}, so the run would train another function. This "
+            "happens if the model takes another branch when it detects FSDP, DTensors, torch.distributed or "
+            "torch.compile, or if it reads a parameter's shard. Remove that dependency, or use --pattern allreduce "
+            "without recompute and compile."
+        )
+
+
+class FloatDtypes(TorchDispatchMode):
+    """A mode that collects the dtypes of all results. It rejects tensors without values, which some kernels accept."""
+
+    supports_higher_order_operators = True
+
+    def __init__(self) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self.names: set[str] = set()
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if any(isinstance(each, Tensor) and each.is_meta for each in tree_leaves((args, kwargs))):
+            raise NotImplementedError("it uses a block's parameters outside that block")
+        result = func(*args, **(kwargs or {}))
+        for each in tree_leaves(result):
+            if isinstance(each, Tensor):
+                self.names.add(str(each.dtype).removeprefix("torch."))
+        return result
+
+
+@contextmanager
+def perturbed_parameters(model: nn.Module, eps: float, seed: int) -> Iterator[None]:
+    """Change each parameter by a random fraction of up to ``eps``, in the same way on all ranks that hold it."""
+    shards = [writable_part(p) for p in model.parameters() if p.is_floating_point()]
+    originals = [(shard, shard.to("cpu", copy=True)) for shard in shards if shard is not None]
+    try:
+        for shard, values in originals:
+            generator = torch.Generator().manual_seed(seed)
+            shard.copy_(values * torch.empty_like(values).uniform_(1 - eps, 1 + eps, generator=generator))
+        yield
+    finally:
+        for shard, values in originals:
+            shard.copy_(values)

@@ -1,0 +1,276 @@
+"""The witness of a checkpoint: a fingerprint of the next examples, and the loss of a small batch with a fixed seed.
+
+A run records it after its last checkpoint, and a resume computes it again. It depends on everything that the task's
+code reads, so it shows state that no checkpoint holds. One worker computes it, or all workers of a split model.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import math
+from collections.abc import Iterator
+from typing import Any
+
+import msgspec
+import numpy as np
+import torch
+
+from weft.data.partition import Indices
+from weft.data.seeding import key_int
+from weft.engine.context import Resume
+from weft.engine.feed.batches import SPARE_BATCH_SIZE, BatchLoader
+from weft.engine.feed.data_feed import Feed, IndexedFeed
+from weft.engine.inspection.fingerprints import fingerprint, sample_of
+from weft.engine.inspection.rng_state import seed_cpu
+from weft.engine.tolerances import base_tolerance
+from weft.engine.training.replica import Replica
+from weft.task import Task
+from weft.task_support.progress import read_fields
+from weft.utils.run_origin import Sample
+from weft.utils.tracebacks import one_line
+from weft.verification import Check, Verifier
+
+NEXT_EXAMPLES = 16
+
+
+class Witness(msgspec.Struct, kw_only=True):
+    """The values of a "witness" event.
+
+    Attributes:
+        sampling: The settings that decide which examples come next on rank 0.
+        examples: A fingerprint of those examples, or None for a stream, whose feed checks its own position.
+        batch: A fingerprint of the batch whose loss is known.
+        numerics: The settings that decide how the loss is rounded.
+        draws: The settings that decide which random numbers the loss gets, or "" if it uses none.
+        dtype: The least precise dtype of the computation.
+        total_steps: The run's length if the task has read it, or 0.
+        why_no_loss: Why ``loss`` is missing.
+    """
+
+    step: int
+    sampling: str
+    numerics: str
+    dtype: str
+    examples: Sample | None = None
+    batch: Sample = Sample()
+    loss: float | None = None
+    draws: str = ""
+    total_steps: int = 0
+    why_no_loss: str = ""
+
+
+@contextlib.contextmanager
+def recording_witness(replica: Replica, feed: Feed) -> Iterator[None]:
+    """Emit the witness of the state that was just saved.
+
+    The examples are loaded first, because an evaluation may advance the datasets' generators. The loss comes last, so
+    that neither its side effects nor its failure can affect the result.
+    """
+    ctx = replica.ctx
+    if ctx.pattern.workload.has_private_data:
+        yield
+        return
+    witness, batch = load_examples(replica, feed)
+    yield
+    is_reporter = not replica.computes_jointly or ctx.rank == 0
+    try:
+        if all_agree(replica, batch is not None):
+            is_reporter = add_loss(replica, witness, batch)
+    except Exception as error:  # the other workers of a split model notice that this one exits
+        witness.why_no_loss = describe_failure(error)
+    if "total_steps" in read_fields(ctx.task):
+        witness.total_steps = ctx.total_steps
+    if is_reporter:
+        ctx.emit("witness", **msgspec.to_builtins(witness))
+
+
+def verify_witness(replica: Replica, feed: Feed, resume: Resume) -> bool:
+    """Compare the restored state's witness with the recorded one. Return False if the loss was not run."""
+    ctx = replica.ctx
+    before = msgspec.convert(resume.witness, Witness | None)
+    if ctx.pattern.workload.has_private_data:
+        why = "Nothing about private data is stored."
+    elif before is None:
+        why = "No witness was recorded with this checkpoint."
+    elif resume.is_task_changed:
+        why = "The task's code or options have changed."
+    elif before.total_steps not in (0, ctx.total_steps):
+        why = "The task reads the run's length, which has changed."
+    else:
+        return compare(replica, feed, before)
+    ctx.verifier.skipped(Check.WITNESS_LOSS, why)
+    if isinstance(feed, IndexedFeed):
+        ctx.verifier.skipped(Check.NEXT_EXAMPLES, why)
+    return False
+
+
+def compare(replica: Replica, feed: Feed, before: Witness) -> bool:
+    verifier = replica.ctx.verifier
+    now, batch = load_examples(replica, feed)
+
+    # A split model cannot recover from an error, so it runs only batches on which the loss has worked.
+    if replica.computes_jointly and replica.data.local_batch:
+        is_same_batch = before.sampling == now.sampling
+    else:
+        compare_examples(verifier, before, now)
+        is_same_batch = before.batch.equals(now.batch)
+    if before.loss is None or not all_agree(replica, batch is not None and is_same_batch):
+        why = before.why_no_loss or now.why_no_loss or "The witness batch differs from the recorded one."
+        verifier.skipped(Check.WITNESS_LOSS, why)
+        return False
+
+    try:
+        if add_loss(replica, now, batch):
+            compare_losses(verifier, before, now)
+    except Exception as error:
+        if replica.computes_jointly:
+            raise
+        verifier.skipped(Check.WITNESS_LOSS, describe_failure(error))
+    return True
+
+
+def all_agree(replica: Replica, is_ready: bool) -> bool:
+    """Return True if all workers that compute the loss together are ready."""
+    if not replica.computes_jointly:
+        return is_ready
+    unready = torch.tensor([float(not is_ready)], device=replica.ctx.device)
+    replica.link.all_reduce([unready])
+    return not unready.item()
+
+
+def describe_failure(error: Exception) -> str:
+    return f"The task raises an error on the witness batch ({type(error).__name__}: {one_line(error)})."
+
+
+def compare_losses(verifier: Verifier, before: Witness, now: Witness) -> None:
+    if before.loss is None or now.loss is None:
+        verifier.skipped(Check.WITNESS_LOSS, now.why_no_loss)
+        return
+    if before.draws and now.draws and before.draws != now.draws:
+        verifier.skipped(Check.WITNESS_LOSS, "The loss samples different random numbers under this layout.")
+        return
+
+    kind = "same layout" if before.numerics == now.numerics else "other layout"
+    tolerance = max(base_tolerance(kind, each.dtype) for each in (before, now))
+    if abs(now.loss - before.loss) <= tolerance * max(1.0, abs(before.loss)):
+        verifier.passed(Check.WITNESS_LOSS)
+        return
+    verifier.mismatch(
+        Check.WITNESS_LOSS,
+        f"The loss of a fixed batch was {before.loss:.8g} when step {now.step} was saved, but is "
+        f"{now.loss:.8g} after restoring it, so the result may differ from an undisturbed run. The loss depends on "
+        "something that the checkpoint does not hold, such as a global variable, a file, a non-persistent buffer or "
+        "the run's length. Keep what training changes in a buffer of the model or in the task's state_dict.",
+    )
+
+
+def compare_examples(verifier: Verifier, before: Witness, now: Witness) -> None:
+    if before.examples is None or now.examples is None:
+        return
+    is_sampled_alike = before.sampling == now.sampling
+    if not before.examples.exact or not now.examples.exact:
+        verifier.skipped(Check.NEXT_EXAMPLES, "Loading the same examples twice gives different values.")
+    elif before.examples.equals(now.examples) or (before.batch.equals(now.batch) and not is_sampled_alike):
+        verifier.passed(Check.NEXT_EXAMPLES)
+    elif not is_sampled_alike:
+        verifier.skipped(Check.NEXT_EXAMPLES, "The batches are split differently among the workers.")
+    else:
+        verifier.mismatch(
+            Check.NEXT_EXAMPLES,
+            f"The examples that follow step {now.step} are not those that were next when it was saved, "
+            "so the result may differ from an undisturbed run. Either the data has changed, or training has changed "
+            "the dataset in a way that the checkpoint does not hold. Give the dataset state_dict() and "
+            "load_state_dict() methods to save that.",
+        )
+
+
+def load_examples(replica: Replica, feed: Feed) -> tuple[Witness, Any]:
+    """Return a witness without its loss, and the batch for that loss, which is None if there is none."""
+    ctx = replica.ctx
+    config = ctx.config
+    numerics = [config.pattern, config.pattern_options, config.workers, config.threads, ctx.facts.processor]
+    sampling = [ctx.pattern.capabilities.workers_run_optimizer, replica.data.num_local_batches, config.balance]
+    witness = Witness(
+        step=replica.step,
+        sampling=repr(sampling),
+        numerics=fingerprint(numerics, default=repr),
+        dtype=least_precise_dtype(replica),
+    )
+    validation = replica.validation.batches
+    try:
+        if isinstance(feed, IndexedFeed):
+            witness.examples, batch = peek(replica, feed)
+        elif len(validation.dataset) and type(ctx.task).evaluate is Task.evaluate:  # so the loss accepts them
+            batch = load(replica, validation, np.arange(batch_size(replica)) % len(validation.dataset))
+        else:
+            witness.why_no_loss = "A check cannot take examples from a stream."
+            return witness, None
+        witness.batch = sample_of(batch)
+    except Exception as error:
+        witness.why_no_loss = describe_failure(error)
+        return witness, None
+    return witness, batch
+
+
+def peek(replica: Replica, feed: IndexedFeed) -> tuple[Sample, Any]:
+    """Return a fingerprint of this rank's next examples, which is empty if they are random, and a batch of them."""
+    draw = feed.peek()
+    indices = draw.indices[:NEXT_EXAMPLES]
+    if not len(indices):
+        indices = np.arange(1)
+    with in_epoch(feed.batches, draw.epoch):
+        first, second = (sample_of(load(replica, feed.batches, indices)) for _ in range(2))
+        batch = load(replica, feed.batches, np.resize(indices, batch_size(replica)))
+    return (first if first.equals(second) else Sample()), batch
+
+
+def batch_size(replica: Replica) -> int:
+    """Return a size that any model accepts, and that needs no more memory than training does."""
+    data = replica.data
+    microbatch = math.ceil(replica.ctx.config.batch / data.num_local_batches / data.num_microbatches)
+    return max(replica.ctx.facts.least_examples, min(SPARE_BATCH_SIZE, microbatch))
+
+
+@contextlib.contextmanager
+def in_epoch(batches: BatchLoader, epoch: int) -> Iterator[None]:
+    current = batches.epoch
+    batches.epoch = epoch
+    try:
+        yield
+    finally:
+        batches.epoch = current
+
+
+def load(replica: Replica, batches: BatchLoader, indices: Indices) -> Any:
+    with replica.training_state.datasets.preserved(replica.ctx.facts.loading.counters):
+        seed_cpu(key_int(replica.seed, "witness"))
+        return batches(indices)
+
+
+def add_loss(replica: Replica, witness: Witness, batch: Any) -> bool:
+    """Complete ``witness``. Return False on the workers of a split model that do not have the first batch's loss."""
+    seed = key_int(replica.seed, "witness") >> 1
+    first = replica.passes.trial_loss(copy.deepcopy(batch), seed)
+    second = replica.passes.trial_loss(copy.deepcopy(batch), seed)
+    if first is None or second is None or (replica.computes_jointly and replica.data.local_batch):
+        return False
+
+    tolerance = base_tolerance("same layout", witness.dtype) * max(1.0, abs(first.loss))
+    if not math.isfinite(first.loss):
+        witness.why_no_loss = "The loss of the witness batch is not finite."
+    elif not abs(first.loss - second.loss) <= tolerance / 10:
+        witness.why_no_loss = "The loss differs between two calls with the same random numbers."
+    else:
+        witness.loss = first.loss
+    if first.may_be_random:
+        witness.draws = witness.numerics if replica.computes_jointly else replica.ctx.device.type
+    return True
+
+
+def least_precise_dtype(replica: Replica) -> str:
+    ctx = replica.ctx
+    dtypes = {param.dtype for param in ctx.facts.params if "float" in param.dtype}
+    if ctx.pattern.workload.uses_autocast:
+        dtypes.add(ctx.pattern.workload.autocast_dtype)
+    return max(sorted(dtypes), key=lambda dtype: base_tolerance("same layout", dtype), default="float32")

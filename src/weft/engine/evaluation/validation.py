@@ -1,0 +1,227 @@
+"""Evaluation of a worker's model on its part of the validation sets."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
+from typing import Any, NamedTuple
+
+import numpy as np
+from torch import Tensor
+
+from weft.data.partition import Indices
+from weft.data.sampler import part_of
+from weft.data.seeding import key_int
+from weft.engine.context import Context
+from weft.engine.evaluation.metrics import MetricTotals, evaluate_batch, evaluating
+from weft.engine.evaluation.pictures import emit_picture
+from weft.engine.feed.batches import SPARE_BATCH_SIZE
+from weft.engine.feed.data_feed import report_once
+from weft.engine.feed.loading.keyed_batches import make_batch_loader
+from weft.engine.feed.loading.loaders import Loaders
+from weft.engine.feed.validation_sets import (
+    index_key,
+    open_shards,
+    sets_of,
+)
+from weft.engine.inspection.rng_state import preserve_host_rng, seed_torch
+from weft.engine.metric_goals import by_set
+from weft.engine.model.running_buffers import discard_writes
+from weft.engine.step.exchange import WorkerModel
+from weft.engine.step.forward_backward import Precision
+from weft.errors import TaskError
+
+EVAL_BATCH_FACTOR = 4  # evaluation batches are this many times larger, because they store no activations
+
+#: The sum and the count of each metric.
+MetricSums = Mapping[str, tuple[Tensor, float]]
+
+
+class Part(NamedTuple):
+    """One rank's batches of a validation set, as functions of their number, because the set may be huge."""
+
+    num_batches: int
+    examples: Callable[[int], range]
+    filler: Callable[[int], range]  # what to load for a batch without examples
+
+    def to_load(self, number: int) -> Indices:
+        indices = self.examples(number) or self.filler(number)
+        return np.arange(indices.start, indices.stop, indices.step)
+
+
+class ValidationSet:
+    """One validation set and its loaders. ``name`` is empty if the task returns a single dataset."""
+
+    def __init__(self, ctx: Context, name: str, dataset: Any) -> None:
+        self.name = name
+        self.size = len(dataset)
+        self.is_in_files = index_key(name) in ctx.facts.indexes
+        self.batches = make_batch_loader(dataset, ctx, "validation")
+        self.loaders = Loaders(ctx, "validation", validation=dataset, collate=ctx.task.collate)
+
+    def filler_indices(self) -> Indices:
+        return np.arange(min(SPARE_BATCH_SIZE, self.size))
+
+    def load(self, part: Part) -> Iterator[Any]:
+        """Yield the batches, which loader processes prepare if that is faster."""
+        batches = self.batches
+        numbers = range(part.num_batches)
+        if batches.tensors is not None or len(numbers) == 1:
+            yield from map(batches, map(part.to_load, numbers))
+            return
+
+        def upcoming(is_own: Callable[[int], bool]) -> Iterator[tuple[int, Callable[[], Any]]]:
+            return ((later, partial(batches.load, part.to_load(later))) for later in numbers[number:] if is_own(later))
+
+        loaders = self.loaders
+        loaders.lanes = len(numbers)
+        loaders.begin_measurement()
+        for number in numbers:
+            indices = part.to_load(number)
+            loaders.step()
+            loaded = loaders.take(number, number, partial(batches.load, indices), upcoming)
+            yield batches(indices, loaded)
+
+
+class Validation:
+    """Computes the validation metrics. The workers divide each validation set as they divide a global batch.
+
+    Args:
+        dataset: One dataset, a dict of named ones, or None.
+        num_microbatches: The number of micro-batches in a local batch, from which the batch size follows.
+
+    Attributes:
+        batches: Loads from the first set, or from an empty one if there is none.
+    """
+
+    #: Whether all ranks must evaluate the same number of batches.
+    needs_filler = False
+
+    def __init__(self, worker: WorkerModel, dataset: Any, precision: Precision, num_microbatches: int) -> None:
+        ctx = worker.ctx
+        self.worker = worker
+        self.ctx = ctx
+        self.precision = precision
+        self.dataset = open_shards(dataset, ctx.facts.indexes, partial(report_once, ctx))
+        datasets = sets_of(self.dataset)
+        names = by_set(ctx.facts.sums)  # in the same order on all ranks
+        if names.keys() != datasets.keys():
+            raise TaskError(
+                f"{type(ctx.task).__name__}.data returned the validation sets {list(datasets)} on rank {ctx.rank}, but "
+                f"{list(names)} before training. Return the same sets in every process."
+            )
+        self.sets = [ValidationSet(ctx, name, datasets[name]) for name in names]
+        self.batches = self.sets[0].batches if self.sets else make_batch_loader((), ctx, "validation")
+
+        self._part, self._num_parts = self.own_part()
+        microbatch_size = math.ceil(ctx.config.batch / self._num_parts / num_microbatches)
+        self._batch_size = max(1, EVAL_BATCH_FACTOR * microbatch_size)
+
+    def own_part(self) -> tuple[int, int]:
+        """Return which part of the validation set this rank evaluates, and the number of parts."""
+        ctx = self.ctx
+        workload = ctx.pattern.workload
+        return workload.local_batch_of(ctx.rank, ctx.world), workload.num_local_batches(ctx.world)
+
+    @preserve_host_rng()
+    def run(self) -> dict[str, float]:
+        """Return the validation metrics. All ranks call this together and get the same values."""
+        link = self.worker.link
+        link.barrier()  # let rank 0 finish saving before the task's evaluation can raise
+        totals = self.evaluate_part(self._part, self._num_parts)
+        totals.join(link, self.ctx.device)
+        self.draw()
+        return totals.summary()
+
+    def check(self) -> None:
+        """Check early that evaluation works. All ranks call this after their first step."""
+
+    def draw(self) -> None:
+        """Emit the task's picture for the report."""
+        if self.ctx.rank == 0:
+            emit_picture(self.ctx, self.ctx.task, self.worker.model)
+
+    def evaluate_part(self, part: int, num_parts: int) -> MetricTotals:
+        """Split each validation set into ``num_parts`` parts, and return the metric totals of one of them."""
+        totals = MetricTotals(self.ctx.task, self.ctx.facts.sums)
+        group = self.worker.batch_group
+        divide = self._divide_global_batches if self.ctx.facts.global_batch.gathers else self._divide
+        for data in self.sets:
+            own = divide(data, part, num_parts)
+            with self.evaluation_mode(), contextlib.closing(data.loaders):
+                for number, batch in enumerate(data.load(own)):
+                    indices = own.examples(number)
+                    with (
+                        self.precision(),
+                        group.computing(len(indices) > 0) if group.gathers else contextlib.nullcontext(),
+                    ):
+                        sums = self.evaluate_batch(batch)
+                    if len(indices):
+                        totals.add(sums, data.name)
+        return totals
+
+    def evaluate_batch(self, batch: Any) -> MetricSums:
+        return evaluate_batch(self.ctx.task, self.worker.model, batch)
+
+    @contextlib.contextmanager
+    def evaluation_mode(self) -> Iterator[None]:
+        """Switch to eval mode with the same seed on all ranks, and discard any writes to running buffers."""
+        ctx = self.ctx
+        worker = self.worker
+        seed_torch(key_int(worker.seed, "evaluate"))
+        optimizer = None
+        if ctx.pattern.capabilities.supports_optimizer_modes:
+            optimizer = worker.optimizer
+        with (
+            discard_writes(worker.buffers.running_places),
+            evaluating(worker.model, ctx.facts.evaluates_with_gradients, optimizer),
+        ):
+            yield
+
+    def _divide_global_batches(self, data: ValidationSet, part: int, num_parts: int) -> Part:
+        """Return one part of each global batch.
+
+        With ``weft.gather``, the metrics depend on these batches, so they are the same for any number of workers.
+        """
+        size = self.ctx.config.batch
+
+        def global_batch(number: int) -> range:
+            return range(data.size)[number * size : (number + 1) * size]
+
+        def examples(number: int) -> range:
+            batch = global_batch(number)
+            begin, end = part_of(len(batch), range(num_parts + 1), part)
+            return batch[begin:end]
+
+        return Part(math.ceil(data.size / size), examples, lambda number: global_batch(number)[:SPARE_BATCH_SIZE])
+
+    def _divide(self, data: ValidationSet, part: int, num_parts: int) -> Part:
+        """Return the batches of one part, followed by fillers if all ranks need the same number."""
+        size = data.size
+        min_batch = self.ctx.facts.least_examples  # BatchNorm without running statistics needs them in eval mode too
+        num_parts = min(num_parts, max(1, size // min_batch))
+
+        # Select the part's examples. Files are read in order, so their parts are contiguous.
+        if part >= num_parts:
+            indices = range(0)
+        elif data.is_in_files:
+            indices = range(size * part // num_parts, size * (part + 1) // num_parts)
+        else:
+            indices = range(part, size, num_parts)
+
+        # A remainder that is too small stays in the last batch.
+        starts = range(0, len(indices) - min_batch + 1, self._batch_size) or range(min(1, len(indices)))
+
+        def examples(number: int) -> range:
+            if number >= len(starts):
+                return range(0)
+            rest = indices[starts[number] :]
+            return rest if number == len(starts) - 1 else rest[: self._batch_size]
+
+        num_batches = len(starts)
+        if self.needs_filler:
+            longest_part = math.ceil(size / num_parts)
+            num_batches = math.ceil(longest_part / self._batch_size)
+        return Part(num_batches, examples, lambda _: range(min(SPARE_BATCH_SIZE, size)))

@@ -1,0 +1,1 @@
+"""The buffers that hold gradients, and what happens to gradients before they are exchanged."""

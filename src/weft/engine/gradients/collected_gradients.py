@@ -1,0 +1,66 @@
+"""Conversion between the parameters' ``grad`` attributes and an Update."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+
+import torch
+from torch import Tensor, nn
+
+from weft.engine.model.memory_layout import in_layout_of
+from weft.engine.update import Dense, Entry, SparseEntry, Update
+from weft.errors import TaskError
+
+
+def collect_gradients(params: Mapping[str, nn.Parameter], sparse: Collection[str], into: Update) -> Update:
+    """Add the parameters' gradients to the update ``into``, and return that update.
+
+    Dense gradients are not copied. The parameters named in ``sparse`` get ``SparseEntry`` entries. A dense parameter
+    without a gradient gets no entry instead of zeros, because optimizers such as AdamW update a parameter even
+    if its gradient is zero.
+    """
+    for name, p in params.items():
+        if name in sparse:
+            into.entries[name] = sparse_rows(name, p)
+        elif (grad := p.grad) is not None:
+            if grad.is_sparse:  # this parameter had dense gradients in the preflight
+                grad = p.grad = in_layout_of(grad.to_dense(), p)
+            into.entries[name] = Dense(grad)
+    return into
+
+
+def assign_gradients(update: Update, params: Mapping[str, nn.Parameter]) -> None:
+    """Set each parameter's ``grad`` to its entry in ``update``, or to None if it has no entry."""
+    for name, p in params.items():
+        entry = update.entries.get(name)
+        if entry is None:
+            p.grad = None
+        elif isinstance(entry, Dense):
+            if p.grad is not entry.tensor:
+                p.grad = in_layout_of(entry.tensor, p)
+        else:
+            p.grad = coalesced(entry)
+
+
+def coalesced(rows: SparseEntry) -> Tensor:
+    """Return ``rows`` as a coalesced sparse tensor. The indices must be sorted and unique."""
+    return torch.sparse_coo_tensor(
+        rows.indices[None], rows.values, rows.shape, is_coalesced=True, check_invariants=False
+    )
+
+
+def dense(entry: Entry) -> Tensor:
+    return entry.tensor if isinstance(entry, Dense) else coalesced(entry).to_dense()
+
+
+def sparse_rows(name: str, p: nn.Parameter) -> SparseEntry:
+    if p.grad is None:
+        grad = torch.sparse_coo_tensor(p.new_zeros(1, 0, dtype=torch.int64), p.new_zeros(0, *p.shape[1:]), p.shape)
+    elif p.grad.is_sparse:
+        grad = p.grad.coalesce()
+    else:
+        raise TaskError(
+            f"Parameter {name!r} had sparse gradients at first, but now has a dense one. Use it only in sparse "
+            "lookups, or make it dense (sparse=False)."
+        )
+    return SparseEntry(grad.coalesce().indices()[0], grad.coalesce().values(), tuple(p.shape))

@@ -1,0 +1,1 @@
+"""Reading and comparing the user's objects, and the state of random generators."""

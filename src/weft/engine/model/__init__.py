@@ -1,0 +1,1 @@
+"""A model on its device: placement, precision, blocks, parameters and buffers."""

@@ -1,0 +1,215 @@
+"""Checks that a task trains exactly the parameters its optimizer was given, and warnings about unusual models."""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from operator import attrgetter
+
+import torch
+from torch import Tensor, nn
+
+from weft.engine.inspection.object_parts import inspectable_children
+from weft.errors import Incompatible, TaskError
+from weft.task import Task
+
+NEEDS_GRADIENT = attrgetter("requires_grad")
+
+
+class ParameterWatcher:
+    """A per-step check that no parameter was unfrozen or replaced after the optimizer was created."""
+
+    def __init__(self, model: nn.Module, trained: Mapping[str, nn.Parameter], who: str) -> None:
+        """Watch ``trained``, the optimizer's parameters by name. ``who`` names the task in messages."""
+        self.model, self.trained, self.who = model, trained, who
+        self.frozen = {n: p for n, p in model.named_parameters() if not p.requires_grad}
+        self.unused = 0  # parameters without a gradient in the last step
+
+    def check(self, step: int) -> None:
+        """Raise TaskError if a parameter was unfrozen or replaced.
+
+        Call this after the backward pass of ``step``, counting from 1. A replaced parameter gets no gradient, so the
+        model is searched for one only when more gradients are missing than in the previous step.
+        """
+        if any(map(NEEDS_GRADIENT, self.frozen.values())):
+            name = next(n for n, p in self.frozen.items() if p.requires_grad)
+            raise TaskError(
+                f"Step {step} unfreezes parameter {name!r} of {self.who}'s model. It was frozen when model() "
+                "returned, so the optimizer does not have it and would never update it. Leave requires_grad=True in "
+                "model(), and freeze the parameter in loss() for as long as needed: "
+                f"model.{name.rpartition('.')[0] or name}.requires_grad_(should_train)."
+            )
+        unused = sum(p.grad is None for p in self.trained.values())
+        if unused > self.unused:
+            now = dict(self.model.named_parameters(remove_duplicate=False))
+            if name := next((n for n, p in self.trained.items() if now.get(n) is not p), ""):
+                raise TaskError(
+                    f"Step {step} replaces or removes parameter {name!r} of {self.who}'s model, but the optimizer "
+                    "still holds the original parameter. Create the final parameter in model(), and write new values "
+                    "to it in place, under torch.no_grad()."
+                )
+        self.unused = unused
+
+
+def check_no_outside_parameters(task: Task, model: nn.Module, loss: Tensor) -> None:
+    """Raise TaskError if ``loss`` depends on a parameter outside ``model``.
+
+    Modules in eval mode are exempt, because they are taken to be fixed, like a teacher model.
+    """
+    own = {id(p) for p in model.parameters()}
+    for leaf in leaves_of(loss):
+        if id(leaf) in own:
+            continue
+        if isinstance(leaf, nn.Parameter):
+            module, name = find_owner(leaf)
+            if module is not None and not module.training:
+                continue
+            where = f"parameter {name!r} of {type(module).__name__}" if module is not None else "a parameter"
+        else:
+            name = next((key for key, value in vars(task).items() if value is leaf), "")
+            if not name:
+                continue  # a temporary that the loss differentiates with respect to
+            where = f"tensor self.{name}"
+        raise TaskError(
+            f"{type(task).__name__}.loss depends on {where} of shape {tuple(leaf.shape)}. It requires a gradient but "
+            f"is not in the model, so it would not be trained or saved. {PUT_INTO_MODEL} If it should stay constant, "
+            "freeze it (requires_grad_(False))."
+        )
+
+
+PUT_INTO_MODEL = (
+    "Add it to the model: create its module in model() (net.extra = ...), return net, and use model.extra in loss."
+)
+
+
+def hooked_parameter(model: nn.Module) -> str:
+    """Return the name of a parameter that has a gradient hook, or "" if there is none."""
+    for name, p in model.named_parameters():
+        if p._backward_hooks or p._post_accumulate_grad_hooks:
+            return name
+    return ""
+
+
+def gradient_hook_warning(model: nn.Module, who: str, workers: int) -> str:
+    """Return a warning if a gradient hook would see only local gradients, or ""."""
+    if workers == 1:
+        return ""
+    hooked = next(
+        (n or "the model" for n, m in model.named_modules() if m._backward_hooks or m._backward_pre_hooks), ""
+    )
+    if not (name := hooked_parameter(model) or hooked):
+        return ""
+    return (
+        f"A hook on the gradient of {name!r} in {who}'s model sees each worker's local gradient before averaging. A "
+        "hook that clips or normalizes therefore behaves differently than in a single process. Use -o clip_norm= to "
+        "clip the averaged gradient."
+    )
+
+
+def max_norm_warning(model: nn.Module, who: str, workers: int) -> str:
+    for name, module in model.named_modules() if workers > 1 else ():
+        if isinstance(module, nn.Embedding | nn.EmbeddingBag) and module.max_norm is not None:
+            return (
+                f"{name!r} of {who}'s model has max_norm={module.max_norm:g}. Each worker renormalizes only the rows "
+                "that its local batch looks up, which differs from a single process. Normalize the rows where they "
+                "are used (functional.normalize), or remove max_norm."
+            )
+    return ""
+
+
+def sync_batch_norm_warning(model: nn.Module, who: str, workers: int, splits: bool) -> str:
+    """Return a warning if the model has a SyncBatchNorm layer and there are several workers, or "".
+
+    The layer does not synchronize, because most patterns create no torch process group. Patterns that split the model
+    (``splits=True``) do create one, but its ranks do not all run the layer on different examples, so Incompatible is
+    raised instead.
+    """
+    name = next((n for n, m in model.named_modules() if isinstance(m, nn.SyncBatchNorm) and m.training), None)
+    if name is None or workers == 1:
+        return ""
+    does = f"{name or 'the root module'!r} of {who}'s model is a SyncBatchNorm, which"
+    remedy = "GroupNorm and LayerNorm give the same result as a single process"
+    if splits:
+        raise Incompatible(
+            f"{does} is not supported when the model is split across workers. {remedy}, so use one of them instead. "
+            "BatchNorm also works, but normalizes each local batch or micro-batch separately."
+        )
+    return (
+        f"{does} does not synchronize statistics across workers here. Like BatchNorm, it normalizes each local batch "
+        f"separately. {remedy}."
+    )
+
+
+def check_not_compiled(model: nn.Module, who: str, in_place: bool) -> None:
+    """Raise Incompatible if a model whose blocks must be split or wrapped was compiled by the task.
+
+    ``in_place`` also rejects ``Module.compile``, which leaves the model's structure intact.
+    """
+    for name, module in model.named_modules():
+        is_scripted = isinstance(module, torch.jit.ScriptModule)
+        if is_scripted or hasattr(module, "_orig_mod") or (in_place and module._compiled_call_impl):
+            compiler = "torch.jit" if is_scripted else "torch.compile"
+            call = "torch.jit.script or trace" if is_scripted else "compiling it"
+            raise Incompatible(
+                f"{who}.model returns a model compiled by {compiler} ({name or 'the model'!r}), which Weft cannot "
+                f"split, recompute or compile by block. Return the model without {call} and use -o compile=true, or "
+                "use --pattern allreduce without recompute and compile."
+            )
+
+
+@contextmanager
+def noting_outside_parameters(task: Task, model: nn.Module) -> Iterator[None]:
+    """Add a hint to a RuntimeError raised in this context if the task holds parameters outside its model.
+
+    Weft does not cast such parameters, which often causes dtype errors.
+    """
+    try:
+        yield
+    except RuntimeError as error:
+        own = {id(p) for p in model.parameters()}
+        for key, value in inspectable_children(task).items():
+            if isinstance(value, nn.Module) and any(id(p) not in own for p in value.parameters()):
+                error.add_note(
+                    f"The task has parameters of its own in self.{key}. They are not trained, and --dtype does not "
+                    f"apply to them. {PUT_INTO_MODEL}"
+                )
+        raise
+
+
+def describe_foreign_parameter(parameter: Tensor) -> str:
+    """Describe a parameter that the task's optimizer holds although it is not part of the model.
+
+    The text names the module that owns the parameter, and is meant to be appended to an error message. It is empty if
+    no module owns the parameter.
+    """
+    module, name = find_owner(parameter)
+    if module is None:
+        return ""
+    return (
+        f" The first is {name!r} of {type(module).__name__}, of shape {tuple(parameter.shape)}. Is it a parameter of "
+        f"the loss? {PUT_INTO_MODEL}"
+    )
+
+
+def find_owner(parameter: Tensor) -> tuple[nn.Module | None, str]:
+    """Search all live modules for ``parameter``, and return its module and its name there."""
+    for thing in gc.get_objects():
+        if issubclass(type(thing), nn.Module):
+            for name, own in thing.__dict__.get("_parameters", {}).items():
+                if own is parameter:
+                    return thing, name
+    return None, ""
+
+
+def leaves_of(result: Tensor) -> Iterator[Tensor]:
+    """Yield the leaf tensors that receive gradients in a backward pass from ``result``."""
+    left, seen = [result.grad_fn], set[torch.autograd.graph.Node]()
+    while left:
+        node = left.pop()
+        if node is None or node in seen:
+            continue
+        seen.add(node)
+        if isinstance(leaf := getattr(node, "variable", None), Tensor):
+            yield leaf
+        left += [each for each, _ in node.next_functions]

@@ -1,0 +1,240 @@
+"""Saving and loading of optimizer state by parameter name.
+
+Unlike torch's numeric indices, names stay valid if a resumed run orders or splits the parameters differently.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import nn
+
+from weft.engine.inspection.object_parts import inspectable_children
+from weft.engine.model.memory_layout import in_layout_of
+from weft.engine.model.saved_tensors import place_like
+from weft.engine.optimizers.elementwise_optimizers import PER_PARAMETER, is_per_element
+from weft.errors import CheckpointError, Incompatible
+from weft.resilience.checkpoint.state import encode
+from weft.resilience.checkpoint.stored_tensor import StoredMean, StoredTensor
+
+
+def optimizer_state_by_name(optimizer: torch.optim.Optimizer, params: Mapping[str, nn.Parameter]) -> dict[str, Any]:
+    names = {id(p): n for n, p in params.items()}
+    state = optimizer.state_dict()
+    order = [names[id(p)] for g in optimizer.param_groups for p in g["params"]]
+    states = {order[i]: s for i, s in state["state"].items()}
+    for k, inner in enumerate(inner_optimizers(optimizer)):
+        for p, own in inner.state.items():
+            if own and id(p) in names and own is not optimizer.state.get(p):
+                named = {f"{INNER}{k}.{key}": value for key, value in own.items()}
+                states[names[id(p)]] = states.get(names[id(p)], {}) | named
+    groups = [
+        {k: v for k, v in g.items() if k != "params"} | {"params": [order[i] for i in g["params"]]}
+        for g in state["param_groups"]
+    ]
+    return custom_entries(state)[0] | {"state": states, "param_groups": groups}
+
+
+def options_of(optimizer: torch.optim.Optimizer) -> list[dict[str, Any]]:
+    """Return the hyperparameters of each parameter group."""
+    return [{k: v for k, v in group.items() if k != "params"} for group in optimizer.param_groups]
+
+
+def custom_entries(state: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
+    """Collect the entries of an optimizer's state_dict other than "state" and "param_groups".
+
+    Return the entries that can be saved, and an error message for each of the rest.
+    """
+    saved, lost = {}, []
+    for key in state.keys() - {"state", "param_groups"}:
+        try:
+            encode(f"the optimizer's state_dict()[{key!r}]", state[key])
+        except CheckpointError as error:
+            lost.append(error.message)
+        else:
+            saved[key] = state[key]
+    return saved, lost
+
+
+#: The key prefix for the state of a nested optimizer. The optimizer's index follows it.
+INNER = "inner optimizer "
+
+
+def inner_optimizers(optimizer: torch.optim.Optimizer) -> list[torch.optim.Optimizer]:
+    """Return the optimizers that ``optimizer`` wraps, as attributes or inside a list, tuple or dict attribute."""
+    found: list[torch.optim.Optimizer] = []
+    for value in inspectable_children(vars(optimizer)).values():
+        many = value.values() if type(value) is dict else value if type(value) in (list, tuple) else [value]
+        found += [each for each in many if isinstance(each, torch.optim.Optimizer)]
+    return found
+
+
+def mean_state(states: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+    """Average the workers' optimizer states. Values that are not floating-point tensors come from the first worker."""
+    joined = dict(states[0])
+    joined["state"] = {
+        name: {key: _mean([s["state"][name][key] for s in states if name in s["state"]]) for key in first}
+        for name, first in {n: s for state in reversed(states) for n, s in state["state"].items()}.items()
+    }
+    return joined
+
+
+def _mean(values: Sequence[Any]) -> Any:
+    first = values[0]
+    if isinstance(first, StoredTensor) and first.dtype.is_floating_point:
+        return StoredMean(values)
+    if not (isinstance(first, torch.Tensor) and first.is_floating_point()):
+        return first
+    return torch.stack([v.double() for v in values]).mean(0).to(first.dtype)
+
+
+def load_optimizer_state_by_name(
+    optimizer: torch.optim.Optimizer, params: Mapping[str, nn.Parameter], state: Mapping[str, Any]
+) -> None:
+    """Load ``state`` into ``optimizer``. The order of the parameters may have changed, but not their groups."""
+    names = {id(p): n for n, p in params.items()}
+    own = [[names[id(p)] for p in group["params"]] for group in optimizer.param_groups]
+    saved = [list(group["params"]) for group in state["param_groups"]]
+    if differ := sorted({n for members in saved for n in members} ^ {n for members in own for n in members}):
+        more = f" and {len(differ) - 5} more" if len(differ) > 5 else ""
+        raise CheckpointError(
+            "The checkpoint's optimizer and the task's optimizer have different parameters. Only one of them has "
+            f"{', '.join(map(repr, differ[:5]))}{more}. Resume with the task that saved the checkpoint."
+        )
+    if [set(members) for members in saved] != [set(members) for members in own]:
+        raise CheckpointError(
+            "The task's optimizer groups its parameters differently from the checkpoint's (parameter groups: "
+            f"{len(saved)} in the checkpoint, {len(own)} in the task). Resume with the task that saved the checkpoint."
+        )
+    position = {n: k for k, n in enumerate(n for members in own for n in members)}
+    groups = [  # torch matches parameters by position
+        dict(group) | {"params": [position[n] for n in members]}
+        for group, members in zip(state["param_groups"], own, strict=True)
+    ]
+    states = {name: _state_in_layout_of(each, params[name]) for name, each in state["state"].items()}
+    outer = {n: {k: v for k, v in s.items() if not k.startswith(INNER)} for n, s in states.items()}
+    inner = inner_optimizers(optimizer)
+    shared = [  # loading creates new group dicts, but a nested optimizer may share the old ones
+        (each, k, number)
+        for each in inner
+        for k, group in enumerate(each.param_groups)
+        for number, own_group in enumerate(optimizer.param_groups)
+        if group is own_group
+    ]
+    current, device = optimizer.state_dict(), next((p.device for p in params.values()), torch.device("cpu"))
+    # torch moves only the per-parameter state to the parameters' device.
+    rest = place_like(dict(state) | {"state": {}, "param_groups": groups}, current, device)
+    optimizer.load_state_dict(  # custom entries that the checkpoint lacks keep their initial values
+        current | rest | {"state": {position[n]: s for n, s in outer.items() if s or not state["state"][n]}}
+    )
+    if not type(optimizer).__module__.startswith("torch."):
+        _restore_dtypes(optimizer, params, outer)
+    for each, k, number in shared:
+        each.param_groups[k] = optimizer.param_groups[number]
+    for k, each in enumerate(inner):
+        _load_inner(each, f"{INNER}{k}.", optimizer, names, states)
+
+
+def _restore_dtypes(
+    optimizer: torch.optim.Optimizer, params: Mapping[str, nn.Parameter], saved: Mapping[str, Mapping[str, Any]]
+) -> None:
+    """Undo torch's cast of all state to its parameter's dtype, which would round float32 copies of bfloat16 weights."""
+    for name, entries in saved.items():
+        state = optimizer.state.get(params[name], {})
+        for key, value in entries.items():
+            loaded = state.get(key)
+            if isinstance(value, torch.Tensor) and isinstance(loaded, torch.Tensor):
+                if loaded.dtype == params[name].dtype != value.dtype and key != "step":
+                    state[key] = value.to(loaded.device, copy=True)
+
+
+def _state_in_layout_of(state: Mapping[str, Any], param: nn.Parameter) -> dict[str, Any]:
+    """Give the state's elementwise tensors the layout of ``param``. A checkpoint may have a different layout."""
+    result = dict(state)
+    for key, value in state.items():
+        if isinstance(value, torch.Tensor) and value.shape == param.shape:
+            result[key] = in_layout_of(value, param)
+    return result
+
+
+def _load_inner(
+    inner: torch.optim.Optimizer,
+    prefix: str,
+    outer: torch.optim.Optimizer,
+    names: Mapping[int, str],
+    saved: Mapping[str, Mapping[str, Any]],
+) -> None:
+    """Load a nested optimizer's state. Parameters with no saved entry share the outer optimizer's state."""
+    for group, p in ((g, p) for g in inner.param_groups for p in g["params"] if id(p) in names):
+        own = {k.removeprefix(prefix): v for k, v in saved.get(names[id(p)], {}).items() if k.startswith(prefix)}
+        if own:
+            on_cpu = () if group.get("fused") or group.get("capturable") else ("step",)  # as in torch's optimizers
+            inner.state[p] = {
+                k: v.to("cpu" if k in on_cpu else p.device, copy=True) if isinstance(v, torch.Tensor) else v
+                for k, v in own.items()
+            }
+        elif p in outer.state:
+            inner.state[p] = outer.state[p]
+
+
+# -- describing a parameter's state to other ranks
+
+LARGE = "as large as the parameter"
+
+
+def describe_state(state: Mapping[str, Any]) -> dict[str, Any]:
+    """Summarize one parameter's optimizer state so that it can be sent to other ranks.
+
+    Tensors with the parameter's shape are replaced by the placeholder ``LARGE``, and scalar tensors by their value and
+    dtype.
+    """
+    return {key: LARGE if is_per_element(key, value) else plain(value) for key, value in state.items()}
+
+
+def shapes(state: Mapping[str, Any]) -> dict[str, Any]:
+    """Summarize one parameter's optimizer state, giving only the shape and dtype of each tensor.
+
+    Scalars such as the step count keep their values.
+    """
+    return {
+        key: {"shape": list(value.shape), "dtype": dtype_name(value)}
+        if isinstance(value, torch.Tensor) and (value.dim() or key not in PER_PARAMETER)
+        else plain(value)
+        for key, value in state.items()
+    }
+
+
+def dtype_name(tensor: torch.Tensor) -> str:
+    return str(tensor.dtype).removeprefix("torch.")
+
+
+#: The types of optimizer state that can be sent to other workers.
+SENDABLE = torch.Tensor | int | float | str | None
+
+
+def check_state(optimizer: torch.optim.Optimizer) -> None:
+    """Raise Incompatible if the optimizer's state contains anything but tensors and plain values."""
+    for state in optimizer.state.values():
+        for key, value in state.items():
+            if not isinstance(value, SENDABLE):
+                raise Incompatible(
+                    f"{type(optimizer).__name__} stores a {type(value).__name__} as {key!r} in its per-parameter "
+                    "state, but patterns that split the model can save only tensors and plain values (numbers, "
+                    "strings, None). Store each tensor under its own key, or use --pattern allreduce."
+                )
+
+
+def plain(value: Any) -> Any:
+    if not isinstance(value, SENDABLE):  # it was added after the first step, which ``check_state`` inspected
+        raise Incompatible(
+            f"The optimizer stores a {type(value).__name__} for a parameter, but patterns that split the model can "
+            "save only tensors and plain values. Store each tensor under its own key, or use --pattern allreduce."
+        )
+    return [value.item(), dtype_name(value)] if isinstance(value, torch.Tensor) else value
+
+
+def scalar(kind: Any) -> Any:
+    """Convert a value that ``plain`` returned back into optimizer state."""
+    return torch.tensor(kind[0], dtype=getattr(torch, kind[1])) if isinstance(kind, list) else kind

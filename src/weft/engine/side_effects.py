@@ -1,0 +1,165 @@
+"""Undoes what the user's code changes while a check runs it, so that the check leaves no trace in the result."""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+from collections import Counter, deque
+from collections.abc import Iterator
+from functools import partial
+from types import FunctionType, MethodType, SimpleNamespace
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.utils.data import Dataset
+
+from weft.engine.feed.loading.dataset_state import references_of
+from weft.engine.inspection.fingerprints import LARGE, fingerprint
+from weft.engine.inspection.object_parts import children_of, hooks_of, refill, remove_child, set_child
+from weft.engine.inspection.rng_state import GENERATORS, generator_state, preserve_cpu_rng, set_generator_state
+from weft.engine.inspection.traversal import ATOMS, MAX_ITEMS, Limits, Node, Traversal, is_opaque
+from weft.engine.model.config_changes import is_config
+from weft.task import Task
+from weft.utils.tracebacks import is_library
+
+LIMITS = Limits(items=MAX_ITEMS, objects=200_000)
+MAX_COPIED_ITEMS = 1_000_000  # of one container
+MAX_COPIED_BYTES = 256 << 20  # of all parameters, and of all other tensors and arrays
+PARAMETERS = "_parameters"  # FSDP swaps the entries of this attribute of a module
+
+Undo = partial[Any]
+
+
+@contextlib.contextmanager
+def undoing_side_effects(task: Task, model: nn.Module, *, has_written_parameters: bool = False) -> Iterator[None]:
+    """Restore the global generators, and the state that ``task`` and ``model`` can reach, on exit.
+
+    That state includes attributes, buffers, generators, and the closures and globals that the user's code names. It
+    excludes iterators, the internals of other libraries, and tensors of over 16 MB.
+
+    Args:
+        has_written_parameters: Also restore the model's parameters, which few tasks write in their forward pass.
+    """
+    undos = list(plan_undos(task, model, has_written_parameters))
+    gpus = [torch.cuda.current_device()] if torch.cuda.is_initialized() else []
+    try:
+        with preserve_cpu_rng(), torch.random.fork_rng(gpus):
+            yield
+    finally:
+        with torch.no_grad():
+            for undo in undos:
+                undo()
+
+
+def own_generators(task: Task, model: nn.Module) -> list[tuple[Any, ...]]:
+    """Return each random generator that the user's code can reach, other than the global ones, with its state."""
+    return [undo.args for undo in plan_undos(task, model, False) if undo.func is set_generator_state]
+
+
+def plan_undos(task: Task, model: nn.Module, has_written_parameters: bool) -> Iterator[Undo]:
+    modules = list(model.modules())
+    hooks = [hook for module in modules for hook in hooks_of(module)]
+    params = list(model.parameters())
+    skipped = set() if has_written_parameters else set(map(id, params))
+    traversal = Traversal(dict(enumerate([task, *modules, *hooks, *params])), LIMITS)
+    copied_bytes = Counter[bool]()  # a teacher's parameters must not use up the room for other tensors
+    for parameter in params:
+        yield partial(setattr, parameter, "requires_grad", parameter.requires_grad)
+    for node in traversal:
+        value = node.value
+        if isinstance(node.holder, type | FunctionType) or node.is_global:
+            yield partial(rebind, node)
+        if traversal.has_seen(node):
+            continue
+        if isinstance(value, Tensor | np.ndarray):
+            traversal.expand(node)
+            array = None if id(value) in skipped else writable_part(value)
+            is_parameter = isinstance(value, nn.Parameter)
+            if array is not None and array.nbytes <= min(LARGE, MAX_COPIED_BYTES - copied_bytes[is_parameter]):
+                copied_bytes[is_parameter] += array.nbytes
+                yield partial(restore_values, array, copy_values(array))
+        elif isinstance(value, GENERATORS):
+            with contextlib.suppress(NotImplementedError):  # the operating system's generator has no state
+                yield partial(set_generator_state, value, generator_state(value))
+        elif not isinstance(value, ATOMS) and (node.depth == 0 or is_users(value)):
+            yield from undos_of_object(value)
+            children = (
+                child for child in references_of(value) if not isinstance(child[1], str) or child[1] != PARAMETERS
+            )
+            traversal.enter(node, children)
+
+
+def is_users(value: Any) -> bool:
+    """Return False for a library's object, whose attributes may have to agree with a file, a socket or a thread."""
+    if isinstance(value, nn.Module | Dataset | Task | type | FunctionType | MethodType | partial):
+        return True
+    if isinstance(value, dict | list | tuple | set | deque | SimpleNamespace):
+        return True
+    if is_config(value):  # a forward pass may write to it
+        return True
+    module = inspect.getmodule(type(value))
+    return not is_opaque(value) and not is_library(getattr(module, "__file__", None) or "")
+
+
+def rebind(node: Node) -> None:
+    """Restore a class attribute, a closure variable or a global."""
+    holder = node.holder
+    key = node.keys[-1]
+    if isinstance(holder, type):
+        if vars(holder).get(key) is not node.value:
+            setattr(holder, key, node.value)
+    elif children_of(holder).get(key) is not node.value:
+        set_child(holder, key, node.value)
+
+
+def undos_of_object(value: Any) -> Iterator[Undo]:
+    if isinstance(value, list | deque | set):
+        if len(value) <= MAX_COPIED_ITEMS:
+            yield partial(restore_items, value, list(value))
+    elif isinstance(value, dict):
+        if len(value) <= MAX_COPIED_ITEMS:
+            yield partial(restore_children, value, dict(children_of(value)))
+    elif not isinstance(value, tuple | type | FunctionType | MethodType | partial):
+        yield partial(restore_children, value, dict(children_of(value)))
+
+
+def restore_items(container: Any, items: list[Any]) -> None:
+    if list(map(id, container)) != list(map(id, items)):
+        refill(container, items)
+
+
+def restore_children(holder: Any, children: dict[Any, Any]) -> None:
+    now = dict(children_of(holder))
+    for key in now.keys() - children.keys():
+        remove_child(holder, key)
+    for key, child in children.items():
+        if key not in now or now[key] is not child:
+            set_child(holder, key, child)
+
+
+def writable_part(value: Any) -> Any:
+    """Return the memory that holds a tensor's or an array's values in this process, or None if it cannot be written."""
+    if isinstance(value, np.ndarray):
+        return value if value.flags.writeable and value.dtype.kind in "biufc" else None
+    if value.grad_fn is not None or value.is_inference():
+        return None
+    tensor = value.data  # writes to it do not count as writes of the task
+    if hasattr(tensor, "to_local"):
+        tensor = tensor.to_local()
+    if type(tensor) is not Tensor or tensor.is_meta or tensor.is_quantized or tensor.is_nested:
+        return None
+    return tensor if tensor.layout is torch.strided else None
+
+
+def copy_values(array: Any) -> Any:
+    return array.copy() if isinstance(array, np.ndarray) else array.to("cpu", copy=True)
+
+
+def restore_values(array: Any, values: Any) -> None:
+    if isinstance(array, np.ndarray):
+        if not np.array_equal(array, values, equal_nan=True):
+            array[...] = values
+    elif fingerprint(array) != fingerprint(values):  # other processes may be reading it
+        array.copy_(values)

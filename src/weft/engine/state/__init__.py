@@ -1,0 +1,1 @@
+"""What a checkpoint holds about a worker, and how it is loaded."""

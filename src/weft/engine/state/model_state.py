@@ -1,0 +1,80 @@
+"""Reads and writes a model's tensors by name, so that any pattern or layout can load them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch import nn
+
+from weft.engine.attributes.extra_state import place_extra_state
+from weft.engine.model.quantized_layers import load_scales, quantized_layers, scales_of
+from weft.engine.optimizers.optimizer_state import load_optimizer_state_by_name
+from weft.engine.step.exchange import WorkerModel
+from weft.resilience.checkpoint import materialize
+from weft.resilience.checkpoint.same_model import fixed_shape
+
+
+class ModelState:
+    """The tensors of a model that one worker holds in full, and those of its optimizer.
+
+    Args:
+        names: The result of ``first_names`` for the model, before it was wrapped or split.
+    """
+
+    def __init__(self, worker: WorkerModel, names: Mapping[str, str]) -> None:
+        self.worker = worker
+        self.first_names = names
+
+    def state_dict(self) -> dict[str, Any]:
+        return retie_weights(self.worker.model.state_dict(), self.first_names)
+
+    def load(self, state: Mapping[str, Any], only_matching: bool = False) -> None:
+        load_weights(self.worker.model, state, self.worker.ctx.device, only_matching)
+
+    def load_optimizer(self, state: Mapping[str, Any]) -> None:
+        load_optimizer_state_by_name(self.worker.optimizer, self.worker.params, state)
+
+    def broadcast(self) -> None:
+        """Copy rank 0's model to all ranks, in case the task initializes it differently despite the shared seed."""
+        model = self.worker.model
+        tensors = [*model.parameters(), *model.buffers(), *scales_of(model)]
+        self.worker.link.broadcast([tensor.detach() for tensor in tensors])
+
+
+def load_weights(model: nn.Module, state: Mapping[str, Any], device: torch.device, only_matching: bool) -> None:
+    """Load a checkpoint's ``state``, whose tensors may still be on disk, into a model that is not split."""
+    if only_matching:
+        state = matching_state(state, model)
+    placed = place_extra_state(model, load_scales(model, materialize(state)), device)
+    if only_matching:
+        model.load_state_dict(placed, strict=False)
+    else:
+        model.load_state_dict(placed)  # an override may lack the argument
+
+
+def matching_state(state: Mapping[str, Any], model: nn.Module) -> dict[str, Any]:
+    """Return the entries of ``state`` that ``model``, which may be split, has with the same name and shape."""
+    shapes = {name: fixed_shape(name, value) for name, value in model.state_dict().items()}
+    matching = {name: value for name, value in state.items() if shapes.get(name) == fixed_shape(name, value)}
+
+    # A quantized weight and its scales are loaded together or not at all.
+    for weight in quantized_layers(model):
+        names = {name for name in (*shapes, *state) if f"{name}.".startswith(f"{weight}.")}
+        if not names <= matching.keys():
+            matching = {name: value for name, value in matching.items() if name not in names}
+    return matching
+
+
+def first_names(model: nn.Module) -> dict[str, str]:
+    """Map each parameter and buffer name to its canonical name, which for tied tensors is the first one."""
+    parameters = model.named_parameters(remove_duplicate=False)
+    buffers = model.named_buffers(remove_duplicate=False)
+    first: dict[int, str] = {}
+    return {name: first.setdefault(id(tensor), name) for name, tensor in [*parameters, *buffers]}
+
+
+def retie_weights(state: Mapping[str, Any], first: Mapping[str, str]) -> dict[str, Any]:
+    """Return ``state`` with all names of a tied tensor pointing to one object. ``first`` is from ``first_names``."""
+    return {name: state[first.get(name, name)] for name in state}

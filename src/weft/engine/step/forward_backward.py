@@ -1,0 +1,231 @@
+"""The forward and backward passes of one local batch."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from weft.data.partition import Indices
+from weft.engine.feed.batches import check_loss
+from weft.engine.gradients.flat_buffers import largest_magnitude
+from weft.engine.inspection.rng_state import random_state, seed_everything
+from weft.engine.model.precision import initial_gradient, without_compilation
+from weft.engine.model.running_buffers import discard_writes
+from weft.engine.side_effects import undoing_side_effects
+from weft.engine.step.exchange import WorkerModel, needs_exact_weights
+from weft.engine.step.global_batch.batch_norm import GlobalBatchNorm
+from weft.engine.step.global_batch.group import zero_nan_gradients
+from weft.engine.step.training_data import TrainingData
+from weft.errors import DataError
+
+Precision = Callable[[], AbstractContextManager[Any]]
+
+
+class LocalLoss(NamedTuple):
+    """The loss summed over a local batch, and the batch's weight from ``Task.num_examples``."""
+
+    total: float
+    weight: float
+
+
+class Trial(NamedTuple):
+    """The outcome of a forward pass for a check."""
+
+    loss: float
+    may_be_random: bool  # False if it has left the global generators untouched
+
+
+class ForwardBackward:
+    """Accumulates the gradients of a local batch in ``grad``, one micro-batch at a time.
+
+    Args:
+        precision: Returns the context for a forward pass, such as autocast.
+    """
+
+    #: Whether a pass restores the global generators after it has used them.
+    hides_draws = False
+    #: Whether gradients stay on this worker until they are accumulated, so that hooks on the parameters can scale them.
+    has_local_gradients = True
+    data: TrainingData  # the replica sets it later, because it checks the model before it opens the data
+
+    def __init__(self, worker: WorkerModel, precision: Precision) -> None:
+        self.worker = worker
+        self.task = worker.ctx.task
+        self.precision = precision
+        self.needs_exact_weights = needs_exact_weights(worker.ctx)
+
+    def run(self, indices: Indices) -> LocalLoss:
+        """Scale each micro-batch's gradients by its fraction of the step's ``divisor``."""
+        worker = self.worker
+        timer = worker.timer
+        group = worker.batch_group
+        microbatches = self.data.microbatches(indices)
+        last = max(0, sum(len(each) > 0 for each in microbatches) - 1)  # the empty ones come last
+        loaded = self.load_all(microbatches) if self.needs_exact_weights else []
+
+        # Small float16 values would underflow if a pass started from a fraction of the global batch. As under DDP,
+        # the passes compute the mean of the local batch, which the last one scales down.
+        fraction = 1.0
+        weights = [weight for _, weight in loaded]
+        is_local = self.has_local_gradients and not group.communicates
+        if any(weights) and is_local and any(p.dtype == torch.float16 for p in worker.params.values()):
+            fraction = sum(weights) / worker.divisor
+            last = max(number for number, weight in enumerate(weights) if weight)
+
+        results = []
+        for number, microbatch in enumerate(microbatches):
+            with timer.phase("data"):
+                batch, weight = loaded[number] if loaded else self.data.load(microbatch)
+            if not weight and not self.data.needs_filler:
+                continue
+
+            has_rows = bool(len(microbatch) if group.communicates else weight)
+
+            with timer.phase("forward"), group.computing(has_rows):
+                loss = self._forward(batch, weight, has_rows)
+                if weight or not group.communicates:
+                    results.append((timer.fetch(loss), weight, microbatch))
+                else:
+                    zero_nan_gradients(loss)
+
+            with timer.phase("backward"), group.computing(has_rows):
+                if number == last and worker.before_last_backward is not None:
+                    worker.before_last_backward()
+                with scaling_gradients(worker.params.values(), fraction if number == last else 1.0):
+                    self.backward(loss, weight / (worker.divisor * fraction), is_final=number + 1 == len(microbatches))
+
+        # A filler's zeros would make the optimizer step the parameters that no example has used.
+        if self.has_local_gradients and not len(indices):
+            worker.model.zero_grad()
+
+        # Read the losses only now, because that waits for a GPU.
+        self.check_overflow()
+        timer.wait()
+        total = 0.0
+        total_weight = 0.0
+        for fetched, weight, microbatch in results:
+            value = fetched.item()
+            total += value * weight
+            total_weight += weight
+            if math.isfinite(value):
+                continue
+            if microbatch is microbatches[-1]:
+                self.check_inputs(value, batch)
+            else:
+                reloaded, _ = self.data.load(microbatch)
+                self.check_inputs(value, reloaded)
+        return LocalLoss(total, total_weight)
+
+    def backward(self, loss: Tensor, scale: float, is_final: bool) -> None:
+        """Add the gradients of ``scale * loss``. ``is_final`` marks a step's last micro-batch, counting fillers."""
+        scale *= self.worker.scaler.scale
+        loss.backward(gradient=None if scale == 1.0 else initial_gradient(loss, scale))
+
+    def check_overflow(self) -> None:
+        """With loss scaling, wait for the backward passes, and agree with the other workers whether to skip the step.
+
+        NCCL may already be summing some gradients in place, but that never makes a non-finite value finite.
+        """
+        worker = self.worker
+        if not worker.scaler.enabled:
+            return
+        gradients = [p.grad for p in worker.params.values() if p.grad is not None]
+        largest = worker.timer.fetch(largest_magnitude(g._values() if g.is_sparse else g for g in gradients))
+        if worker.before_overflow_check is not None:
+            worker.before_overflow_check()
+        worker.timer.wait()
+        worker.scaler.agree(largest.item())
+
+    def load_all(self, microbatches: Sequence[Indices]) -> list[tuple[Any, float]]:
+        """Return each micro-batch with its weight, and agree on the step's total weight if that is needed."""
+        with self.worker.timer.phase("data"):
+            loaded = [self.data.load(microbatch) for microbatch in microbatches]
+        if self.needs_exact_weights:
+            self.worker.agree_on_weight(sum(weight for _, weight in loaded))
+        return loaded
+
+    def trial_loss(self, batch: Any, seed: int, compiles: bool = False) -> Trial | None:
+        """Run the forward pass of a training step for a check, and undo its side effects.
+
+        The workers of a split model call this together. It returns None on those that do not report their loss.
+        """
+        worker = self.worker
+        with self.trying(compiles):
+            seed_everything(seed)
+            generators = random_state(worker.params.values())
+            with self.step_context():
+                loss = self.trial_forward(batch, seed)
+            has_drawn = generators != random_state(worker.params.values())
+        if loss is None:
+            return None
+        return Trial(float(loss.detach()), has_drawn or self.hides_draws)
+
+    @contextmanager
+    def trying(self, compiles: bool = False) -> Iterator[None]:
+        """Provide the context for calls of ``trial_forward``, and undo their side effects."""
+        worker = self.worker
+        has_written_parameters = bool(worker.ctx.facts.side_effects.writes_parameter)
+        with (
+            undoing_side_effects(self.task, worker.model, has_written_parameters=has_written_parameters),
+            discard_writes(worker.buffers.running_places),
+            nullcontext() if compiles else without_compilation(),
+            self.precision(),
+        ):
+            yield
+
+    def step_context(self) -> AbstractContextManager[Any]:
+        """Return the context that all passes of this model need."""
+        return nullcontext()
+
+    def trial_forward(self, batch: Any, seed: int) -> Tensor | None:
+        return self.loss(batch)
+
+    def _forward(self, batch: Any, weight: float, has_rows: bool) -> Tensor:
+        with self.precision(), self.worker.report.logged.recording(weight):
+            loss = self.loss(batch) if has_rows else self.filler_loss(batch)
+        check_loss(loss, self.task)
+        return loss
+
+    def loss(self, batch: Any) -> Tensor:
+        return self.task.loss(self.worker.model, batch)
+
+    def filler_loss(self, batch: Any) -> Tensor:
+        """Compute the loss of a filler batch without changing running buffers such as BatchNorm statistics."""
+        worker = self.worker
+        synchronized = {id(each._buffers) for each in worker.model.modules() if isinstance(each, GlobalBatchNorm)}
+        with discard_writes([slot for slot in worker.buffers.running_places if id(slot[0]) not in synchronized]):
+            return self.loss(batch)
+
+    def check_inputs(self, loss: float, batch: Any) -> None:
+        """Raise DataError if a non-finite loss comes from NaN in the latest batch and not from the parameters."""
+        if self.worker.non_finite_parameters():
+            return
+        problem = self.data.feed.missing(batch)
+        if not problem:
+            return
+        ctx = self.worker.ctx
+        step = self.worker.step + 1
+        if ctx.pattern.recovery.skips_bad_steps:
+            problem += f"\nRank {ctx.rank} had the training examples {self.data.indices.tolist()}."
+        raise DataError(f"The loss is {loss} at step {step}: {problem}").at_bad_step(step, ctx.rank)
+
+
+@contextmanager
+def scaling_gradients(params: Iterable[Tensor], factor: float) -> Iterator[None]:
+    """Multiply the accumulated gradients by ``factor``, and also those that are computed within this context."""
+    hooks = []
+    for p in params if factor != 1.0 else ():
+        if p.grad is not None:
+            p.grad.mul_(factor)
+        if p.requires_grad:
+            hooks.append(p.register_hook(lambda gradient: None if gradient is None else gradient * factor))
+    try:
+        yield
+    finally:
+        for hook in hooks:
+            hook.remove()

@@ -1,1 +1,0 @@
-"""Micro-batches of examples with similar lengths, for tasks that define ``example_length``."""

@@ -1,0 +1,1 @@
+"""The implementation of the members that ``Task`` provides: its progress, log, hooks and count of examples."""
