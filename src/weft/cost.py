@@ -73,7 +73,9 @@ def all_reduce_seconds(algorithm: str, nbytes: int, world: int, speed: LinkSpeed
     """
     if world == 1:
         return 0.0
-    alpha, beta, gamma = speed.latency_s, nbytes / speed.bytes_per_s, nbytes / ADD_BYTES_PER_S
+    alpha = speed.latency_s
+    beta = nbytes / speed.bytes_per_s
+    gamma = nbytes / ADD_BYTES_PER_S
     doublings = world.bit_length() - 1
     size = 1 << doublings  # the largest power of two; extra ranks are folded into partners
     fold = 2 * (alpha + beta) + gamma if world > size else 0.0
@@ -106,7 +108,8 @@ def choose(nbytes: int, world: int, speed: LinkSpeed | None = None) -> Algorithm
 
 def choose_broadcast(nbytes: int, world: int, speed: LinkSpeed | None = None) -> str:
     """Return the faster broadcast: "direct" (the root sends to every rank) or "tree" (receivers forward the data)."""
-    alpha, beta = (speed or UNMEASURED).latency_s, nbytes / (speed or UNMEASURED).bytes_per_s
+    alpha = (speed or UNMEASURED).latency_s
+    beta = nbytes / (speed or UNMEASURED).bytes_per_s
     direct = alpha + (world - 2) * MESSAGE_S + (world - 1) * beta
     return "tree" if (world - 1).bit_length() * (alpha + beta) < direct else "direct"
 
@@ -298,10 +301,12 @@ def split_buckets(sizes: Sequence[int], least: int) -> list[range]:
     smaller.
     """
     parts: list[range] = []
-    end, held = len(sizes), 0
+    end = len(sizes)
+    held = 0
     for k in reversed(range(len(sizes))):
         held += sizes[k]
         if held >= least or k == 0:
             parts.append(range(k, end))
-            end, held = k, 0
+            end = k
+            held = 0
     return parts

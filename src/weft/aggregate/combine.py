@@ -58,7 +58,8 @@ class Combine:
             raise Incompatible("combine.nearest=True requires a robust rule, but the rule is mean. Use combine=median.")
         by_number = ("median", "geometric", "clip") if self.nearest else ()
         for name, rules in (("f", ("trimmed", "krum", *by_number)), ("chosen", ("krum",)), ("radius", ("clip",))):
-            value, default = getattr(self, name), type(self).__dataclass_fields__[name].default
+            value = getattr(self, name)
+            default = type(self).__dataclass_fields__[name].default
             if self.rule not in rules and value != default:
                 users = f"rule {rules[0]}" if len(rules) == 1 else f"rules {', '.join(rules[:-1])} and {rules[-1]}"
                 raise Incompatible(

@@ -55,10 +55,12 @@ def geometric_median(rows: Tensor) -> Tensor:
 
     Uses Weiszfeld's algorithm (Pillutla et al. 2022, arXiv 1912.13445).
     """
-    point, spread = median(rows), scale(rows)
+    point = median(rows)
+    spread = scale(rows)
     for _ in range(ROUNDS if spread else 0):
         weights = 1 / distances(point[None], rows)[0].clamp(min=1e-6 * spread)  # the point may equal a row
-        before, point = point, (weights @ rows) / weights.sum()
+        before = point
+        point = (weights @ rows) / weights.sum()
         if float(torch.linalg.vector_norm(point - before)) <= CLOSE * spread:
             break
     return point

@@ -43,7 +43,8 @@ class Terminal(RunDisplay):
 
     def __init__(self, as_json: bool, quiet: bool) -> None:
         super().__init__(PipedConsole(stderr=as_json))
-        self.as_json, self.quiet = as_json, quiet
+        self.as_json = as_json
+        self.quiet = quiet
 
     def on_status(self, text: str) -> None:
         if self.brief or self.console.is_terminal:  # `weft explain > FILE` writes only the plan

@@ -67,9 +67,11 @@ def _report_usage_error(error: UsageError) -> int:
     given = given_value(names, sys.argv)
     if given is not None:
         text = f"{names[0]} {given!r} is invalid. {as_remedy(error.message)}"
-    command, context = list[str](), getattr(error, "ctx", None)
+    command = list[str]()
+    context = getattr(error, "ctx", None)
     while context is not None and context.parent is not None:
-        command, context = [context.info_name, *command], context.parent
+        command = [context.info_name, *command]
+        context = context.parent
     text += "" if text.endswith("?") else "."
     _report_error(ConfigError(f"{text} For usage, run: {weft_command(*command, '--help')}"))
     _print_error(sanitize(text), "UsageError")

@@ -98,7 +98,8 @@ def _explain(config: Config, session: Session, terminal: Terminal, run_dir: str 
         terminal.print_json(msgspec.to_builtins(plan))
 
 
-run, explain = _training_command(_run), _training_command(_explain)
+run = _training_command(_run)
+explain = _training_command(_explain)
 
 
 @takes_settings(resuming=True)
@@ -274,7 +275,8 @@ def open_run(
     from weft.settings.options import parse_assignments
     from weft.tasks import check_file
 
-    task_options, pattern_options = parse_assignments(t, "task"), parse_assignments(o, "pattern")
+    task_options = parse_assignments(t, "task")
+    pattern_options = parse_assignments(o, "pattern")
     check_file(task, task_options)
     place = pick_cluster(cluster, settings.get("hosts"))
     session = place.open(PRELOAD)

@@ -72,7 +72,8 @@ class StandardStreams:
     """This process's standard input and output, as a stream for a ``Pipe``. ``print`` then writes to stderr."""
 
     def __init__(self) -> None:
-        self._input, self.output = os.dup(0), os.dup(1)
+        self._input = os.dup(0)
+        self.output = os.dup(1)
         os.dup2(2, 1)
 
     def fileno(self) -> int:
@@ -128,7 +129,11 @@ class Channel:
 
     def __init__(self, pipe: Pipe, inbox: Inbox[Any], handle: Handler, silence_s: float = MIN_SILENCE_S) -> None:
         self.patience_s = 0.0
-        self.pipe, self.inbox, self.handle, self.silence_s, self.lost = pipe, inbox, handle, silence_s, ""
+        self.pipe = pipe
+        self.inbox = inbox
+        self.handle = handle
+        self.silence_s = silence_s
+        self.lost = ""
         self._unsent = deque[memoryview]()
         self._silent_s = 0.0
         self._ended = threading.Event()
@@ -215,7 +220,8 @@ class Channel:
 
     def _receive(self, message: dict[str, Any]) -> None:
         if CALL in message:
-            op, args = message["op"], message["args"]
+            op = message["op"]
+            args = message["args"]
 
             def respond() -> None:
                 self.send({REPLY: message[CALL], **answer(lambda: self.handle(self, op, args))})

@@ -39,7 +39,9 @@ class ForkServerClient:
     def __init__(
         self, preload: Sequence[str] | None, env: Mapping[str, str] | None = None, shares_stdin: bool = False
     ) -> None:
-        self._preload, self._env, self._shares_stdin = preload, env or {}, shares_stdin
+        self._preload = preload
+        self._env = env or {}
+        self._shares_stdin = shares_stdin
         self._spawn(hash_seed_for(os.environ))
         # Share our sys.path, so that a task passed as an object can be imported there.
         self.send(path_command(preload))
@@ -55,7 +57,8 @@ class ForkServerClient:
             own["GOMP_SPINCOUNT"] = os.environ.get("GOMP_SPINCOUNT", "1000")
         command = [sys.executable, "-m", "weft.clusters.fork_server", str(theirs.fileno()), str(os.getpid())]
         if self._preload is None:
-            command, own = [sys.executable, "-u", *command[1:], BARE], {}
+            command = [sys.executable, "-u", *command[1:], BARE]
+            own = {}
         with terminal_descriptors(output=1 if self._preload is None else 2) as terminal:  # a task's stdout may be JSON
             self._process = subprocess.Popen(
                 command,
@@ -171,7 +174,8 @@ def path_command(preload: Sequence[str] | None, folder: str = "") -> dict[str, A
     if folder and folder != place and place in path:
         path.insert(path.index(place), folder)  # the task's modules were originally found there
     if preload is None:
-        path, preload = [], ()
+        path = []
+        preload = ()
     return {"do": "path", "path": path, "preload": list(preload), "folder": folder or place}
 
 

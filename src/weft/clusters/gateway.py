@@ -29,7 +29,8 @@ class Gateway:
     """
 
     def __init__(self, forward: Call) -> None:
-        self.name, self._forward = f"weft-{secrets.token_hex(8)}", forward
+        self.name = f"weft-{secrets.token_hex(8)}"
+        self._forward = forward
         self._listener = socket.socket(socket.AF_UNIX)
         self._listener.bind(f"\0{self.name}")
         self._listener.listen(socket.SOMAXCONN)
@@ -61,7 +62,8 @@ class GatewayClient:
 
     def __init__(self, name: str) -> None:
         sock = socket.socket(socket.AF_UNIX)
-        self._pipe, self.close = Pipe(sock), sock.close
+        self._pipe = Pipe(sock)
+        self.close = sock.close
         sock.connect(f"\0{name}")
         sock.settimeout(CALL_S)
 
@@ -85,7 +87,9 @@ class LauncherStore:
     """The launcher's key-value store, where the processes of a group exchange addresses. It acts like a torch store."""
 
     def __init__(self, gateway: str, prefix: str, deadline_s: float) -> None:
-        self.deadline_s, self._gateway, self._prefix = deadline_s, gateway, prefix
+        self.deadline_s = deadline_s
+        self._gateway = gateway
+        self._prefix = prefix
         self._client: GatewayClient | None = None
 
     def keep_open(self) -> None:

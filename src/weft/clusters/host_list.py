@@ -52,7 +52,8 @@ def _read(path: Path) -> str:
 
 
 def _share(given: Mapping[str, int | None], workers: int | None) -> dict[str, int]:
-    fixed, rest = sum(filter(None, given.values())), [name for name, slots in given.items() if slots is None]
+    fixed = sum(filter(None, given.values()))
+    rest = [name for name, slots in given.items() if slots is None]
     if not fixed and not rest:
         raise ConfigError("--hosts lists no host with a worker. Write, for example, --hosts a,b:4.")
     left = len(rest) if workers is None else workers - fixed

@@ -132,7 +132,9 @@ def _set_num_threads(number: int) -> None:
 
 class ThreadHandle(ProcessHandle):
     def __init__(self, spec: MemberSpec, session: InProcessSession, links: Mapping[str, Link | Endpoint]) -> None:
-        self.spec, self._session, self._links = spec, session, links
+        self.spec = spec
+        self._session = session
+        self._links = links
 
     def send(self, message: dict[str, Any]) -> None:
         self._session.events.put(Message(self.spec.member, message))

@@ -38,7 +38,8 @@ class Interrupts:
     """
 
     def __init__(self, lasting: bool = False, pause_at: float | None = None) -> None:
-        self.lasting, self.pause_at = lasting, pause_at
+        self.lasting = lasting
+        self.pause_at = pause_at
         self.once = False
         self.count = 0
         self.training = False

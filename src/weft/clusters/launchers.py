@@ -65,7 +65,9 @@ def torchrun_variables(environ: Mapping[str, str]) -> Mapping[str, str]:
 
 def _of_plain(environ: Mapping[str, str]) -> Mapping[str, str]:
     """Complete RANK, WORLD_SIZE and MASTER_ADDR. Without LOCAL_WORLD_SIZE, each process counts as a host."""
-    rank, size, address = _number(environ, "RANK", -1), _number(environ, "WORLD_SIZE"), environ.get("MASTER_ADDR", "")
+    rank = _number(environ, "RANK", -1)
+    size = _number(environ, "WORLD_SIZE")
+    address = environ.get("MASTER_ADDR", "")
     if not (address and 0 <= rank < size):
         raise ConfigError(
             f"RANK and WORLD_SIZE indicate that this is process {environ['RANK']} of {environ['WORLD_SIZE']}, but "
@@ -102,7 +104,8 @@ def _of_srun(environ: Mapping[str, str]) -> Mapping[str, str]:
     SLURM_NTASKS is ignored in a batch script and in salloc's shell. There it gives the size of the allocation rather
     than the number of running processes.
     """
-    rank, node = _number(environ, "SLURM_PROCID"), _number(environ, "SLURM_NODEID")
+    rank = _number(environ, "SLURM_PROCID")
+    node = _number(environ, "SLURM_NODEID")
     is_task = _number(environ, "SLURM_STEP_ID", FIRST_IMPLICIT_STEP) < FIRST_IMPLICIT_STEP or rank > 0
     size = _number(environ, "SLURM_STEP_NUM_TASKS", _number(environ, "SLURM_NTASKS", 1) if is_task else 1)
     if size <= 1 and not rank:

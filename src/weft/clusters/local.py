@@ -155,7 +155,9 @@ class PooledForkServer(ForkServerClient):
     """A fork server that returns to the pool when it is closed."""
 
     def __init__(self, preload: Sequence[str], pool: ForkServerPool) -> None:
-        self.pool, self.started_in, self.is_acquired = pool, surroundings(), True
+        self.pool = pool
+        self.started_in = surroundings()
+        self.is_acquired = True
         super().__init__(preload)
 
     def _spawn(self, hash_seed: int) -> None:

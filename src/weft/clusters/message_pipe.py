@@ -23,7 +23,8 @@ class Closed(Exception):
 
 class Pipe:
     def __init__(self, sock: Stream, limit: int = LIMIT) -> None:
-        self.sock, self.limit = sock, limit
+        self.sock = sock
+        self.limit = limit
         self._buffer = bytearray()
         self._encode = msgspec.msgpack.Encoder(enc_hook=str).encode
         self._decode = msgspec.msgpack.Decoder().decode

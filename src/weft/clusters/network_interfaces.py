@@ -23,7 +23,8 @@ def address_of(wanted: str) -> str:
     this variable the same value. It allows a prefix ("eth" matches eth0), an exact name ("=eth0"), or exclusions
     ("^docker,lo").
     """
-    have, outward = addresses(), default_routes()
+    have = addresses()
+    outward = default_routes()
     if found := matching(wanted, sorted(have, key=lambda name: name not in outward)):
         return have[found[0]]
     raise ConfigError(
@@ -34,8 +35,10 @@ def address_of(wanted: str) -> str:
 
 def matching(wanted: str, names: Sequence[str]) -> list[str]:
     """Return the ``names`` that match ``wanted``, in order of preference."""
-    but, wanted = wanted.startswith("^"), wanted.removeprefix("^")
-    exactly, wanted = wanted.startswith("="), wanted.removeprefix("=")
+    but = wanted.startswith("^")
+    wanted = wanted.removeprefix("^")
+    exactly = wanted.startswith("=")
+    wanted = wanted.removeprefix("=")
     listed = [part.strip() for part in wanted.split(",") if part.strip()]
 
     def of(part: str) -> list[str]:

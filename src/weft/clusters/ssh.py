@@ -41,7 +41,10 @@ from weft.utils.name_lists import abbreviate_names
 from weft.utils.run_origin import ProcessEnvironment
 from weft.utils.safe_text import escape_controls
 
-CONNECT_S, START_S, RETRY_S, CLOSE_S = 5, 30.0, 3.0, 5.0
+CONNECT_S = 5
+START_S = 30.0
+RETRY_S = 3.0
+CLOSE_S = 5.0
 AT_ONCE = 8  # sshd starts to refuse at 10 unauthenticated connections, which may all pass through one jump host
 REMOTE_PYTHON = "WEFT_REMOTE_PYTHON"
 #: The prefixes of the tuning variables that every host gets. Paths and devices differ by host, so they need --env.
@@ -86,7 +89,8 @@ def resolve(name: str) -> tuple[tuple[str, ...], bool]:
     except (OSError, subprocess.TimeoutExpired):
         shown = ""  # connecting reports the problem
     options = {key: value for key, _, value in (line.partition(" ") for line in shown.splitlines())}
-    host, port = options.get("hostname", name), options.get("port", "22")
+    host = options.get("hostname", name)
+    port = options.get("port", "22")
     proxy = options.get("proxyjump") or options.get("proxycommand", "")
     if not proxy:
         with contextlib.suppress(OSError, UnicodeError):
@@ -142,7 +146,8 @@ class SshProcess:
 
     def greeting(self) -> dict[str, str]:
         """Return the agent's versions, skipping the login shell's output. Raise ConfigError if it does not start."""
-        until, line = time.monotonic() + START_S, b""
+        until = time.monotonic() + START_S
+        line = b""
         with contextlib.suppress(OSError):
             while (left := until - time.monotonic()) > 0:
                 self.sock.settimeout(left)
@@ -184,7 +189,8 @@ class SshSession(AgentSession):
     def join(self, request: Mapping[str, str], config: Config) -> bool:
         if self._setup:  # a comparison uses one session for many runs
             return True
-        hosts, key = parse_hosts(config.hosts), Path(config.key).read_bytes() if config.key else new_key()
+        hosts = parse_hosts(config.hosts)
+        key = Path(config.key).read_bytes() if config.key else new_key()
         self._versions, self._silence_s = versions(), silence_for(config.deadline_s)
         names = [*filter(FORWARDED.match, os.environ), *(config.env or ())]
         self._setup = {

@@ -96,7 +96,9 @@ class Launched:
         if place.launcher != PLAIN:
             # The parent may be a wrapper script that dies of the job's SIGTERM at once, so save before exiting.
             die_with_parent(os.getppid(), by=signal.SIGTERM)
-        self.place, self.address, self.number = place, place.address(os.environ), next(_opened)
+        self.place = place
+        self.address = place.address(os.environ)
+        self.number = next(_opened)
         self.name = place.job if self.number == 1 else f"{place.job}-{self.number}"
 
     def check_network(self, config: Config) -> None:
@@ -134,14 +136,16 @@ class Leader(AgentSession):
     def __init__(self, place: TorchrunEnv, preload: Sequence[str]) -> None:
         self.launched = Launched(place)
         super().__init__(preload, network_interfaces.nccl_variables(self.launched.address))
-        self.launch, self.agents = self.launched.name, agents()
+        self.launch = self.launched.name
+        self.agents = agents()
         self._requests: dict[int, dict[str, str]] = {}
         self._strangers: list[Channel] = []
         self._is_gathering = True
         self.fork_server.fileno()  # start the fork server now, so that it imports torch in the meantime
 
     def join(self, request: Mapping[str, str], config: Config) -> bool:
-        place, address = self.launched.place, self.launched.address
+        place = self.launched.place
+        address = self.launched.address
         self._request, self._slots = request, config.workers // place.world
         self.launched.check_network(config)
         self.add_own_agent(self._node(0, place.group, address), address, config.key and os.path.abspath(config.key))
@@ -159,7 +163,8 @@ class Leader(AgentSession):
         return Node(rank, group, address, self._slots, channel)
 
     def _listen(self, config: Config) -> None:
-        place, address = self.launched.place, self.launched.address
+        place = self.launched.place
+        address = self.launched.address
         require_open_files(place.world, f"Coordinating {place.world} processes")
         anywhere = "::" if ":" in address else "0.0.0.0"  # MASTER_ADDR may belong to another interface
         at = (address, 0) if place.agent_store else (address if place.on_one_host else anywhere, place.master_port)
@@ -198,7 +203,8 @@ class Leader(AgentSession):
 
     def _admit(self, channel: Channel, op: str, args: dict[str, Any]) -> bool:
         """Answer a new connection's ``Hello``. Return False if it belongs to another run."""
-        hello, world = msgspec.convert(args, Hello), self.launched.place.world
+        hello = msgspec.convert(args, Hello)
+        world = self.launched.place.world
         if hello.number != self.launched.number:
             return False
         if hello.world != world or not 0 < hello.rank < world:
@@ -207,7 +213,8 @@ class Leader(AgentSession):
             return False  # its predecessor is still connected, or has not been noticed as lost yet
         if not self._is_gathering and (words := differences(self._request, {hello.rank: hello.request})):
             raise ConfigError(words)
-        self._requests[hello.rank], channel.pipe.limit = hello.request, LIMIT
+        self._requests[hello.rank] = hello.request
+        channel.pipe.limit = LIMIT
         self.agents = tuple({*self.agents, *hello.agents})
         self.inbox.put((self._node(hello.rank, hello.group, escape_controls(hello.address), channel), None))
         return True
@@ -237,7 +244,8 @@ class Follower(LocalSession):
     def __init__(self, place: TorchrunEnv, preload: Sequence[str]) -> None:
         self.launched = Launched(place)
         super().__init__(ForkServerClient(preload, network_interfaces.nccl_variables(self.launched.address)))
-        self.launch, self.agents = self.launched.name, agents()
+        self.launch = self.launched.name
+        self.agents = agents()
         self._remote_agent: RemoteAgent | None = None
 
     def join(self, request: Mapping[str, str], config: Config) -> bool:
@@ -315,7 +323,8 @@ def differences(mine: Mapping[str, str], theirs: Mapping[int, Mapping[str, str]]
     found: dict[str, list[int]] = {}
     for rank, request in sorted(theirs.items()):
         for name in sorted(mine.keys() | request.keys() if "task" in request else request):
-            here, there = mine.get(name, "nothing"), request.get(name, "nothing")
+            here = mine.get(name, "nothing")
+            there = request.get(name, "nothing")
             if here != there:
                 found.setdefault(f"{name}: {there} (rank 0: {here})", []).append(rank)
     if not found:

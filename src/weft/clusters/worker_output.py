@@ -68,7 +68,8 @@ class TextCapture:
 
     def __init__(self) -> None:
         self.fd, self.child_fd = output_pipe()
-        self.streams, self._decoder = [1, 2], OutputDecoder()
+        self.streams = [1, 2]
+        self._decoder = OutputDecoder()
 
     @property
     def ended(self) -> bool:
@@ -86,7 +87,8 @@ class RawCapture:
     """Like ``TextCapture``, but it passes bytes on unchanged. With a ``size``, it is a pseudo-terminal."""
 
     def __init__(self, streams: list[int], size: tuple[int, int] | None) -> None:
-        self.streams, self.ended = streams, False
+        self.streams = streams
+        self.ended = False
         self.fd, self.child_fd = os.openpty() if size else os.pipe()
         os.set_blocking(self.fd, False)
         if size:

@@ -88,7 +88,9 @@ def measure(
         feedback.chunked = chunked_if_smaller(feedback.codec, len(given), world)
     warmup = spec.warmup(steps)
     average_step = _average_step(feedback.codec, given, steps, warmup)
-    x, runs, started_s = given.clone(), list[CodecSpeed](), time.perf_counter()
+    x = given.clone()
+    runs = list[CodecSpeed]()
+    started_s = time.perf_counter()
     while len(runs) < MAX_RUNS:
         x.copy_(given)
         if agree(time.perf_counter() - started_s) > budget_s and len(runs) >= MIN_RUNS:
@@ -119,7 +121,8 @@ def _values(numel: int, dtype: torch.dtype, device: torch.device) -> torch.Tenso
 
 def _run(feedback: CodecWrapper, x: torch.Tensor, keys: CodecKeys, world: int) -> CodecSpeed:
     """Time one exchange. The work before its last communication request counts as encoding, the rest as decoding."""
-    arrivals, gathers = 1, False
+    arrivals = 1
+    gathers = False
     exchanging = feedback.exchange(x, keys, world)
     begin = _now(x)
     request = next(exchanging)
@@ -132,7 +135,8 @@ def _run(feedback: CodecWrapper, x: torch.Tensor, keys: CodecKeys, world: int) -
         elif isinstance(request, Gather) and feedback.chunked:
             answer = [request.payload, *sent_rows[1:]]
         elif isinstance(request, Gather):
-            arrivals, gathers = min(world, MAX_ARRIVALS), True
+            arrivals = min(world, MAX_ARRIVALS)
+            gathers = True
             answer = [request.payload] * arrivals
         try:
             request = exchanging.send(answer)

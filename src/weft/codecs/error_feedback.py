@@ -70,8 +70,10 @@ class ErrorFeedback(CodecWrapper):
 
     def __init__(self, codec: Codec, segments: Segments, like: Tensor, warmup: int = 0) -> None:
         super().__init__(codec)
-        self.segments, self.residual = segments, torch.zeros_like(like)
-        self.warmup, self.exchanges = warmup, 0
+        self.segments = segments
+        self.residual = torch.zeros_like(like)
+        self.warmup = warmup
+        self.exchanges = 0
 
     def exchange(self, x: Tensor, keys: CodecKeys, world: int) -> Exchanging:
         self._warm_up()

@@ -46,7 +46,8 @@ def build_codec(spec: CodecSpec, segments: Segments, seed: int = 0) -> Codec:
 def preload_kernels(spec: CodecSpec, like: Tensor, momentum: Momentum | None = None) -> None:
     """Load or compile the kernels that a codec uses on ``like``, so that this does not count as training time."""
     shape = torch.Size([MIN_NUMEL])
-    codec, keys = build_codec(spec, [("", shape)]), CodecKeys(0, 0, 0)
+    codec = build_codec(spec, [("", shape)])
+    keys = CodecKeys(0, 0, 0)
     if not isinstance(codec, GatheredCodec) or isinstance(codec, LowBitTopK) or not kernels_for(like):
         return
     x, residual = like.new_zeros(2, *shape)

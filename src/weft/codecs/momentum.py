@@ -25,7 +25,9 @@ class RunningMomentum:
     """A momentum buffer. Calling it updates the buffer with ``x`` and overwrites ``x`` with the momentum."""
 
     def __init__(self, momentum: Momentum, like: Tensor) -> None:
-        self.momentum, self.velocity, self.steps = momentum, torch.zeros_like(like), 0
+        self.momentum = momentum
+        self.velocity = torch.zeros_like(like)
+        self.steps = 0
 
     def advance(self) -> tuple[float, float, float]:
         """Increment the step count, and return the decay factor, the gradient weight and the bias correction."""

@@ -42,7 +42,9 @@ class PowerSgd(Codec):
     linear = True
 
     def __init__(self, rank: int, segments: Segments, seed: int = 0) -> None:
-        self.rank, self.segments, self.seed = rank, segments, seed
+        self.rank = rank
+        self.segments = segments
+        self.seed = seed
         self.numel = sum(shape.numel() for _, shape in segments)
         self._q: Tensor | None = None
         self._scratch = Scratch()
@@ -120,13 +122,15 @@ class PowerSgd(Codec):
         """Yield the views M (n, m), P (r, n) and Q (r, m) of each matrix."""
         at_p = at_q = 0
         for m in self.matrices:
-            end_p, end_q = at_p + m.rank * m.rows, at_q + m.rank * m.columns
+            end_p = at_p + m.rank * m.rows
+            end_q = at_q + m.rank * m.columns
             yield (
                 x[m.start : m.start + m.numel].view(m.rows, m.columns),
                 p[at_p:end_p].view(m.rank, m.rows),
                 q[at_q:end_q].view(m.rank, m.columns),
             )
-            at_p, at_q = end_p, end_q
+            at_p = end_p
+            at_q = end_q
 
     @staticmethod
     def _each_q(q: Tensor, matrices: Sequence[Matrix]) -> list[Tensor]:
@@ -191,7 +195,8 @@ class PowerSgd(Codec):
         return payload
 
     def add_to(self, out: Tensor, payload: Tensor, keys: CodecKeys, alpha: float = 1.0) -> None:
-        p, whole = payload[: self._p_numel], payload[self._p_numel : self._p_numel + self._whole_numel]
+        p = payload[: self._p_numel]
+        whole = payload[self._p_numel : self._p_numel + self._whole_numel]
         for m, left, right in self._each(out, p, payload[self._p_numel + self._whole_numel :]):
             m.addmm_(left.T, right, alpha=alpha)
         for part, place in self._whole_places():

@@ -31,7 +31,8 @@ class Blocks(GatheredCodec):
 
     def __init__(self, block: int, bits: int) -> None:
         super().__init__()
-        self.block, self.bits = block, bits
+        self.block = block
+        self.bits = bits
 
     def nbytes(self, numel: int, itemsize: int = 4) -> int:
         return 4 * self.num_blocks(numel) + -(-numel * self.bits // 8)
@@ -50,7 +51,8 @@ class Blocks(GatheredCodec):
 
         If the last block is incomplete, it forms a chunk of its own.
         """
-        whole, step = numel - numel % self.block, PIECE - PIECE % self.block or self.block
+        whole = numel - numel % self.block
+        step = PIECE - PIECE % self.block or self.block
         for start in range(0, whole, step):
             stop = min(start + step, whole)
             yield slice(start, stop), slice(start // self.block, stop // self.block), self.block
@@ -64,11 +66,13 @@ class Blocks(GatheredCodec):
         return codes[values.start * self.bits // 8 : -(-values.stop * self.bits // 8)]
 
     def _encode(self, x: Tensor, plus: Tensor | None, keys: CodecKeys) -> Tensor:
-        payload, work = self.payload(x), self.work(x)
+        payload = self.payload(x)
+        work = self.work(x)
         scales, codes = self.parts(payload, x)
         noise = self._noise(keys, x.device)
         for values, blocks, width in self.pieces(len(x)):
-            chunk, buffer = x[values].view(-1, width), work[: values.stop - values.start].view(-1, width)
+            chunk = x[values].view(-1, width)
+            buffer = work[: values.stop - values.start].view(-1, width)
             if plus is not None:
                 chunk.add_(plus[values].view(-1, width))
             self._quantize(chunk, buffer, scales[blocks], self.codes_of(codes, values), noise)
@@ -78,9 +82,11 @@ class Blocks(GatheredCodec):
         return payload
 
     def _decode(self, out: Tensor, payloads: Sequence[Tensor], alpha: float, clear: bool) -> None:
-        work, parts = self.work(out), [self.parts(payload, out) for payload in payloads]
+        work = self.work(out)
+        parts = [self.parts(payload, out) for payload in payloads]
         for values, blocks, width in self.pieces(len(out)):
-            total, buffer = out[values].view(-1, width), work[: values.stop - values.start].view(-1, width)
+            total = out[values].view(-1, width)
+            buffer = work[: values.stop - values.start].view(-1, width)
             for k, (scales, codes) in enumerate(parts):
                 into = total if clear and k == 0 else buffer
                 self._levels(self.codes_of(codes, values), into)
@@ -284,9 +290,12 @@ class Sign(GatheredCodec):
         """Yield the slices of each matrix's row scales, column scales and sign bits in the views from ``_split``."""
         at = begin = 0
         for t in self.tables:
-            middle, stop, end = at + t.row_factors, at + t.row_factors + t.column_factors, begin - (-t.numel // 8)
+            middle = at + t.row_factors
+            stop = at + t.row_factors + t.column_factors
+            end = begin - (-t.numel // 8)
             yield slice(at, middle), slice(middle, stop), slice(begin, end)
-            at, begin = stop, end
+            at = stop
+            begin = end
 
     def _parts(self, x: Tensor, payload: Tensor) -> Iterator[SignedMatrix]:
         factors, codes = self._split(payload, x)
@@ -299,7 +308,8 @@ class Sign(GatheredCodec):
             return Codec.encode_with_feedback(self, plus, x, keys)
         payload = self.payload(x)
         for part in self._parts(x, payload):
-            rows, columns = part.values.new_zeros(len(part.values)), part.values.new_zeros(part.values.shape[1])
+            rows = part.values.new_zeros(len(part.values))
+            columns = part.values.new_zeros(part.values.shape[1])
             for place, values, codes in part.pieces():
                 size = torch.abs(values, out=self._work(values))
                 rows[place] = size.sum(1)
@@ -331,7 +341,8 @@ class Sign(GatheredCodec):
         if clear:
             out.zero_()
         for part in (part for payload in payloads for part in self._parts(out, payload)):
-            rows, columns = part.rows.to(out.dtype)[:, None], part.columns.to(out.dtype)
+            rows = part.rows.to(out.dtype)[:, None]
+            columns = part.columns.to(out.dtype)
             for place, values, codes in part.pieces():
                 signs = self._work(values)
                 unpack_signs(codes, signs.view(-1))
@@ -365,7 +376,8 @@ def unpack_signs(codes: Tensor, out: Tensor) -> None:
     """Fill ``out`` with +1 and -1 from the first ``len(out)`` bits of ``codes``."""
     table = _signs_of_bytes(out.dtype, out.device)
     whole = len(out) // 8
-    head, tail = out[: 8 * whole], out[8 * whole :]
+    head = out[: 8 * whole]
+    tail = out[8 * whole :]
     if suits_numpy(out):  # mode="clip" stops numpy from buffering ``out``; a byte is always a valid index
         np.take(table.numpy(), codes[:whole].numpy(), axis=0, out=head.view(-1, 8).numpy(), mode="clip")
     else:

@@ -137,7 +137,8 @@ def break_even(whole: ExchangeOption, way: ExchangeOption, latency_s: float) -> 
 
 def advice(probe: Probe) -> str:
     """Return a recommendation for the user on whether to compress."""
-    whole, choice = probe.ways[0], probe.choice
+    whole = probe.ways[0]
+    choice = probe.choice
     if choice.compress != whole.compress:
         return f"Use --compress {choice.compress}: {choice.why}."
     best = min(probe.ways[1:], key=lambda way: way.seconds(probe.speed), default=whole)

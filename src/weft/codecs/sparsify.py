@@ -198,8 +198,10 @@ def above(x: Array, threshold: float, plus: Array | None = None) -> tuple[Indice
 
     If ``plus`` is given, it is first added to ``x`` in place.
     """
-    at_most, below = np.empty(PIECE, np.bool_), np.empty(PIECE, np.bool_)
-    chosen, values = [], []
+    at_most = np.empty(PIECE, np.bool_)
+    below = np.empty(PIECE, np.bool_)
+    chosen = []
+    values = []
     for start in range(0, len(x), PIECE):
         piece = x[start : start + PIECE]
         if plus is not None:
@@ -231,7 +233,8 @@ def largest(x: Array, k: int, plus: Array | None = None, scan: Scan = above) -> 
         chosen, values = scan(x, threshold, plus)
         if len(chosen) >= k or threshold == 0:
             break
-        wanted, plus = 4 * wanted, None
+        wanted = 4 * wanted
+        plus = None
     if len(chosen) < k:  # fewer than k elements are nonzero, so add the first zeros
         head = np.flatnonzero(x[:k] == 0)[k - len(chosen) - 1] + 1
         chosen = np.concatenate([np.arange(head), chosen[np.searchsorted(chosen, head) :]])
@@ -244,7 +247,8 @@ def largest(x: Array, k: int, plus: Array | None = None, scan: Scan = above) -> 
         ties = np.flatnonzero(sizes == least)
         keep[ties[len(ties) - (np.count_nonzero(keep) - k) :]] = False
         kept = np.flatnonzero(keep)
-        chosen, values = chosen[kept], values[kept]
+        chosen = chosen[kept]
+        values = values[kept]
     return chosen, values
 
 
@@ -257,7 +261,8 @@ def where_true(mask: np.ndarray[Any, np.dtype[np.bool_]]) -> Indices:
     num_words = len(mask) // 8
     if num_words * 8 != len(mask) or not num_words:
         return np.flatnonzero(mask)
-    words, found = mask.view(np.uint64), np.ones(num_words + num_words // 9 + 1, np.bool_)
+    words = mask.view(np.uint64)
+    found = np.ones(num_words + num_words // 9 + 1, np.bool_)
     np.not_equal(words, 0, out=found[:num_words])
     hot = np.flatnonzero(found)[: num_words - len(found)]
     inside = np.flatnonzero(words[hot].view(np.bool_))
@@ -325,7 +330,8 @@ class RandomBlocks(Sparsifier):
         return num_kept(self.ratio, -(-numel // self.block))
 
     def _chosen(self, numel: int, keys: CodecKeys) -> Indices:
-        total, m = -(-numel // self.block), self._num_chosen(numel)
+        total = -(-numel // self.block)
+        m = self._num_chosen(numel)
         if not m:
             return np.empty(0, np.int64)
         cycle = -(-total // m)

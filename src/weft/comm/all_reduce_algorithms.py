@@ -62,7 +62,8 @@ def chunk_bounds(nbytes: int, world: int) -> list[int]:
 
 def ring(rank: int, world: int, nbytes: int) -> Iterator[ScheduleStep]:
     chunks = list(pairwise(chunk_bounds(nbytes, world)))
-    right, left = (rank + 1) % world, (rank - 1) % world
+    right = (rank + 1) % world
+    left = (rank - 1) % world
     # Reduce-scatter: in step s, send chunk rank-s to the right and add the previous chunk, received from the left.
     for s in range(world - 1):
         yield ScheduleStep(right, chunks[(rank - s) % world], left, chunks[(rank - s - 1) % world], adds=True)
@@ -88,7 +89,9 @@ def _halving(rank: int, world: int, nbytes: int) -> Iterator[ScheduleStep]:
     """Yield the steps of recursive halving and doubling. ``world`` must be a power of two."""
     bounds = chunk_bounds(nbytes, world)
     # Reduce-scatter by vector halving and distance doubling. This rank still has to sum the chunks lo to hi.
-    lo, hi, halves = 0, world, list[tuple[int, int, int]]()
+    lo = 0
+    hi = world
+    halves = list[tuple[int, int, int]]()
     distance = 1
     while distance < world:
         middle = (lo + hi) // 2
@@ -102,7 +105,8 @@ def _halving(rank: int, world: int, nbytes: int) -> Iterator[ScheduleStep]:
         yield ScheduleStep(
             rank ^ distance, (bounds[lo], bounds[hi]), rank ^ distance, _span(bounds, (first, last)), adds=False
         )
-        lo, hi = min(lo, first), max(hi, last)
+        lo = min(lo, first)
+        hi = max(hi, last)
 
 
 def _doubling(rank: int, world: int, nbytes: int) -> Iterator[ScheduleStep]:
@@ -120,7 +124,8 @@ def _folded(rank: int, world: int, nbytes: int, within: Schedule) -> Iterator[Sc
     al. 2005, 4.4).
     """
     size = 1 << (world.bit_length() - 1)
-    num_aside, whole = world - size, (0, nbytes)
+    num_aside = world - size
+    whole = (0, nbytes)
     paired = rank < 2 * num_aside
     if paired and rank % 2:
         yield ScheduleStep(rank - 1, whole, NO_RANK, NOTHING, adds=False)

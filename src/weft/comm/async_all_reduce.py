@@ -69,7 +69,8 @@ class AsyncAllReduce:
             return OverlappedTime(0.0, 0.0)
         if self._error is not None:
             raise self._error
-        blocked_s, traffic = time.monotonic() - begin, self.link.traffic
+        blocked_s = time.monotonic() - begin
+        traffic = self.link.traffic
         hidden = max(0.0, 1 - blocked_s / self._background_s) if self._background_s else 0.0
         return OverlappedTime(hidden * (traffic.busy_s - self._before[0]), hidden * (traffic.wait_s - self._before[1]))
 

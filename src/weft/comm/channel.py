@@ -46,7 +46,10 @@ class TensorChannel:
     """
 
     def __init__(self, link: Link, sends: bool, peer: int, deadline_s: float) -> None:
-        self.link, self.sends, self.peer, self.deadline_s = link, sends, peer, deadline_s
+        self.link = link
+        self.sends = sends
+        self.peer = peer
+        self.deadline_s = deadline_s
         self.waited_s = 0.0  # time that the owner spent in ``take`` and ``flush``
         self._queue: queue.Queue[tuple[Tag, Message] | int | None] = queue.Queue(MAX_QUEUED)
         self._arrived: dict[Tag, Message] = {}
@@ -120,7 +123,8 @@ class TensorChannel:
             while (found := ready()) is None:
                 self._check()
                 if self._pending != pending:
-                    pending, progress_at = self._pending, time.monotonic()
+                    pending = self._pending
+                    progress_at = time.monotonic()
                 left = self.deadline_s - (time.monotonic() - progress_at)
                 if left <= 0 and GRACE.is_over:
                     raise timeout_error([self.peer], self.deadline_s, what)
@@ -144,7 +148,8 @@ class TensorChannel:
         try:
             arrived = self._exchange(work)
         except BaseException as error:  # re-raised in the owner's thread
-            arrived, self._error = None, error
+            arrived = None
+            self._error = error
         with self._change:
             self._pending -= 1
             if arrived is not None:

@@ -76,13 +76,17 @@ class RingLink(RoutingLink):
             )
         if collective not in (AUTO, *COLLECTIVES):
             raise ValueError(f"Unknown collective {collective!r}. Use one of: {AUTO}, {', '.join(COLLECTIVES)}.")
-        self.rank, self.world, self.transport, self.deadline_s = rank, world, transport, deadline_s
+        self.rank = rank
+        self.world = world
+        self.transport = transport
+        self.deadline_s = deadline_s
         self.traffic = Traffic()
         self._endpoint = endpoint
         self._ids = ids
         self._peer_ids = others  # process IDs
         self._peer_ranks = [k for k in range(world) if k != rank]  # their ranks
-        self._collective, self._speed = collective, speed
+        self._collective = collective
+        self._speed = speed
         self._seq = 0
         self._current: _CollectiveCall | None = None
         self._error: CommError | None = None
@@ -241,7 +245,8 @@ class RingLink(RoutingLink):
             return
         with self._call("reduce_scatter", [given]) as call:
             for part in self._pieces(mine):
-                total, rows = mine.detach()[part], given.detach()[:, part]
+                total = mine.detach()[part]
+                rows = given.detach()[:, part]
                 stride = math.ceil(total.nbytes / ALIGN) * ALIGN
                 scratch, view = self._scratch.bytes(self.world * stride)
                 places = {k: slice(k * stride, k * stride + total.nbytes) for k in self._peer_ranks}
@@ -266,7 +271,8 @@ class RingLink(RoutingLink):
         """
         self._check_root(root)
         with self._call(f"broadcast from {root}", buffers) as call, self._staging.staged(buffers) as (stream, _):
-            parent, children = root, self._peer_ranks if self.rank == root else []
+            parent = root
+            children = self._peer_ranks if self.rank == root else []
             if self._broadcast_by(len(stream)) == "tree":
                 parent, children = broadcast_tree(self.rank, self.world, root)
             begin = time.monotonic()
@@ -311,9 +317,11 @@ class RingLink(RoutingLink):
         if self._error is not None:
             raise self._error
         self._seq += 1
-        begin, waited = time.monotonic(), self.traffic.wait_s
+        begin = time.monotonic()
+        waited = self.traffic.wait_s
         op = self.purpose or op
-        shapes, dtypes = tuple(tuple(t.shape) for t in tensors), tuple(str(t.dtype)[6:] for t in tensors)
+        shapes = tuple(tuple(t.shape) for t in tensors)
+        dtypes = tuple(str(t.dtype)[6:] for t in tensors)
         meta = Meta(op, shapes, dtypes, tag=call_site())
         self._current = _CollectiveCall(self._ids[self.rank], self._seq, meta, begin + self.deadline_s, ragged)
         self.traffic.call(self._seq, meta)
@@ -369,7 +377,11 @@ class _CollectiveCall:
     """One collective call on this rank, with its sequence number, metadata and expiry time."""
 
     def __init__(self, rank: int, seq: int, meta: Meta, until: float, ragged: bool) -> None:
-        self.rank, self.seq, self.meta, self.until, self.ragged = rank, seq, meta, until, ragged
+        self.rank = rank
+        self.seq = seq
+        self.meta = meta
+        self.until = until
+        self.ragged = ragged
         self.encoded = meta.encode()
 
     def __str__(self) -> str:
@@ -435,7 +447,8 @@ def _frames(buffers: Sequence[Tensor]) -> Iterator[list[Tensor]]:
     frame: list[Tensor] = []
     room = MIXED_BYTES
     for buffer in buffers:
-        flat, start = buffer.detach().view(-1), 0
+        flat = buffer.detach().view(-1)
+        start = 0
         while start < len(flat):
             stop = min(len(flat), start + max(1, room // flat.element_size()))
             frame.append(flat[start:stop])
@@ -443,7 +456,8 @@ def _frames(buffers: Sequence[Tensor]) -> Iterator[list[Tensor]]:
             start = stop
             if room <= 0:
                 yield frame
-                frame, room = [], MIXED_BYTES
+                frame = []
+                room = MIXED_BYTES
     if frame:
         yield frame
 
@@ -530,7 +544,8 @@ def _combine_bytes(op: Op, segments: Sequence[Segment], start: int, block: Tenso
     ``start`` is the byte offset in the packed buffer to which ``block`` corresponds.
     """
     for segment in segments:
-        lo, hi = max(start, segment.start), min(start + block.numel(), segment.end)
+        lo = max(start, segment.start)
+        hi = min(start + block.numel(), segment.end)
         if lo < hi:
             size = segment.tensor.element_size()
             mine = segment.tensor[(lo - segment.start) // size : (hi - segment.start) // size]

@@ -176,7 +176,9 @@ class FrameReader:
         """
         assert self.head is not None
         assert sum(len(v) for v in views) == self.head.payload_bytes
-        self._views, self._filled, self.placed = views, filled, True
+        self._views = views
+        self._filled = filled
+        self.placed = True
         self._next_view(0)
 
     def _next_view(self, index: int) -> None:

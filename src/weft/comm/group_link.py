@@ -71,7 +71,8 @@ class GroupLink(RingLink):
         """Time an operation that is not a collective, and mark the link as broken if it fails."""
         if self._error is not None:
             raise self._error
-        begin, waited = time.monotonic(), self.traffic.wait_s
+        begin = time.monotonic()
+        waited = self.traffic.wait_s
         try:
             yield
         except CommError as error:

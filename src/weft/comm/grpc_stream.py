@@ -34,7 +34,8 @@ try:
 except ImportError as error:
     raise ConfigError('Training between sites needs gRPC. Install it with `pip install "grpcio>=1.60"`.') from error
 
-SERVICE, METHOD = "weft.Sites", "Connect"
+SERVICE = "weft.Sites"
+METHOD = "Connect"
 CHUNK_BYTES = 1 << 17  # smaller chunks cost CPU time, and the slowest link that works carries one per SILENCE_S
 LENGTH_BYTES = 8  # a heartbeat is shorter, which tells the two apart
 READ_AHEAD_CHUNKS = 16

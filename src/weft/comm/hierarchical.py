@@ -60,10 +60,13 @@ class HierarchicalLink(Link):
         rank: int,
         deadline_s: float = DEADLINE_S,
     ) -> None:
-        self.rank, self.world, self.deadline_s = rank, sum(map(len, hosts)), deadline_s
+        self.rank = rank
+        self.world = sum(map(len, hosts))
+        self.deadline_s = deadline_s
         self.hosts = hosts
         self._host = next(k for k, ranks in enumerate(hosts) if rank in ranks)
-        self._inner, self._outer = inner, outer
+        self._inner = inner
+        self._outer = outer
         self._parts = [inner] if outer is None else [outer, inner]
         self.traffic = Traffic()
         for part in self._parts:  # safe, because the two links are never active at the same time
@@ -112,7 +115,8 @@ class HierarchicalLink(Link):
         with self._call("all_gather"):
             parts = self._inner.all_gather(rows)
             if len(self.hosts) == 1:
-                gathered, order = parts, list(self.hosts[0])
+                gathered = parts
+                order = list(self.hosts[0])
             else:
                 order = [rank for ranks in self.hosts for rank in ranks]
                 lengths = torch.tensor([len(part) for part in parts])

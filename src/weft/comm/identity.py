@@ -63,7 +63,8 @@ class Party:
     @property
     def why_invalid(self) -> str:
         """A sentence on why the certificate is not valid now, or "" if it is."""
-        begin, end = self.certificate.not_valid_before_utc, self.certificate.not_valid_after_utc
+        begin = self.certificate.not_valid_before_utc
+        end = self.certificate.not_valid_after_utc
         if begin <= (now := datetime.datetime.now(datetime.UTC)) <= end:
             return ""
         why = f"expired on {end:%Y-%m-%d}" if now > end else f"is not valid before {begin:%Y-%m-%d} (check the clock)"

@@ -38,7 +38,8 @@ THOROUGH = Effort(latency_s=0.1, transfer_s=0.25, max_bytes=32 << 20)
 FIRST_BYTES = 256 << 10
 HEAP_BYTES = THOROUGH.max_bytes + (1 << 16)  # shared memory that the benchmark needs
 MAX_SAMPLES = 7
-MIN_CALLS, MAX_CALLS = 10, 300
+MIN_CALLS = 10
+MAX_CALLS = 300
 
 
 def measure(link: Link, effort: Effort, device: torch.device) -> LinkSpeed:
@@ -64,7 +65,8 @@ def measure(link: Link, effort: Effort, device: torch.device) -> LinkSpeed:
     # The lower bound includes latency. The upper bound removes a ring's 2 (n - 1) latencies, up to half of the time. It
     # is needed because noise in only the shorter transfers would inflate the estimate.
     sent = link.all_reduce_bytes(nbytes)
-    least, most = sent / whole, sent / max(whole / 2, whole - 2 * (link.world - 1) * alpha)
+    least = sent / whole
+    most = sent / max(whole / 2, whole - 2 * (link.world - 1) * alpha)
     gained = sent - link.all_reduce_bytes(nbytes // 2)
     rate = min(most, max(least, gained / (whole - half))) if whole > half else least
     return LinkSpeed(alpha, 1 / _agreed(link, 1 / rate, device))

@@ -97,7 +97,8 @@ def _observed(
     def observed(*args: Any, **kwargs: Any) -> Any:
         bound = signature.bind(*args, **kwargs).arguments
         *outputs, name = [name for name, value in bound.items() if isinstance(value, Tensor)]
-        given, group = bound[name], (bound["mesh"], bound["mesh_dim"]) if "mesh" in bound else bound.get("group")
+        given = bound[name]
+        group = (bound["mesh"], bound["mesh_dim"]) if "mesh" in bound else bound.get("group")
         group = funcol._resolve_group(cast(Any, group or dist.group.WORLD))
         group = _resolve_process_group(cast(Any, group)) if isinstance(group, str) else group
         link = links.get(tuple(dist.get_process_group_ranks(group)))  # None for a group that a script created

@@ -41,7 +41,8 @@ class LinkGroup(dist.ProcessGroup):
     """
 
     def __init__(self, links: Mapping[tuple[int, ...], Link], ranks: tuple[int, ...]) -> None:
-        self.link, self.links = links[ranks], links
+        self.link = links[ranks]
+        self.links = links
         super().__init__(self.link.rank, self.link.world)  # type: ignore[call-arg]  # a Python group has no store
 
     def new_group(self, ranks: Sequence[int], **_: Any) -> LinkGroup | None:
@@ -104,7 +105,8 @@ class LinkGroup(dist.ProcessGroup):
         return done([list(into) for into in outputs])
 
     def reduce_scatter_single(self, output: Tensor, given: Tensor, opts: Any = None) -> Any:
-        op, rows = opts.reduceOp if opts is not None else dist.ReduceOp.SUM, given.reshape(self.link.world, -1)
+        op = opts.reduceOp if opts is not None else dist.ReduceOp.SUM
+        rows = given.reshape(self.link.world, -1)
         if op == dist.ReduceOp.SUM:
             self.link.reduce_scatter(output.view(-1), rows)
         elif op == dist.ReduceOp.AVG:
@@ -130,7 +132,8 @@ class LinkGroup(dist.ProcessGroup):
 
     def scatter(self, outputs: Sequence[Tensor], inputs: Sequence[Sequence[Tensor]], opts: Any = None) -> Any:
         """Scatter by broadcasting all parts to every rank. This is inefficient, but training steps do not use it."""
-        root, (output,) = opts.rootRank if opts is not None else 0, outputs
+        root = opts.rootRank if opts is not None else 0
+        (output,) = outputs
         numel = output.numel()
         whole = output.new_empty(self.link.world * numel)
         if self.link.rank == root:

@@ -18,7 +18,8 @@ class SendBufferPool:
     """
 
     def __init__(self, endpoint: Endpoint, nbytes: int) -> None:
-        self._endpoint, self._nbytes = endpoint, nbytes
+        self._endpoint = endpoint
+        self._nbytes = nbytes
         self._left: list[Bytes] = []
         self._sendings: dict[int, list[Sending]] = {}  # keyed by the buffer's ID; the buffer outlives its sends
 

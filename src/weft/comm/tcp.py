@@ -32,7 +32,8 @@ MAX_UNIDENTIFIED = 64  # maximum number of connections that have not sent HELLO 
 DIAL_MS = 4000  # ``dial`` then gives up on a silent host, because TCP's own retries become minutes apart
 NO_ANSWER = (errno.ETIMEDOUT, errno.EHOSTUNREACH, errno.ENETUNREACH)
 SO_MAX_PACING_RATE = 47  # Linux 3.13 and later; missing from Python 3.11's socket module
-READ, WRITE = selectors.EVENT_READ, selectors.EVENT_WRITE
+READ = selectors.EVENT_READ
+WRITE = selectors.EVENT_WRITE
 
 ANY_HOST = ("0.0.0.0", "::")
 

@@ -156,10 +156,12 @@ def flush(connections: set[TcpConnection], deadline_s: float) -> None:
     Incoming data is read and discarded, because closing a socket with unread input also drops its unsent output.
     """
     until = time.monotonic() + deadline_s
-    quiet_since, left = time.monotonic(), -1
+    quiet_since = time.monotonic()
+    left = -1
     waste = bytearray(CHUNK_BYTES)
     while connections and time.monotonic() < min(until, quiet_since + FLUSH_S):
-        before, left = left, 0
+        before = left
+        left = 0
         for connection in list(connections):
             try:
                 connection.write()

@@ -23,7 +23,8 @@ from weft.machine.descriptors import wait_ready
 from weft.machine.linux import descriptor_path, memory_file
 
 YEARS = 10
-PARTY_NAME, PUBLIC_SUFFIX = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}", ".pub"
+PARTY_NAME = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}"
+PUBLIC_SUFFIX = ".pub"
 PARTY_HOST = "party.weft.invalid"  # the host name in every named certificate, which is pinned and needs no real one
 RECORD_BYTES = 16 << 10  # maximum plaintext size of a TLS record
 CERTIFICATE = re.compile(r"^-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE-----", re.DOTALL | re.MULTILINE)
@@ -60,7 +61,8 @@ def new_key(name: str | None = None) -> bytes:
         raise ConfigError(
             f"--name {name!r} is invalid. Use up to 63 ASCII letters, digits, and the characters - _ and ."
         )
-    key, serial = ec.generate_private_key(ec.SECP256R1()), x509.random_serial_number()
+    key = ec.generate_private_key(ec.SECP256R1())
+    serial = x509.random_serial_number()
     attributes = [x509.NameAttribute(x509.NameOID.COMMON_NAME, name or "weft")]
     if name:  # TLS looks up trusted certificates by their subject, so each needs its own
         attributes.append(x509.NameAttribute(x509.NameOID.SERIAL_NUMBER, f"{serial:x}"))
@@ -155,12 +157,12 @@ class SecureSocket:
         )
         #: Whether TLS must receive data before it can send more.
         self.awaits_read = False
-        self.fileno, self.close, self.setsockopt = self._ssl.fileno, self._ssl.close, self._ssl.setsockopt
-        self.getsockname, self.getpeername, self.pending = (
-            self._ssl.getsockname,
-            self._ssl.getpeername,
-            self._ssl.pending,
-        )
+        self.fileno = self._ssl.fileno
+        self.close = self._ssl.close
+        self.setsockopt = self._ssl.setsockopt
+        self.getsockname = self._ssl.getsockname
+        self.getpeername = self._ssl.getpeername
+        self.pending = self._ssl.pending
 
     def setblocking(self, flag: bool) -> None:
         """Do nothing, because this socket is always non-blocking."""
@@ -207,7 +209,8 @@ class SecureSocket:
                     if sent:
                         return sent
                     raise
-                sent, view = sent + count, view[count:]
+                sent = sent + count
+                view = view[count:]
         return sent
 
     def _send(self, view: memoryview) -> int:
@@ -222,7 +225,8 @@ class SecureSocket:
             raise BlockingIOError from None
 
     def sendall(self, data: bytes) -> None:
-        left, until = memoryview(data), time.monotonic() + self._timeout_s
+        left = memoryview(data)
+        until = time.monotonic() + self._timeout_s
         while len(left):
             try:
                 left = left[self._send(left[:RECORD_BYTES]) :]

@@ -100,12 +100,16 @@ class Spans:
     ) -> None:
         self.step = 0
         self._lock = threading.Lock()
-        self._role, self._member, self._clock = role, member, own_clock
-        self._on_error, self._segment_size = on_error, segment
+        self._role = role
+        self._member = member
+        self._clock = own_clock
+        self._on_error = on_error
+        self._segment_size = segment
         self._stem = f"{role}-{member}.{time.time_ns()}"
         self._folder = folder
         self._batch: list[Span] = []
-        self._number, self._written = -1, segment
+        self._number = -1
+        self._written = segment
         self._file: Any = None
         self._flushed = clock()
         self._encode = msgspec.json.Encoder().encode
@@ -125,7 +129,8 @@ class Spans:
             self._flush()
 
     def _flush(self) -> None:
-        batch, self._batch = self._batch, []
+        batch = self._batch
+        self._batch = []
         if not batch or self._number == -2:
             return
         try:
@@ -143,7 +148,8 @@ class Spans:
     def _next_segment(self) -> None:
         if self._file is not None:
             self._file.close()
-        self._number, self._written = self._number + 1, 0
+        self._number = self._number + 1
+        self._written = 0
         self._folder.mkdir(exist_ok=True)
         self._file = self._path(self._number).open("xb", buffering=0)
         header = TraceHeader(
@@ -168,4 +174,5 @@ class Spans:
         self.flush()
         if self._file is not None:
             self._file.close()
-            self._file, self._number = None, -2
+            self._file = None
+            self._number = -2

@@ -165,7 +165,8 @@ class Npy(Format):
                 f"{path} cannot be streamed because its array {what}. Save a C-contiguous numeric array with at least "
                 "one dimension, for example with np.save(path, np.ascontiguousarray(array))."
             )
-        begin, row = file.tell(), dtype.itemsize * math.prod(shape[1:])
+        begin = file.tell()
+        row = dtype.itemsize * math.prod(shape[1:])
         if begin + shape[0] * row != size:
             raise DataError(
                 f"{path} is truncated or corrupt. Its header declares {shape[0]} row{'s' * (shape[0] != 1)} of {row} "
@@ -220,7 +221,8 @@ class Windows(Format):
             )
 
     def scan(self, file: BinaryIO, path: str, part_bytes: int, most: int) -> Scan:
-        content, begin = None, 0
+        content = None
+        begin = 0
         if self.encoding != RAW:
             remedy = f"Use a text file, or set encoding={RAW} to read the bytes unchanged."
             content = identify(file, path, encoding=self.encoding, cure=remedy)
@@ -269,7 +271,8 @@ class Lines(Format):
         check_no_sheet(content, path)
         text = plain(file, path, content)
         begin = text_start(text)
-        cuts, counts = [begin], []
+        cuts = [begin]
+        counts = []
         first = 0
         text.seek(begin)
         for part in pieces(record_ends(text, quoted=False, base=begin), begin, part_bytes, most, path):
@@ -429,7 +432,8 @@ class Csv(_ColumnarFormat):
                 f"{shortened(', '.join(names), 200)}."
             )
         types = ColumnTypes(table, self.types, text)
-        cuts, counts = [table.begin], []
+        cuts = [table.begin]
+        counts = []
         text.seek(table.begin)
         ends = record_ends(text, quoted=True, base=table.begin, path=path, end=table.end)
         for part, count in types.learn(pieces(ends, table.begin, part_bytes, most, path)):
@@ -583,14 +587,17 @@ def _without_dictionaries(schema: Any) -> Any:
 def _tables(parquet: Any, rows: int, **selection: Any) -> Iterator[Any]:
     """Yield fully decoded tables of at most ``rows`` rows."""
     for batch in parquet.iter_batches(batch_size=rows, use_threads=False, **selection):
-        table, schema = arrow().Table.from_batches([batch]), _without_dictionaries(batch.schema)
+        table = arrow().Table.from_batches([batch])
+        schema = _without_dictionaries(batch.schema)
         yield table if schema.equals(batch.schema) else table.cast(schema)
 
 
 def _write_batches(parquet: Any, out: BinaryIO, entry: FileIndex) -> None:
     """Copy a Parquet file to ``out`` in Arrow IPC format, with one record batch for each part of ``entry``."""
     pa = arrow()
-    tables, waiting, num = _tables(parquet, entry.table["rows"]), [], 0
+    tables = _tables(parquet, entry.table["rows"])
+    waiting = []
+    num = 0
     with pa.ipc.new_file(pa.PythonFile(out, "w"), _without_dictionaries(parquet.schema_arrow)) as writer:
         for count in entry.counts:
             while num < count:
@@ -600,21 +607,26 @@ def _write_batches(parquet: Any, out: BinaryIO, entry: FileIndex) -> None:
                 num += table.num_rows
             table = pa.concat_tables(waiting)
             writer.write_batch(table.slice(0, count).combine_chunks().to_batches()[0])
-            waiting, num = [table.slice(count)], num - count
+            waiting = [table.slice(count)]
+            num = num - count
 
 
 class ArrowRows:
     """An in-memory part of a Parquet file. Each column is converted to an array when it is accessed."""
 
     def __init__(self, table: Any, schema: Mapping[str, str], path: str, first: int) -> None:
-        self.table, self.schema, self.path, self.first = table, schema, path, first
+        self.table = table
+        self.schema = schema
+        self.path = path
+        self.first = first
         self._arrays: dict[str, npt.NDArray[Any]] = {}
 
     def take(self, rows: Indices) -> Columns:
         return Lazy(self.table.column_names, lambda name: self._take(name, rows), len(rows))
 
     def _take(self, name: str, rows: Indices) -> npt.NDArray[Any]:
-        kind, column = self.schema[name], self.table[name]
+        kind = self.schema[name]
+        column = self.table[name]
         if kind.startswith(ERROR_PREFIX):
             raise DataError(kind.removeprefix(ERROR_PREFIX))
         if _lacks_nan(column.type) or arrow().types.is_floating(column.type):

@@ -167,7 +167,8 @@ class Balancer:
         decision = decide(self.shares, older, newer, self._fixed, self.least)
         if decision is not None:
             self._before = (self.shares, newer)
-            self.shares, self._warm = decision.shares, False
+            self.shares = decision.shares
+            self._warm = False
         return decision
 
     def state_dict(self) -> dict[str, Any]:

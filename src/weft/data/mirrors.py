@@ -168,7 +168,10 @@ class MirroredFile(BlockFile):
     """
 
     def __init__(self, entry: FileIndex, copies: Sequence[str], failed: set[str], warn: Warn) -> None:
-        self.entry, self.copies, self.failed, self.warn = entry, copies, failed, warn
+        self.entry = entry
+        self.copies = copies
+        self.failed = failed
+        self.warn = warn
         self._open = cache(lambda copy: self._resources.enter_context(open_binary(copy, retry=False)))
         super().__init__(entry.size, BLOCK)
 

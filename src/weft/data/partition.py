@@ -81,7 +81,8 @@ class Partitioner(ABC):
 
     def _require(self, field: str, holds: bool, need: str) -> None:
         if not holds:
-            value, default = getattr(self, field), type(self).__dataclass_fields__[field].default
+            value = getattr(self, field)
+            default = type(self).__dataclass_fields__[field].default
             raise ConfigError(
                 f"Partition {self.name!r}: {field}={value!r} is invalid. Use a value that is {need}, for example "
                 f"{self.name}:{field}={default}."
@@ -319,7 +320,8 @@ def parse(text: str) -> Partitioner:
             if place >= len(fields):
                 takes = f"takes only {', '.join(fields)}" if fields else "takes no options"
                 raise ConfigError(f"Partition {text!r} has an extra value, {item!r}. {name!r} {takes}.")
-            key, value = fields[place], item
+            key = fields[place]
+            value = item
         if key in given:
             raise ConfigError(
                 f"Partition {text!r} sets {key!r} twice, to {given[key]!r} and {value!r}. Remove one of them."
@@ -343,8 +345,10 @@ def alike(owner: Indices, seed: int, known: npt.ArrayLike, others: npt.ArrayLike
     Returns:
         The shard of each example in the second dataset.
     """
-    known, others = np.asarray(known), np.asarray(others)
-    result, rng = np.empty(len(others), np.int64), keyed(seed, "alike")
+    known = np.asarray(known)
+    others = np.asarray(others)
+    result = np.empty(len(others), np.int64)
+    rng = keyed(seed, "alike")
     for label in np.unique(others):
         which = rng.permutation(np.flatnonzero(others == label))
         owners = np.sort(owner[known == label] if (known == label).any() else owner)

@@ -134,7 +134,8 @@ class Sampler(ResumableSampler):
         super().__init__(num_examples, batch, rank, world, seed, str(partitioner))
         check_shards(num_examples, world)
         self.partitioner = partitioner
-        self._labels, self._keys = labels, keys
+        self._labels = labels
+        self._keys = keys
         self._computes_order = computes_order
         self._owner = self._owners(world)
         self._bounds: Sequence[int] = range(world + 1)  # relative start of each rank's part of a global batch

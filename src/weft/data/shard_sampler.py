@@ -48,7 +48,8 @@ class ShardSampler(ResumableSampler):
     def __init__(self, index: Index, batch: int, rank: int, world: int, seed: int) -> None:
         # The hash of the index detects a resume with different files.
         super().__init__(index.num_records, batch, rank, world, seed, f"shards {index.digest()}")
-        self._shards, self._sizes = index.shards(), index.part_sizes()
+        self._shards = index.shards()
+        self._sizes = index.part_sizes()
         check_enough_shards(index, world)
         self._first = np.cumsum([0, *self._sizes])  # index of each part's first record
         self._file_of = [number for number, file in enumerate(index.files) for _ in file.counts]  # by part
@@ -63,8 +64,11 @@ class ShardSampler(ResumableSampler):
         drawn = min(self._drawn + self.batch, self._left)
         count = share_of(self._owned, drawn, self.rank)
         own = self._take(count - self._own_drawn)
-        total, last, epoch = drawn - self._drawn, drawn == self._left, self.epoch
-        self._drawn, self._own_drawn = drawn, count
+        total = drawn - self._drawn
+        last = drawn == self._left
+        epoch = self.epoch
+        self._drawn = drawn
+        self._own_drawn = count
         if last:
             self._begin(epoch + 1, [])
         return Draw(own, total, epoch, last)
@@ -205,7 +209,8 @@ class ShardSampler(ResumableSampler):
         group = self._groups[self._next_group]
         numbers = np.concatenate([np.arange(self._first[p], self._first[p + 1]) for p in group.parts])
         rng = keyed(self.seed, "shuffle", self.epoch, group.parts[0])
-        self._order, self._at = rng.permutation(numbers)[group.drawn :], 0
+        self._order = rng.permutation(numbers)[group.drawn :]
+        self._at = 0
         self._next_group += 1
 
 

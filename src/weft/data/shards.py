@@ -98,7 +98,8 @@ class Index(msgspec.Struct, frozen=True):
 
     def shards(self) -> list[list[int]]:
         """Return the part indices of each shard. Parts are numbered consecutively across all files."""
-        shards, first = [], 0
+        shards = []
+        first = 0
         for file in self.files:
             parts = len(file.counts)
             num = min(self.split, parts)
@@ -191,8 +192,11 @@ class Shards:
             raise ConfigError("Shards: no paths were given. Pass a file, a glob, or a list of them.")
         others = [mirrors] if isinstance(mirrors, (str, Path)) else list(mirrors or ())
         self.locations = Locations(self.paths, others) if others else None
-        self.format, self.transform, self.batch_transform = format, transform, batch_transform
-        self.split, self.buffer_bytes = split, int(buffer_mb * MB)
+        self.format = format
+        self.transform = transform
+        self.batch_transform = batch_transform
+        self.split = split
+        self.buffer_bytes = int(buffer_mb * MB)
         self.unpack_bytes = max(1, round(unpack_mb * MB))
         given = {
             "encoding": encoding,
@@ -264,7 +268,8 @@ class Shards:
             )
             format = self._format([good for good, _, _ in scans])  # a ZIP archive must be intact to show its format
         else:
-            format, scans = self._format(paths), map(self._scan_file, paths)
+            format = self._format(paths)
+            scans = map(self._scan_file, paths)
         schema: dict[str, Any] | None = None
         entries: list[FileIndex] = []
         for path, scan, entry in scans:
@@ -382,7 +387,8 @@ class Shards:
                     f"record{'s' * (sum(file.counts) != 1)} when the run started. Restore the file, or start a new "
                     "run."
                 )
-        now, then = self.files(), {file.path for file in known.files}
+        now = self.files()
+        then = {file.path for file in known.files}
         if added := [path for path in now if path not in then]:
             raise DataError(
                 f"{added[0]} was not among the shards when the run started, and a run must resume with the same data. "
@@ -501,7 +507,8 @@ class Reader:
         Only the columns that the transform reads are checked, or all columns if there is no transform. Returns "" if no
         value is missing, or if the records have no named columns.
         """
-        records, shards = self.records(numbers), self.shards
+        records = self.records(numbers)
+        shards = self.shards
         if not isinstance(records, Lazy):
             return ""
         if shards.batch_transform is not None:

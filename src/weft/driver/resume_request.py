@@ -153,7 +153,8 @@ def with_pattern(
         if short_name(pattern) == config.pattern_name:
             config, notes = with_edited_class(config, pattern)
     if pattern in (None, config.pattern):
-        pattern, options = config.pattern, changed(config.pattern_options, options)
+        pattern = config.pattern
+        options = changed(config.pattern_options, options)
     elif isinstance(pattern, str):
         earlier = earlier or registry.build(config.pattern, config.pattern_options)
         options, notes = with_carried_options(earlier, pattern, options)
@@ -182,7 +183,8 @@ def with_carried_options(old: Pattern, name: str, options: Mapping[str, Any]) ->
     Returns ``options`` with the carried options added, and a note for each one that the new pattern does not support.
     """
     new = registry.class_of(name)
-    result, notes = dict(options), []
+    result = dict(options)
+    notes = []
     for option, unset in CARRIED_OPTIONS.items():
         value = next((getattr(p, option) for p in (old, *nested(old)) if hasattr(p, option)), unset)
         if value == unset:

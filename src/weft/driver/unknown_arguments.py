@@ -63,11 +63,13 @@ class _Call:
     """
 
     def __init__(self, function: str, arguments: Mapping[str, Any]) -> None:
-        self.function, self.arguments = function, arguments
+        self.function = function
+        self.arguments = arguments
         self.task = arguments.get("task")
 
     def advice(self, unknown: Mapping[str, Any]) -> str:
-        rest, sentences = dict(unknown), []
+        rest = dict(unknown)
+        sentences = []
         for pattern in self._patterns():
             if options := _take(rest, _options_of(pattern)):
                 example = self._as_option(pattern, options)
@@ -96,7 +98,8 @@ class _Call:
             why = "cannot be changed when resuming" if self.function == "resume" else "applies only to single runs"
             return f"{ours!r} {why}. Pass it to weft.run()."
         if owners := [pattern for pattern in PATTERNS.values() if name in _options_of(pattern)]:
-            names, example = ", ".join(each.name for each in owners), self._as_option(owners[0], {name: value})
+            names = ", ".join(each.name for each in owners)
+            example = self._as_option(owners[0], {name: value})
             return f"{name!r} is an option of {names}. Write {example}."
         options = {option: pattern for pattern in self._patterns() for option in _options_of(pattern)}
         for near in difflib.get_close_matches(name, [*self.arguments, *options], n=1, cutoff=0.75):

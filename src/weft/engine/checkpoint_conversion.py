@@ -45,6 +45,7 @@ def drop_extra_state(parts: Parts, kinds: Collection[str]) -> Parts:
         for part in result.values():
             del part[kind]
     if HELD_BACK in kinds:
-        saved, own = exchange.pop(STATE), [part.pop(STATE) for part in result.values()]
+        saved = exchange.pop(STATE)
+        own = [part.pop(STATE) for part in result.values()]
         first["optimizer"] = with_momentum(first["optimizer"], saved, own)
     return result

@@ -162,8 +162,10 @@ class PipelineFacts(msgspec.Struct, frozen=True, kw_only=True):
         """
         if not self.chunks:
             return []
-        inside, num = self.through_time, len(self.chunks)
-        first, last = [1.0] + [0.0] * (num - 1), [0.0] * (num - 1) + [1.0]
+        inside = self.through_time
+        num = len(self.chunks)
+        first = [1.0] + [0.0] * (num - 1)
+        last = [0.0] * (num - 1) + [1.0]
         even = [steps / sum(self.chunks) for steps in self.chunks]
         return [even if k in inside else first if k < inside.start else last for k in range(len(self.items))]
 

@@ -20,7 +20,9 @@ def describe_checkpoints(folder: RunFolder) -> Iterator[str]:
 
     If the run stopped early, a final line gives the reason.
     """
-    summary, best, end = Summary(), best_of(folder), ""
+    summary = Summary()
+    best = best_of(folder)
+    end = ""
     for event in read_events(folder.events) if folder.events.is_file() else ():
         if event.kind in ("eval", "resumed", "restarted"):
             summary.add(event)
@@ -35,7 +37,8 @@ def describe_checkpoints(folder: RunFolder) -> Iterator[str]:
         except CheckpointError as error:
             yield f"{path}  DAMAGED: {error}"
             continue
-        step, scores = manifest.step, Scores.saved_in(manifest.meta)
+        step = manifest.step
+        scores = Scores.saved_in(manifest.meta)
         metrics = none_to_nan(scores.metrics) if scores.step == step else evaluated.get(step, {})
         size = sum(part.bytes for part in manifest.parts if not is_frozen(part.file))
         figures = "".join(f"  {name} {format_metric(value)}" for name, value in metrics.items())

@@ -114,7 +114,8 @@ def choose_saving(config: Config, facts: Facts, pattern: Pattern, total_steps: i
     sizes = (nbytes, host_bytes, worker_bytes)
     if config.save_every is not None:
         return Saving(config.save_every, False, in_memory, *sizes)
-    period, longest = recovery.sync_period(facts, config), recovery.longest_save_interval(total_steps)
+    period = recovery.sync_period(facts, config)
+    longest = recovery.longest_save_interval(total_steps)
     every = max(MIN_SAVE_EVERY, total_steps // 10)
     every = math.ceil((longest if longest < min(every, total_steps) else every) / period) * period
     # Injected faults strike at fixed steps, so their runs should restart from fixed steps too.

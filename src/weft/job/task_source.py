@@ -31,7 +31,9 @@ def task_names(source: str | bytes, file: str = "") -> list[str]:
     Like an import, this raises SyntaxError for invalid source, or ValueError for null bytes.
     """
     module = _Module(source, file)
-    possible, tasks, whole = [], [], []
+    possible = []
+    tasks = []
+    whole = []
     for name in module.classes:
         line = list(_ancestors(name, module))
         methods = {method for each in line if isinstance(each, ast.ClassDef) for method in _methods(each)}
@@ -55,7 +57,8 @@ def source_of(module: str, folders: Sequence[str] | None = None) -> Path | None:
     The search uses ``folders`` if it is given, and ``sys.path`` otherwise. Returns None if the module does not exist or
     is not a .py file.
     """
-    spec, path = None, folders
+    spec = None
+    path = folders
     for part in module.split("."):
         spec = PathFinder.find_spec(part, path)
         if spec is None:

@@ -53,7 +53,8 @@ def result_checkpoint(folder: RunFolder, steps: int, best: int | None) -> Checkp
 
 def trained_model(folder: RunFolder, task: Task | TaskRef | None, found: Checkpoint) -> nn.Module:
     """Load the model from one of a run's checkpoints. If ``task`` is None, the run's own task builds it."""
-    config, state = folder.config(), model_of(found)
+    config = folder.config()
+    state = model_of(found)
     model = new_model(folder, config.task if task is None else task, config.seed, found).cpu()
     if config.dtype != "auto":  # also casts buffers that are not in the checkpoint
         place_model(model, None, Casting(dtype=config.dtype))

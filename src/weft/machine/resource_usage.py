@@ -29,16 +29,19 @@ class Usage:
 
     def __init__(self, device: torch.device | None = None) -> None:
         self._process = psutil.Process()
-        self._wall, self._cpu = time.monotonic(), time.process_time()
+        self._wall = time.monotonic()
+        self._cpu = time.process_time()
         self._device = device if device is not None and device.type == "cuda" else None
         self._has_gpu_utilization = True
 
     def sample(self) -> dict[str, Any]:
         """Return the current CPU, memory and GPU usage as the fields of a "usage" event."""
-        wall, cpu = time.monotonic(), time.process_time()
+        wall = time.monotonic()
+        cpu = time.process_time()
         elapsed = wall - self._wall
         percent = 100 * (cpu - self._cpu) / elapsed if elapsed > 0 else 0.0
-        self._wall, self._cpu = wall, cpu
+        self._wall = wall
+        self._cpu = cpu
         rss = self._process.memory_info().rss
         peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
         values: dict[str, Any] = {

@@ -14,7 +14,8 @@ from typing import Any, NamedTuple
 
 from weft.errors import ConfigError
 
-MIN_EPSILON, MAX_EPSILON = 0.01, 1000.0
+MIN_EPSILON = 0.01
+MAX_EPSILON = 1000.0
 MIN_DELTA = 1e-12  # the accountant's rounding errors matter below this
 
 

@@ -41,7 +41,9 @@ class Ledger:
     """
 
     def __init__(self, path: Path, terms: Mapping[str, Any]) -> None:
-        self.path, self.terms, self.releases = path, dict(terms), 0
+        self.path = path
+        self.terms = dict(terms)
+        self.releases = 0
         self.accounts: dict[str, Counter[Mechanism]] = {}
 
     @classmethod

@@ -57,7 +57,8 @@ class RandomStream:
                 uniform = torch.from_numpy(self.uniform(TERMS * len(part))).view(TERMS, -1)
                 torch.sum(uniform.mul_(2).sub_(1).erfinv_(), 0, out=part).mul_(math.sqrt(2 / TERMS))
             self._unused = values
-        result, self._unused = self._unused[:count], self._unused[count:]
+        result = self._unused[:count]
+        self._unused = self._unused[count:]
         return result
 
     def add_noise(self, tensors: Sequence[Tensor], std: float) -> None:

@@ -124,7 +124,8 @@ def _step_profiles(workers: Sequence[MemberTotals], setup: RunSetup) -> list[_St
 def _waiting(profiles: Sequence[_StepProfile], setup: RunSetup, share: float) -> Diagnosis:
     slowest = max(range(len(profiles)), key=lambda r: profiles[r].own)
     others = [w for r, w in enumerate(profiles) if r != slowest]
-    slow, usual = profiles[slowest], statistics.median(w.own for w in others)
+    slow = profiles[slowest]
+    usual = statistics.median(w.own for w in others)
     if slow.own < STRAGGLER_FACTOR * usual:
         return Diagnosis(
             "waiting",

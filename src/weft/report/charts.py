@@ -101,24 +101,28 @@ def make_axis(
     If ``rounded`` is True, a linear axis is extended to the nearest tick at both ends.
     """
     finite = [v for v in values if abs(v) < LIMIT]
-    low, high = min(finite, default=0.0), max(finite, default=1.0)
+    low = min(finite, default=0.0)
+    high = max(finite, default=1.0)
     positive = min((v for v in finite if v > 1 / LIMIT), default=0.0)
     if may_log and low >= 0 and positive and high / positive > log_from:
         low = positive
-        first, last = math.floor(math.log10(low)), math.ceil(math.log10(high))
+        first = math.floor(math.log10(low))
+        last = math.ceil(math.log10(high))
         every = max(1, (last - first) // 4)
         axis = Axis(low, high, True, [])
         between = (1, 2, 5) if last - first <= 3 else (1,)
         at = [m * 10.0**k for k in range(first, last + 1, every) for m in between if low <= m * 10.0**k <= high]
         return Axis(low, high, True, [(axis.place(v), text(v)) for v in at])
     if from_zero:
-        low, high = min(0.0, low), max(0.0, high)
+        low = min(0.0, low)
+        high = max(0.0, high)
     if high - low <= max(1e-12 * abs(high), 1 / LIMIT):
         pad = abs(low) / 2 or 0.5
         low, high = (low, low + 2 * pad) if from_zero else (low - pad, high + pad)
     step = round_step((high - low) / 6)
     if rounded:
-        low, high = math.floor(low / step + 1e-9) * step, math.ceil(high / step - 1e-9) * step
+        low = math.floor(low / step + 1e-9) * step
+        high = math.ceil(high / step - 1e-9) * step
     first = math.ceil(low / step - 1e-9)
     at = [k * step for k in range(first, math.floor(high / step + 1e-9) + 1)]
     return Axis(low, high, False, [((v - low) / (high - low), text(0.0 if abs(v) < step / 1e6 else v)) for v in at])
@@ -275,7 +279,8 @@ def share_bars(rows: Sequence[tuple[str, Mapping[str, float]]]) -> Markup:
     """Render one stacked bar per row. A row is a label and a mapping from segment names to fractions of the bar."""
     out = []
     for label, shares in rows:
-        x, bars = 0.0, []
+        x = 0.0
+        bars = []
         for name, share in shares.items():
             width = share * WIDTH
             bars.append(
@@ -319,10 +324,12 @@ def _clip(line: Line, end: float) -> Line:
     inside = sum(x <= end * (1 + 1e-9) for x in line.xs)
     if inside == len(line.xs):
         return line
-    xs, ys = list(line.xs[:inside]), list(line.ys[:inside])
+    xs = list(line.xs[:inside])
+    ys = list(line.ys[:inside])
     if inside:
         share = (end - xs[-1]) / (line.xs[inside] - xs[-1])
-        xs, ys = [*xs, end], [*ys, ys[-1] + share * (line.ys[inside] - ys[-1])]
+        xs = [*xs, end]
+        ys = [*ys, ys[-1] + share * (line.ys[inside] - ys[-1])]
     return replace(line, xs=xs, ys=ys)
 
 
@@ -420,7 +427,8 @@ def lay_out(places: Sequence[float], widths: Sequence[float]) -> list[tuple[int,
         return spans[i][1] > spans[j][0] and spans[j][1] > spans[i][0]
 
     def is_above(i: int, j: int) -> bool:
-        covers, is_covered = spans[i][0] <= places[j] <= spans[i][1], spans[j][0] <= places[i] <= spans[j][1]
+        covers = spans[i][0] <= places[j] <= spans[i][1]
+        is_covered = spans[j][0] <= places[i] <= spans[j][1]
         return overlap(i, j) and covers and not is_covered
 
     lanes: dict[int, int] = {}
@@ -534,7 +542,8 @@ def _describe(chart: Chart, y_text: Formatter, x_text: Formatter, log: bool) -> 
             parts.append(f"{line.label}: no finite value")
             continue
         (x0, first), (x1, last) = finite[0], finite[-1]
-        least, most = min(y for _, y in finite), max(y for _, y in finite)
+        least = min(y for _, y in finite)
+        most = max(y for _, y in finite)
         parts.append(
             f"{line.label}: {y_text(first)} at {x_text(x0)}, {y_text(last)} at {x_text(x1)}, "
             f"between {y_text(least)} and {y_text(most)}"

@@ -66,9 +66,11 @@ class OnlyWarnings(SilentObserver):
 
 def _caller_stacklevel() -> int:
     """Return the ``stacklevel`` that makes ``warnings.warn`` attribute a warning to the first caller outside Weft."""
-    frame, level = sys._getframe(1), 1
+    frame = sys._getframe(1)
+    level = 1
     while frame.f_back is not None and Path(frame.f_code.co_filename).is_relative_to(PACKAGE):
-        frame, level = frame.f_back, level + 1
+        frame = frame.f_back
+        level = level + 1
     return level
 
 
@@ -98,7 +100,8 @@ class Observers:
     """
 
     def __init__(self, main: Observer, exporters: list[Exporter]) -> None:
-        self.main, self.exporters = main, exporters
+        self.main = main
+        self.exporters = exporters
         self.choices = {name: text for each in exporters for name, text in each.choices.items()}
 
     def on_plan(self, plan: Plan) -> None:

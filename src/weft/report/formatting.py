@@ -22,7 +22,8 @@ def format_bytes(num_bytes: float) -> str:
 
 def format_bytes_range(sizes: Sequence[float]) -> str:
     """Format the smallest and the largest size, or one size if they look the same."""
-    least, most = format_bytes(min(sizes)), format_bytes(max(sizes))
+    least = format_bytes(min(sizes))
+    most = format_bytes(max(sizes))
     return least if least == most else f"{least} to {most}"
 
 
@@ -83,7 +84,8 @@ def format_share(share: float) -> str:
 
 def format_resize(values: Mapping[str, Any]) -> str:
     """Describe the values of a "resized" event."""
-    before, workers = values["before"], values["workers"]
+    before = values["before"]
+    workers = values["workers"]
     what = (
         f"resized from {before} to {workers} worker{'s' * (workers != 1)}"
         if before != workers

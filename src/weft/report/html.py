@@ -218,7 +218,8 @@ class RunPage:
 
     @functools.cached_property
     def parts(self) -> list[PageSection]:
-        h, timeline = self.history, Timeline(self.history)
+        h = self.history
+        timeline = Timeline(self.history)
         links = self.plan.links if self.plan else []
         found = [
             PageSection("curves", "Learning curves", learning_curves(h)),

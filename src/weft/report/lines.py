@@ -13,7 +13,8 @@ class LineBuffer:
         """Buffer ``text`` that process number ``member`` has printed, and return the lines that are now complete."""
         *whole, rest = (self._open.pop(member, "") + text).split("\n")
         if len(rest) > MAX_LINE_LENGTH and "\r" not in rest:
-            whole, rest = [*whole, rest], ""
+            whole = [*whole, rest]
+            rest = ""
         if rest := rest[rest.rstrip("\r").rfind("\r") + 1 :]:  # a carriage return overwrites the text before it
             self._open[member] = rest
         return [shown(line) for line in whole]
@@ -24,7 +25,8 @@ class LineBuffer:
         return {member: text for member, line in sorted(self._open.items()) if (text := shown(line)).strip()}
 
     def finish(self) -> dict[int, str]:
-        found, self._open = self.unfinished, {}
+        found = self.unfinished
+        self._open = {}
         return found
 
 

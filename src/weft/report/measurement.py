@@ -98,11 +98,13 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     def _until(self, goal: Goal, of: Literal["seconds", "examples", "bytes"]) -> float:
         before: Evaluation | None = None
         for each in self.evaluations:
-            value, at = each.metrics.get(goal.metric, math.nan), float(getattr(each, of))
+            value = each.metrics.get(goal.metric, math.nan)
+            at = float(getattr(each, of))
             if goal.is_reached(value):
                 if before is None:
                     return at
-                was, begun = before.metrics[goal.metric], float(getattr(before, of))
+                was = before.metrics[goal.metric]
+                begun = float(getattr(before, of))
                 return begun + (at - begun) * (goal.value - was) / (value - was) if value != was else at
             before = each if math.isfinite(value) else None
         return NOT_REACHED

@@ -32,7 +32,8 @@ def _table(*columns: str) -> Table:
 def _links(probe: Probe) -> Table:
     table = _table("link", "latency", "MB/s", "bit rate")
     for row in probe.links:
-        a, b = row.members[0], row.members[-1]
+        a = row.members[0]
+        b = row.members[-1]
         who = f"worker {a} - worker {b}" if row is not probe.links[-1] else f"all {len(row.members)} at once"
         rate = format_rate(row.bytes_per_s)
         table.add_row(who, format_time(row.latency_s), _megabytes(row.bytes_per_s), rate)
@@ -43,7 +44,8 @@ def _codecs(probe: Probe) -> Table:
     table = _table("--compress", "encode", "decode", "size", "time", "speedup", "helps below")
     whole = probe.ways[0]
     for way in probe.ways:
-        takes, style = way.seconds(probe.speed), "bold" if way.compress == probe.choice.compress else ""
+        takes = way.seconds(probe.speed)
+        style = "bold" if way.compress == probe.choice.compress else ""
         row = [way.compress, "", "", format_share(1), format_time(takes), "", ""]
         if way is not whole:
             below = break_even(whole, way, probe.speed.latency_s)

@@ -23,7 +23,9 @@ class ProgressObserver(SilentObserver):
     """
 
     def __init__(self, say: Callable[[float], None] = lambda part: None, warnings: list[str] | None = None) -> None:
-        self.say, self.warnings, self.steps = say, [] if warnings is None else warnings, 1
+        self.say = say
+        self.warnings = [] if warnings is None else warnings
+        self.steps = 1
 
     def on_plan(self, plan: Plan) -> None:
         self.steps = plan.steps

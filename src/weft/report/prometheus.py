@@ -58,7 +58,8 @@ class MetricsServer:
         self._steps.set(plan.steps)
 
     def on_event(self, event: Event) -> None:
-        values, sender = event.values, (event.role, str(event.member))
+        values = event.values
+        sender = (event.role, str(event.member))
         self._state.add(event)
         self._step.set(self._state.step)
         self._events.labels(event.kind).inc()

@@ -24,7 +24,8 @@ class RunDisplay:
     """An Observer that prints to a console. Set ``notebook`` if the console is the output of a notebook cell."""
 
     def __init__(self, console: Console, notebook: bool = False) -> None:
-        self.console, self.notebook = console, notebook
+        self.console = console
+        self.notebook = notebook
         self.brief = True  # whether to omit the explanations from the plan
         self.view: LiveView | None = None
         self._is_training = False

@@ -39,7 +39,9 @@ class RunLog:
     """
 
     def __init__(self, folder: RunFolder, observer: Observer, totals: RunTotals) -> None:
-        self.folder, self.observer, self.totals = folder, observer, totals
+        self.folder = folder
+        self.observer = observer
+        self.totals = totals
         self._events = EventLog(folder.events)
         self.listeners: list[Callable[[Event], None]] = []
         self._outputs = WorkerLogs()

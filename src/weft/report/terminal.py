@@ -285,7 +285,8 @@ class LiveView:
 
     def _message_for(self, event: Event) -> Text | None:
         """Return a one-line message for the event, or None if the event should not be announced."""
-        values, step = event.values, event.step
+        values = event.values
+        step = event.step
         match event.kind:
             case "eval":
                 return Text(f"step {step}: validation {format_metrics(values)}")
@@ -343,7 +344,8 @@ class LiveView:
 
     def _line(self) -> str:
         s = self.summary
-        sites, privacy = s.latest(SitesPayload), s.latest(PrivacyPayload)
+        sites = s.latest(SitesPayload)
+        privacy = s.latest(PrivacyPayload)
         progress = f"step {s.step}/{self.plan.steps} ({format_share(s.step / max(1, self.plan.steps))})"
         if s.missing_workers:
             return f"{progress}  {self._waiting()}"
@@ -376,8 +378,10 @@ class LiveView:
         self._shown = self._clock()
 
     def _render(self) -> RenderableType:
-        s, steps = self.summary, self.plan.steps
-        sites, privacy = s.latest(SitesPayload), s.latest(PrivacyPayload)
+        s = self.summary
+        steps = self.plan.steps
+        sites = s.latest(SitesPayload)
+        privacy = s.latest(PrivacyPayload)
         elapsed = Text(f"{format_seconds(round(self._clock() - self._start))} elapsed", "dim")
         title = _title(self.plan, elapsed, s.resized_to)
         if s.missing_workers:
@@ -431,13 +435,15 @@ def merged_output_line(line: MergedLine) -> Text:
 
 def unfinished_line(member: int, line: str) -> Text:
     shown = output_line(member, line)
-    shown.no_wrap, shown.overflow = True, "ellipsis"
+    shown.no_wrap = True
+    shown.overflow = "ellipsis"
     return shown
 
 
 def print_unwrapped(line: Text, console: Console) -> None:
     """Print a line without wrapping it, so that it can be copied and searched. This also works above a live view."""
-    line.no_wrap, line.overflow = True, "ignore"
+    line.no_wrap = True
+    line.overflow = "ignore"
     console.print(Group(line), crop=False)  # Rich would wrap a bare Text
 
 
@@ -448,7 +454,8 @@ class Printout:
     """
 
     def __init__(self, console: Console) -> None:
-        self._console, self._lines = console, LineBuffer()
+        self._console = console
+        self._lines = LineBuffer()
         self._other_lines = LineBuffer()
         self._repeated = RepeatedLines(time.monotonic)
 
@@ -576,7 +583,8 @@ def _speed(result: Mapping[str, Any]) -> Rows:
 
     For a resumed run, the first row covers the whole run, and the throughput covers only the steps since the resume.
     """
-    steps, begun = result["steps"], result.get("resumed_at") or 0
+    steps = result["steps"]
+    begun = result.get("resumed_at") or 0
     speed = f"{format_count(steps - begun)} steps in {format_seconds(result['seconds'])}"
     if result["examples_per_s"]:
         speed += f" · {format_count(result['examples_per_s'])} examples/s while training"
@@ -601,7 +609,8 @@ def _note(name: str, value: float, loss: float) -> str:
 
 
 def _sites(sites: SitesPayload) -> str:
-    connected, waiting = ", ".join(sites["connected"]), ", ".join(sites["waiting"])
+    connected = ", ".join(sites["connected"])
+    waiting = ", ".join(sites["waiting"])
     return f"connected: {connected or 'none'}" + f" · waiting for: {waiting}" * bool(waiting)
 
 
@@ -675,7 +684,8 @@ def render_error(error: WeftError) -> RenderableType:
     """
     if isinstance(error, Interrupted):
         return Text(error.message, "yellow")
-    cause, after = error.message, ""
+    cause = error.message
+    after = ""
     if isinstance(error, MemberFailed) and error.cause:
         before, found, after = error.message.partition(error.cause)
         cause = before + (found or f"\n{error.cause}")

@@ -44,7 +44,9 @@ class TraceWriter:
     name = "--trace"
 
     def __init__(self, spans: Path, target: Path, events: Path) -> None:
-        self._spans, self._target, self._events = spans, target, events
+        self._spans = spans
+        self._target = target
+        self._events = events
         self.choices = {"trace": f"{target} (open it in ui.perfetto.dev)"}
 
     def on_plan(self, plan: Plan) -> None:
@@ -145,10 +147,12 @@ def _records(sources: list[tuple[TraceHeader, Path]], events: Iterable[Event]) -
 
     with_second: set[int] = set()  # processes that have a second thread
     for header, path in sources:
-        number, plus = numbers[header.role, header.member], shift[header.clock.boot] - zero
+        number = numbers[header.role, header.member]
+        plus = shift[header.clock.boot] - zero
         for batch in read_spans(path):
             for name, begin, end, step in batch:
-                beside, shown = name.startswith(BESIDE), name.removeprefix(BESIDE)
+                beside = name.startswith(BESIDE)
+                shown = name.removeprefix(BESIDE)
                 if beside and number not in with_second:
                     with_second.add(number)
                     yield _name("thread_name", number, f"{header.role} {header.member}, background") | {"tid": 2}

@@ -32,7 +32,9 @@ class LabeledRows:
     """
 
     def __init__(self, rows: Iterable[tuple[str, RenderableType]], indent: int = 0, style: str = "dim") -> None:
-        self.rows, self.indent, self.style = list(rows), indent, style
+        self.rows = list(rows)
+        self.indent = indent
+        self.style = style
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         most = options.max_width // 2 - self.indent - 2
@@ -89,7 +91,8 @@ def braille_curve(points: Sequence[float], width: int, height: int) -> list[str]
     """Draw a line chart as ``height`` rows of up to ``width`` braille characters. Non-finite values leave a gap."""
     columns = _resample(points, 2 * width)
     finite = [y for y in columns if math.isfinite(y)]
-    low, high = min(finite, default=0.0), max(finite, default=0.0)
+    low = min(finite, default=0.0)
+    high = max(finite, default=0.0)
     bottom = 4 * height - 1
     scale = bottom / (high - low) if high > low else 0.0
     cells = [[0] * ((len(columns) + 1) // 2) for _ in range(height)]
@@ -132,7 +135,8 @@ class CurvePlot:
         if not finite:
             yield now
             return
-        top, bottom = format_metric(max(finite)), format_metric(min(finite))
+        top = format_metric(max(finite))
+        bottom = format_metric(min(finite))
         margin = max(len(top), len(bottom))
         lines = braille_curve(self.points, max(4, min(options.max_width - margin - len(now) - 2, 60)), self.height)
         lines[-1] += " "

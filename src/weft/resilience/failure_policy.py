@@ -133,7 +133,8 @@ class RestartBudget:
     the last ``WITHIN_S`` seconds, or if the run has made no progress since then.
     """
 
-    MOST, WITHIN_S = 5, 60.0
+    MOST = 5
+    WITHIN_S = 60.0
     TOO_OFTEN = f"was lost {MOST + 1} times within {WITHIN_S:g} s, or without making progress"
 
     def __init__(self) -> None:

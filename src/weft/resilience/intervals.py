@@ -10,7 +10,8 @@ from collections.abc import Callable
 
 #: The share of the training time that snapshots may take (CheckFreq, Mohan et al. 2021).
 OVERHEAD = 0.015
-MIN_SNAPSHOT_S, MIN_DISK_S = 0.25, 5.0
+MIN_SNAPSHOT_S = 0.25
+MIN_DISK_S = 5.0
 #: The latest time for the first save, whatever its estimated cost. Workers agree on a save a little before they take
 #: it, so this leaves a margin to the documented two minutes.
 FIRST_SAVE_S = 60.0
@@ -60,7 +61,9 @@ class SaveTimer:
         clock: Callable[[], float] = time.monotonic,
         is_single: bool = False,
     ) -> None:
-        self.in_memory, self.mtbf_s, self.clock = in_memory, mtbf_s, clock
+        self.in_memory = in_memory
+        self.mtbf_s = mtbf_s
+        self.clock = clock
         self._costs = deque([estimated_cost_s(nbytes, in_memory)], maxlen=5)
         self._least_s = single_interval_s(nbytes, mtbf_s) if is_single else 0.0
         self._due_at = math.inf

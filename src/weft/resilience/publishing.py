@@ -54,11 +54,13 @@ def publish(staging: Path, manifest: Manifest, keep: int, spare: Collection[int]
     In the result, ``seconds`` measures only this call, and ``bytes`` excludes frozen files that were stored before.
     """
     start = time.perf_counter()
-    step, parts = manifest.step, manifest.parts
+    step = manifest.step
+    parts = manifest.parts
     data = encode_manifest(manifest)
     if is_too_deep(data):
         raise CheckpointError(f"Cannot save the state of step {step}: its {TOO_DEEP}. Flatten the state.")
-    root, path = staging.parent, free_name(staging.parent, step)
+    root = staging.parent
+    path = free_name(staging.parent, step)
     with writing(path, len(data)):
         for part in parts:
             if is_frozen(part.file):

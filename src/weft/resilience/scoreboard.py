@@ -15,7 +15,8 @@ import msgspec
 from weft.config import Config
 from weft.errors import ConfigError
 
-KEEP_BEST, STOP_EARLY = "--keep-best", "--stop-early"
+KEEP_BEST = "--keep-best"
+STOP_EARLY = "--stop-early"
 SCORES = "scores"  # the key in a checkpoint's meta
 FORMS = {
     KEEP_BEST: "Use a metric, such as accuracy or loss, optionally with its direction, such as rmse:min",
@@ -123,7 +124,8 @@ def criteria_of(config: Config, goals: Mapping[str, str]) -> tuple[Criterion | N
 
     ``goals`` maps each of the run's metrics to the direction in which it improves.
     """
-    keep, stop = parse_criterion(KEEP_BEST, config.keep_best), parse_criterion(STOP_EARLY, config.stop_early)
+    keep = parse_criterion(KEEP_BEST, config.keep_best)
+    stop = parse_criterion(STOP_EARLY, config.stop_early)
     explicit = {each.metric: each.direction for each in (keep, stop) if each and each.direction}
 
     def directed(flag: str, criterion: Criterion | None) -> Criterion | None:
@@ -201,7 +203,8 @@ class Scoreboard:
         """Return the reason to stop early with these ``scores``, or "" to continue."""
         if self.stop is None or scores.waited < self.stop.patience or scores.step >= self.total_steps:
             return ""
-        metric, times = self.stop.metric, f"{scores.waited} evaluation{'s' * (scores.waited != 1)}"
+        metric = self.stop.metric
+        times = f"{scores.waited} evaluation{'s' * (scores.waited != 1)}"
         if scores.to_beat is None:
             return f"{metric} was not a finite number in {times}"
         by = f" by more than {self.stop.min_delta:g}" if self.stop.min_delta else ""

@@ -30,7 +30,8 @@ def inject_task_faults(task: Task, faults: Sequence[Fault], step: Callable[[], i
 
 def _slow(task: Task, factor: float, is_due: Callable[[], bool]) -> None:
     """Slow the task by ``factor``, by sleeping after each backward pass and after each optimizer step."""
-    loss_of, optimizer_of = task.loss, task.optimizer
+    loss_of = task.loss
+    optimizer_of = task.optimizer
 
     def loss(model: torch.nn.Module, batch: Any) -> Tensor:
         begun = uncontended_time()
@@ -70,12 +71,15 @@ class _Slower(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, loss: Tensor, extra: float, forward_s: float) -> Tensor:
-        ctx.extra, ctx.forward_s = extra, forward_s
+        ctx.extra = extra
+        ctx.forward_s = forward_s
         return loss.view_as(loss)
 
     @staticmethod
     def backward(ctx: Any, grad: Tensor) -> tuple[Tensor, None, None]:
-        begun, extra, forward_s = uncontended_time(), ctx.extra, ctx.forward_s
+        begun = uncontended_time()
+        extra = ctx.extra
+        forward_s = ctx.forward_s
 
         def sleep() -> None:
             _sleep(extra * (forward_s + uncontended_time() - begun))

@@ -49,7 +49,8 @@ BUDGET_S = {False: 0.01, True: 0.3}  # per codec, by ``thorough``
 def measure(handle: ProcessHandle) -> None:
     """Time the link of each pair of workers in turn, then all links at once, then each codec on all workers."""
     request = msgspec.convert(handle.spec.payload, MeasureRequest, strict=False)
-    config, rank = request.config, handle.spec.member
+    config = request.config
+    rank = handle.spec.member
     torch.set_num_threads(config.threads)
     device = worker_device(request.facts, rank)
     effort = link_benchmark.THOROUGH if request.thorough else link_benchmark.QUICK
@@ -69,7 +70,8 @@ def measure(handle: ProcessHandle) -> None:
                     handle.send({"link": row(pair, found)})
             world.barrier()
         say(f"all {config.workers} workers at once")
-        wall_s, cpu_s = time.perf_counter(), time.process_time()
+        wall_s = time.perf_counter()
+        cpu_s = time.process_time()
         found = link_benchmark.measure(world, effort, device)
         cores = (time.process_time() - cpu_s) / (time.perf_counter() - wall_s)
         hidden = hidden_share(cores, config.threads) if device.type == "cpu" else 1.0
@@ -92,8 +94,10 @@ def time_candidates(handle: ProcessHandle) -> None:
     As many candidates as fit in memory are loaded at once. They run in turns, so that changes in the machine's speed
     affect them equally. After each turn, rank 0 decides which candidates to keep timing.
     """
-    request, begun = msgspec.convert(handle.spec.payload, ScheduleRequest, strict=False), time.monotonic()
-    config, rank = request.config, handle.spec.member
+    request = msgspec.convert(handle.spec.payload, ScheduleRequest, strict=False)
+    begun = time.monotonic()
+    config = request.config
+    rank = handle.spec.member
     among = [with_settled(request.facts, one) for one in request.contenders]
     names = [
         {group.name: trial_group_name(k, group.name, group.aside) for group in groups_of_rank(config, facts, rank)}
@@ -111,7 +115,9 @@ def time_candidates(handle: ProcessHandle) -> None:
         def room() -> int:
             return memory_left() if device.type == "cpu" else torch.cuda.mem_get_info(device)[0]
 
-        left, runs, timings = room(), list[Iterator[SafePoint]](), list[list[float]]()
+        left = room()
+        runs = list[Iterator[SafePoint]]()
+        timings = list[list[float]]()
 
         def say(what: dict[str, Any]) -> None:
             if rank == 0:
@@ -145,7 +151,8 @@ def time_candidates(handle: ProcessHandle) -> None:
 
 def report_gpus(handle: ProcessHandle) -> None:
     """Report the UUID of the GPU that each worker would use, by rank."""
-    config, rank = msgspec.convert(handle.spec.payload["config"], Config, strict=False), handle.spec.member
+    config = msgspec.convert(handle.spec.payload["config"], Config, strict=False)
+    rank = handle.spec.member
     with open_links(handle, config, [WORLD]) as links:
         found = all_gather_object(links[WORLD], gpu_uuid(rank, handle.spec.payload["hosts"]))
     if rank == 0:
@@ -191,7 +198,9 @@ def measure_codec(
     All are averages over the run, which includes any warm-up steps. ``hidden`` is the fraction of a transfer's time
     that simultaneous compute can hide.
     """
-    config, facts, world = request.config, request.facts, request.config.workers
+    config = request.config
+    facts = request.facts
+    world = request.config.workers
     pattern = registry.build(config.pattern, {**config.pattern_options, "compress": compress})
 
     def bytes_for(nbytes: int, world: int) -> int:

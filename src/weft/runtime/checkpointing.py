@@ -75,7 +75,8 @@ class Saver:
         Training then continues with a warning. If the checkpoint ``is_last`` in the run, it becomes a snapshot that the
         launcher keeps trying to write. CheckpointError is raised if that is not possible either.
         """
-        parts, known = point.parts(), self._describe(point, scores, also_kept)
+        parts = point.parts()
+        known = self._describe(point, scores, also_kept)
         error = self._save_to_disk(point, link, parts, known, share_outcome=is_last)
         if link.transport == "nccl":  # wait for a slow disk here, because NCCL's transfers have a fixed timeout
             link.barrier()
@@ -89,7 +90,9 @@ class Saver:
         """Take an adaptive save: a snapshot, or a checkpoint if there is no memory for one."""
         assert self.timer is not None
         sent = [(each.traffic, each.traffic.bytes_sent) for each in self.links]
-        begun, parts, known = time.perf_counter(), point.parts(), self._describe(point, scores)
+        begun = time.perf_counter()
+        parts = point.parts()
+        known = self._describe(point, scores)
         is_saved = self.timer.in_memory and self._save_to_memory(point, link, parts, known)
         if not self.timer.in_memory:  # also if the memory has only just turned out to be too small
             is_saved = self._save_to_disk(point, link, parts, known) is None
@@ -122,7 +125,8 @@ class Saver:
         self, point: SafePoint, link: Link, parts: Parts, known: dict[str, Any], share_outcome: bool = False
     ) -> CheckpointError | None:
         """Write a checkpoint, and return the error if the disk failed. Other errors are raised."""
-        root, begun = Path(self.job.run_dir) / CHECKPOINTS, time.perf_counter()
+        root = Path(self.job.run_dir) / CHECKPOINTS
+        begun = time.perf_counter()
         if not (point.joint or (self.reporter.leads and parts)):
             return None
         link = link if point.joint else SoloLink()

@@ -61,7 +61,8 @@ def first_steps(
     as a slow network or a slow worker.
     """
     torch.set_num_threads(config.threads)
-    pattern, rank = registry.build(config.pattern, config.pattern_options), handle.spec.member
+    pattern = registry.build(config.pattern, config.pattern_options)
+    rank = handle.spec.member
     role = next(r for r in pattern.roles(config.workers) if r.name == handle.spec.role)
     task = load(config.task)
     inject_task_faults(task, [fault for fault in permanent_faults(config) if fault.rank == rank], step=lambda: 0)

@@ -56,10 +56,16 @@ class Reporter:
         lead: int = 0,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self.handle, self.usage, self.clock, self.step = handle, usage, clock, 0
-        self.rank, self.world, self.leads = handle.spec.member, world, handle.spec.member == lead
+        self.handle = handle
+        self.usage = usage
+        self.clock = clock
+        self.step = 0
+        self.rank = handle.spec.member
+        self.world = world
+        self.leads = handle.spec.member == lead
         self._flushed_s = self._sampled_s = clock()
-        self._has_global_loss, self.saved_step = True, 0
+        self._has_global_loss = True
+        self.saved_step = 0
         self._begun_step = 0
         self._clear()
 

@@ -19,7 +19,8 @@ from weft.runtime.checkpointing import Saver
 
 def drive(points: Any, saver: Saver, link: Link, board: Scoreboard, spans: Spans | None = None) -> None:
     """Run a role's training loop by iterating ``points``, and evaluate, save or stop between updates as configured."""
-    reporter, job = saver.reporter, saver.job
+    reporter = saver.reporter
+    job = saver.job
     span = spans.span if spans is not None else lambda name: contextlib.nullcontext()
     reporter.begin(reporter.step)
     reported = handled = reporter.step  # the last step that was reported, and the last that was fully handled
@@ -75,7 +76,9 @@ def save_and_evaluate(
     span: Callable[[str], contextlib.AbstractContextManager[Any]],
 ) -> None:
     """Save a checkpoint and evaluate, if either is due at this safe point."""
-    link, reporter, job = point.link or link, saver.reporter, saver.job
+    link = point.link or link
+    reporter = saver.reporter
+    job = saver.job
     eval_every = job.config.eval_every
     is_last = point.ended or point.stop
     if is_new and is_save_due(point, job):
@@ -109,8 +112,11 @@ def evaluate_and_score(
     This is used when --keep-best, --stop-early or a scheduler depends on the evaluation. The evaluation runs before the
     save, so that the checkpoint includes the new scores and scheduler state.
     """
-    link, before, regroups = point.link or link, board.scores, point.link is not None
-    reporter, job = saver.reporter, saver.job
+    link = point.link or link
+    before = board.scores
+    regroups = point.link is not None
+    reporter = saver.reporter
+    job = saver.job
     reporter.flush()
     with span("evaluate"):
         own = board.after(point.version, point.evaluate())
@@ -122,7 +128,8 @@ def evaluate_and_score(
     if reporter.leads:
         reporter.send("eval", **none_to_nan(scores.metrics))
     point.scored(scores)
-    why_end, is_best = board.stop_reason(scores), scores.best is not None and scores.best.step == point.version
+    why_end = board.stop_reason(scores)
+    is_best = scores.best is not None and scores.best.step == point.version
     # Servers receive the scores before the checkpoint is saved, so a newly elected leader saves again.
     is_unsaved = before.step < point.version or (is_new and not regroups) or point.must_save
     is_any_best = any(best is not None and best.step == point.version for best in bests.values())

@@ -78,7 +78,8 @@ def attach(
                 "weft.attach() can be called only once with several workers. To train another model, call run.prepare "
                 "again."
             )
-    process.is_attaching, process.asked = True, asked
+    process.is_attaching = True
+    process.asked = asked
     process.patches.undo()
     process.restore_variables()
     if process.run is not None:

@@ -56,7 +56,8 @@ def connect(process: Process, asked: ScriptRequest, insecure: bool, call: str) -
 def connect_later(process: Process) -> tuple[Rendezvous, Recorder]:
     """Like ``connect``, for a script that has no settings of its own. This does not wait for the other workers."""
     assert process.spec is not None
-    spec, rendezvous = process.spec, Rendezvous(process)
+    spec = process.spec
+    rendezvous = Rendezvous(process)
     config = make_config(spec.request, spec.command, rendezvous.world)
     rendezvous.connect(config.deadline_s, False, "")
     return rendezvous, Recorder(process, RunFolder(Path(spec.folder)), config, rendezvous)

@@ -37,7 +37,9 @@ class PassFlag(IntFlag):
 
 def gradient_exchange(replica: ScriptModel, facts: Facts) -> GradientAllReduce:
     """Return the all-reduce for a script's gradients. It overlaps with the backward pass where that is possible."""
-    pattern, config, link = cast(AllReduce, replica.ctx.pattern), replica.ctx.config, replica.ctx.link
+    pattern = cast(AllReduce, replica.ctx.pattern)
+    config = replica.ctx.config
+    link = replica.ctx.link
     if not (why := pattern.why_not_overlapped(facts, config, link.transport)):
         if pattern.compress != NONE:
             return RevertibleAllReduce(replica, pattern.compress)

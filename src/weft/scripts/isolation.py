@@ -40,10 +40,12 @@ class Mirror:
 
     def __init__(self, outputs: str) -> None:
         self.trial = os.path.dirname(os.path.realpath(outputs))
-        self.root, self._began = os.path.join(self.trial, MIRROR), time.time() - 1
+        self.root = os.path.join(self.trial, MIRROR)
+        self._began = time.time() - 1
         self._shared = exempt_folders()
         self._hidden = os.path.join(os.path.realpath(os.path.expanduser("~")), ".")  # such as ~/.cache and ~/.triton
-        self._temporary, self._busy = os.path.realpath(tempfile.gettempdir()), threading.local()
+        self._temporary = os.path.realpath(tempfile.gettempdir())
+        self._busy = threading.local()
         os.makedirs(self.trial, exist_ok=True)
 
     def enter(self, command: Sequence[str]) -> list[str]:
@@ -119,7 +121,9 @@ class Mirror:
 
     def _reach(self, path: str, follows: bool = True) -> str:
         """Resolve ``path`` like ``realpath``, but replace the mirror's links to folders instead of following them."""
-        current, names, links = "/", path.split("/")[::-1], 0
+        current = "/"
+        names = path.split("/")[::-1]
+        links = 0
         while names:
             if (name := names.pop()) in ("", "."):
                 continue
@@ -130,7 +134,8 @@ class Mirror:
                 if os.path.isdir(original) and not os.access(os.path.dirname(original), os.R_OK):
                     os.symlink(original, inner)  # its parent could not be listed, like /home on some clusters
             if os.path.islink(inner) and not self._is_borrowed(inner) and (names or follows) and links < MAX_LINKS:
-                target, links = os.readlink(inner), links + 1
+                target = os.readlink(inner)
+                links = links + 1
                 names += target.split("/")[::-1]
                 inner = "/" if os.path.isabs(target) else current
             current = inner
@@ -174,7 +179,8 @@ class Mirror:
         is_new = folder == self.root and not os.path.exists(folder)
         if not (is_new or (self._is_borrowed(folder) and os.path.isdir(folder))):
             return
-        original, staged = folder[len(self.root) :] or "/", os.path.join(self.trial, f"{MIRROR}-staged")
+        original = folder[len(self.root) :] or "/"
+        staged = os.path.join(self.trial, f"{MIRROR}-staged")
         os.mkdir(staged)
         try:
             entries = list(os.scandir(original))
@@ -223,7 +229,8 @@ def collect_outputs(outputs: Path) -> None:
 
     Files in the working directory keep their relative paths. Other files keep their absolute paths, below ``outputs``.
     """
-    root, here = outputs.parent / MIRROR, Path.cwd()
+    root = outputs.parent / MIRROR
+    here = Path.cwd()
     for folder, _, names in os.walk(root):
         for path in (Path(folder, name) for name in names):
             original = "/" / path.relative_to(root)

@@ -104,7 +104,9 @@ class OutputMatcher:
     """Searches each line that is written to one stream for the metrics' regular expressions."""
 
     def __init__(self, metrics: Sequence[Metric], log: Log) -> None:
-        self.regexes, self.log, self._line = {m.name: m.regex for m in metrics if m.regex}, log, ""
+        self.regexes = {m.name: m.regex for m in metrics if m.regex}
+        self.log = log
+        self._line = ""
 
     def write(self, text: object) -> None:
         *lines, rest = re.split(r"[\r\n]", self._line + str(text))

@@ -26,7 +26,8 @@ class Patches:
             return wrapper(original, *args, **kwargs) if self.is_active else original(*args, **kwargs)
 
         if isinstance(owner, ModuleType):  # pickle looks a function up by these names
-            patched.__module__, patched.__qualname__ = owner.__name__, name
+            patched.__module__ = owner.__name__
+            patched.__qualname__ = name
         # unlike getattr, vars keeps the descriptor that binds a C++ method to its instance
         self._originals.append((owner, name, vars(owner).get(name), patched))
         setattr(owner, name, patched)

@@ -67,10 +67,13 @@ class Process:
         self.files = ArgumentFiles()
         self.on_log: Callable[[dict[str, float]], None] = lambda values: None
         self.is_attaching = self.is_intercepted = False
-        self.asked, self.world, self.pid = ScriptRequest(), 1, os.getpid()
+        self.asked = ScriptRequest()
+        self.world = 1
+        self.pid = os.getpid()
         self._replaced: dict[str, str | None] = {}
         self._sending = threading.RLock()
-        self._print_error, sys.excepthook = sys.excepthook, self.on_error
+        self._print_error = sys.excepthook
+        sys.excepthook = self.on_error
 
     @property
     def has_deadline(self) -> bool:

@@ -47,19 +47,25 @@ class Recorder:
     """Sends one worker's events to `weft launch`. Under another launcher, worker 0 writes its own events."""
 
     def __init__(self, process: Process, folder: RunFolder, config: Config, rendezvous: Rendezvous) -> None:
-        self.folder, self.config, self.rank, self.step = folder, config, rendezvous.rank, 0
+        self.folder = folder
+        self.config = config
+        self.rank = rendezvous.rank
+        self.step = 0
         self.rendezvous = rendezvous
         rendezvous.step = lambda: self.step
         #: True if the folder has checkpoints that the script has not loaded.
         self.holds_earlier = self.rank == 0 and bool(checkpoint.list_checkpoints(folder.checkpoints))
         self.has_plan = False
         self.from_step: int | None = None  # where an unmodified script resumes, if Weft knows that
-        self._process, self._send, self._at_end = process, process.send, contextlib.ExitStack()
+        self._process = process
+        self._send = process.send
+        self._at_end = contextlib.ExitStack()
         self._log: ScriptLog | None = None
         self._begin: Begin | None = None  # kept until training starts
         self._reports: list[StepReport] = []
         self._warned: set[str] = set()
-        self._usage, self._spent = Usage(), Counter[str]()
+        self._usage = Usage()
+        self._spent = Counter[str]()
         self._ticked = self._sampled = time.monotonic()
         if self.rank == 0 and (process.spec is None or process.spec.folder != str(folder.path)):
             self._at_end.enter_context(folder.locked())
@@ -186,7 +192,8 @@ def describe_pattern(config: Config) -> str:
 
 
 def changed_options(config: Config) -> dict[str, Any]:
-    asked, plain = registry.build(config.pattern, config.pattern_options), registry.build(config.pattern, {})
+    asked = registry.build(config.pattern, config.pattern_options)
+    plain = registry.build(config.pattern, {})
     return {name: value for name, value in vars(asked).items() if value != getattr(plain, name)}
 
 
@@ -224,7 +231,8 @@ def plan_of(config: Config, facts: Facts, transport: str, is_complete: bool, is_
     ``is_complete`` is False if only worker 0 reports its measurements.
     """
     pattern = registry.build(config.pattern, config.pattern_options)
-    does, examples = pattern.roles(config.workers)[0].does, config.batch // config.workers
+    does = pattern.roles(config.workers)[0].does
+    examples = config.batch // config.workers
     notes = ["Times and bytes are measured on worker 0."] * (config.workers > 1 and not is_complete)
     if lacks_warmup(config):
         notes.append(NO_WARMUP)

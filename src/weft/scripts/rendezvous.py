@@ -58,20 +58,28 @@ class Rendezvous:
     """
 
     def __init__(self, process: Process) -> None:
-        self.process, handle, spec = process, process.handle, process.spec
+        self.process = process
+        handle = process.handle
+        spec = process.spec
         self.place = process.place
         if handle is None and under_torchrun():
             self.place = TorchrunEnv.read(torchrun_variables(os.environ))
-        self.rank, self.world, self.local_rank = 0, 1, 0
+        self.rank = 0
+        self.world = 1
+        self.local_rank = 0
         if handle is not None and spec is not None:
-            self.rank, self.world = handle.spec.member, spec.workers
+            self.rank = handle.spec.member
+            self.world = spec.workers
             self.local_rank = next(ranks.index(self.rank) for ranks in spec.hosts if self.rank in ranks)
         elif self.place is not None:
-            self.rank, self.world, self.local_rank = self.place.rank, self.place.world, self.place.local_rank
+            self.rank = self.place.rank
+            self.world = self.place.world
+            self.local_rank = self.place.local_rank
         self.hosts = [list(range(self.world))]
         self.uses_only_torch = False  # whether Weft may not open its own ports between hosts
         self._torch_store: Any = None
-        self.address, self.key = "127.0.0.1", ""
+        self.address = "127.0.0.1"
+        self.key = ""
         self.step: Callable[[], int] = lambda: 0  # for the report on a hang
 
     def connect(self, deadline_s: float, insecure: bool, call: str) -> None:

@@ -109,7 +109,8 @@ def with_saved_defaults(request: ScriptRequest) -> ScriptRequest:
 def check_options(pattern: Pattern) -> None:
     possible = SUPPORTED_OPTIONS[pattern.name]
     for field in dataclasses.fields(pattern):
-        name, value = field.name, getattr(pattern, field.name)
+        name = field.name
+        value = getattr(pattern, field.name)
         if value == field.default or (name, value) == ("shared_step", "off"):
             continue
         if name in IN_THE_LOOP:

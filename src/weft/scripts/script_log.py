@@ -70,7 +70,8 @@ class ScriptLog(RunLog):
         super().__init__(folder, observer, RunTotals(0))
         self.begin: Begin | None = None
         self.result: RunResult | None = None
-        self._main, self._exporters = observer, contextlib.ExitStack()
+        self._main = observer
+        self._exporters = contextlib.ExitStack()
         self._early: list[Event] | None = []
         self._code = code or CodeVersion()
         self._offset = 0
@@ -106,8 +107,12 @@ class ScriptLog(RunLog):
     def _begin(self, begin: Begin) -> None:
         if self.begin is None or begin.folder != self.begin.folder:
             self._open(begin)
-        folder, is_again = self.folder, RunFolder.holds_run(self.folder.path)
-        early, self._early, self.begin, folder.began = self._early or [], None, begin, True
+        folder = self.folder
+        is_again = RunFolder.holds_run(self.folder.path)
+        early = self._early or []
+        self._early = None
+        self.begin = begin
+        folder.began = True
         (folder.path / RESULT).unlink(missing_ok=True)
         folder.write_config(begin.config)
         folder.write(PLAN, begin.plan)
@@ -149,7 +154,8 @@ class ScriptLog(RunLog):
     def close(self, error: BaseException | None) -> None:
         """Record how the run has ended."""
         with self, self._exporters:
-            early, self._early = self._early or [], None
+            early = self._early or []
+            self._early = None
             if self.begin is None:
                 for event in filter(lambda event: event.kind == "warning", early):
                     self.observer.on_event(event)
@@ -169,7 +175,9 @@ class ScriptLog(RunLog):
                 self.on_event(Event(kind="failed", member=0, step=self.totals.step, values=values))
 
     def _result(self, begin: Begin) -> RunResult:
-        config, totals, bottleneck = begin.config, self.totals, ""
+        config = begin.config
+        totals = self.totals
+        bottleneck = ""
         if not measures_communication(begin.plan):
             bottleneck = NOT_MEASURED
         elif len(totals.spent) == config.workers and (transport := begin.plan.choices["link"]):

@@ -37,7 +37,8 @@ class ScriptRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
         """
         given = {name: value for name, value in msgspec.structs.asdict(other).items() if value not in (None, {})}
         for name in given.keys() - {"options"}:
-            own, theirs = self._meaning(name), other._meaning(name)
+            own = self._meaning(name)
+            theirs = other._meaning(name)
             if own not in (None, theirs):
                 raise ConfigError(
                     f"{name} is set to {own!r} in the launch command, but to {theirs!r} in {where}. Remove one "

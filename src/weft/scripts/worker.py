@@ -27,9 +27,11 @@ from weft.user_code.pinned_sources import PinnedLoader
 
 
 def main(handle: ForkedProcessHandle) -> None:
-    rank, spec = handle.spec.member, msgspec.convert(handle.spec.payload["script"], ScriptSpec)
+    rank = handle.spec.member
+    spec = msgspec.convert(handle.spec.payload["script"], ScriptSpec)
     process = this_process()
-    process.handle, process.spec = handle, spec
+    process.handle = handle
+    process.spec = spec
     store, link = handle.rendezvous()
     is_allowed = spec.insecure or len(spec.hosts) == 1  # torch's store and process groups are not encrypted
     listener = None
@@ -100,7 +102,8 @@ def run_as_main(command: list[str], is_module: bool, copy: str = "", is_mirrored
     """Run a script as `python` would. ``copy`` is the file to read, if this host lacks the launcher's version."""
     main = types.ModuleType("__main__")
     vars(main).update(__builtins__=builtins, __annotations__={})
-    sys.modules["__weft_main__"], sys.modules["__main__"] = sys.modules["__main__"], main
+    sys.modules["__weft_main__"] = sys.modules["__main__"]
+    sys.modules["__main__"] = main
     sys.argv, sys.orig_argv = list(command), [sys.executable, "-u", *["-m"] * is_module, *command]
     locate = os.path.abspath if is_mirrored else os.path.realpath  # a mirror consists of links to the user's files
     sys.path[0] = os.getcwd() if is_module else os.path.dirname(locate(command[0]))

@@ -56,9 +56,11 @@ def parse_assignments(texts: Iterable[str], what: str) -> dict[str, Any]:
                 inner = place[part] = {"kind": inner}
             place = inner
         if isinstance(place.get(last), dict) and "kind" not in place[last]:  # combine.f=2 came before combine=krum
-            place, last = place[last], "kind"
+            place = place[last]
+            last = "kind"
         if last in place:
-            first, second = hide_option(key, str(place[last])), hide_option(key, value)
+            first = hide_option(key, str(place[last]))
+            second = hide_option(key, value)
             raise ConfigError(
                 f"The {what} option {key!r} is given twice, as {first!r} and {second!r}. Remove one of them."
             )

@@ -98,7 +98,10 @@ class Federation:
         schedule_metric: str = "",
     ) -> None:
         check_deployable(pattern)
-        self.pattern, self.names, self.warn, self.roster = pattern, list(names), warn, roster or {}
+        self.pattern = pattern
+        self.names = list(names)
+        self.warn = warn
+        self.roster = roster or {}
         self.task = task
         self.warn_once = functools.cache(warn)
         self.quorum = quorum_of(pattern, len(names), quorum)
@@ -172,7 +175,8 @@ class Federation:
         if not others and ready.running != list(
             self.server.model.running
         ):  # only a site can find out which buffers training changes
-            state, self.server = self.server.state(), self._make_server(ready.running)
+            state = self.server.state()
+            self.server = self._make_server(ready.running)
             self.server.load(state)
         if ready.running != list(self.server.model.running):
             return f"Training changes other buffers of its model than at {', '.join(others)}. Compare the task options."
@@ -212,7 +216,8 @@ class Federation:
         Under client-level privacy, ``release`` records the round in the ledger and returns the noise to add. Raise
         RoundAbandoned if too few sites deliver an update. The model is then unchanged.
         """
-        server, invited = self.server, self._invite(present)
+        server = self.server
+        invited = self._invite(present)
         asked = [name for name in invited if name in present]
         weights = {name: self.sites[name].examples if self.pattern.weighting == "examples" else 1 for name in asked}
         total = len(self.names) if self.pattern.privacy.level == "client" else sum(weights.values())
@@ -289,7 +294,8 @@ class Federation:
             {k: plain for k, v in group.items() if (plain := _plain(v)) is not None}
             for group in options_of(self.optimizer)
         ]
-        requests, first = {}, 0
+        requests = {}
+        first = 0
         for number, name in enumerate(self.names):
             if name in asked:
                 requests[name] = Train(self.round, options, tensors, number, first, cohort, self.receipts[name])
@@ -298,7 +304,8 @@ class Federation:
 
     def _sum(self, answers: Mapping[str, Answer]) -> list[str]:
         """Add the valid updates in roster order, so that timing cannot change the result. Return their senders."""
-        used, pattern = [], self.pattern
+        used = []
+        pattern = self.pattern
         for number, name in enumerate(self.names):
             if name not in answers or isinstance(update := self._body(name, answers[name]), Declined):
                 continue

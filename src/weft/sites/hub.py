@@ -46,7 +46,10 @@ class Hub:
     def __init__(
         self, federation: Federation, timeout_s: float, emit: Callable[..., None], should_stop: Callable[[], bool]
     ) -> None:
-        self.federation, self.timeout_s, self.emit, self.should_stop = federation, timeout_s, emit, should_stop
+        self.federation = federation
+        self.timeout_s = timeout_s
+        self.emit = emit
+        self.should_stop = should_stop
         self.roster = dict(federation.roster)
         self.sessions: dict[str, SiteConnection] = {}  # of the admitted sites
         self.bytes_sent = 0
@@ -55,7 +58,8 @@ class Hub:
         self._inbox = queue.SimpleQueue[tuple[SiteConnection, object, Answer | str | None]]()
         self._requests: dict[str, Request] = {}  # those that await an answer
         self._answers: dict[str, Answer] = {}
-        self._ticket, self._shown = object(), object()
+        self._ticket = object()
+        self._shown = object()
 
     # -- in a thread for each connection
 
@@ -68,7 +72,9 @@ class Hub:
         if call.is_check:
             yield encode(self.federation.offer)
             return
-        session, ticket, limit = SiteConnection(known[0].name, call), object(), SMALL_BYTES
+        session = SiteConnection(known[0].name, call)
+        ticket = object()
+        limit = SMALL_BYTES
         request: Request = self.federation.offer
         try:
             while True:
@@ -184,7 +190,8 @@ class Hub:
             pass
 
     def _handle(self, session: SiteConnection, ticket: object, answer: Answer | str | None) -> None:
-        name, is_current = session.name, self.sessions.get(session.name) is session
+        name = session.name
+        is_current = self.sessions.get(session.name) is session
         if answer is None:
             if is_current:
                 del self.sessions[name]

@@ -45,7 +45,8 @@ def serve(ctx: Context) -> Iterator[SafePoint]:
     from weft.comm.grpc_stream import listen  # gRPC must stay out of the fork server
     from weft.sites.hub import RECONNECT_S, Hub, Stopped
 
-    pattern, config = cast(DeployedFederated, ctx.pattern), ctx.config
+    pattern = cast(DeployedFederated, ctx.pattern)
+    config = ctx.config
     identity = Identity.read(Path(pattern.sites.key))
     roster = read_roster(Path(pattern.sites.roster), identity.party)
     federation = Federation(
@@ -88,9 +89,13 @@ class ServedRun:
     """Decides when a round can start, what happens if it fails, and when the run ends."""
 
     def __init__(self, ctx: Context, pattern: DeployedFederated, federation: Federation, hub: Hub) -> None:
-        self.ctx, self.pattern, self.federation, self.hub = ctx, pattern, federation, hub
+        self.ctx = ctx
+        self.pattern = pattern
+        self.federation = federation
+        self.hub = hub
         self.budget = RunBudget(ctx, pattern) if pattern.privacy.level == "client" else None
-        self.failed, self.why_ended = 0, ""
+        self.failed = 0
+        self.why_ended = ""
         criteria = [each.metric for each in (ctx.scoreboard.keep, ctx.scoreboard.stop) if each]
         self.monitored = {*criteria, ctx.facts.schedule_metric} - {""}
         self.scored_sites = set[str]()  # those behind the evaluations that are compared with each other
@@ -104,7 +109,9 @@ class ServedRun:
 
     def wait_for_sites(self, everyone: bool = False) -> None:
         """Wait for a quorum, and with ``everyone`` a little longer for the others. Raise WeftError on timeout."""
-        hub, quorum, options = self.hub, self.federation.quorum, self.pattern.sites
+        hub = self.hub
+        quorum = self.federation.quorum
+        options = self.pattern.sites
 
         def absent() -> list[str]:
             return [name for name in hub.roster if name not in hub.sessions]
@@ -134,8 +141,12 @@ class ServedRun:
 
     def next_round(self) -> StepReport:
         """Complete one round, or end the run because the privacy budget is used up."""
-        federation, hub, report = self.federation, self.hub, StepReport()
-        begun, sent, number = time.perf_counter(), hub.bytes_sent, federation.round
+        federation = self.federation
+        hub = self.hub
+        report = StepReport()
+        begun = time.perf_counter()
+        sent = hub.bytes_sent
+        number = federation.round
         report.record_rates(federation.optimizer)
         while federation.round == number and not self.has_ended:
             self.wait_for_sites()
@@ -263,7 +274,8 @@ class ServedRun:
         return {COMMON_PART: state}
 
     def _load(self, resume: Resume) -> None:
-        federation, state = self.federation, resume.parts[COMMON_PART]
+        federation = self.federation
+        state = resume.parts[COMMON_PART]
         check_same_model(state["model"], federation.model)
         federation.model.load_state_dict(load_scales(federation.model, state["model"]))
         adopt_hyperparameters(resume, federation.optimizer, federation.schedule)

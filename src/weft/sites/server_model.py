@@ -96,7 +96,8 @@ def facts_without_data(task: Task, pattern: DeployedFederated, config: Config) -
     join_address(pattern.sites.listen)
     sites = list(read_roster(Path(pattern.sites.roster), Identity.read(Path(pattern.sites.key)).party))
     quorum_of(pattern, len(sites), pattern.sites.quorum)
-    name, model = type(task).__name__, make_model(task, config.seed, config.dtype)
+    name = type(task).__name__
+    model = make_model(task, config.seed, config.dtype)
     params = trainable(model, name)
     optimizer = build_optimizer(task, Parameters(params))
     check_optimizer(optimizer, params, name)

@@ -69,9 +69,13 @@ class Site:
 
     def __init__(self, file: SiteFile, log: Callable[[str], None]) -> None:
         torch.set_num_threads(file.threads)
-        self.file, self.log, self.ref = file, log, make_task_ref(file.task, file.task_options)
+        self.file = file
+        self.log = log
+        self.ref = make_task_ref(file.task, file.task_options)
         task, train, _, _ = load_site_data(self.ref, 0, file)
-        self.task_name, self.examples, self.default_batch = describe_task(task), len(train), task.defaults.batch
+        self.task_name = describe_task(task)
+        self.examples = len(train)
+        self.default_batch = task.defaults.batch
         if file.budget is not None:
             file.budget.check_records(len(train), "training examples")
         if file.model_dir:
@@ -253,7 +257,8 @@ class Site:
 
     def _charge(self, trainer: SiteTrainer, mechanism: Mechanism) -> None:
         """Record the round in the ledger. Raise OutOfBudget if it would exceed the run's budget or the site's."""
-        ledger, planned = self.state.ledger, trainer.pattern.rounds * trainer.steps
+        ledger = self.state.ledger
+        planned = trainer.pattern.rounds * trainer.steps
         limits = [(trainer.pattern.privacy.budget, ledger.history(self._run)), (self.file.budget, self._all_runs())]
         for budget, history in limits:
             if budget is not None and not budget.allows(history, mechanism, trainer.steps, planned):
@@ -271,7 +276,8 @@ class Site:
 
     def _details(self, answer: Answer) -> dict[str, Any]:
         """Return the fields of an answer for the log, with names in place of tensors and without key material."""
-        body, trainer = answer.body, self.trainer
+        body = answer.body
+        trainer = self.trainer
         details = msgspec.structs.asdict(body) if isinstance(body, Ready | Update | Metrics | Declined) else {}
         is_masked_update = isinstance(body, MaskedInput) and self._round is not None
         if trainer is not None and (details.pop("tensors", None) or is_masked_update):

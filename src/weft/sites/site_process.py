@@ -39,7 +39,9 @@ class Dialer:
             raise ConfigError(f"The site file {name} does not set {' or '.join(missing)}. See docs/sites.md.")
         if not file.server.rpartition(":")[2].isdecimal() or "/" in file.server:
             raise ConfigError(f"server={file.server!r} in the site file {name} is invalid. Use HOST:PORT.")
-        self.file, self.identity, self.server = file, Identity.read(Path(file.key)), Party.read(Path(file.server_key))
+        self.file = file
+        self.identity = Identity.read(Path(file.key))
+        self.server = Party.read(Path(file.server_key))
         if self.server.why_invalid:
             raise ConfigError(self.server.why_invalid)
         if file.roster:
@@ -50,7 +52,9 @@ class Dialer:
 
     def explain(self, error: Unreachable) -> WeftError:
         """Return a ConfigError if a certificate was rejected, and a CommError if trying again may help."""
-        address, details, own = self.file.server, error.message.lower(), self.identity.party
+        address = self.file.server
+        details = error.message.lower()
+        own = self.identity.party
         if "certificate_verify_failed" in details or "certificate verify failed" in details:
             return ConfigError(
                 f"The server at {address} does not have the key in {self.file.server_key!r}. Check the address, and "
@@ -94,7 +98,10 @@ def run_site(path: Path, log: Say) -> None:
             f"site {dialer.identity.party.name} has {site.examples:,} training examples, and connects to "
             f"{site.file.server}"
         )
-        lost_at, pause_s, rejections, shown = time.monotonic(), RETRY_S[0], 0, ""
+        lost_at = time.monotonic()
+        pause_s = RETRY_S[0]
+        rejections = 0
+        shown = ""
         while True:
             try:
                 with dialer.connect() as connection:
@@ -170,12 +177,14 @@ def check_site(path: Path, log: Say) -> None:
             if problem
             else f"connection  ok: {site.file.server}"
         )
-        ready, trainer = site.accept(offer), site.trainer
+        ready = site.accept(offer)
+        trainer = site.trainer
         assert trainer is not None
         site.show_notes()
         if not problem:
             log(f"rules       ok: {trainer.pattern.rounds} rounds of {trainer.pattern.algorithm}")
-        begun, model = time.monotonic(), trainer.global_model
+        begun = time.monotonic()
+        model = trainer.global_model
         trainer.receive(pack({**model.named, **model.running}))
         update, _ = trainer.train(Train(0, [{} for _ in trainer.training.optimizer.param_groups], b"", 0, 0), b"")
         if not update.tensors:
@@ -191,7 +200,8 @@ def check_site(path: Path, log: Say) -> None:
 
 def _own_offer(site: Site) -> Offer:
     """Return an offer of one round that the site's rules allow, for a check without a server."""
-    budget, threshold = site.file.budget, site.file.secure_threshold
+    budget = site.file.budget
+    threshold = site.file.secure_threshold
     privacy = Privacy("example", budget.epsilon, budget.delta) if budget else Privacy()
     options = registry.options_of(
         Federated(rounds=1, privacy=privacy, secure=Secure(True, threshold) if threshold else Secure())

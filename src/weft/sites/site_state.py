@@ -20,7 +20,8 @@ from weft.storage.atomic import write_atomically
 from weft.storage.bounded_json import read_json_lines
 from weft.storage.run_folder import LEDGER
 
-SENT, LAST_REPLY = "sent.jsonl", "last-reply.msgpack"
+SENT = "sent.jsonl"
+LAST_REPLY = "last-reply.msgpack"
 DATA_SPLIT = "data-split.json"
 
 
@@ -78,7 +79,8 @@ class SiteState:
 
     def record(self, run: str, number: int | None, kind: str, message: bytes, details: dict[str, Any]) -> None:
         """Append a message to the log, durably. Call this before the message is sent."""
-        now, digest = datetime.datetime.now(datetime.UTC).isoformat(), hashlib.sha256(message).hexdigest()
+        now = datetime.datetime.now(datetime.UTC).isoformat()
+        digest = hashlib.sha256(message).hexdigest()
         entry = Sent(now, run, number, kind, len(message), digest, self.ledger.releases, details)
         line = msgspec.json.encode(entry) + b"\n"
         if self._log.write(line) != len(line):

@@ -85,16 +85,20 @@ class SiteTrainer:
     """Checks the task against the site's data and the server's offer, and then trains and evaluates it."""
 
     def __init__(self, file: SiteFile, ref: TaskRef, pattern: Federated, offer: Offer, data_seed: int) -> None:
-        self.file, self.pattern, self.offer = file, pattern, offer
+        self.file = file
+        self.pattern = pattern
+        self.offer = offer
         self.facts = facts = self._preflight(ref, load_site_data(ref, data_seed, file))
         data = load_site_data(ref, data_seed, file)
         task, train, test, self.schemas = data
         self.task = task
         set_progress(task, total_steps=pattern.rounds)
         seed_everything(key_int(offer.seed, "init"))
-        device, name = torch.device(facts.device), type(task).__name__
+        device = torch.device(facts.device)
+        name = type(task).__name__
         self.model = build_model(task, device, facts.casting)
-        self.params, running = trainable(self.model), [buffer.name for buffer in facts.running]
+        self.params = trainable(self.model)
+        running = [buffer.name for buffer in facts.running]
         self._check_model(running)
         self.agreement = self._compare_encodings(data)
         self.withheld = self._withheld_tensors(running)
@@ -102,7 +106,8 @@ class SiteTrainer:
         self._epoch_warnings: list[str] = []
         self.epochs = Epochs(train, task, offer.seed, self._epoch_warnings.append, bool(pattern.privacy))
         self.test_batches = {key: BatchLoader(each, task, device, facts.casting) for key, each in sets_of(test).items()}
-        self.examples, self.first = len(train), 0
+        self.examples = len(train)
+        self.first = 0
         self.steps = pattern.steps_of(self.examples, offer.batch)
         if min(self.examples, pattern.examples_of(self.examples, offer.batch)) < file.min_update_examples:
             raise Refused(
@@ -116,10 +121,8 @@ class SiteTrainer:
         self.metrics = SharedMetrics.probe(load_task(ref), task, facts.sums, shared)
         if pattern.privacy:
             self.metrics.drop_unused_sums()
-        self.buffers, self.watcher = (
-            ModelBuffers(self.model, running, name),
-            ParameterWatcher(self.model, self.params, name),
-        )
+        self.buffers = ModelBuffers(self.model, running, name)
+        self.watcher = ParameterWatcher(self.model, self.params, name)
         self.buffers.begin()
 
         optimizer = build_optimizer(task, Parameters(self.params))
@@ -148,13 +151,15 @@ class SiteTrainer:
         )
         self.mechanism: Mechanism | None = None
         if pattern.privacy.level == "example":
-            rate, method = example_rate(self.examples, offer.batch), facts.federated.per_example_method
+            rate = example_rate(self.examples, offer.batch)
+            method = facts.federated.per_example_method
             self.mechanism = mechanism = pattern.privacy.budget.calibrate(rate, pattern.rounds * self.steps)
             self.training = with_dp_sgd(self.training, pattern.privacy.clip, method, lambda _: mechanism)
 
     def _preflight(self, ref: TaskRef, data: SiteData) -> Facts:
         """Run the simulator's checks with this site as the only client. They use a task instance of their own."""
-        offer, file = self.offer, self.file
+        offer = self.offer
+        file = self.file
         task = data.task
         self.samples = samples_of(data.train)
         object.__setattr__(task, "data", lambda: (data.train, data.test))
@@ -182,9 +187,11 @@ class SiteTrainer:
         return len(batches.dataset)
 
     def _check_model(self, running: Collection[str]) -> None:
-        own, theirs = describe_model(self.model), self.offer.model or describe_model(self.model)
+        own = describe_model(self.model)
+        theirs = self.offer.model or describe_model(self.model)
         for name in dict.fromkeys([*theirs, *own]):
-            here, there = own.get(name), theirs.get(name)
+            here = own.get(name)
+            there = theirs.get(name)
             if here is None or there is None or _layout(here) != _layout(there):
                 # The site's shapes and names can come from its records, as the size of a vocabulary does.
                 where = "a tensor that the server lacks" if there is None else repr(name)
@@ -217,7 +224,8 @@ class SiteTrainer:
         return [name for name in self.file.withheld(aliases) if name in self.params or name in running]
 
     def ready(self, keyed_encodings: dict[str, encodings.Digests]) -> Ready:
-        pattern, weight = self.pattern, 1.0
+        pattern = self.pattern
+        weight = 1.0
         if pattern.secure and not pattern.privacy:
             some = np.arange(min(self.examples, self.offer.batch))
             weight = count_examples(self.task, self.batches(some)) / len(some) or 1.0
@@ -272,7 +280,8 @@ class SiteTrainer:
 
     def train(self, request: Train, residuals: bytes) -> tuple[Update, bytes]:
         """Train from the received model. Return the update and the error-feedback residuals for the next round."""
-        compression, number = self.upload.compression, request.number
+        compression = self.upload.compression
+        number = request.number
         unsent = None if compression is None else compression.unsent
         if unsent is not None and residuals:
             unsent.load([{str(number): safetensors.torch.load(residuals)}], [number])

@@ -28,10 +28,20 @@ from weft.utils.run_origin import Origin
 from weft.utils.shell_commands import weft_command
 from weft.utils.urls import is_url
 
-CONFIG, DATA, RESULT, EVENTS, PLAN = "config.json", "data.json", "result.json", "events.jsonl", "plan.json"
-CHECKPOINTS, LOGS, SPANS, TENSORBOARD = "checkpoints", "logs", "spans", "tensorboard"
-TRACE, REPORT, HANG = "trace.json", "report.html", "hang.txt"
-ORIGIN, LEDGER = "origin.json", "privacy-ledger.json"
+CONFIG = "config.json"
+DATA = "data.json"
+RESULT = "result.json"
+EVENTS = "events.jsonl"
+PLAN = "plan.json"
+CHECKPOINTS = "checkpoints"
+LOGS = "logs"
+SPANS = "spans"
+TENSORBOARD = "tensorboard"
+TRACE = "trace.json"
+REPORT = "report.html"
+HANG = "hang.txt"
+ORIGIN = "origin.json"
+LEDGER = "privacy-ledger.json"
 EQUIVALENCE = ".equivalence"  # the folder for gradients that the equivalence check compares
 INITIAL = ".initial"  # the checkpoint of --init-from
 FINISHED = "finished-steps.json"  # the checkpoints with the models of a run that was extended after it had finished

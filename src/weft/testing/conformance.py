@@ -356,7 +356,9 @@ def reduce_scatter_equals_one_process(make: Make, world: int) -> None:
     def fn(link: Link) -> None:
         for key, (numel, dtype) in enumerate(PARTS):
             given = contribution((link.world, numel), dtype, link.rank, key)
-            kept, mine, again = given.clone(), torch.empty(numel, dtype=dtype), torch.empty(numel, dtype=dtype)
+            kept = given.clone()
+            mine = torch.empty(numel, dtype=dtype)
+            again = torch.empty(numel, dtype=dtype)
             link.reduce_scatter(mine, given)
             link.reduce_scatter(again, given)
             assert torch.equal(given, kept)
@@ -387,7 +389,8 @@ def neighbours_mix(make: Make, world: int) -> None:
 
     def fn(link: Link) -> list[bytes]:
         shapes = [((3, 5), torch.float64), ((700_001,), torch.float32), ((0,), torch.float32), ((), torch.float64)]
-        before, after = (link.rank - 1) % link.world, (link.rank + 1) % link.world
+        before = (link.rank - 1) % link.world
+        after = (link.rank + 1) % link.world
         buffers = [contribution(shape, dtype, link.rank, key) for key, (shape, dtype) in enumerate(shapes)]
         takes = {link.rank: 0.25} | ({before: 0.75} if link.world > 1 else {})
         link.mix(buffers, takes, [after] if link.world > 1 else [])

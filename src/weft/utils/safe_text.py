@@ -30,7 +30,9 @@ def escape_controls(text: str) -> str:
 
 def hide_passwords(text: str) -> str:
     """Hide the passwords of URLs in free text, and values that are assigned to names such as ``db_password``."""
-    text, parts, end = URL_PASSWORD.sub(rf"\1{HIDDEN}", text), [], 0
+    text = URL_PASSWORD.sub(rf"\1{HIDDEN}", text)
+    parts = []
+    end = 0
     for name in _NAME.finditer(text):
         if name.start() >= end and _PASSWORD_NAME.search(name[1]) and (value := _VALUE.match(text, name.end())):
             parts += [text[end : value.start()], HIDDEN]

@@ -23,7 +23,8 @@ from weft.utils.debug_log import debug_log
 
 def main() -> None:
     handle_stop_signals(lambda *_: sys.exit(1))
-    streams, settings = StandardStreams(), Future[dict[str, Any]]()
+    streams = StandardStreams()
+    settings = Future[dict[str, Any]]()
     os.write(streams.output, b"\n" + GREETING + json.dumps(versions()).encode() + b"\n")
 
     def set_up(channel: Channel, op: str, args: dict[str, Any]) -> str:

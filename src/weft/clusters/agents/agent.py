@@ -49,7 +49,10 @@ class Agent(contextlib.ExitStack):
 
     def __init__(self, fork_server: ForkServerClient, call: Call, address: str, key: str) -> None:
         super().__init__()
-        self.fork_server, self.call, self.address, self.key = fork_server, call, address, key
+        self.fork_server = fork_server
+        self.call = call
+        self.address = address
+        self.key = key
         self.gateway = self.enter_context(contextlib.closing(Gateway(call)))
         self.keeper = self.enter_context(contextlib.closing(KeeperProcess(call, address, key)))
 
@@ -78,7 +81,8 @@ class RemoteAgent(Agent):
         self, fork_server: ForkServerClient, channel: Channel, address: str, key: str, task: dict[str, Any] | None
     ) -> None:
         super().__init__(fork_server, channel.call, address, key)
-        self.channel, self.task = channel, task
+        self.channel = channel
+        self.task = task
         self.copy: KeptCopy | None = None
         self._sources = read_sources(msgspec.convert(task, TaskRef)) if task else {}
         self._script: dict[str, Any] | None = None  # the reference to the script of `weft launch`
@@ -198,6 +202,7 @@ class RemoteAgent(Agent):
         return receive_file(self.copy.folder.path, **args)
 
     def _release_copy(self) -> None:
-        copy, self.copy = self.copy, None
+        copy = self.copy
+        self.copy = None
         if copy is not None:
             copy.close()

@@ -95,7 +95,8 @@ class AgentSession(Session):
         self.hash_seed = hash_seed_for(os.environ)
         self.cleanup = contextlib.ExitStack()
         self.cleanup.callback(self.inbox.close)
-        self._preload, self._env = preload, env
+        self._preload = preload
+        self._env = env
         self._agent: Agent | None = None
         self._placement: list[Node] = []  # by process ID
         self._started: list[Node] = []
@@ -469,7 +470,8 @@ class AgentSession(Session):
                 self._drop(node, f"it cannot train: {error['message']}", may_return=False)
             else:
                 events.append(self._translate(node, message))
-        events, self._lost = [*events, *self._lost], []
+        events = [*events, *self._lost]
+        self._lost = []
         return events
 
     def _translate(self, node: Node, message: dict[str, Any]) -> SessionEvent:

@@ -81,10 +81,13 @@ class FusedBlocks(Blocks):
     def _decode(self, out: Tensor, payloads: Sequence[Tensor], alpha: float, clear: bool) -> None:
         if not (kernels := kernels_for(out, whole_numel=self.whole_numel)):
             return super()._decode(out, payloads, alpha, clear)
-        total, parts = array(out), [self._arrays(payload, out) for payload in payloads]
-        block, bias = self.block, self._bias
+        total = array(out)
+        parts = [self._arrays(payload, out) for payload in payloads]
+        block = self.block
+        bias = self._bias
         for start in range(0, len(total), PIECE):
-            values, blocks = total[start : start + PIECE], slice(start // block, (start + PIECE) // block)
+            values = total[start : start + PIECE]
+            blocks = slice(start // block, (start + PIECE) // block)
             for k, (scales, codes) in enumerate(parts):
                 rest = codes[start * self.bits // 8 :]
                 kernels.decode_blocks(values, block, bias, scales[blocks], rest, alpha, clear and k == 0)
@@ -109,7 +112,8 @@ class FusedQsgd(FusedBlocks, Qsgd):
             return super()._encode(x, plus, keys)
         if plus is not None:
             return Codec.encode_with_feedback(self, plus, x, keys)
-        payload, state = self.payload(x), np.random.SFC64(keys.own()).state["state"]["state"]
+        payload = self.payload(x)
+        state = np.random.SFC64(keys.own()).state["state"]["state"]
         kernels.encode_qsgd(array(x), self.block, self.levels, self._bias, state, *self._arrays(payload, x))
         return payload
 
@@ -118,7 +122,8 @@ class FusedSign(Sign):
     def _arrays(self, x: Tensor, payload: Tensor) -> Iterator[tuple[Array, Array, Array]]:
         """Yield the row scales, column scales and sign bits of each matrix."""
         factors, codes = self._split(payload, x)
-        scales, bits = factors.view(torch.uint16).numpy(), codes.numpy()
+        scales = factors.view(torch.uint16).numpy()
+        bits = codes.numpy()
         for rows, columns, signs in self._sections():
             yield scales[rows], scales[columns], bits[signs]
 
@@ -127,14 +132,17 @@ class FusedSign(Sign):
         """Yield the slices of the flat tensor, the row scales and the sign bits for each chunk of a matrix."""
         step = max(8, PIECE // t.columns // 8 * 8)
         for row in range(0, t.rows, step):
-            start, stop = row * t.columns, min(row + step, t.rows) * t.columns
+            start = row * t.columns
+            stop = min(row + step, t.rows) * t.columns
             scales = slice(row if t.row_factors > 1 else 0, None)
             yield slice(t.start + start, t.start + stop), scales, slice(start // 8, -(-stop // 8))
 
     def _encode(self, x: Tensor, plus: Tensor | None, keys: CodecKeys) -> Tensor:
         if not (kernels := kernels_for(x, plus, whole_numel=self.whole_numel)):
             return super()._encode(x, plus, keys)
-        payload, flat, added = self.payload(x), array(x), array(plus)
+        payload = self.payload(x)
+        flat = array(x)
+        added = array(plus)
         for t, (rows, columns, codes) in zip(self.tables, self._arrays(x, payload), strict=True):
             matrix = slice(t.start, t.start + t.numel)
             kernels.fit_sign_scales(flat[matrix], None if plus is None else added[matrix], t.columns, rows, columns)
@@ -161,8 +169,10 @@ class FusedTopK(TopK):
             return super()._above(x, threshold, plus)
         count = min(len(x), 2 * num_kept(self.ratio, len(x)) + 4096)
         while True:  # repeats once if there are more candidates than expected
-            indices, found = np.empty(count, np.int64), np.empty(count, x.dtype)
-            count, plus = kernels.find_above(x, plus, float(threshold), indices, found), None
+            indices = np.empty(count, np.int64)
+            found = np.empty(count, x.dtype)
+            count = kernels.find_above(x, plus, float(threshold), indices, found)
+            plus = None
             if count <= len(indices):
                 return indices[:count], found[:count]
 

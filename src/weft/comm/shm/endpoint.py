@@ -47,7 +47,8 @@ class ShmEndpoint(TcpEndpoint):
         *args: Any,
         **options: Any,
     ) -> None:
-        self._region, self._ranks = region, dict(ranks)
+        self._region = region
+        self._ranks = dict(ranks)
         self._heap = np.frombuffer(region.memory, np.uint8, region.nbytes_per_rank, region.heap(ranks[member]))
         self._begin = self._heap.ctypes.data
         self._numbers = itertools.count()
@@ -79,8 +80,10 @@ class ShmEndpoint(TcpEndpoint):
         if offset is None:
             return super()._send(peer, head, payload)
         nbytes = len(payload[0])
-        number, sending = next(self._numbers), Sending(peer)
-        meta, rest = _LOAN.pack(number, offset, nbytes, returned) + head.meta, head.payload_bytes - nbytes
+        number = next(self._numbers)
+        sending = Sending(peer)
+        meta = _LOAN.pack(number, offset, nbytes, returned) + head.meta
+        rest = head.payload_bytes - nbytes
         super()._send(peer, head._replace(kind=FrameKind.LENT, meta=meta, payload_bytes=rest), payload[1:])
         if peer in self._connected:
             self._lent[peer, number] = sending

@@ -58,7 +58,10 @@ class ShmLink(RoutingLink):
     ) -> None:
         import torch
 
-        self.region, self.rank, self.world, self.deadline_s = region, rank, region.world, deadline_s
+        self.region = region
+        self.rank = rank
+        self.world = region.world
+        self.deadline_s = deadline_s
         self._heap_start = torch.frombuffer(region.memory, dtype=torch.uint8).data_ptr() + region.heap(rank)
         self._heap_used = 0
         self._words = region.words
@@ -82,7 +85,8 @@ class ShmLink(RoutingLink):
         """Return a zeroed flat buffer in the shared heap, or an ordinary tensor if it does not fit there."""
         import torch
 
-        start, nbytes = align(self._heap_used, LINE), numel * dtype.itemsize
+        start = align(self._heap_used, LINE)
+        nbytes = numel * dtype.itemsize
         if numel == 0 or start + nbytes > self.region.nbytes_per_rank:
             return torch.zeros(numel, dtype=dtype)
         self._heap_used = start + nbytes
@@ -95,7 +99,9 @@ class ShmLink(RoutingLink):
         if (offset := self._place(buffer)) < 0:
             return []
         heaps = [self.region.heap(rank) + offset for rank in range(self.world)]
-        memory, dtype, numel = self.region.memory, buffer.dtype, buffer.numel()
+        memory = self.region.memory
+        dtype = buffer.dtype
+        numel = buffer.numel()
         return [torch.frombuffer(memory, dtype=dtype, count=numel, offset=heap).view(buffer.shape) for heap in heaps]
 
     def all_reduce(self, buffers: Sequence[torch.Tensor], op: Op = "sum") -> None:
@@ -160,7 +166,8 @@ class ShmLink(RoutingLink):
 
         For p ranks, this is about 2(p-1)/p of ``nbytes``, the same as in a ring (Patarasuk & Yuan 2009).
         """
-        first, last = nbytes * self.rank // self.world, nbytes * (self.rank + 1) // self.world
+        first = nbytes * self.rank // self.world
+        last = nbytes * (self.rank + 1) // self.world
         return 2 * (self.world - 1) * (last - first)
 
     def interrupt(self, error: CommError) -> None:
@@ -212,7 +219,9 @@ class ShmLink(RoutingLink):
         This is an inlined version of ``_exchange``, because Python overhead dominates small calls. For the same reason,
         it does not time very short waits or the reduction of small buffers.
         """
-        words, traffic, ranks = self._words, self.traffic, self._ranks
+        words = self._words
+        traffic = self.traffic
+        ranks = self._ranks
         parity = ranks.calls & 1
         ranks.now, signature, my_signature, stage, home, others, work, second_sync = kept[4][parity]
         if traffic.on_call is not None:
@@ -257,7 +266,10 @@ class ShmLink(RoutingLink):
             traffic.on_call(ranks.calls, None)
 
     def _work_and_sync(self, work: Sequence[Callable[[], object]]) -> None:
-        words, traffic, ranks, began = self._words, self.traffic, self._ranks, perf_counter()
+        words = self._words
+        traffic = self.traffic
+        ranks = self._ranks
+        began = perf_counter()
         ranks.wait_until(began, self.deadline_s)
         for step in work:
             if words[BROKEN]:
@@ -282,7 +294,8 @@ class ShmLink(RoutingLink):
                 f"Cannot run {plan.text}, because the shared memory connection is no longer usable. {self._error}",
                 self._error.ranks,
             )
-        traffic, started = self.traffic, perf_counter()
+        traffic = self.traffic
+        started = perf_counter()
         waited = traffic.wait_s
         self._ranks.now = plan
         self._ranks.wait_until(started, self.deadline_s)

@@ -91,7 +91,8 @@ def make_plan(
         rounds = _broadcast_rounds(region, rank, layout, root=argument)
     else:
         rounds = _reduce_rounds(region, rank, layout, op=argument)
-    home, buffers = region.heap(rank), []
+    home = region.heap(rank)
+    buffers = []
     for offset, shape, dtype in places:
         at = f" at heap byte {offset}" if offset >= 0 and not layout.small else ""
         buffers.append(f"{name_of(dtype)}{list(shape)}{at}")
@@ -143,8 +144,11 @@ class CachedAllReduce(NamedTuple):
 
 def make_cached_calls(region: Region, rank: int, op: str, place: Place) -> CachedCalls:
     offset, shape, dtype = place
-    arrays, heap, nbytes = arrays_of(dtype), region.heap(rank) + offset, shape.numel() * dtype.itemsize
-    memory, controls = memoryview(region.memory), [region.control(r) // 8 for r in range(region.world)]
+    arrays = arrays_of(dtype)
+    heap = region.heap(rank) + offset
+    nbytes = shape.numel() * dtype.itemsize
+    memory = memoryview(region.memory)
+    controls = [region.control(r) // 8 for r in range(region.world)]
 
     def combining(block: BlockReduction) -> Callable[[], object]:
         if len(block.parts) == 2 and (add := arrays.add_two(op)) is not None:
@@ -158,8 +162,10 @@ def make_cached_calls(region: Region, rank: int, op: str, place: Place) -> Cache
         others = [(control + ARRIVED, control + SIGNATURE + parity) for control in controls]
         _, my_signature = others.pop(rank)
         if not only.second_sync:
-            slot, into = region.slot(rank, parity), arrays.view(region.memory, heap, shape.numel())
-            stage, home = memory[slot : slot + nbytes], memory[heap : heap + nbytes]
+            slot = region.slot(rank, parity)
+            into = arrays.view(region.memory, heap, shape.numel())
+            stage = memory[slot : slot + nbytes]
+            home = memory[heap : heap + nbytes]
             work = [combining(block._replace(mine=into)) for block in only.blocks]  # the slots hold the inputs
             return CachedCall(plan, plan.signature, my_signature, stage, home, others, work, False)
         work = []
@@ -234,14 +240,16 @@ def _pack(places: dict[int, Place], room: int) -> list[list[_Stream]]:
                 fit = (room - begin) // dtype.itemsize
                 if fit <= 0:
                     rounds.append([])
-                    stream, used = None, 0
+                    stream = None
+                    used = 0
                     continue
                 if stream is None:
                     stream = _Stream(dtype, begin)
                     rounds[-1].append(stream)
                 stop = min(start + fit, shape.numel())
                 stream.add(buffer, slice(start, stop))
-                used, start = begin + (stop - start) * dtype.itemsize, stop
+                used = begin + (stop - start) * dtype.itemsize
+                start = stop
     return rounds
 
 
@@ -250,7 +258,8 @@ def _reduce_rounds(region: Region, rank: int, layout: _Layout, op: str) -> list[
     for streams in layout.rounds:
         now = TransferRound(second_sync=not layout.small)
         for stream in streams:
-            arrays, staged = arrays_of(stream.dtype), stream.views(region, layout.area)
+            arrays = arrays_of(stream.dtype)
+            staged = stream.views(region, layout.area)
             if layout.small:  # each rank reduces everything into private memory
                 result = arrays.empty(stream.numel)
                 now.blocks.append(BlockReduction(arrays.combine(op), staged, result, arrays.copy, ()))
@@ -268,10 +277,14 @@ def _reduce_rounds(region: Region, rank: int, layout: _Layout, op: str) -> list[
 
 def _chunk_blocks(views: list[Array], rank: int, dtype: torch.dtype, op: str) -> list[BlockReduction]:
     """Plan the reduction of this rank's chunk of the data, as a list of cache-sized blocks."""
-    numel, world, per_line = len(views[0]), len(views), LINE // dtype.itemsize
-    lines, step = -(-numel // per_line), BLOCK // dtype.itemsize
+    numel = len(views[0])
+    world = len(views)
+    per_line = LINE // dtype.itemsize
+    lines = -(-numel // per_line)
+    step = BLOCK // dtype.itemsize
     first, last = (min(numel, lines * r // world * per_line) for r in (rank, rank + 1))
-    arrays, blocks = arrays_of(dtype), []
+    arrays = arrays_of(dtype)
+    blocks = []
     for start in range(first, last, step):
         parts = [view[start : min(start + step, last)] for view in views]
         theirs = [part for r, part in enumerate(parts) if r != rank]
@@ -284,11 +297,13 @@ def _broadcast_rounds(region: Region, rank: int, layout: _Layout, root: int) -> 
     for streams in layout.rounds:
         now = TransferRound(second_sync=not layout.small)
         for stream in streams:
-            copy, staged = arrays_of(stream.dtype).copy, stream.views(region, layout.area)[root]
+            copy = arrays_of(stream.dtype).copy
+            staged = stream.views(region, layout.area)[root]
             copies = [StagedCopy(copy, buffer, part, staged[at]) for buffer, part, at in stream.pieces]
             (now.fill if rank == root else now.take).extend(copies)
         rounds.append(now)
     for stream in layout.at_home if rank != root else ():
-        copy, whole = arrays_of(stream.dtype).copy, stream.views(region, region.heap)[root]
+        copy = arrays_of(stream.dtype).copy
+        whole = stream.views(region, region.heap)[root]
         rounds[0].take += [StagedCopy(copy, buffer, part, whole) for buffer, part, _ in stream.pieces]
     return rounds

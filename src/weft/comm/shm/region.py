@@ -49,7 +49,9 @@ class Region:
     """
 
     def __init__(self, memory: mmap.mmap, world: int, nbytes_per_rank: int, crowded: bool) -> None:
-        self.memory, self.world, self.nbytes_per_rank = memory, world, nbytes_per_rank
+        self.memory = memory
+        self.world = world
+        self.nbytes_per_rank = nbytes_per_rank
         self.crowded = crowded  # more ranks than cores; must match across ranks, because layouts depend on it
         self.words = memoryview(memory).cast("q")  # word loads and stores are atomic
 

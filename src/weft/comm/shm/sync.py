@@ -54,7 +54,9 @@ class RankSync:
     """
 
     def __init__(self, region: Region, rank: int, deadline_s: float, ids: Sequence[int]) -> None:
-        self._region, self._rank, self._ids = region, rank, ids
+        self._region = region
+        self._rank = rank
+        self._ids = ids
         self.traffic = Traffic()
         self._words = region.words
         self.controls = [region.control(r) // 8 for r in range(region.world)]  # word indices
@@ -66,15 +68,19 @@ class RankSync:
         self.now = CallPlan("no call")
         self.published_calls: list[CallPlan | None] = [None, None]
         self.interruption: CommError | None = None
-        self._limit_s, self._deadline = deadline_s, 0.0
+        self._limit_s = deadline_s
+        self._deadline = 0.0
 
     def wait_until(self, since: float, limit_s: float) -> None:
         """Make later waits time out ``limit_s`` seconds after ``since``, which is a ``perf_counter`` timestamp."""
-        self._limit_s, self._deadline = limit_s, since + limit_s
+        self._limit_s = limit_s
+        self._deadline = since + limit_s
 
     def begin_call(self) -> None:
         """Wait for all ranks to enter the current call, and raise Mismatch if any rank is making a different call."""
-        plan, words, parity = self.now, self._words, self.calls & 1
+        plan = self.now
+        words = self._words
+        parity = self.calls & 1
         if self.published_calls[parity] is not plan:
             self.publish_call()
             self.published_calls[parity] = plan
@@ -136,7 +142,8 @@ class RankSync:
             long: Whether to also ask the kernel if the processes have exited, which is slower than reading their flags.
             late: Whether the timeout has expired.
         """
-        words, missing = self._words, self.missing(target)
+        words = self._words
+        missing = self.missing(target)
         gone = set()
         for rank in missing:
             control = self.controls[rank]
@@ -156,7 +163,8 @@ class RankSync:
 
     def raise_mismatch(self) -> NoReturn:
         """Raise a Mismatch that lists each rank's call. The ranks synchronize once more to share their call sites."""
-        parity, callers = self.calls & 1, dict[tuple[int, str], list[int]]()
+        parity = self.calls & 1
+        callers = dict[tuple[int, str], list[int]]()
         self.publish_call(f" at {call_site()}")
         self._deadline = min(self._deadline, time.perf_counter() + REPORT_S)
         with contextlib.suppress(CommError):  # a lost rank has still published its call, without the call site

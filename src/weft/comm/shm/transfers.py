@@ -19,10 +19,14 @@ class Transfers:
     """One rank's implementation of the shared-memory collectives."""
 
     def __init__(self, region: Region, rank: int, ranks: RankSync) -> None:
-        self._region, self._rank, self._ranks, self._words = region, rank, ranks, region.words
+        self._region = region
+        self._rank = rank
+        self._ranks = ranks
+        self._words = region.words
 
     def reduce_or_broadcast(self, plan: CallPlan, arrays: list[Array]) -> None:
-        words, sync = self._words, self._ranks.begin_call
+        words = self._words
+        sync = self._ranks.begin_call
         for now in plan.rounds:
             for copy, buffer, part, stage in now.fill:
                 copy(stage, arrays[buffer][part])
@@ -51,8 +55,11 @@ class Transfers:
         Returns:
             A ``(length, flat data)`` pair for each rank.
         """
-        arrays, memory, parity = arrays_of(dtype), self._region.memory, self._ranks.calls & 1
-        slot, scratch = functools.partial(self._region.slot, parity=parity), self._region.scratch
+        arrays = arrays_of(dtype)
+        memory = self._region.memory
+        parity = self._ranks.calls & 1
+        slot = functools.partial(self._region.slot, parity=parity)
+        scratch = self._region.scratch
         self._words[self._ranks.mine + LENGTH + parity] = length
         if 0 < len(data) * dtype.itemsize <= SLOT:
             arrays.copy(arrays.view(memory, slot(self._rank), len(data)), data)
@@ -77,8 +84,11 @@ class Transfers:
         return list(zip(lengths, gathered, strict=True))
 
     def gather_into(self, plan: CallPlan, whole: torch.Tensor, mine: torch.Tensor) -> None:
-        arrays, memory, nbytes = arrays_of(mine.dtype), self._region.memory, mine.nbytes
-        rows, data = [flat_of(row) for row in whole], flat_of(mine)
+        arrays = arrays_of(mine.dtype)
+        memory = self._region.memory
+        nbytes = mine.nbytes
+        rows = [flat_of(row) for row in whole]
+        data = flat_of(mine)
         area, room, second_sync = self._area(nbytes)
         sync = self._ranks.begin_call
         step = room // mine.element_size()
@@ -96,11 +106,16 @@ class Transfers:
 
     def reduce_scatter(self, plan: CallPlan, mine: torch.Tensor, given: torch.Tensor) -> None:
         """Reduce-scatter ``given`` into ``mine``. Summing in rank order gives the same result as an all-reduce."""
-        arrays, memory, size = arrays_of(mine.dtype), self._region.memory, mine.element_size()
-        rows, result = [flat_of(row) for row in given], flat_of(mine)
+        arrays = arrays_of(mine.dtype)
+        memory = self._region.memory
+        size = mine.element_size()
+        rows = [flat_of(row) for row in given]
+        result = flat_of(mine)
         area, room, second_sync = self._area(given.nbytes)
-        step, block = room // (self._region.world * size), BLOCK // size
-        sync, combine = self._ranks.begin_call, arrays.combine("sum")
+        step = room // (self._region.world * size)
+        block = BLOCK // size
+        sync = self._ranks.begin_call
+        combine = arrays.combine("sum")
         for start in range(0, max(1, len(result)), step):
             n = min(step, len(result) - start)
             for rank, row in enumerate(rows if n else ()):

@@ -73,7 +73,10 @@ class TorchDistLink(Link):
         if backend == "nccl" and not has_nccl():
             raise ConfigError("This build of torch has no NCCL. Use backend='gloo', or install a CUDA build of torch.")
         require_open_files(2 * world, f"Connecting {world} ranks")  # rank 0 also serves the store
-        self.rank, self.world, self.transport, self.deadline_s = rank, world, backend, call_s or deadline_s
+        self.rank = rank
+        self.world = world
+        self.transport = backend
+        self.deadline_s = call_s or deadline_s
         self.traffic = Traffic()
         self._error: CommError | None = None
         self._closed = False
@@ -258,7 +261,8 @@ class TorchDistLink(Link):
         for device in {t.device for t in tensors if t.is_cuda}:  # queued computing is not communication time
             self._wait_for_stream(device)
         self._seq += 1
-        begin, waited = time.monotonic(), self.traffic.wait_s
+        begin = time.monotonic()
+        waited = self.traffic.wait_s
         shapes = [(-1, *t.shape[1:]) if ragged and t.dim() else tuple(t.shape) for t in tensors]
         call = Meta(op, tuple(shapes), tuple(str(t.dtype)[6:] for t in tensors))
         self._current = call

@@ -28,7 +28,9 @@ class Peers:
     """A monitor that reports which of a group's other ranks have failed, exited or stalled."""
 
     def __init__(self, store: Store, rank: int, world: int) -> None:
-        self._store, self._rank, self._world = store, rank, world
+        self._store = store
+        self._rank = rank
+        self._world = world
         self._others = set(range(world)) - {rank}
         self._pids: dict[int, int] = {}  # ranks on this host only
 

@@ -119,7 +119,8 @@ class ProcessGroups:
 
     def broadcast(self, flat: torch.Tensor, root: int) -> Started:
         options = _torch_distributed().BroadcastOptions()
-        options.rootRank, options.rootTensor = root, 0
+        options.rootRank = root
+        options.rootTensor = 0
         return self._start(flat, "broadcast", [flat], options)
 
     @contextmanager
@@ -214,7 +215,8 @@ def poll_gpu(
     Until ``has_communicated`` returns True, a timeout raises RuntimeError, and a loss that persists for two checks is
     raised. After that, the GPU is only computing, which may take any time.
     """
-    begin, checked_s = time.monotonic(), 0.0
+    begin = time.monotonic()
+    checked_s = 0.0
     lost: CommError | None = None
     while not is_done():
         waited_s = time.monotonic() - begin
@@ -223,7 +225,8 @@ def poll_gpu(
                 raise lost
             if waited_s >= deadline_s and GRACE.is_over:
                 raise RuntimeError("NCCL timed out")
-            lost, checked_s = find_lost(), waited_s
+            lost = find_lost()
+            checked_s = waited_s
         time.sleep(0 if waited_s < SPIN_S else min(MAX_PAUSE_S, waited_s / 100))  # sleep(0) lets other threads run
 
 

@@ -72,14 +72,16 @@ class StreamQueue(GpuQueue):
         with self._guard(), self._copy_back:
             for started in self._queued:
                 started.work.wait()  # without a timeout, only the stream waits
-        self._joined, self._queued = self._queued or self._joined, []
+        self._joined = self._queued or self._joined
+        self._queued = []
 
     def wait(self, event: torch.Event) -> None:
         with self._guard():
             self._groups.wait_for_gpu(event.query, self._joined, self._deadline_s, lambda: QUEUED)
 
     def close(self) -> None:
-        self._queued, self._joined = [], []
+        self._queued = []
+        self._joined = []
 
 
 QUEUED = "an all-reduce on the GPU"

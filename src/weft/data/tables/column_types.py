@@ -44,7 +44,8 @@ ERROR_PREFIX = "!"
 MAX_SCAN_THREADS = 8
 FIRST = 4  # parts that are scanned sequentially before using threads
 EXACT = 2**53  # float64 cannot distinguish consecutive integers from here on
-TRUE, FALSE = ["true", "True", "TRUE"], ["false", "False", "FALSE"]
+TRUE = ["true", "True", "TRUE"]
+FALSE = ["false", "False", "FALSE"]
 NUMERIC = ("int64", "double")
 #: Provisional type of a column of integers and values such as 12E3. Programs write floats as 1.2e+04, so these count as
 #: IDs unless a cell has a fraction or a sign.
@@ -71,7 +72,8 @@ def classify(texts: Any, decimal: str) -> PartType:
 
     trimmed = pc.ascii_trim_whitespace(texts)
     some = pc.filter(trimmed, pc.invert(pc.is_in(trimmed, pa.array(MISSING))))
-    missing, filled = len(some) < len(texts), len(some)
+    missing = len(some) < len(texts)
+    filled = len(some)
     if not filled:
         return PartType("null", missing)
     if pc.all(pc.is_in(some, pa.array(TRUE + FALSE))).as_py():
@@ -105,7 +107,9 @@ class ColumnTypes:
     """A scanner that infers the type of each column of a text table, one part of the file at a time."""
 
     def __init__(self, table: TableFormat, given: Mapping[str, str], file: BinaryIO) -> None:
-        self.table, self.given, self.file = table, given, file
+        self.table = table
+        self.given = given
+        self.file = file
         self.kinds = {name: "null" for name in table.names if name not in given}
         self.missing: set[str] = set()
         self.filled = dict.fromkeys(self.kinds, 0)
@@ -281,7 +285,8 @@ def check_stray_quotes(data: bytes, part: RecordSpan, table: TableFormat, file: 
     This happens in files that were written without quoting. A legitimate multi-line value can contain commas too, so
     unless the separator is a tab, the error is raised only for three or more lines that share a numeric column.
     """
-    width, separator = len(table.columns), table.separator.encode()
+    width = len(table.columns)
+    separator = table.separator.encode()
     if width < 2 or b'"' not in data or data.count(b"\n", 0, -1) < part.lines:
         return
     rows: list[list[bytes]] = []
@@ -320,7 +325,8 @@ def _parse_text(data: bytes, part: RecordSpan, table: TableFormat, file: BinaryI
 def numbered_records(data: bytes, table: TableFormat) -> Iterator[tuple[int, list[str]]]:
     """Yield the 1-based line number at which each record in ``data`` starts, and the record's cells."""
     lines = io.StringIO(allow_long_cells(decoded(data)), newline="")
-    reader, before = csv.reader(lines, delimiter=table.separator, skipinitialspace=True), 0
+    reader = csv.reader(lines, delimiter=table.separator, skipinitialspace=True)
+    before = 0
     for cells in reader:
         if len(table.columns) == 1 or any(map(str.strip, cells)):
             yield before + 1, cells
@@ -329,7 +335,8 @@ def numbered_records(data: bytes, table: TableFormat) -> Iterator[tuple[int, lis
 
 def line_of(data: bytes, table: TableFormat, name: str, value: str) -> int:
     """Return the 1-based line number of the first record with ``value`` in column ``name``, or 1 if none has it."""
-    at, records = table.columns.index(name), numbered_records(data, table)
+    at = table.columns.index(name)
+    records = numbered_records(data, table)
     return next((line for line, cells in records if at < len(cells) and cells[at].strip() == value.strip()), 1)
 
 
@@ -337,7 +344,10 @@ class TextColumns:
     """One part of a text table in memory. Each column is converted to an array when it is accessed."""
 
     def __init__(self, records: Any, table: TableFormat, schema: Mapping[str, str], first: int) -> None:
-        self.records, self.table, self.schema, self.first = records, table, schema, first
+        self.records = records
+        self.table = table
+        self.schema = schema
+        self.first = first
         self._arrays: dict[str, npt.NDArray[Any]] = {}
 
     @classmethod

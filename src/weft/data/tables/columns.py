@@ -24,7 +24,8 @@ class Lazy(dict[str, Any]):
 
     def __init__(self, names: Iterable[str], make: Callable[[str], Any], num_records: int) -> None:
         super().__init__(dict.fromkeys(names))
-        self._make, self._made = make, set[str]()
+        self._make = make
+        self._made = set[str]()
         self.num_records = num_records
 
     @property

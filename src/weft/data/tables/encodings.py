@@ -64,7 +64,9 @@ def marked_encoding(head: bytes) -> str:
         return "utf-32"
     if head.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         return "utf-16"
-    even, odd, half = head[::2].count(0), head[1::2].count(0), len(head) // 2
+    even = head[::2].count(0)
+    odd = head[1::2].count(0)
+    half = len(head) // 2
     if len(head) >= 4 and max(even, odd) > 0.3 * half and min(even, odd) < 0.02 * half:
         return "utf-16-be" if even > odd else "utf-16-le"
     return ""
@@ -106,7 +108,8 @@ def not_utf8(path: str, data: bytes, first_line: int = 1) -> DataError:
     ``data`` must hold complete lines of the file, and ``first_line`` is the line number of the first one.
     """
     good = re.split(INVALID_BYTE, decoded(data), maxsplit=1)[0].encode()
-    line, column = first_line + good.count(b"\n"), len(good) - good.rfind(b"\n")
+    line = first_line + good.count(b"\n")
+    column = len(good) - good.rfind(b"\n")
     what = f"{path}, line {line}: byte {column} ({data[len(good)]:#04x}) is not UTF-8."
     shown = [f"encoding={name} reads '{word}'" for name, word in readings(data)]
     if not shown:

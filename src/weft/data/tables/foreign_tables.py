@@ -17,7 +17,8 @@ from typing import BinaryIO
 
 from weft.errors import DataError
 
-HTML, BACKSLASHES = "html", "backslashes"
+HTML = "html"
+BACKSLASHES = "backslashes"
 #: The first tag of an HTML or XML page, after any byte-order mark, comments and declarations.
 PAGE = re.compile(
     rb"\s*(\xef\xbb\xbf)?(\s|<!--.*?-->|<[?].*?>)*"
@@ -65,7 +66,8 @@ def as_csv(chunks: Iterator[bytes], form: str, path: str) -> Iterator[bytes]:
 
 def _without_backslashes(chunks: Iterator[bytes]) -> Iterator[bytes]:
     r"""Convert backslash escapes within quotes to CSV: \" becomes "", and \\ becomes a single backslash."""
-    is_quoted, rest = False, b""
+    is_quoted = False
+    rest = b""
 
     def plain(token: re.Match[bytes]) -> bytes:
         nonlocal is_quoted
@@ -94,7 +96,8 @@ class _Page(HTMLParser):
         self._below: dict[int, tuple[int, str]] = {}  # column -> (remaining rows, text) of a cell that spans rows
         self._text: list[str] | None = None  # text of the open cell
         self._in_title = False
-        self._width, self._height = 1, 1
+        self._width = 1
+        self._height = 1
 
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
         tag = SPREADSHEETML.get(tag.rpartition(":")[2], tag.rpartition(":")[2])
@@ -147,7 +150,8 @@ class _Page(HTMLParser):
     def _end_cell(self) -> None:
         if self._text is None or not self._open:
             return
-        text, self._text = " ".join("".join(self._text).split()), None
+        text = " ".join("".join(self._text).split())
+        self._text = None
         row = self._open[-1][-1]
         for cell in [text, *[""] * (self._width - 1)]:
             if self._height > 1:

@@ -162,7 +162,8 @@ def detect_format(
     _check_quotes(rows, separator, path)
     cells = _without_comment_signs(rows, separator)
     filled = [k for k, row in enumerate(cells) if any(row)] or [0]
-    rows, cells = [rows[k] for k in filled], [cells[k] for k in filled]
+    rows = [rows[k] for k in filled]
+    cells = [cells[k] for k in filled]
     width = _width(cells)
     lines = [row.line for row in rows]
     first, names = find_header(cells, lines, width, options.header, path)
@@ -325,7 +326,8 @@ def _first_rows(file: BinaryIO, path: str, max_line_bytes: int) -> list[SampledR
     """Return up to ``SAMPLE`` non-blank rows from the start of the file."""
     begin = text_start(file)
     file.seek(begin)
-    data, size = b"", CHUNK
+    data = b""
+    size = CHUNK
     while more := file.read(size):
         data += more
         if data.count(b"\n") > 1 or len(data) > 2 * max_line_bytes:
@@ -333,9 +335,12 @@ def _first_rows(file: BinaryIO, path: str, max_line_bytes: int) -> list[SampledR
         size = len(data)  # the row is incomplete, so double the amount read
     whole = begin + len(data) == file_size(file)
     rows: list[SampledRow] = []
-    start, line, first_line = 0, 1, 1
+    start = 0
+    line = 1
+    first_line = 1
     while start < len(data) and len(rows) < SAMPLE:
-        stop, quotes = start, 0
+        stop = start
+        quotes = 0
         while True:
             at = data.find(b"\n", stop)
             quotes += data.count(b'"', stop, len(data) if at < 0 else at)
@@ -350,7 +355,8 @@ def _first_rows(file: BinaryIO, path: str, max_line_bytes: int) -> list[SampledR
         text = decoded(data[start:stop])
         if text.strip():
             rows.append(SampledRow(begin + start, begin + stop, first_line, text))
-        start, first_line = stop, line
+        start = stop
+        first_line = line
     if not rows:
         raise DataError(f"{path} is empty: it contains only blank lines.")
     return rows
@@ -521,7 +527,9 @@ def _end(file: BinaryIO, path: str, begin: int, separator: str, kinds: list[str]
     start = max(begin, size - TAIL)
     file.seek(start)
     data = file.read()
-    end, num_left_out, doubtful = len(data.rstrip(blank)), 0, ""
+    end = len(data.rstrip(blank))
+    num_left_out = 0
+    doubtful = ""
     while end > 0:
         at = data.rfind(b"\n", 0, end) + 1
         if at == 0 and start > begin:
@@ -655,7 +663,8 @@ def matches(data: bytes, expression: str) -> bool:
 
 def lines_before(file: BinaryIO, place: int) -> int:
     """Return the number of lines before byte offset ``place``, without moving the file position."""
-    count, at = 0, 0
+    count = 0
+    at = 0
     while at < place and (chunk := read_at(file, at, min(CHUNK, place - at))):
         count += chunk.count(b"\n")
         at += len(chunk)

@@ -94,7 +94,9 @@ def _all_grouped(cells: Sequence[list[str]], column: int) -> bool:
 class NotNumber(ValueError):
     def __init__(self, row: int, value: str, count: int) -> None:
         super().__init__(value)
-        self.row, self.value, self.count = row, value, count
+        self.row = row
+        self.value = value
+        self.count = count
 
 
 def numbers(texts: Any, decimal: str) -> Any:
@@ -116,7 +118,8 @@ def numbers(texts: Any, decimal: str) -> Any:
         trimmed = pc.ascii_trim_whitespace(texts)
     trimmed = pc.replace_substring(trimmed, "\u2212", "-")  # Unicode minus sign
     empty = pc.or_kleene(pc.is_null(trimmed), pc.is_in(trimmed, pa.array(MISSING)))
-    groups, mark = GROUPS[decimal], re.escape(decimal)
+    groups = GROUPS[decimal]
+    mark = re.escape(decimal)
     grouped = pc.match_substring_regex(trimmed, rf"^[+-]?[0-9]{{1,3}}([{groups}][0-9]{{3}})+({mark}[0-9]*)?$")
     bare = pc.if_else(grouped, pc.replace_substring_regex(trimmed, f"[{groups}]", ""), trimmed)
     good = pc.match_substring_regex(

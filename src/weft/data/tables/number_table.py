@@ -21,7 +21,8 @@ def read_numbers(path: str, names: Sequence[str]) -> Iterator[tuple[int, list[fl
     """
     with open_file(path) as file:
         _, text, table = open_table(file, path, TableOptions())
-        header, keys = [name.casefold() for name in table.columns], list[str]()
+        header = [name.casefold() for name in table.columns]
+        keys = list[str]()
         for name in names:
             if header.count(name) != 1:
                 found = f"has: {shortened(', '.join(table.names))}" if table.has_header else "has no header row"
@@ -32,7 +33,8 @@ def read_numbers(path: str, names: Sequence[str]) -> Iterator[tuple[int, list[fl
         text.seek(table.begin)
         ends = record_ends(text, quoted=True, base=table.begin, path=path, end=table.end)
         for part in pieces(ends, table.begin, CHUNK, None, path):
-            data, before = part.read(text), lines_before(text, part.begin)
+            data = part.read(text)
+            before = lines_before(text, part.begin)
             records = records_in(data, part, table.by_position(), text, *keys)
             lines = [before + line for line, _ in numbered_records(data, table)]
             try:

@@ -40,7 +40,10 @@ def record_ends(
         path: File name for error messages.
         end: Byte offset at which to stop, or None to scan to the end of the file.
     """
-    last_byte, line_begin, num_quotes, opened_at = NEWLINE, base, 0, 0
+    last_byte = NEWLINE
+    line_begin = base
+    num_quotes = 0
+    opened_at = 0
     while chunk := file.read(CHUNK if end is None else min(CHUNK, end - base)):
         data = np.frombuffer(chunk, np.uint8)
         newlines = np.flatnonzero(data == NEWLINE)
@@ -80,7 +83,8 @@ def pieces(ends: Iterable[Indices], begin: int, part_bytes: int, most: int | Non
         most: Maximum size of a record in bytes, or None for ``MAX_LINE_BYTES``. A longer record raises DataError.
         path: File name for error messages.
     """
-    last, count = begin, 0
+    last = begin
+    count = 0
     for some in ends:
         if not len(some):
             continue
@@ -98,7 +102,9 @@ def pieces(ends: Iterable[Indices], begin: int, part_bytes: int, most: int | Non
                 count += k
                 break
             yield RecordSpan(begin, int(some[k]), count + k + 1)
-            begin, count, some = int(some[k]), 0, some[k + 1 :]
+            begin = int(some[k])
+            count = 0
+            some = some[k + 1 :]
     if count:
         yield RecordSpan(begin, last, count)
 

@@ -61,7 +61,10 @@ class _TopRows:
     """A header detector that compares the first rows of a table with the column types of the rows below them."""
 
     def __init__(self, cells: Sequence[list[str]], lines: Sequence[int], width: int, path: str) -> None:
-        self.cells, self.lines, self.width, self.path = cells, lines, width, path
+        self.cells = cells
+        self.lines = lines
+        self.width = width
+        self.path = path
         full = [k for k, row in enumerate(cells) if self._is_full(row)]
         self.start = full[0] if full else 0  # earlier rows are titles
         self.later = [fit(cells[k], width) for k in full[min(5, len(full) // 2) :]]
@@ -205,7 +208,8 @@ class _TopRows:
         return first if named else []
 
     def _ambiguous_header_error(self) -> DataError:
-        line, row = self.lines[self.start], ", ".join(self.cells[self.start])
+        line = self.lines[self.start]
+        row = ", ".join(self.cells[self.start])
         return DataError(
             f"{self.path}, line {line} ({shortened(row)}) could be a header or data. Set header={line} or header=no."
         )

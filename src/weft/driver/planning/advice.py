@@ -28,7 +28,8 @@ def advise(pattern: Pattern, facts: Facts, config: Config, transport: str, steps
     if config.workers == 1 or needs_its_workers(pattern, config):
         return ""
     if step is not None:
-        step_s, others = step.tried_s or step.whole_s, step.alternatives
+        step_s = step.tried_s or step.whole_s
+        others = step.alternatives
     elif facts.step_cost is not None:
         step_s = replica_forecast.step_seconds(pattern, facts, config, transport)
         others = replica_forecast.alternatives(pattern, facts, config, transport)

@@ -90,8 +90,11 @@ def decide(
         NO_END_S if resolved.pattern.placement.trial_mode == "always" else TRIAL_FRACTION * steps * step_s
     )
     timings: dict[int, list[float]] = {}  # each candidate's step time in each turn
-    waiting, alone, longest = list(range(len(contenders))), False, 0.0
-    each, turns = math.ceil(TURN_S / step_s) if step_s else 1, MAX_TURNS if len(contenders) > 1 else MIN_TURNS
+    waiting = list(range(len(contenders)))
+    alone = False
+    longest = 0.0
+    each = math.ceil(TURN_S / step_s) if step_s else 1
+    turns = MAX_TURNS if len(contenders) > 1 else MIN_TURNS
 
     def say(kind: str, text: str) -> None:
         observer.on_event(Event(kind=kind, role="driver", values={"text": text}))

@@ -78,9 +78,11 @@ def pick_transport(
 
         is_torchrun = config.cluster == "torchrun"
         if len(session.hosts) < world and (session.spans_hosts or not is_torchrun) and supported() is None:
-            transport, why = cost.HIERARCHICAL, "shared memory within a host, tcp between hosts"
+            transport = cost.HIERARCHICAL
+            why = "shared memory within a host, tcp between hosts"
         elif is_torchrun and not config.key:
-            transport, why = "gloo", "processes started by an external launcher"
+            transport = "gloo"
+            why = "processes started by an external launcher"
     if transport in ("shm", "inproc"):
         raise Incompatible(
             f"--link {transport} is not supported for processes that may be on several hosts. Omit the option, or use "

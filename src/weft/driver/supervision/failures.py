@@ -79,7 +79,8 @@ def report_hang(hang: Hang, log: RunLog, introduction: str = "") -> None:
 
 def error_of(failed: FailedAttempt, reason: str, folder: RunFolder, step: int) -> MemberFailed:
     """Return the error that ends the run. ``reason`` explains why it is not restarted, and may be empty."""
-    first, hang = failed.culprit, failed.hang
+    first = failed.culprit
+    hang = failed.hang
     lines = [f"{first.role.capitalize()} {first.member}{first.where} failed after step {step}: {first.cause}"]
     if hang is not None:
         lines.append(f"{hang.line()}.")

@@ -173,7 +173,8 @@ class Hang:
         return f"{self._count(most)} wait at {callers[-1]}. {self._describe_missing()}"
 
     def _describe_missing(self) -> str:
-        m, snapshot = self.missing.member, self.snapshots.get(self.missing.member)
+        m = self.missing.member
+        snapshot = self.snapshots.get(self.missing.member)
         who = self._name(m).capitalize()
         if self._failed(m) is not None:
             return f"{who} reported the error first, in {_call(snapshot)}"
@@ -196,7 +197,8 @@ class Hang:
         return f"{who} is at {at}{source}"
 
     def page(self) -> str:
-        call, m = self.call, self.missing.member
+        call = self.call
+        m = self.missing.member
         title = f"{self.missing.role} {m}: {self.missing.cause}" if self.missing.cause else ""
         if (
             self.missing.kind == "DeadlineExceeded"
@@ -218,7 +220,8 @@ class Hang:
         return "\n\n".join(parts) + "\n"
 
     def _member(self, member: int) -> str:
-        snapshot, failure = self.snapshots.get(member), self._failed(member)
+        snapshot = self.snapshots.get(member)
+        failure = self._failed(member)
         last_seen = f"last seen {self.silent_s[member]:.1f} s ago" if member in self.silent_s else "never seen"
         if snapshot is None or snapshot.call is None:
             last_seen += f", after step {self.steps.get(member, 0)}"
@@ -262,13 +265,16 @@ class Hang:
             if call is not None:
                 distinct.setdefault((call.group, call.number, call.step), (member, call))
         for (k, one), (other_k, other) in itertools.combinations(distinct.values(), 2):
-            calls, steps = one.number - other.number, one.step - other.step
+            calls = one.number - other.number
+            steps = one.step - other.step
             if one.group == other.group and ((calls == 0 and steps != 0) or calls * steps < 0):
                 return (k, one), (other_k, other)
         return None
 
     def advice(self) -> str:
-        m, snapshot, call = self.missing.member, self.snapshots.get(self.missing.member), self.call
+        m = self.missing.member
+        snapshot = self.snapshots.get(self.missing.member)
+        call = self.call
         if pair := self._out_of_step():
             one, other = (f"{self._name(k)} made its call {c.number} in step {c.step}" for k, c in pair)
             return (

@@ -45,7 +45,8 @@ class Redirect(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 class JoinListener:
     def __init__(self, address: Address, insecure: bool, key: str) -> None:
-        self.listener, self.key = listen(*address, insecure=insecure or bool(key)), key
+        self.listener = listen(*address, insecure=insecure or bool(key))
+        self.key = key
         self.pending: dict[Pipe, float] = {}  # clients that have not sent their Hello, with their deadlines
 
     @property

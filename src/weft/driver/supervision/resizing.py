@@ -42,7 +42,11 @@ class Resizer:
     ) -> None:
         config = prepared.config
         self.hosts = HostCheck(session, prepared, log)
-        self.config, self.folder, self.session, self.log, self.listener = config, folder, session, log, listener
+        self.config = config
+        self.folder = folder
+        self.session = session
+        self.log = log
+        self.listener = listener
         self.own = config.workers  # the workers that the run has without any that joined
         if session.startup is not None and session.started_without:
             requested = session.startup.config
@@ -73,7 +77,8 @@ class Resizer:
 
     def lose_worker(self, workers: int, why: str) -> None:
         """Give up one of the current ``workers``."""
-        self.own, self._why = workers - 1 - len(self.reservations), why
+        self.own = workers - 1 - len(self.reservations)
+        self._why = why
 
     def poll(self) -> None:
         """Admit the clients that ask to join, and free the reservations of those that have left."""
@@ -100,7 +105,8 @@ class Resizer:
 
     def resized(self, prepared: Prepared, found: NewestCheckpoint | None, interrupts: Interrupts) -> Prepared:
         """Return the run, planned for the current size. If there are too few workers, wait for others to join."""
-        before, warned = prepared.config.workers, prepared.warnings
+        before = prepared.config.workers
+        warned = prepared.warnings
         while (size := self._wait_for_workers(before, interrupts)) and self.is_due(before):
             config = self._config_for(size)
             self._why = self.session.change or self._why
@@ -123,7 +129,8 @@ class Resizer:
             self.log.emit("resized", workers=size, before=before, reason=self._why, notes=notes)
             for text in [text for text in prepared.warnings if text not in warned]:
                 self.log.emit("warning", text=text)
-            before, warned = size, prepared.warnings
+            before = size
+            warned = prepared.warnings
         return prepared
 
     def _mark_unplanned(self) -> None:
@@ -135,8 +142,10 @@ class Resizer:
             self.own = current
         if (size := self.size) > 0:
             return size
-        wait_s, resume = JOIN_WAITS * self.config.deadline_s, weft_command("resume", self.folder.location)
-        until, present = time.monotonic() + wait_s, -1
+        wait_s = JOIN_WAITS * self.config.deadline_s
+        resume = weft_command("resume", self.folder.location)
+        until = time.monotonic() + wait_s
+        present = -1
         while not self.size:
             if present != self.capacity:
                 present = self.capacity
@@ -174,7 +183,8 @@ def open_resizer(prepared: Prepared, folder: RunFolder, session: Session, log: R
         yield None
         return
     listener = JoinListener(join_address(config.join_at), False, config.key) if config.max_workers else None
-    resizer, over = Resizer(prepared, folder, session, log, listener), EndNotice("it has ended", failed=True)
+    resizer = Resizer(prepared, folder, session, log, listener)
+    over = EndNotice("it has ended", failed=True)
     try:
         if listener is not None:
             log.emit("open", address=listener.address, most=config.max_workers, key=config.key)

@@ -28,7 +28,10 @@ class ProcessRestarts:
     """
 
     def __init__(self, session: Session, job: Job, members: Sequence[MemberSpec], limit: RestartLimit) -> None:
-        self.session, self.job, self.members, self.limit = session, job, members, limit
+        self.session = session
+        self.job = job
+        self.members = members
+        self.limit = limit
         self.checkpoint = job.resume_from  # from which a restarted process loads the shared state
         self.starting: int | None = None  # the process that was restarted and is not ready yet
         self._waiting: list[int] = []
@@ -50,7 +53,8 @@ class ProcessRestarts:
 
         Returns False if the process qualifies but has failed too often, and True in all other cases.
         """
-        member, budget = failure.member, self.limit.budget
+        member = failure.member
+        budget = self.limit.budget
         if member >= len(self.members):  # a joined worker is the responsibility of its own launcher
             return True
         if self.limit.restarts == 0 or not (self.limit.can_respawn(failure) or member == self.starting):

@@ -29,7 +29,9 @@ class DivergenceCheck:
         Pass ``has_copy=False`` if the workers do not each hold their own full copy of the parameters. Only the
         hyperparameters are compared in that case.
         """
-        self.replica, self.has_copy, self.first_step = replica, has_copy, replica.step
+        self.replica = replica
+        self.has_copy = has_copy
+        self.first_step = replica.step
         self.size = 0.0  # the sum of absolute values in the checksum, which scales the tolerance
         self.has_warned = False
 
@@ -68,7 +70,8 @@ class DivergenceCheck:
             or spread <= TOLERANCE_EPS * rounding * self.size
         ):
             return
-        replica, updates = self.replica, self.replica.step
+        replica = self.replica
+        updates = self.replica.step
         what = "models differ" if self.has_copy else "learning rates or other optimizer options differ"
         text = (
             f"After step {updates}, the workers' {what}, although all workers had the same gradients. The optimizer "

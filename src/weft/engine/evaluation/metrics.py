@@ -129,7 +129,8 @@ class MetricTotals:
     """
 
     def __init__(self, task: Task, shapes: Mapping[str, tuple[int, ...]]) -> None:
-        self.task, self.who = task, type(task).__name__
+        self.task = task
+        self.who = type(task).__name__
         sizes = [math.prod(shape) for shape in shapes.values()]
         self.flat = torch.zeros(sum(sizes) + len(sizes), dtype=torch.float64)
         *sums, counts = self.flat.split([*sizes, len(sizes)])

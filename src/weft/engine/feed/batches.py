@@ -39,7 +39,8 @@ class BatchCollator:
 
     def load(self, indices: Indices) -> Any:
         if self.whole:
-            transform, records = self.dataset.shards.batch_transform, self.dataset.records(indices)
+            transform = self.dataset.shards.batch_transform
+            records = self.dataset.records(indices)
             return as_tensors(records if transform is None else transform(records))
         return self.collate(self.fetch(indices))
 

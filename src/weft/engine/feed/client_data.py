@@ -74,7 +74,8 @@ def validation_indices(
     for client, own in enumerate(owned):
         owner[own] = client
     takes_part = owner >= 0
-    rule, client_of_example = parse_partitioner(config.partition), getattr(task, "held_out_client_of", None)
+    rule = parse_partitioner(config.partition)
+    client_of_example = getattr(task, "held_out_client_of", None)
     if number and not rule.needs_keys:
         if not rule.needs_labels:
             found = alike(owner[takes_part], config.seed, np.zeros(takes_part.sum()), np.zeros(len(test)))

@@ -31,7 +31,8 @@ class ByzantineWorkers:
     """
 
     def __init__(self, attack: str, number: int, members: int) -> None:
-        self.attack, self.members = attack, frozenset(range(members - number, members))
+        self.attack = attack
+        self.members = frozenset(range(members - number, members))
 
     @classmethod
     def among_workers(cls, config: Config) -> ByzantineWorkers:

@@ -49,7 +49,9 @@ class CompressionPlan:
     """
 
     def __init__(self, compress: str, facts: Facts, of_gradients: bool = True) -> None:
-        self.compress, self.facts, self.of_gradients = compress, facts, of_gradients
+        self.compress = compress
+        self.facts = facts
+        self.of_gradients = of_gradients
         self.spec = parse(compress)
 
     @cached_property
@@ -78,14 +80,16 @@ class CompressionPlan:
         from weft.codecs.factory import build_codec
 
         rounds = [sum(self.facts.gradient_bytes.values()) - sum(p.nbytes for p in self.large)]
-        early, gathered = list[int](), list[int]()
+        early = list[int]()
+        gathered = list[int]()
         scattered: list[int] = []
         bucket_of = {name: k for k, names in enumerate(buckets) for name in names}
         parts: dict[tuple[int, str], list[tuple[str, torch.Size]]] = {}
         for p in self.large:
             parts.setdefault((bucket_of.get(p.name, 0), p.dtype), []).append((p.name, torch.Size(p.shape)))
         for (bucket, dtype), segments in parts.items():
-            codec, numel = build_codec(self.spec, segments), sum(shape.numel() for _, shape in segments)
+            codec = build_codec(self.spec, segments)
+            numel = sum(shape.numel() for _, shape in segments)
             sizes = mean_bytes(codec, numel, getattr(torch, dtype).itemsize, steps, self.spec.warmup(steps))
             chunked = chunked_if_smaller(codec, numel, workers) if self.reduces_chunks else None
             if chunked is not None:

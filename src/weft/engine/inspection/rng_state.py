@@ -62,7 +62,8 @@ def set_host_rng_state(saved: torch.Tensor) -> None:
 @contextmanager
 def preserve_host_rng() -> Iterator[None]:
     """Restore Python's and NumPy's global generators on exit."""
-    python, numpys = random.getstate(), np.random.get_state(legacy=False)
+    python = random.getstate()
+    numpys = np.random.get_state(legacy=False)
     try:
         yield
     finally:

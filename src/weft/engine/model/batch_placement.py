@@ -36,7 +36,9 @@ class BatchPlacer:
     """A callable that moves and casts a batch, and tags it with its number of examples."""
 
     def __init__(self, device: torch.device, casting: Casting) -> None:
-        self.device, self.dtype, self.kept = device, dtype_of(casting), frozenset(casting.inputs)
+        self.device = device
+        self.dtype = dtype_of(casting)
+        self.kept = frozenset(casting.inputs)
         self._newest: Any = None  # the latest batch that has no tensors
         self._copies = torch.Stream(device) if device.type == "cuda" else None
 

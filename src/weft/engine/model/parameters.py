@@ -22,7 +22,9 @@ class ParameterWatcher:
 
     def __init__(self, model: nn.Module, trained: Mapping[str, nn.Parameter], who: str) -> None:
         """Watch ``trained``, the optimizer's parameters by name. ``who`` names the task in messages."""
-        self.model, self.trained, self.who = model, trained, who
+        self.model = model
+        self.trained = trained
+        self.who = who
         self.frozen = {n: p for n, p in model.named_parameters() if not p.requires_grad}
         self.unused = 0  # parameters without a gradient in the last step
 
@@ -204,7 +206,8 @@ def find_owner(parameter: Tensor) -> tuple[nn.Module | None, str]:
 
 def leaves_of(result: Tensor) -> Iterator[Tensor]:
     """Yield the leaf tensors that receive gradients in a backward pass from ``result``."""
-    left, seen = [result.grad_fn], set[torch.autograd.graph.Node]()
+    left = [result.grad_fn]
+    seen = set[torch.autograd.graph.Node]()
     while left:
         node = left.pop()
         if node is None or node in seen:

@@ -75,7 +75,8 @@ class ModelBuffers:
             who: The task's name, for use in error messages.
         """
         self.who = who
-        saved, named = saved_buffers(model), dict(model.named_buffers())
+        saved = saved_buffers(model)
+        named = dict(model.named_buffers())
         held = [TrackedBuffer(n, at, named[n]) for n, at in buffer_slots(model, named.keys()).items()]
         self.running = [each for each in held if each.name in running]
         self.static = [each for each in held if each.name not in running and each.name in saved]
@@ -174,7 +175,9 @@ class BufferWriteDetector:
     """A tracker that finds the buffers written in the preflight, and checks that workers can synchronize them."""
 
     def __init__(self, model: nn.Module, who: str) -> None:
-        self.model, self.who, self.saved = model, who, saved_buffers(model)
+        self.model = model
+        self.who = who
+        self.saved = saved_buffers(model)
         self.buffers = ModelBuffers(model, dict(model.named_buffers()), who)
         self.values = [(b._version, b.detach().clone()) for _, _, b in self.buffers.running]
 

@@ -21,7 +21,8 @@ class MetricSchedule:
     """
 
     def __init__(self, schedule: ReduceLROnPlateau, metric: str) -> None:
-        self.schedule, self.metric = schedule, metric
+        self.schedule = schedule
+        self.metric = metric
         self.evaluated_at = 0
 
     def step(self) -> None:

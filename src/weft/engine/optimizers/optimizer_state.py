@@ -47,7 +47,8 @@ def custom_entries(state: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]
 
     Return the entries that can be saved, and an error message for each of the rest.
     """
-    saved, lost = {}, []
+    saved = {}
+    lost = []
     for key in state.keys() - {"state", "param_groups"}:
         try:
             encode(f"the optimizer's state_dict()[{key!r}]", state[key])
@@ -123,7 +124,8 @@ def load_optimizer_state_by_name(
         for number, own_group in enumerate(optimizer.param_groups)
         if group is own_group
     ]
-    current, device = optimizer.state_dict(), next((p.device for p in params.values()), torch.device("cpu"))
+    current = optimizer.state_dict()
+    device = next((p.device for p in params.values()), torch.device("cpu"))
     # torch moves only the per-parameter state to the parameters' device.
     rest = place_like(dict(state) | {"state": {}, "param_groups": groups}, current, device)
     optimizer.load_state_dict(  # custom entries that the checkpoint lacks keep their initial values

@@ -34,14 +34,13 @@ def why_not(
 
     Return "" otherwise.
     """
-    is_settled, has_clients = (
-        pattern.capabilities.splits_model or not pattern.capabilities.workers_run_optimizer,
-        pattern.workload.num_clients is not None,
-    )
+    is_settled = pattern.capabilities.splits_model or not pattern.capabilities.workers_run_optimizer
+    has_clients = pattern.workload.num_clients is not None
     held = {id(p) for group in optimizer.param_groups for p in group["params"]}
     if not (is_settled or has_clients) or all(id(p) in held for p in params.values()):
         return ""
-    who, names = type(task).__name__, names_in(task, "loss")
+    who = type(task).__name__
+    names = names_in(task, "loss")
     adds = f"{who}.loss adds parameters to the optimizer during training ({ADD})" if ADD in names else ""
     if is_settled and not adds and (found := step_that_adds_parameters(task, params, total_steps)) is not None:
         step, kind = found
@@ -70,7 +69,8 @@ def step_that_adds_parameters(
         now = sum(len(group["params"]) for group in optimizer.param_groups)
         if step and now != held:
             return step, kind
-        held, kind = now, type(schedule).__name__
+        held = now
+        kind = type(schedule).__name__
         every = (schedule, *getattr(schedule, "_schedulers", ()))
         if step == MAX_STEPS or all(type(each).__module__.startswith("torch.") for each in every):
             break
@@ -82,7 +82,8 @@ def names_in(task: Task, method: str) -> set[str]:
 
     The search follows calls to other methods of the task, except for ``optimizer`` and ``schedule``.
     """
-    found, left = set[str](), [method]
+    found = set[str]()
+    left = [method]
     done = {"optimizer", "schedule"}
     while left:
         if (name := left.pop()) in done:

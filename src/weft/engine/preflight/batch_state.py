@@ -87,6 +87,7 @@ def copied(value: Any) -> Any:
 
 def is_near(one: Any, other: Any) -> bool:
     if isinstance(one, Tensor | float) and isinstance(other, Tensor | float):
-        one, other = torch.as_tensor(one).double(), torch.as_tensor(other).double()
+        one = torch.as_tensor(one).double()
+        other = torch.as_tensor(other).double()
         return one.shape == other.shape and torch.allclose(one, other, rtol=1e-5, equal_nan=True)
     return type(one) is type(other)

@@ -108,7 +108,9 @@ def buffers_after(
 def matches_reduction(whole: Tensor, one: Tensor, other: Tensor) -> bool:
     if not whole.is_floating_point():
         return whole.is_complex() or torch.equal(whole, torch.maximum(one, other))
-    whole, one, other = whole.double(), one.double(), other.double()
+    whole = whole.double()
+    one = one.double()
+    other = other.double()
     gap = float((one - other).abs().max()) if one.numel() else 0.0
     rounding = 1e-4 * float(whole.abs().max()) if whole.numel() else 0.0
     return bool(((whole - (one + other) / 2).abs() <= TOLERANCE * gap + rounding).all())

@@ -209,7 +209,8 @@ def drop_small_clients(data: Data, task: Task, config: Config, pattern: Pattern,
 
 def check_stream(dataset: Any, task: Task, config: Config) -> tuple[int | None, list[Any]]:
     """Validate a stream. Return its length, or None if it has none, and the examples of its first global batch."""
-    who, length = f"{type(task).__name__}.data: the training stream {name_of(dataset)}", length_of(dataset)
+    who = f"{type(task).__name__}.data: the training stream {name_of(dataset)}"
+    length = length_of(dataset)
     if length is None and config.steps is None:
         raise ConfigError(
             f"{who} has no length, so epochs={config.epochs} cannot be converted to steps. Use --steps, or give the "

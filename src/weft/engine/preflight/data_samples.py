@@ -99,6 +99,7 @@ def _spread_samples(dataset: Any) -> list[Sample]:
     found: list[Sample] = []
     places = dict.fromkeys(int(k * GOLDEN % 1 * len(dataset)) for k in range(NUM))
     for place in places:
-        sample, again = sample_of(dataset[place]), sample_of(dataset[place])
+        sample = sample_of(dataset[place])
+        again = sample_of(dataset[place])
         found.append(sample if sample.equals(again) else Sample())  # a random example cannot be compared
     return found

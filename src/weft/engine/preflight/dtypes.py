@@ -41,7 +41,8 @@ class Loss(nn.Module):
 
     def __init__(self, task: Task, model: nn.Module) -> None:
         super().__init__()
-        self.task, self.model = task, model
+        self.task = task
+        self.model = model
 
     def forward(self, train: Any, held_out: list[Any]) -> None:
         self.task.loss(self.model, train).backward()
@@ -117,7 +118,10 @@ class CastingSearch:
     def __init__(
         self, task: Task, model: nn.Module, batches: Callable[[int], tuple[Any, ...]], dtype: torch.dtype, size: int
     ) -> None:
-        self.task, self.model, self.batches, self.dtype = task, model, batches, dtype
+        self.task = task
+        self.model = model
+        self.batches = batches
+        self.dtype = dtype
         self.size = size
         self.device = next(model.parameters()).device
         self.left, self.error = MAX_TRIALS, ""  # the remaining trials, and the latest error

@@ -228,7 +228,9 @@ class LossProbe:
     def __init__(
         self, task: Task, model: nn.Module, batch: LoadBatch, *, upcasts: bool, saves_activations: bool
     ) -> None:
-        self.task, self.model, self.batch = task, model, batch
+        self.task = task
+        self.model = model
+        self.batch = batch
         self.largest = 0.0  # the largest absolute loss so far
         self.fits = {torch.bfloat16, torch.float16}  # the dtypes that represent all losses so far exactly
         self.classes = ClassWeights()
@@ -320,10 +322,12 @@ class LossProbe:
         The test compares the losses of three batches with the losses of each pair of them combined.
         """
         c, _ = self.measure(third)
-        with_second, with_first = self.measure(second, third)[0], self.measure(first, third)[0]
+        with_second = self.measure(second, third)[0]
+        with_first = self.measure(first, third)[0]
         if min(abs(b - c), abs(a - c)) <= self.rounding:
             return False
-        of_second, of_first = (with_second - c) / (b - c), (with_first - c) / (a - c)
+        of_second = (with_second - c) / (b - c)
+        of_first = (with_first - c) / (a - c)
         if not (0 < of_second < 1 and 0 < of_first < 1):
             return False
         ratio = share / (1 - share) * of_second / (1 - of_second)

@@ -46,7 +46,8 @@ def trial_evaluation(
 ) -> EvaluationFindings:
     """Evaluate one small batch of each validation set, given their ``loaders`` by name."""
     batches = [loader(np.arange(min(len(loader.dataset), 2))) for loader in loaders.values()]
-    name, before = type(task).__name__, snapshot(params)
+    name = type(task).__name__
+    before = snapshot(params)
     attributes = AttributeState(task, model)
     sums: dict[str, tuple[Tensor, float]] = {}
     with_gradients = False

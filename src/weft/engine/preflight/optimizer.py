@@ -69,7 +69,8 @@ def monitored_metric(task: Task, mode: str, goals: Mapping[str, str]) -> str:
     """
     if not mode:
         return ""
-    name, possible = type(task).__name__, ", ".join(goals)
+    name = type(task).__name__
+    possible = ", ".join(goals)
     if not goals:
         raise TaskError(
             f"{name}.schedule returned ReduceLROnPlateau, which monitors a validation metric, but {NO_VALIDATION}. "

@@ -85,7 +85,8 @@ def fitted(seconds: dict[int, float], optimizer_s: float) -> StepCost:
 
     With only one batch size, the fixed cost is taken to be zero.
     """
-    few, many = min(seconds), max(seconds)
+    few = min(seconds)
+    many = max(seconds)
     example_s = seconds[many] / many
     if few < many:
         example_s = min(example_s, max(0.0, seconds[many] - seconds[few]) / (many - few))

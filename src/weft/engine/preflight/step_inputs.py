@@ -40,8 +40,11 @@ class StepInputs:
             stepped: The parameters that have a gradient, by name.
             attributes: An attribute tracker created before the first call to the loss.
         """
-        self.task, self.model, self.optimizer = task, model, optimizer
-        self.stepped, self.attributes = stepped, attributes
+        self.task = task
+        self.model = model
+        self.optimizer = optimizer
+        self.stepped = stepped
+        self.attributes = attributes
 
     def read(self, batch: Any, other: Any) -> str:
         """Find out whether the optimizer step depends on state that ``Task.loss`` stores.

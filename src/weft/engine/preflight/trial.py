@@ -170,7 +170,9 @@ def collect_facts(
     stack: ExitStack,
 ) -> Facts:
     """Run the preflight on local data. Closing ``stack`` restores the task's methods."""
-    name, free_bytes, workers = type(task).__name__, memory_left(), pattern.workload.num_local_batches(config.workers)
+    name = type(task).__name__
+    free_bytes = memory_left()
+    workers = pattern.workload.num_local_batches(config.workers)
     target, why_device = choose_device(config, pattern, per_host, shares_gpus)
     device = torch.device("cpu") if builder.uses_cpu else target
     own_calls = set[str]()
@@ -519,7 +521,8 @@ class Seconds(NamedTuple):
     optimizer_s: float  # the optimizer's part of step_s
 
 
-MAX_REPEATS, REPEAT_S = 3, 1.0
+MAX_REPEATS = 3
+REPEAT_S = 1.0
 
 
 def step_seconds(task: Task, model: nn.Module, batch: Any, stepper: TrialOptimizer, microbatches: float) -> Seconds:

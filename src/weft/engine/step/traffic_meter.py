@@ -32,7 +32,8 @@ class Meter:
                 report.wait_s += t.wait_s - wait_s
             report.messages += t.messages - messages
             report.bytes_between += sent_before - self.sent[name]
-            sent, self.sent[name] = t.bytes_sent - self.sent[name], t.bytes_sent
+            sent = t.bytes_sent - self.sent[name]
+            self.sent[name] = t.bytes_sent
             report.bytes_sent += sent
             if len(self.traffics) > 1:
                 report.sent[name] = sent

@@ -181,7 +181,8 @@ class CompressedBuffers(FlatBuffers):
     ) -> None:
         large = {n: p for n, p in params.items() if is_compressed(p.shape) and n not in whole}
         super().__init__(params, link, first=large, buckets=buckets)
-        self.link, self.seed = link, seed
+        self.link = link
+        self.seed = seed
         self.reduces_chunks = reduces_chunks and spec.choice.is_quantizer
         if spec.name == "fp16":
             self.in_float16 |= self.first
@@ -209,7 +210,9 @@ class CompressedBuffers(FlatBuffers):
 
     def exchanges(self, bucket: int, number: int) -> list[Exchanging]:
         """Return the exchanges of a bucket's compressed tensors. All other tensors are sent by ``finish``."""
-        rank, world, slices = self.link.rank, self.link.world, self.bucket_slices[bucket]
+        rank = self.link.rank
+        world = self.link.world
+        slices = self.bucket_slices[bucket]
         return [
             part.feedback.exchange(slices[part.buffer], CodecKeys(key_int(self.seed, "codec", k), number, rank), world)
             for k, part in enumerate(self.parts)

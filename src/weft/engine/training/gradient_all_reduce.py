@@ -141,7 +141,8 @@ class GradientAllReduce(Exchange):
     def __init__(
         self, replica: WorkerModel, link: Link, ranks: Sequence[int] | None = None, compress: str = NONE
     ) -> None:
-        self.replica, self.link = replica, link
+        self.replica = replica
+        self.link = link
         self.ranks = ranks or range(link.world)
         self.position = {name: k for k, name in enumerate(replica.names)}
         self.flat: FlatBuffers | None = None
@@ -180,7 +181,8 @@ class GradientAllReduce(Exchange):
         late.all_reduce(scale, correction)
 
     def _make_buffers(self) -> FlatBuffers:
-        replica, compress = self.replica, self.compress
+        replica = self.replica
+        compress = self.compress
         dense = {n: p for n, p in replica.params.items() if n not in replica.sparse}
         momentum = take_momentum(replica) if compress != NONE and parse(compress).takes_momentum else None
         self.took_momentum = momentum is not None
@@ -225,7 +227,8 @@ class GradientAllReduce(Exchange):
 
     def _join(self, update: Update) -> Update:
         assert self.flat is not None
-        replica, rank = self.replica, self.link.rank
+        replica = self.replica
+        rank = self.link.rank
         if self.took_momentum:
             check_momentum(replica.optimizer)
         loss_scale = replica.scaler.scale
@@ -260,7 +263,8 @@ class GradientAllReduce(Exchange):
         weights, losses, flags, seconds, late_buffers, sums = self.rows.T.tolist()
         if self.divergence_check is not None:
             self.divergence_check.compare(sums)
-        replica.report.losses, replica.report.weights = losses, weights
+        replica.report.losses = losses
+        replica.report.weights = weights
         replica.report.skew_s = max(seconds) - seconds[rank]
         if self.is_on_stream or self.flat.queue is not None:  # the link does not see this time
             replica.report.exchange_s += max(0.0, (replica.timer.exchange_s or 0.0) - replica.report.skew_s)

@@ -42,7 +42,9 @@ class BucketSender:
     """
 
     def __init__(self, flat: FlatBuffers, replica: WorkerModel, link: Link) -> None:
-        self.flat, self.replica, self.link = flat, replica, link
+        self.flat = flat
+        self.replica = replica
+        self.link = link
         self.background = link.queue or AsyncAllReduce(link)
         self.hidden = OverlappedTime(0.0, 0.0)  # time that the latest exchange spent in the background
         self.arrived: set[str] = set()  # gradients already copied during this backward pass
@@ -70,7 +72,9 @@ class BucketSender:
     def watch(self) -> None:
         if self.started:  # the previous pass failed, and its buffers may still be in use
             self.background.join()
-        self.watching, self.num_sent, self.started = True, 0, []
+        self.watching = True
+        self.num_sent = 0
+        self.started = []
         self.arrived.clear()
         self.missing = [len(names) for names in self.flat.buckets]
 
@@ -153,7 +157,8 @@ class BucketSender:
             self.background.join()
             if compresses:
                 self.flat.finish(self.link, [], self.replica.step, self.started)
-        self.num_sent, self.started = 0, []
+        self.num_sent = 0
+        self.started = []
         self.magnitudes.clear()
         self.arrived.clear()
 
@@ -198,7 +203,8 @@ class OverlappedAllReduce(GradientAllReduce):
     @torch.no_grad()
     def gradients(self, update: Update) -> Update:
         joined = super().gradients(update)
-        report, hidden = self.replica.report, self.sender.hidden
+        report = self.replica.report
+        hidden = self.sender.hidden
         if self.link.queue is not None and (exposed_s := self.replica.timer.exchange_s) is not None:
             report.wait_s = min(exposed_s, report.skew_s)
             report.exchange_s = exposed_s - report.wait_s

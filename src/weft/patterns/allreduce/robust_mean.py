@@ -33,7 +33,8 @@ class RobustMean(GradientAllReduce):
     """
 
     def __init__(self, replica: Replica, link: Link, combine: Combine) -> None:
-        self.combine, self.attackers = combine, ByzantineWorkers.among_workers(replica.ctx.config)
+        self.combine = combine
+        self.attackers = ByzantineWorkers.among_workers(replica.ctx.config)
         super().__init__(replica, link)
         if combine.robust:
             self.writers = range(link.world)
@@ -48,7 +49,8 @@ class RobustMean(GradientAllReduce):
     def _exchange(self, beside: list[Tensor]) -> None:
         assert self.flat is not None
         self.link.all_reduce(beside)
-        weights, joined = self.rows[:, 0].tolist(), self.replica.divisor
+        weights = self.rows[:, 0].tolist()
+        joined = self.replica.divisor
         if own := weights[self.link.rank]:
             # rescale from a term of the global mean to the local mean
             torch._foreach_mul_(self.flat.buffers, joined / own)
@@ -86,7 +88,9 @@ class LocalMomentumBuffers(FlatBuffers):
 
     def __init__(self, params: Mapping[str, nn.Parameter], link: Link, momentum: Momentum) -> None:
         super().__init__(params, link)
-        self.momentum, self.world, self.rank = momentum, link.world, link.rank
+        self.momentum = momentum
+        self.world = link.world
+        self.rank = link.rank
         self.moments = [RunningMomentum(momentum, flat) for flat in self.buffers]
 
     def follow(self) -> None:

@@ -86,7 +86,8 @@ class SharedBuffers(FlatBuffers):
             self.starts[name] = numel
             numel += -(-p.numel() // per_line) * per_line
         own = flat_buffer(link, numel, first.dtype, first.device)
-        self.buffers, self.all_grads = [own], link.views(own)
+        self.buffers = [own]
+        self.all_grads = link.views(own)
         shared = link.views(flat_buffer(link, numel, first.dtype, first.device))
         if not (self.all_grads and shared):
             raise RuntimeError(
@@ -106,7 +107,8 @@ class SharedBuffers(FlatBuffers):
         self._move(params, link)
         self.slices: dict[str, Slice] = {}
         for name, start in self.starts.items():
-            k, stop = max(start, begin), min(start + params[name].numel(), end)
+            k = max(start, begin)
+            stop = min(start + params[name].numel(), end)
             if k < stop:
                 param = nn.Parameter(self.shared[k:stop])
                 self.slices[name] = Slice(param, own[k:stop], slice(k - start, stop - start))
@@ -169,7 +171,8 @@ class SharedStepAllReduce(GradientAllReduce):
     def __init__(self, replica: Replica, link: Link) -> None:
         super().__init__(replica, link)
         names = {id(p): n for n, p in replica.params.items()}
-        optimizer, self.slices = replica.optimizer, self.flat.slices
+        optimizer = replica.optimizer
+        self.slices = self.flat.slices
         self.groups = [[names[id(p)] for p in group["params"]] for group in optimizer.param_groups]
         states = {names[id(p)]: state for p, state in optimizer.state.items()}
         optimizer.state.clear()
@@ -260,7 +263,8 @@ class SharedStepAllReduce(GradientAllReduce):
             flat = self.flat.whole(self.link, parts)
             for name, kinds in known.items():
                 if flat is not None and kinds.get(key) == LARGE:
-                    p, start = self.replica.params[name], self.flat.starts[name]
+                    p = self.replica.params[name]
+                    start = self.flat.starts[name]
                     states[name][key] = flat[start : start + p.numel()].view(p.shape)
         order = [name for members in self.groups for name in members if name in states]
         groups = [group | {"params": members} for group, members in zip(own["param_groups"], self.groups, strict=True)]

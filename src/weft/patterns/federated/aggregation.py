@@ -59,7 +59,8 @@ class UpdateSum:
         self, pattern: Federated, global_model: GlobalModel, num_kept: int, corrections: DriftCorrection | None
     ) -> None:
         """Allocate the sums, and space for ``num_kept`` individual client updates (0 if only the sum is needed)."""
-        self.pattern, self.corrections = pattern, corrections
+        self.pattern = pattern
+        self.corrections = corrections
         params = global_model.params
         self.flat_sums, sums = stacked_zeros(params, 1, global_model.separate)
         self.sums = [t[0] for t in sums]  # per-parameter views of flat_sums
@@ -73,8 +74,10 @@ class UpdateSum:
 
     def start_round(self, selected: Round, weights: ClientWeights) -> None:
         """Reset all sums to zero."""
-        self.clients, self.weights = selected.clients, weights
-        self.loss, self.weight = 0.0, 0.0
+        self.clients = selected.clients
+        self.weights = weights
+        self.loss = 0.0
+        self.weight = 0.0
         self.logged = TaskLog()
         self.divisor = 1.0
         torch._foreach_zero_(self.flat_sums)
@@ -118,7 +121,8 @@ class BufferMean:
     """
 
     def __init__(self, buffers: Sequence[Tensor]) -> None:
-        self.buffers, self.sums = buffers, [torch.zeros_like(b, dtype=sum_dtype(b)) for b in buffers]
+        self.buffers = buffers
+        self.sums = [torch.zeros_like(b, dtype=sum_dtype(b)) for b in buffers]
 
     def start_round(self) -> None:
         for total in self.sums:

@@ -29,7 +29,9 @@ class ClientSelection:
     """
 
     def __init__(self, ctx: Context, pattern: Federated, num_examples: Sequence[int], first_round: int) -> None:
-        self.ctx, self.pattern, self.num_examples = ctx, pattern, num_examples
+        self.ctx = ctx
+        self.pattern = pattern
+        self.num_examples = num_examples
         self.simulated_here = range(ctx.rank, len(num_examples), ctx.world)  # this worker's clients in every round
         self.stats = RoundStats(len(num_examples))
         self.number = first_round
@@ -81,8 +83,10 @@ class ClientSelection:
 
     def summary(self) -> dict[str, Any]:
         """Return the statistics of all rounds so far, for the run's report."""
-        stats, (received, sent) = self.stats, client_traffic(self.pattern, self.ctx.facts)
-        asked, sizes = stats.reported + stats.dropped.total(), np.asarray(self.num_examples)
+        stats = self.stats
+        (received, sent) = client_traffic(self.pattern, self.ctx.facts)
+        asked = stats.reported + stats.dropped.total()
+        sizes = np.asarray(self.num_examples)
         times, examples = (np.quantile(x / x.mean(), np.linspace(0, 1, 101)).tolist() for x in (stats.times, sizes))
         return {
             "rounds": stats.rounds,
@@ -101,7 +105,8 @@ class ClientSelection:
 
         With secure aggregation, all clients are invited, and each decides in secret whether to contribute.
         """
-        stream, clients = RandomStream(), len(self.num_examples)
+        stream = RandomStream()
+        clients = len(self.num_examples)
         rate = 1.0 if self.pattern.secure else self.pattern.client_rate(clients)
         while True:
             yield Round(stream.poisson_sample(clients, rate).tolist())

@@ -30,10 +30,12 @@ class ClientState:
     """
 
     def __init__(self, like: Mapping[str, Tensor], in_memory: int = IN_MEMORY_BYTES) -> None:
-        self.names, self.like = list(like), list(like.values())
+        self.names = list(like)
+        self.like = list(like.values())
         self.nbytes = sum(-(-t.nbytes // ALIGNED) * ALIGNED for t in self.like)
         self._by_client: dict[int, list[Tensor]] = {}
-        self._free_bytes, self._free = in_memory, list[memoryview]()
+        self._free_bytes = in_memory
+        self._free = list[memoryview]()
         self._file: Any = None
 
     def __len__(self) -> int:
@@ -62,7 +64,9 @@ class ClientState:
             return [torch.empty_like(t, requires_grad=False) for t in self.like]
         if not self._free:
             self._grow()
-        memory, at, tensors = self._free.pop(), 0, []
+        memory = self._free.pop()
+        at = 0
+        tensors = []
         for like in self.like:
             data = (
                 torch.frombuffer(memory, dtype=torch.uint8, offset=at, count=like.nbytes)

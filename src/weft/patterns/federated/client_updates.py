@@ -37,7 +37,8 @@ class ClientUpdates(NamedTuple):
         """Return the updates in ``rows``, which must be in ascending order."""
         if len(rows) == len(self.clients):
             return self
-        clients, losses = [self.clients[row] for row in rows], [self.losses[row] for row in rows]
+        clients = [self.clients[row] for row in rows]
+        losses = [self.losses[row] for row in rows]
         weights = [self.weights[row] for row in rows]
         return ClientUpdates(clients, losses, [update[rows] for update in self.updates], weights, logged=self.logged)
 
@@ -58,7 +59,8 @@ def stacked_zeros(tensors: Sequence[Tensor], rows: int, separate: bool) -> tuple
     together = dict[Any, list[int]]()
     for place, tensor in enumerate(tensors):
         together.setdefault(place if separate else tensor.dtype, []).append(place)
-    buffers, views = list[Tensor](), dict[int, Tensor]()
+    buffers = list[Tensor]()
+    views = dict[int, Tensor]()
     for places in together.values():
         sizes = [tensors[place].numel() for place in places]
         room = sizes if separate else [-(-size // ALIGNED) * ALIGNED for size in sizes]

@@ -48,7 +48,8 @@ class ClientCompression:
         rounds: int = 0,
         feedback: bool = False,
     ) -> None:
-        self.seed, self.warmup = seed, spec.warmup(rounds)
+        self.seed = seed
+        self.warmup = spec.warmup(rounds)
         large = [(k, n, p) for k, (n, p) in enumerate(params.items()) if is_compressed(p.shape) and n not in excluded]
         self.parts: list[CodecGroup] = []
         held: dict[str, Tensor] = {}
@@ -74,7 +75,8 @@ class ClientCompression:
         """
         keys = CodecKeys(self.seed, number, SERVER if client is None else client + 1)
         residuals = None if self.unsent is None or client is None else self.unsent.get(client, self.zeros)
-        new_residuals, self.payloads = [], []
+        new_residuals = []
+        self.payloads = []
         for k, part in enumerate(self.parts):
             own = [tensors[place] for place in part.places]
             self._warm_up(part, number)

@@ -154,7 +154,8 @@ class DeployedCosts(CostModel[DeployedFederated]):
         return [LinkPlan(members=f"server -> {sites} sites", transport="gRPC", bytes_per_step=nbytes, what="the model")]
 
     def worker_memory(self, facts: Facts, workers: int, transport: str) -> dict[str, int]:
-        trained, sites = sum(facts.gradient_bytes.values()), len(facts.federated.sites)
+        trained = sum(facts.gradient_bytes.values())
+        sites = len(facts.federated.sites)
         return {"parameters": facts.param_bytes + 2 * trained, "messages": 2 * sites * trained}
 
 
@@ -187,7 +188,8 @@ class DeployedResolver(OptionResolver[DeployedFederated]):
         return {"sites": sites, "rounds": rounds}, f"The run has {rounds} rounds. Use -o rounds=N to change that."
 
     def choices(self, facts: Facts, config: Config, transport: str) -> dict[str, str]:
-        pattern, names = self.pattern, facts.federated.sites
+        pattern = self.pattern
+        names = facts.federated.sites
         quorum = quorum_of(pattern, len(names), pattern.sites.quorum)
         rule = f"{quorum} (a round ends when all connected sites have replied, or after {pattern.sites.timeout_s:g} s)"
         return {"algorithm": pattern.algorithm, "sites": " ".join(names), "quorum": rule}

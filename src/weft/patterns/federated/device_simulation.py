@@ -22,7 +22,8 @@ from weft.data.tables.number_table import read_numbers
 from weft.errors import ConfigError, DataError, Incompatible
 from weft.utils.fields import option_field
 
-DAY_S, HOUR_S = 86400.0, 3600.0
+DAY_S = 86400.0
+HOUR_S = 3600.0
 POLL_INTERVAL_S = 600.0  # the interval at which the server polls for available devices
 ATTEMPTS = 100  # give up after this many consecutive attempts without a report
 
@@ -120,7 +121,9 @@ class RoundStats:
     """Participation statistics over all rounds so far."""
 
     def __init__(self, clients: int) -> None:
-        self.rounds, self.seconds, self.total_staleness = 0, 0.0, 0
+        self.rounds = 0
+        self.seconds = 0.0
+        self.total_staleness = 0
         self.times = np.zeros(clients, np.int64)  # the number of reports per client
         self.dropped = Counter[str]()
 
@@ -184,8 +187,12 @@ class Fleet:
     def __init__(
         self, devices: Devices, examples: Sequence[int], nbytes: int, needed: int, seed: int, concurrency: int = 0
     ) -> None:
-        self.devices, self.needed, self.seed, self.concurrency = devices, needed, seed, concurrency
-        rng, number = keyed(seed, "devices"), len(examples)
+        self.devices = devices
+        self.needed = needed
+        self.seed = seed
+        self.concurrency = concurrency
+        rng = keyed(seed, "devices")
+        number = len(examples)
         compute_slowdown, network_slowdown = np.exp(devices.spread * rng.standard_normal((2, number)))
         sending = nbytes * 8e-6 / devices.mbit
         #: The seconds from each client's selection to its report.
@@ -206,17 +213,22 @@ class Fleet:
         """Yield an infinite, deterministic sequence of rounds."""
         if self.concurrency:
             yield from self._async_rounds()
-        at, number = 0.0, 0
+        at = 0.0
+        number = 0
         while True:
             done = self._round(number, at)
             yield done
-            at, number = done.begun + done.seconds, number + 1
+            at = done.begun + done.seconds
+            number = number + 1
 
     def _round(self, number: int, at: float) -> Round:
-        devices, begun, dropped = self.devices, at, defaultdict[str, int](int)
+        devices = self.devices
+        begun = at
+        dropped = defaultdict[str, int](int)
         for attempt in range(ATTEMPTS):
             at = self._wait(at)
-            rng, available = keyed(self.seed, "asked", number, attempt), self.available(at)
+            rng = keyed(self.seed, "asked", number, attempt)
+            available = self.available(at)
             asked = rng.choice(available, min(len(available), math.ceil(self.needed * devices.over)), replace=False)
             gone = rng.random(len(asked)) < devices.leaves
             ends = np.where(gone, math.inf, self.duration_s[asked])
@@ -239,9 +251,13 @@ class Fleet:
         )
 
     def _async_rounds(self) -> Iterator[Round]:
-        at, busy = 0.0, dict[int, ActiveClient]()
+        at = 0.0
+        busy = dict[int, ActiveClient]()
         for number in itertools.count():
-            begun, rng, reported, dropped = at, keyed(self.seed, "asked", number), dict[int, int](), Counter[str]()
+            begun = at
+            rng = keyed(self.seed, "asked", number)
+            reported = dict[int, int]()
+            dropped = Counter[str]()
             while len(reported) < self.needed:
                 if at - begun > ATTEMPTS * DAY_S or dropped.total() > ATTEMPTS * max(self.needed, self.concurrency):
                     reasons = {"gone": "disconnected", "late": "missed the deadline"}
@@ -274,7 +290,8 @@ class Fleet:
             yield Round(clients, begun, at - begun, dropped, [reported[c] for c in clients], needed=needed)
 
     def _ask(self, client: int, at: float, version: int, rng: np.random.Generator) -> ActiveClient:
-        duration_s, limit = float(self.duration_s[client]), self.devices.deadline_s or math.inf
+        duration_s = float(self.duration_s[client])
+        limit = self.devices.deadline_s or math.inf
         if rng.random() < self.devices.leaves:
             return ActiveClient(at + min(rng.random() * duration_s, limit), version, "gone")
         return ActiveClient(at + min(duration_s, limit), version, "late" if duration_s > limit else "")

@@ -34,7 +34,8 @@ class ClientMean(GradientAllReduce):
         update = super().gradients(update)
         replica = self.federated
         if replica.pattern.privacy or replica.is_abandoned:  # there is no loss to report
-            replica.report.losses, replica.report.weights = [], []
+            replica.report.losses = []
+            replica.report.weights = []
         else:
             replica.report.logged = (replica.secure or replica.server.sum).logged
         if replica.corrections is not None:
@@ -70,7 +71,8 @@ class ClientMean(GradientAllReduce):
 
     def _client_states(self) -> dict[str, ClientState]:
         """Return the per-client stores of this worker, by checkpoint key."""
-        replica, result = self.federated, dict[str, ClientState]()
+        replica = self.federated
+        result = dict[str, ClientState]()
         if replica.corrections is not None:
             result[CLIENTS] = replica.corrections.client_state
         if replica.personal is not None:
@@ -81,7 +83,8 @@ class ClientMean(GradientAllReduce):
 
     def load(self, resume: Resume) -> None:
         super().load(resume)
-        replica, saved = self.federated, resume.parts[COMMON_PART]["exchange"]
+        replica = self.federated
+        saved = resume.parts[COMMON_PART]["exchange"]
         replica.selection.stats.load(saved["tally"])
         replica.server.load(saved)
         if CLIENTS in saved and replica.corrections is not None:

@@ -22,8 +22,10 @@ def forecast(options: FederatedOptions, facts: Facts, config: Config) -> str:
     """Describe the expected duration, dropouts and upload volume, for the plan."""
     number = options.workload.total_updates(facts, config)
     stats, seconds = simulate_rounds(options, facts, config)
-    part, dropped = number / stats.rounds, stats.dropped
-    asked, most = stats.reported + dropped.total(), stats.times.max() * part * client_traffic(options, facts)[1] / 1e6
+    part = number / stats.rounds
+    dropped = stats.dropped
+    asked = stats.reported + dropped.total()
+    most = stats.times.max() * part * client_traffic(options, facts)[1] / 1e6
     text = (
         f"{options.devices.kind}: {number:,} rounds take {format_simulated_time(stats.seconds * part)}, with a median "
         f"round of {format_simulated_time(seconds)}; {dropped['gone'] / asked:.0%} of selected clients disconnect and "

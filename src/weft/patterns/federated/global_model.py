@@ -31,10 +31,12 @@ class GlobalModel:
 
         ``compression`` is the codec for the parameters that clients download.
         """
-        self.named, self.compression = params, compression
+        self.named = params
+        self.compression = compression
         self.params: list[Tensor] = list(params.values())
         self.tensors = {**params, **running}  # everything that is sent to a client
-        self.running, self.buffers = running, list(running.values())
+        self.running = running
+        self.buffers = list(running.values())
         #: PyTorch's fused optimizers assume contiguous memory, and silently give wrong results on views of a shared
         #: buffer.
         self.separate = any(group.get("fused") for group in optimizer.param_groups)

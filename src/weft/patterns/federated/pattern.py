@@ -461,10 +461,12 @@ class FederatedResolver(OptionResolver[Federated]):
 
     def suggested_options(self, facts: Facts, config: Config) -> dict[str, Any]:
         """Sample fewer clients if the run has few rounds, because progress depends mostly on the number of rounds."""
-        pattern, clients = self.pattern, len(facts.federated.client_examples)
+        pattern = self.pattern
+        clients = len(facts.federated.client_examples)
         if (rounds := pattern.workload.total_updates(facts, config)) >= WANTED_ROUNDS:
             return {}
-        batches, most = config.total_steps(facts.train_examples), pattern.clients_per_round(clients)
+        batches = config.total_steps(facts.train_examples)
+        most = pattern.clients_per_round(clients)
         sample = min(most, max(MIN_SAMPLE, config.workers, most * rounds // WANTED_ROUNDS))
         drawn: dict[str, Any] = {"sample": sample} if sample < clients else {}
         shorter = replace(pattern, **drawn)

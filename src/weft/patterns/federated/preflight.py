@@ -33,7 +33,8 @@ IGNORED_WEIGHTS = (
 
 
 def learn(pattern: Federated, tried: TriedTask, facts: Facts) -> Facts:
-    task, model = tried.task, tried.model
+    task = tried.task
+    model = tried.model
     if pattern.normalise:
         groups = build_optimizer(task, optimizer_parameters(model)).param_groups
         if any(
@@ -81,7 +82,9 @@ def learn(pattern: Federated, tried: TriedTask, facts: Facts) -> Facts:
 
 def check_for_privacy(pattern: Federated, tried: TriedTask, facts: Facts) -> None:
     """Raise Incompatible if data could influence training other than through the clipped gradients or updates."""
-    task, model, name = tried.task, tried.model, type(tried.task).__name__
+    task = tried.task
+    model = tried.model
+    name = type(tried.task).__name__
     load = cast(ProbeLoader, tried.load)
     generators = set(map(id, load.generators))  # training reseeds them for every batch
     before = AttributeState(task, model)

@@ -29,7 +29,9 @@ class RunBudget:
     """
 
     def __init__(self, ctx: Context, pattern: Federated) -> None:
-        self.ctx, self.pattern, self.budget = ctx, pattern, pattern.privacy.budget
+        self.ctx = ctx
+        self.pattern = pattern
+        self.budget = pattern.privacy.budget
         self.plans = {plan.rate: plan for plan in ctx.facts.federated.noise}
         self.ledger: Ledger | None = None
         self._report_at = 0.0

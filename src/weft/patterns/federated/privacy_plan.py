@@ -77,10 +77,12 @@ def check_model(options: FederatedOptions, facts: Facts) -> None:
 
 def plan_noise(options: FederatedOptions, facts: Facts, config: Config) -> list[NoisePlan]:
     """Calibrate the noise for each sampling rate in the run, so that the busiest client stays within the budget."""
-    sizes, rounds = facts.federated.client_examples, options.workload.total_updates(facts, config)
+    sizes = facts.federated.client_examples
+    rounds = options.workload.total_updates(facts, config)
     planned = {options.client_rate(len(sizes)): rounds}
     if options.privacy.level == "example":
-        steps, full_steps = Counter[int](), [options.steps_of(size, config.batch) for size in sizes]
+        steps = Counter[int]()
+        full_steps = [options.steps_of(size, config.batch) for size in sizes]
         for each in islice(iter_rounds(options, facts, config), rounds):
             steps.update(steps_in(each, full_steps))
         planned = {}
@@ -114,7 +116,8 @@ def notes(options: FederatedOptions, noise: list[NoisePlan], clients: int) -> li
     if options.privacy:
         result += [guarantee(options), NOT_COVERED]
     if noise:
-        rates, multipliers = _span([each.rate for each in noise]), _span([each.noise_multiplier for each in noise])
+        rates = _span([each.rate for each in noise])
+        multipliers = _span([each.noise_multiplier for each in noise])
         result.append(f"Noise multiplier {multipliers}, Poisson sampling rate {rates}, clip {options.privacy.clip:g}.")
     if options.secure:
         invited = options.invited(clients)

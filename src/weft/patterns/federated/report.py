@@ -29,7 +29,8 @@ def sections(options: FederatedOptions, events: Iterable[Event]) -> Sequence[Sec
 def about_privacy(events: Sequence[Event]) -> Sequence[Section]:
     if not (spent := [event for event in events if event.kind == "privacy"]):
         return ()
-    last, rounds = spent[-1].values, [event.values["round"] for event in spent]
+    last = spent[-1].values
+    rounds = [event.values["round"] for event in spent]
     lines = [
         Line("spent", rounds, [event.values["epsilon"] for event in spent], dots=True),
         Line("budget", [0, max(rounds)], [last["budget"]] * 2),
@@ -41,7 +42,8 @@ def about_privacy(events: Sequence[Event]) -> Sequence[Section]:
 def about_rounds(options: FederatedOptions, values: Mapping[str, Any] | None) -> Sequence[Section]:
     if values is None:
         return ()
-    number, times = values["rounds"], values["times"]
+    number = values["rounds"]
+    times = values["times"]
     rows = [("clients that reported", values["reported"])]
     rows += [(f"clients dropped: {why}", n) for why, n in values["dropped"].items()]
     rows += [(f"MB {name} by clients", f"{values[name] / 1e6:,.4g}") for name in ("received", "sent")]
@@ -60,7 +62,8 @@ def about_rounds(options: FederatedOptions, values: Mapping[str, Any] | None) ->
 def about_clients(options: FederatedOptions, values: Mapping[str, Any] | None) -> Sequence[Section]:
     if values is None:
         return ()
-    charts, rows = [], []
+    charts = []
+    rows = []
     arms = {"global model": values["metrics"], f"{options.personal}": values["personal"]}
     for name in next(metrics for metrics in arms.values() if metrics):
         lines = []

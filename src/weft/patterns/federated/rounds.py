@@ -75,10 +75,8 @@ def mean_stragglers(options: FederatedOptions, clients: int) -> float:
 
 def fleet(options: FederatedOptions, facts: Facts, config: Config) -> Fleet:
     examples = [options.examples_of(n, config.batch) for n in facts.federated.client_examples]
-    needed, concurrency = (
-        options.clients_per_round(len(examples)),
-        options.concurrency(len(examples)) * (options.buffer > 0),
-    )
+    needed = options.clients_per_round(len(examples))
+    concurrency = options.concurrency(len(examples)) * (options.buffer > 0)
     return Fleet(options.devices, examples, sum(client_traffic(options, facts)), needed, config.seed, concurrency)
 
 

@@ -34,7 +34,9 @@ class SecureSimulation:
     """
 
     def __init__(self, updates: SecureUpdates, link: Link, clients: SequentialClients) -> None:
-        self.updates, self.link, self.clients = updates, link, clients
+        self.updates = updates
+        self.link = link
+        self.clients = clients
         self.logged = TaskLog()
         self._key_of = functools.cache(lambda client: ec.generate_private_key(CURVE))
 
@@ -70,7 +72,8 @@ class SecureSimulation:
         world = self.link.world
         by_rank = [[name for name in requests if int(name) % world == rank] for rank in range(world)]
         for names in itertools.zip_longest(*by_rank):
-            name, reply = names[self.link.rank], None
+            name = names[self.link.rank]
+            reply = None
             if name is not None:
                 request = msgspec.msgpack.decode(msgspec.msgpack.encode(requests[name]), type=SecureRequest)
                 reply = clients[name].answer(request)

@@ -47,7 +47,9 @@ class SecureUpdates:
         self, pattern: Federated, model: GlobalModel, clients: int, unit: float = 1.0, logged: Sequence[str] = ()
     ) -> None:
         self.logged = logged
-        self.pattern, self.model, self.unit = pattern, model, unit
+        self.pattern = pattern
+        self.model = model
+        self.unit = unit
         self.is_clipped = pattern.privacy.level == "client"
         self.rate = pattern.client_rate(clients) if self.is_clipped else 1.0
         self.range = 2 * pattern.privacy.clip if self.is_clipped else pattern.secure.range

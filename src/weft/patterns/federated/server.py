@@ -40,14 +40,16 @@ class FederatedServer:
     def __init__(
         self, pattern: Federated, model: GlobalModel, num_kept: int = 0, corrections: DriftCorrection | None = None
     ) -> None:
-        self.pattern, self.model = pattern, model
+        self.pattern = pattern
+        self.model = model
         self.sum = UpdateSum(pattern, model, num_kept, corrections)
         self.optimizer = make_server(pattern.server, model.named.values())
         self._step = unwrapped_step(self.optimizer)
 
     def start_round(self, number: int, selected: Round, weights: ClientWeights) -> None:
         """Publish the model for the clients of round ``number``, and reset the sums."""
-        self.number, self.selected = number, selected
+        self.number = number
+        self.selected = selected
         self.model.send(number, selected)
         self.sum.start_round(selected, weights)
 

@@ -26,10 +26,12 @@ class AdaptiveServerOptimizer(torch.optim.Optimizer):
             for p in group["params"]:
                 if p.grad is None:
                     continue
-                state, square = self.state[p], p.grad * p.grad
+                state = self.state[p]
+                square = p.grad * p.grad
                 if not state:
                     state |= {"mean": torch.zeros_like(p), "square": torch.full_like(p, group["tau"] ** 2)}
-                mean, squares = state["mean"].lerp_(p.grad, 1 - group["momentum"]), state["square"]
+                mean = state["mean"].lerp_(p.grad, 1 - group["momentum"])
+                squares = state["square"]
                 if self.rule == "adagrad":
                     squares.add_(square)
                 elif self.rule == "adam":
@@ -61,7 +63,8 @@ def effective_steps(group: Mapping[str, Any], most: int) -> list[float]:
     """
     probe = nn.Parameter(torch.zeros((), dtype=torch.float64))
     same = {name: group[name] for name in ("momentum", "dampening", "nesterov")}
-    twin, found = torch.optim.SGD([probe], lr=1.0, **same), [0.0]
+    twin = torch.optim.SGD([probe], lr=1.0, **same)
+    found = [0.0]
     for _ in range(most):
         probe.grad = torch.ones_like(probe)
         twin.step()

@@ -177,7 +177,9 @@ class FederatedOptions(Pattern):
 
     def _check_protection(self) -> None:
         """Reject the options that would break the guarantee of differential privacy or of secure aggregation."""
-        privacy, secure, per_client = bool(self.privacy), bool(self.secure), self.privacy.level == "client"
+        privacy = bool(self.privacy)
+        secure = bool(self.secure)
+        per_client = self.privacy.level == "client"
         uncovered = "the privacy accounting does not cover"
         for applies, option, why in (
             (privacy, "control", f"{uncovered} the control variates, which are computed without noise"),

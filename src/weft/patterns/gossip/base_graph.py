@@ -95,7 +95,8 @@ def _by_digits(peers: Sequence[int], most: int) -> list[Partners]:
     chosen so that each of those blocks, and the later parts taken together, have the global mean.
     3. Each block averages internally.
     """
-    base, n = most + 1, len(peers)
+    base = most + 1
+    n = len(peers)
     if all(factor <= base for factor in _factors(n)):
         return _by_factors(peers, most)
     parts: list[list[Sequence[int]]] = []
@@ -130,7 +131,8 @@ def _merge_rounds(each: Sequence[Sequence[Partners]]) -> list[Partners]:
 
 
 def _factors(n: int) -> list[int]:
-    result, factor = [], 2
+    result = []
+    factor = 2
     while factor * factor <= n:
         while n % factor == 0:
             result.append(factor)

@@ -34,7 +34,10 @@ class CompressedMixing:
     """
 
     def __init__(self, link: Link, flat: FlatBuffers, spec: CodecSpec, pull: float, seed: int) -> None:
-        self.link, self.flat, self.pull, self.seed = link, flat, pull, seed
+        self.link = link
+        self.flat = flat
+        self.pull = pull
+        self.seed = seed
         kinds = dict.fromkeys(flat.places[name][0] for name in flat.views if name in flat.first)
         self.codecs = {
             k: build_codec(spec, [(name, view.shape) for name, view in flat.views.items() if flat.places[name][0] == k])
@@ -64,7 +67,9 @@ class CompressedMixing:
         """
         keys = CodecKeys(self.seed, round_index, self.link.rank)
         for k, codec in self.codecs.items():
-            model, estimate, mean_estimate = self.flat.buffers[k], self.estimate[k], self.mean_estimate[k]
+            model = self.flat.buffers[k]
+            estimate = self.estimate[k]
+            mean_estimate = self.mean_estimate[k]
             received = self.link.collect(codec.encode(model - estimate, keys), in_weights, receivers)
             codec.add_to(estimate, received[self.link.rank], keys)
             for rank, payload in received.items():

@@ -22,7 +22,8 @@ class TrackedGradient:
     """
 
     def __init__(self, params: Mapping[str, nn.Parameter]) -> None:
-        self.mean, self.own = FlatBuffers(params, SoloLink()), FlatBuffers(params, SoloLink())
+        self.mean = FlatBuffers(params, SoloLink())
+        self.own = FlatBuffers(params, SoloLink())
 
     @torch.no_grad()
     def follow(self, update: Update) -> Update:

@@ -55,7 +55,8 @@ class Received(NamedTuple):
 class PairAveraging(Mixing):
     def __init__(self, replica: Peer, pattern: Gossip) -> None:
         super().__init__(replica, pattern)
-        rank, rounds = self.link.rank, range(len(self.graph.rounds))
+        rank = self.link.rank
+        rounds = range(len(self.graph.rounds))
         self.partners = [k for number in rounds for k in self.graph.receivers(rank, number) if k > rank]
         self.num_offers = 0
         self.open_offer: tuple[int, float] | None = None  # the partner and the time of the offer
@@ -117,7 +118,9 @@ class PairAveraging(Mixing):
 
     def _barrier(self, kind: PairMessageKind) -> None:
         """Wait until all peers have reached the barrier and this peer has no pending exchange."""
-        replica, started_s, all_ranks = self.replica, time.monotonic(), range(self.link.world)
+        replica = self.replica
+        started_s = time.monotonic()
+        all_ranks = range(self.link.world)
         for rank in all_ranks:
             if rank != self.link.rank:
                 self._post(rank, kind)

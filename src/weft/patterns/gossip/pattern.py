@@ -378,14 +378,16 @@ class GossipCosts(CostModel[Gossip]):
         workers = config.workers
         if workers == 1:
             return []
-        graph, nbytes = pattern.graph_of(workers, config), pattern.mixed_bytes(facts)
+        graph = pattern.graph_of(workers, config)
+        nbytes = pattern.mixed_bytes(facts)
         tail = 8 * (1 + graph.rounds_to_spread)
         mean, most = graph.out_degree
         partners = f"{most} neighbor{'s' if most > 1 else ''}" if mean == most else f"{mean:.2g} neighbors on average"
         often = "each step" if pattern.every == 1 else f"every {pattern.every} steps"
         what = f"parameters, {nbytes:,} bytes to {partners} {often}; a global average at evaluations and checkpoints"
         if pattern.rule == "adpsgd":  # an offer and its answer take at least two steps
-            mean, tail = min(2, pattern.every) * (workers - 1) / workers, 0
+            mean = min(2, pattern.every) * (workers - 1) / workers
+            tail = 0
             what = (
                 f"parameters, {nbytes:,} bytes to a neighbor whenever both are ready; a global average at evaluations "
                 "and checkpoints"

@@ -65,7 +65,9 @@ def gallery(images: dict[int, dict[int, str]]) -> Sequence[Pictures]:
 def draw(pairs: Collection[tuple[int, int]]) -> str:
     """Draw the graph as SVG, with the peers on a circle."""
     peers = sorted({peer for pair in pairs for peer in pair})
-    middle, radius, dot = SIDE / 2, SIDE / 2 - 14, max(2.0, min(8.0, 160 / len(peers)))
+    middle = SIDE / 2
+    radius = SIDE / 2 - 14
+    dot = max(2.0, min(8.0, 160 / len(peers)))
     turn = 2 * math.pi / len(peers)
     at = {p: (middle + radius * math.sin(k * turn), middle - radius * math.cos(k * turn)) for k, p in enumerate(peers)}
     edges = sorted({(min(pair), max(pair)) for pair in pairs})

@@ -26,7 +26,8 @@ class LocalSGDCosts(CostModel[LocalSGDOptions]):
     def traffic(self, facts: Facts, config: Config, bytes_for: BytesFor, transport: str) -> list[LinkPlan]:
         pattern = self.pattern
         result: list[LinkPlan] = []
-        workers, total = config.workers, config.total_steps(facts.train_examples)
+        workers = config.workers
+        total = config.total_steps(facts.train_examples)
         members = f"all {workers} workers"
         group = WORLD
         if pattern.is_sharded:

@@ -356,7 +356,8 @@ class LocalSGDRecovery(Recovery[LocalSGD]):
 
     def extra_state(self, workers: int) -> list[ExtraState]:
         pattern = self.pattern
-        islands, states = workers // pattern.island, []
+        islands = workers // pattern.island
+        states = []
         if islands > 1:
             who = "workers" if pattern.island == 1 else "islands"
             note = f"the optimizers of the {islands} {who} are merged: all resume with the mean of their states"

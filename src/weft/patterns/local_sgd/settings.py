@@ -99,11 +99,13 @@ class LocalSGDOptions(Pattern):
 
         Workers average after each period and at the end. Without streaming, they also do to validate or save.
         """
-        total, period = config.total_steps(facts.train_examples), self.recovery.sync_period(facts, config)
+        total = config.total_steps(facts.train_examples)
+        period = self.recovery.sync_period(facts, config)
         if self.is_streaming:
             return -(-(total - self.local_start_step(facts)) // period)
         asked = [every for every in (config.eval_every, config.save_every or 0) if every]
-        count, step = 0, self.local_start_step(facts)
+        count = 0
+        step = self.local_start_step(facts)
         while step < total:
             due = step + period if self.every != "epoch" else (step // period + 1) * period
             step = min(due, total, *((step // every + 1) * every for every in asked))

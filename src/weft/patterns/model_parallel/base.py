@@ -295,7 +295,8 @@ class SplitPlacement(Placement[SplitPattern]):
         return self.pattern.trial_mode
 
     def links_to_measure(self, facts: Facts, config: Config) -> dict[str, list[tuple[int, int]]]:
-        layout, asked = self.pattern.layout(config.workers), self.pattern.pipelined
+        layout = self.pattern.layout(config.workers)
+        asked = self.pattern.pipelined
         far = facts.between_hosts or any(fault.get("step") is None for fault in config.faults)
         if layout.pipeline == 1 or not goes_by_link(facts, asked, layout.pipeline, far):
             return {}
@@ -305,7 +306,8 @@ class SplitPlacement(Placement[SplitPattern]):
     def key(self, facts: Facts, workers: int) -> str:
         if facts.pipeline is None:
             return ""
-        asked, pipeline = self.pattern.pipelined, facts.pipeline
+        asked = self.pattern.pipelined
+        pipeline = facts.pipeline
         is_whole = self.pattern.workload.block_options or pipeline.is_split_wrong
         return (
             f"{self.pattern.layout(workers)}, {len(pipeline.items)} parts, "

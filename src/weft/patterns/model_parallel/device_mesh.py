@@ -13,7 +13,10 @@ from dataclasses import dataclass
 
 from weft.errors import ConfigError
 
-DATA, PIPELINE, SHARDED, TENSOR = "data", "pipeline", "sharded", "tensor"
+DATA = "data"
+PIPELINE = "pipeline"
+SHARDED = "sharded"
+TENSOR = "tensor"
 AXES = (DATA, PIPELINE, SHARDED, TENSOR)  # outermost first
 #: Metadata of the ``sequence`` option, shared by the patterns that support tensor parallelism.
 SEQUENCE = {

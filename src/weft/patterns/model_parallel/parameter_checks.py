@@ -233,7 +233,8 @@ def check_results(task: Task, model: nn.Module, loss: Callable[[], Tensor]) -> N
     """
     from torch.distributed.fsdp._common_utils import collect_grad_tensors
 
-    who, before = type(task).__name__, {p: p.grad for p in model.parameters()}
+    who = type(task).__name__
+    before = {p: p.grad for p in model.parameters()}
     blocks = find_blocks(task, model)
     owner = {p.untyped_storage().data_ptr(): n for n, block in blocks.items() for p in block.parameters() if p.numel()}
     gathered: set[str] = set()

@@ -44,7 +44,11 @@ model_builder = SplitModelBuilder
 
 
 def learn(pattern: SplitPattern, tried: TriedTask, facts: Facts) -> Facts:
-    task, config, model, batch, held_out = tried.task, tried.config, tried.model, tried.batch, tried.held_out
+    task = tried.task
+    config = tried.config
+    model = tried.model
+    batch = tried.batch
+    held_out = tried.held_out
     layout = pattern.layout(config.workers)
     share = -(-config.batch // layout.shares)
     blocks = find_blocks(task, model, disjoint=layout.sharded * layout.pipeline > 1)
@@ -153,7 +157,8 @@ def plan_pipeline(
     if facts.couples_examples:
         wanted = 1
     microbatches = num_microbatches(pattern.pipelined, wanted, share, min_microbatch_size(model))
-    examples, chunks = -(-share // microbatches), pattern.pipelined.chunks
+    examples = -(-share // microbatches)
+    chunks = pattern.pipelined.chunks
     if pattern.micro_tokens:
         examples = min(examples, max(2, tried.microbatch))
     # Schedules with time chunks never split the backward pass, and splitting is slow for recurrent blocks.

@@ -24,7 +24,8 @@ def scaled(facts: Facts, examples: float) -> Facts:
     """
     compute_s = facts.step_s - facts.optimizer_s
     fixed_s = min(compute_s, facts.step_cost.fixed_s) if facts.step_cost else 0.0
-    tensor, pipeline = facts.tensor, facts.pipeline
+    tensor = facts.tensor
+    pipeline = facts.pipeline
     if tensor is not None:
         tensor = replace(
             tensor,
@@ -74,13 +75,15 @@ def extrapolate(whole: float, measured: float, degree: int, tensor: int) -> floa
 
 def compute_s(facts: Facts, tensor: int) -> float:
     """Return the forward and backward time per worker at tensor-parallel degree ``tensor``, on an idle machine."""
-    whole, cut = facts.step_s - facts.optimizer_s, facts.tensor
+    whole = facts.step_s - facts.optimizer_s
+    cut = facts.tensor
     return extrapolate(whole, cut.compute_s, cut.degree, tensor) if cut is not None and cut.compute_s else whole
 
 
 def activation_bytes(facts: Facts, tensor: int) -> float:
     """Return the bytes of activations per worker at tensor-parallel degree ``tensor``."""
-    whole, cut = facts.activation_bytes, facts.tensor
+    whole = facts.activation_bytes
+    cut = facts.tensor
     return extrapolate(whole, cut.activation_bytes, cut.degree, tensor) if cut is not None else whole
 
 

@@ -14,7 +14,8 @@ class SimulatedPeers(SoloLink):
 
     def __init__(self, world: int, rank: int = 0) -> None:
         super().__init__()
-        self.rank, self.world = rank, world
+        self.rank = rank
+        self.world = world
         self.repeats: Callable[[], int] = lambda: 1  # how many times the current collective counts
         self.reset_counters()
 

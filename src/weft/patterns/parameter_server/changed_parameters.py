@@ -21,7 +21,8 @@ class ChangedParameters:
 
     def __init__(self, params: Mapping[str, Tensor], who: str) -> None:
         """Watch ``params`` for changes. ``who`` is the task's name, for error messages."""
-        self.params, self.who = params, who
+        self.params = params
+        self.who = who
         self.written: set[str] = set()  # the parameters that have ever been written to
 
     @contextmanager

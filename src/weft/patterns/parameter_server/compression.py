@@ -61,7 +61,9 @@ class ShardCompressor:
             encoded = [real and k < len(names) and is_compressed(shapes[names[k]]) for k in indices]
             for is_encoded, own in itertools.groupby(zip(encoded, indices, sizes, strict=True), key=lambda one: one[0]):
                 held = [(k, numel) for _, k, numel in own]
-                numel, codec, wire = sum(numel for _, numel in held), None, dtype
+                numel = sum(numel for _, numel in held)
+                codec = None
+                wire = dtype
                 if is_encoded:
                     codec = build_codec(spec, [(names[k], torch.Size([n])) for k, n in held])
                     preload_kernels(spec, zeros := torch.zeros(numel, dtype=dtype))
@@ -87,7 +89,8 @@ class ShardCompressor:
     def pack(self, memory: Bytes, batch: int, share: int, feedback: bool) -> Bytes:
         """Compress a shard's flat buffer into a new array, without changing ``memory``."""
         keys = CodecKeys(self.seed, batch, share)
-        packed, offset = np.zeros(self.packed_bytes(batch), np.uint8), 0
+        packed = np.zeros(self.packed_bytes(batch), np.uint8)
+        offset = 0
         for k, span in enumerate(self.spans):
             values = tensor_view(memory, span.begin, span.numel, span.dtype)
             payload = values if span.codec is None else self._encode(k, span.codec, values, keys, feedback)
@@ -110,7 +113,8 @@ class ShardCompressor:
 
     def unpack(self, packed: Bytes, memory: Bytes, batch: int, share: int) -> None:
         """Decompress ``packed`` into the shard's flat buffer ``memory``."""
-        given, offset = torch.from_numpy(packed), 0
+        given = torch.from_numpy(packed)
+        offset = 0
         assert len(packed) == self.packed_bytes(batch)
         for span in self.spans:
             target = tensor_view(memory, span.begin, span.numel, span.dtype)

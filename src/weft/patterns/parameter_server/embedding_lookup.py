@@ -23,7 +23,9 @@ class EmbeddingLookup:
     """
 
     def __init__(self, replica: WorkerReplica, connection: ServerConnection) -> None:
-        self.replica, self.connection, self.version = replica, connection, 0
+        self.replica = replica
+        self.connection = connection
+        self.version = 0
         self.indices = {  # by parameter: (server, table index, start row, stop row)
             name: [
                 (server, k, table.piece.start, table.piece.stop)

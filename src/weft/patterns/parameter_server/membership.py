@@ -263,7 +263,8 @@ class Voter:
     """The election state of one process: its current view, and the highest epoch that it has voted for or adopted."""
 
     def __init__(self, view: View) -> None:
-        self.view, self.promised = view, view.epoch
+        self.view = view
+        self.promised = view.epoch
         self.replaced: set[int] = set()  # servers that were restarted since the view was formed
 
     def __bytes__(self) -> bytes:

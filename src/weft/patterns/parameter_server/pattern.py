@@ -207,7 +207,8 @@ class ParameterServer(ParameterServerOptions):
         """
         if not self.borrows(facts):
             return 0
-        sizes, sparse = self.sizes(facts), {p.name for p in facts.params if p.sparse}
+        sizes = self.sizes(facts)
+        sparse = {p.name for p in facts.params if p.sparse}
         held = (piece for pieces in self.pieces(facts) for piece in pieces if piece.name not in sparse)
         return sum(sizes[p.name].nbytes for p in held if p.size == sizes[p.name].numel)
 
@@ -333,8 +334,10 @@ class ParameterServerCosts(CostModel[ParameterServer]):
         pattern = self.pattern
         if role != SERVER:
             return self.worker_memory(facts, workers, transport)
-        whole, trained = facts.param_bytes, facts.trainable_bytes
-        part, optimizer = trained // pattern.servers, facts.optimizer.state_bytes
+        whole = facts.param_bytes
+        trained = facts.trainable_bytes
+        part = trained // pattern.servers
+        optimizer = facts.optimizer.state_bytes
         # The number of versions still in use by workers, and of gradients that wait for their batch.
         late = 0 if pattern.staleness == 0 else workers
         # Uncompressed pushes over shared memory stay in the workers' buffers.

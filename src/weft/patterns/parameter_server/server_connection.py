@@ -31,7 +31,8 @@ class ServerConnection:
     def __init__(self, ctx: Context, layouts: Sequence[ShardLayout]) -> None:
         assert ctx.elastic.endpoint is not None
         pattern = cast(ParameterServer, ctx.pattern)
-        self.endpoint, self.layouts = ctx.elastic.endpoint, layouts
+        self.endpoint = ctx.elastic.endpoint
+        self.layouts = layouts
         self.servers = range(ctx.world, ctx.world + len(layouts))
         self.voter = Voter(first_view(self.servers, pattern.replicas))
         self.detect_s = pattern.detect_s if pattern.replicas > 1 else self.endpoint.deadline_s
@@ -248,7 +249,8 @@ class ServerConnection:
         ``model`` describes this worker's tensors for the coordinator to verify, and ``nbytes`` is the expected size of
         the result.
         """
-        self.welcome, self.welcome_bytes = np.empty(0, np.uint8), nbytes
+        self.welcome = np.empty(0, np.uint8)
+        self.welcome_bytes = nbytes
         if not self.can_vote and not self.view.servers & set(self.endpoint.peers):
             raise RunEnded  # the run ended while this worker was starting
         while True:

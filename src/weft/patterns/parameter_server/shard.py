@@ -50,7 +50,8 @@ def describe(model: nn.Module) -> list[tuple[str, list[int], str]]:
 
 def untrained(model: nn.Module, facts: Facts) -> list[Tensor]:
     """Return the tensors that training does not change: frozen parameters and constant buffers."""
-    running, trained = {b.name for b in facts.running}, {p.name for p in facts.params if p.trainable}
+    running = {b.name for b in facts.running}
+    trained = {p.name for p in facts.params if p.trainable}
     # Use the facts and not requires_grad, because optimizer() may freeze more parameters on the servers only.
     frozen = [p for n, p in model.named_parameters() if n not in trained]
     return [t.detach() for t in (*frozen, *scales_of(model))] + [
@@ -85,9 +86,12 @@ class FullModel:
         #: Whether each worker divides its gradients by its own weight, because it cannot know those of the others.
         self.receives_means = needs_exact_weights(ctx)
         assert ctx.elastic.endpoint is not None
-        self.task, self.total_steps, self.endpoint = ctx.task, ctx.total_steps, ctx.elastic.endpoint
+        self.task = ctx.task
+        self.total_steps = ctx.total_steps
+        self.endpoint = ctx.elastic.endpoint
         config = ctx.config
-        self.seed, self.step_draws = config.seed, ctx.facts.optimizer.is_random
+        self.seed = config.seed
+        self.step_draws = ctx.facts.optimizer.is_random
         self.schedule_metric = ctx.facts.schedule_metric
         set_progress(self.task, step=0, epoch=0, total_steps=ctx.total_steps)
         seed_everything(key_int(config.seed, "data"))
@@ -154,7 +158,8 @@ class ShardStore:
     receives_means = False  # see ``FullModel``
 
     def __init__(self, full_model: FullModel, layout: ShardLayout, pattern: ParameterServer) -> None:
-        self.layout, self.pattern = layout, pattern
+        self.layout = layout
+        self.pattern = pattern
         self.receives_means = full_model.receives_means
         #: The parameter objects that the optimizer receives and may keep references to. Their data is later redirected
         #: to this shard's memory. A single server uses the model's own parameters, because hooks may inspect the model.
@@ -171,7 +176,8 @@ class ShardStore:
                 f"{type(self.optimizer).__name__} has hooks, which would only see one server's shard of the "
                 "parameters. Use servers=1."
             )
-        self.seed, self.step_draws = full_model.seed, full_model.step_draws
+        self.seed = full_model.seed
+        self.step_draws = full_model.step_draws
         first = next(iter(layout.pieces), None)
         self.part = () if pattern.servers == 1 or first is None else (first.name, first.start)
         self.task = full_model.task
@@ -212,7 +218,8 @@ class ShardStore:
         for group, members in zip(self.optimizer.param_groups, full_model.groups, strict=True):
             group["params"] = [self.stepped[n] for n in members if n in self.stepped]
         for piece, width in pieces_with_widths(self.layout):
-            p, numel = self.stepped[piece.name], shapes[piece.name].numel()
+            p = self.stepped[piece.name]
+            numel = shapes[piece.name].numel()
             if p.numel() < numel and p in self.optimizer.state:
                 own = slice_state(self.optimizer.state[p], piece.start * width, piece.stop * width)
                 self.optimizer.state[p] = {k: v.view(p.shape) if is_per_element(k, v) else v for k, v in own.items()}
@@ -311,12 +318,14 @@ class ShardStore:
 
         If there is only one gradient and it needs no scaling or correction, it may be returned without a copy.
         """
-        dc, alone = self.pattern.correction == "dc", not self.pattern.waits
+        dc = self.pattern.correction == "dc"
+        alone = not self.pattern.waits
         scales = self._scales(pushed)
         late = [dc and each.version < self.version for each in pushed]
         if len(pushed) == 1 and alone and not late[0] and scales[0] * factor == 1.0:
             return self.layout.views(pushed[0].memory)[0]
-        targets, now = self.layout.parameters(self.gradient_memory), self.layout.parameters(self.memory)
+        targets = self.layout.parameters(self.gradient_memory)
+        now = self.layout.parameters(self.memory)
         given = [self.layout.parameters(each.memory) for each in pushed]
         read = [
             self.layout.parameters(self.versions[each.version]) if is_late else now

@@ -55,7 +55,9 @@ class ShardLayout:
         running: Sequence[BufferFact],
         tables: Sequence[SparseTable] = (),
     ) -> None:
-        self.pieces, self.running, self.tables = list(pieces), list(running), list(tables)
+        self.pieces = list(pieces)
+        self.running = list(running)
+        self.tables = list(tables)
         held: list[tuple[torch.dtype, int]] = [(dtypes[p.name], p.size) for p in pieces]
         held += [(dtype := getattr(torch, b.dtype), b.nbytes // dtype.itemsize) for b in running]
         # Put the widest dtypes first, so that every tensor is aligned.
@@ -127,7 +129,9 @@ def rows_in(memory: Bytes, tables: Sequence[SparseTable], counts: Sequence[int])
     ``memory`` holds the row indices of all tables, followed by their values. ``counts`` gives the number of rows per
     table.
     """
-    offset, indices, result = 0, [], []
+    offset = 0
+    indices = []
+    result = []
     for count in counts:
         indices.append(tensor_view(memory, offset, count, torch.int64))
         offset += count * INDEX_BYTES
@@ -146,7 +150,8 @@ def tensor_view(memory: Bytes, begin: int, numel: int, dtype: torch.dtype) -> Te
     if not numel:
         return torch.empty(0, dtype=dtype)
     if begin % dtype.itemsize:
-        memory, begin = memory[begin : begin + numel * dtype.itemsize].copy(), 0
+        memory = memory[begin : begin + numel * dtype.itemsize].copy()
+        begin = 0
     return torch.frombuffer(memory, dtype=dtype, count=numel, offset=begin)
 
 

@@ -59,7 +59,10 @@ class WorkQueue:
         start: int = 0,
         closed: Collection[int] = (),
     ) -> None:
-        self.shares, self.staleness, self.backups, self.start = shares, staleness, backups, start
+        self.shares = shares
+        self.staleness = staleness
+        self.backups = backups
+        self.start = start
         self.lowest = begin  # all earlier batches are closed
         self._closed = set(closed)  # closed batches above ``lowest``
         self.begun = max([begin, *(batch + 1 for batch in closed)])  # the first batch that has not started

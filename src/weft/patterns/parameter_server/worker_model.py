@@ -32,7 +32,8 @@ class LocalBatchFeeds:
     """
 
     def __init__(self, ctx: Context, train: Any, split: Split, own: Feed) -> None:
-        self.ctx, self.train = ctx, train
+        self.ctx = ctx
+        self.train = train
         self.split = split
         self.begin = ctx.resume.step if ctx.resume else 0
         self._feeds: dict[int, Feed] = {}
@@ -169,7 +170,9 @@ class FixedDrawFeed:
     """A data feed whose ``next`` always returns the one local batch that the worker was assigned."""
 
     def __init__(self, feed: Feed, draw: Draw) -> None:
-        self.batch, self.missing, self._draw = feed.batch, feed.missing, draw
+        self.batch = feed.batch
+        self.missing = feed.missing
+        self._draw = draw
         self.companion = feed.companion
 
     def next(self) -> Draw:

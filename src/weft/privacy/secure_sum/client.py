@@ -48,8 +48,12 @@ class SecureClient:
     def __init__(
         self, name: str, key: ec.EllipticCurvePrivateKey, terms: Terms, get_input: Callable[[], RingVector | None]
     ) -> None:
-        self.name, self.key, self.terms, self.get_input = name, key, terms, get_input
-        self._protocol, self._phases = self._run(), list[type](PHASES)
+        self.name = name
+        self.key = key
+        self.terms = terms
+        self.get_input = get_input
+        self._protocol = self._run()
+        self._phases = list[type](PHASES)
 
     def answer(self, request: SecureRequest) -> SecureReply | None:
         """Return the reply to ``request``, or None to drop out. Raise ProtocolViolation if the request is unsafe."""
@@ -64,11 +68,14 @@ class SecureClient:
         return reply
 
     def _run(self) -> Generator[SecureReply, Any, None]:
-        me, terms = self.name, self.terms
+        me = self.name
+        terms = self.terms
         if not len(terms.roster) / 2 < terms.threshold <= len(terms.roster):
             raise ProtocolViolation(f"A threshold of {terms.threshold} is unsafe for {len(terms.roster)} clients.")
 
-        encryption, masking, seed = X25519PrivateKey.generate(), X25519PrivateKey.generate(), os.urandom(SECRET_BYTES)
+        encryption = X25519PrivateKey.generate()
+        masking = X25519PrivateKey.generate()
+        seed = os.urandom(SECRET_BYTES)
         public = [key.public_key().public_bytes_raw() for key in (encryption, masking)]
         own = Keys(public[0], public[1], terms.sign(self.key, "keys", me, *public))
         keys: dict[str, Keys] = (yield own).keys

@@ -19,7 +19,8 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from weft.privacy.noise import RandomStream
 
 PRIME = 2**256 + 297  # the smallest prime above every 32-byte secret
-SECRET_BYTES, SHARE_BYTES = 32, 33
+SECRET_BYTES = 32
+SHARE_BYTES = 33
 MASK_CHUNK = 1 << 16  # elements masked at once
 ECDSA = ec.ECDSA(hashes.SHA256())
 
@@ -49,7 +50,8 @@ class RingVector:
 
     def add_mask(self, seed: bytes, subtract: bool = False) -> None:
         """Add or subtract the pseudorandom vector that ``seed`` generates."""
-        stream, operation = RandomStream(seed), np.subtract if subtract else np.add
+        stream = RandomStream(seed)
+        operation = np.subtract if subtract else np.add
         for values in (self.wide, self.narrow):
             for begin in range(0, len(values), MASK_CHUNK):
                 part = values[begin : begin + MASK_CHUNK]

@@ -62,7 +62,8 @@ def secure_sum(
     shares = dict(phase(dict.fromkeys(keys, AllKeys(keys)), Shares, lambda n, own: {*own.sealed} == {*keys} - {n}))
 
     forwarded = {to: PeerShares({by: own.sealed[to] for by, own in shares.items() if by != to}) for to in shares}
-    total, survivors = RingVector(terms.layout), list[str]()
+    total = RingVector(terms.layout)
+    survivors = list[str]()
     for name, masked in phase(forwarded, MaskedInput, lambda _, own: len(own.data) == terms.layout.nbytes):
         total.add(RingVector(terms.layout, masked.data))
         survivors.append(name)

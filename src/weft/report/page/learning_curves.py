@@ -23,7 +23,8 @@ def learning_curves(history: History) -> Markup:
 
 def _logged(history: History) -> Markup:
     """Plot each metric from ``run.log`` or ``Task.log``. Metrics that were logged only once go in a table."""
-    charts, once = Markup(""), []
+    charts = Markup("")
+    once = []
     for number, (name, logged) in enumerate(history.logged.items()):
         if len(logged.steps) > 1:
             few = len(logged.steps) <= MAX_DOTS
@@ -36,7 +37,8 @@ def _logged(history: History) -> Markup:
 
 def _loss_chart(history: History) -> Markup:
     """Plot the training and validation loss. Steps that a restart or resume rolled back are drawn faintly."""
-    loss, held_out = history.loss, history.evals.get("loss")
+    loss = history.loss
+    held_out = history.evals.get("loss")
     lines = [Line("training", loss.steps, loss.values)] if loss.steps else []
     if held_out and held_out.steps:
         lines.append(Line("validation", held_out.steps, held_out.values, dots=True))

@@ -93,7 +93,8 @@ def _line(process: ProcessUsage, key: str) -> Line:
     ys: list[float] = []
     pid = None
     for time, values in process.samples:
-        is_new, pid = values["pid"] != pid, values["pid"]
+        is_new = values["pid"] != pid
+        pid = values["pid"]
         if is_new and xs:
             xs.append(time)
             ys.append(math.nan)

@@ -31,9 +31,11 @@ def time_shares(members: Members, timeline: Timeline) -> Markup:
     reporting = {who: member for who, member in members.items() if member.ticks}
     if not reporting:
         return note("No process has reported its timings yet.")
-    bars, rows = [], []
+    bars = []
+    rows = []
     for (role, number), member in reporting.items():
-        label, shares = format_members(role, [number]), _shares(member, timeline.seconds)
+        label = format_members(role, [number])
+        shares = _shares(member, timeline.seconds)
         bars.append((label, shares))
         rows.append(_row(label, member, shares))
     return (

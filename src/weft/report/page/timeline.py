@@ -58,7 +58,8 @@ def summarize_lines(lines: list[Line]) -> list[Line]:
     if len(lines) <= MAX_LINES:
         return lines
     xs = [x for line in lines for x in line.xs]
-    low, high = min(xs), max(xs)
+    low = min(xs)
+    high = max(xs)
     num = max(1, min(MAX_INTERVALS, min(len(line.xs) for line in lines)))
     width = (high - low) / num or 1.0
     columns: list[list[float]] = [[] for _ in range(num)]

@@ -50,7 +50,8 @@ def given_options(config: Config) -> dict[str, Any]:
 
 def _script_options(args: str) -> dict[str, Any]:
     """Parse a script's arguments: "--lr 0.1 --amp --seed=3" -> {"lr": "0.1", "amp": True, "seed": "3"}."""
-    words, options = shlex.split(args), dict[str, Any]()
+    words = shlex.split(args)
+    options = dict[str, Any]()
     for word, following in zip(words, [*words[1:], "--"]):
         if option := re.fullmatch(r"--(\w[\w-]*)(=.*)?", word, re.DOTALL):
             value = option[2][1:] if option[2] else True if following.startswith("--") else following

@@ -38,7 +38,8 @@ class TensorBoardWriter(Scalars):
     def __init__(self, folder: RunFolder, config: Config) -> None:
         super().__init__()
         self.choices = {"tensorboard": f"tensorboard --logdir {folder.path / TENSORBOARD}"}
-        self._folder, self._config = folder, config
+        self._folder = folder
+        self._config = config
         self._writer: EventFileWriter | None = None
         self._plan: Plan | None = None
         self._group = WorkerGroup()

@@ -72,7 +72,9 @@ class TrackerUpload:
     """The upload of one run to one tracker. ``notify(kind, text)`` shows a notice to the user."""
 
     def __init__(self, tracker: str, folder: RunFolder, notify: Callable[[str, str], None]) -> None:
-        self._tracker, self._folder, self._notify = tracker, folder, notify
+        self._tracker = tracker
+        self._folder = folder
+        self._notify = notify
         self._path = tracker_folder(folder, tracker) / BOOKMARK
         before = decode_json(self._path.read_bytes(), Bookmark) if self._path.exists() else Bookmark()
         self._run = open_run(tracker, folder, before.identity)

@@ -41,10 +41,13 @@ class UploadProcess:
     """A subprocess that uploads a run to one tracker. The ``notify`` callback receives its URL and any warnings."""
 
     def __init__(self, tracker: str, folder: RunFolder, notify: Callable[[Event], None]) -> None:
-        self.tracker, self._notify = tracker, notify
+        self.tracker = tracker
+        self._notify = notify
         self._arguments = ["-m", MODULE, tracker, str(folder.path)]
         self._log = tracker_folder(folder, tracker) / "upload.log"
-        self._heard, self._cause, self._ended = b"", "", False
+        self._heard = b""
+        self._cause = ""
+        self._ended = False
         with self._log.open("ab") as log:
             self._process = subprocess.Popen(
                 [sys.executable, "-P", *self._arguments, "--launcher", str(os.getpid())],
@@ -57,7 +60,8 @@ class UploadProcess:
             )
         assert self._process.stdin is not None
         assert self._process.stdout is not None
-        self._status, self._notices = self._process.stdin, self._process.stdout
+        self._status = self._process.stdin
+        self._notices = self._process.stdout
         os.set_blocking(self._notices.fileno(), False)
 
     def poll(self) -> bool:
@@ -114,7 +118,9 @@ class Uploads:
     def __init__(self, trackers: Sequence[str], folder: RunFolder, notify: Callable[[Event], None]) -> None:
         self.choices: dict[str, str] = {}
         self.status = "failed"
-        self._unstarted, self._folder, self._notify = list(trackers), folder, notify
+        self._unstarted = list(trackers)
+        self._folder = folder
+        self._notify = notify
         self._processes: list[UploadProcess] = []
 
     def on_plan(self, plan: Plan) -> None:
@@ -138,7 +144,8 @@ class Uploads:
                 self._processes.pop().kill()
 
     def _wait(self) -> None:
-        began, say_at = time.monotonic(), SILENT_S
+        began = time.monotonic()
+        say_at = SILENT_S
         with _counting_signals() as signals:
             while busy := [process for process in self._processes if process.poll()]:
                 waited = time.monotonic() - began

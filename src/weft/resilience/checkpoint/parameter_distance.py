@@ -42,7 +42,9 @@ def largest_difference(a: Mapping[str, Tensor | StoredTensor], b: Mapping[str, T
         raise ConfigError(
             f"The runs have different parameters: {differs}. Compare two runs with the same task and options."
         )
-    largest, largest_name, squares = 0.0, "", 0.0
+    largest = 0.0
+    largest_name = ""
+    squares = 0.0
     names = [name for name in a if QUANTIZATION_SETTINGS not in name]
     blocks = ((name, x, y) for name in names for x, y in zip(_blocks(a[name]), _blocks(b[name]), strict=True))
     for name, x, y in blocks:
@@ -50,7 +52,8 @@ def largest_difference(a: Mapping[str, Tensor | StoredTensor], b: Mapping[str, T
         gap = (x - y).abs().nan_to_num(nan=math.inf, posinf=math.inf)
         gap[(x == y) | (x.isnan() & y.isnan())] = 0.0
         if gap.numel() and float(gap.max()) > largest:
-            largest, largest_name = float(gap.max()), name
+            largest = float(gap.max())
+            largest_name = name
     norm = math.sqrt(squares)
     if largest == 0.0:
         return Difference(0.0, "", 0.0)

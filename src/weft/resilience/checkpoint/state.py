@@ -230,7 +230,8 @@ class _Encoder:
         return {"$sparse_coo": body, "shape": list(value.shape), "coalesced": value.is_coalesced()}
 
     def _new_name(self, path: Path) -> str:
-        name, n = _dotted(path), 1
+        name = _dotted(path)
+        n = 1
         # {"a.b": x, "a": {"b": y}} would collide, and safetensors reserves "__metadata__".
         while name in self.tensors or name == "__metadata__":
             n += 1

@@ -48,7 +48,9 @@ class ReferenceLoop:
     """A plain single-process training loop that serves as the reference. It uses the workers' examples and seeds."""
 
     def __init__(self, request: EquivalenceRequest, task: Task) -> None:
-        config, self.loop, self.task = request.config, request.loop, task
+        config = request.config
+        self.loop = request.loop
+        self.task = task
         self.device = worker_device(request.facts, 0)
         assign_device(task, self.device)
         set_progress(task, total_steps=request.total_steps)
@@ -70,11 +72,9 @@ class ReferenceLoop:
         self.is_batch_random = request.facts.loading.is_batch_random
         self.least = request.facts.least_examples
         self.least_in_piece = 2 if request.facts.running else self.least
-        self.pipeline, self.seed, self.step_draws = (
-            request.facts.pipeline,
-            config.seed,
-            request.facts.optimizer.is_random,
-        )
+        self.pipeline = request.facts.pipeline
+        self.seed = config.seed
+        self.step_draws = request.facts.optimizer.is_random
         # If each worker samples only from its own examples, the global batches depend on the partition.
         fixed = isinstance(train, Shards) or parse_partitioner(config.partition).fixed
         places = [(rank, self.world) for rank in range(self.world)] if fixed else [(0, 1)]
@@ -126,13 +126,15 @@ class ReferenceLoop:
     def run_local_batches(self) -> float:
         """Compute gradients one local batch at a time, with each worker's seeds and micro-batches. Return the loss."""
         self._clear_gradients()
-        losses, weights = 0.0, 0.0
+        losses = 0.0
+        weights = 0.0
         for rank in range(len(self.shares)):
             self._begin(rank)
             for k, piece in enumerate(self._microbatches(rank)):
                 if len(piece):
                     loss, weight = self._backward(piece, weighted=True, compute=self._as_stages(rank, k))
-                    losses, weights = losses + loss * weight, weights + weight
+                    losses = losses + loss * weight
+                    weights = weights + weight
             self.next_hosts[rank] = host_rng_state()
         for gradient in self.gradients().values():
             gradient /= weights

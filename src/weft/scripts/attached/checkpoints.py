@@ -87,7 +87,10 @@ def writer_for(frozen: tuple[str, ...]) -> PartWriter:
 
 def save(training: Training, prepared: Sequence[Any], values: Mapping[str, Any]) -> None:
     """Save a checkpoint. All workers must call this together and share a file system."""
-    link, config, recorder, begun = training.link, training.config, training.recorder, time.perf_counter()
+    link = training.link
+    config = training.config
+    recorder = training.recorder
+    begun = time.perf_counter()
     recorder.check_may_train()
     of_all, own = training.state.exchange_state()
     try:
@@ -169,13 +172,17 @@ def load(training: Training, prepared: Sequence[Any], path: Path) -> dict[str, A
 
     The checkpoint may have been saved with a different pattern or number of workers.
     """
-    link, config, recorder = training.link, training.config, training.recorder
+    link = training.link
+    config = training.config
+    recorder = training.recorder
     manifest = checkpoint.read_manifest(path)
-    before, now = saving_pattern(path, manifest.meta), registry.build(config.pattern, config.pattern_options)
+    before = saving_pattern(path, manifest.meta)
+    now = registry.build(config.pattern, config.pattern_options)
     lost = {kept.kind: kept.otherwise for kept in dropped_state(before, manifest.world, now, link.world)}
     alike = manifest.world == link.world
     parts = checkpoint.load(path, only=(COMMON_PART, part_of(link.rank)) if alike and not lost else None).parts
-    first, own = parts[COMMON_PART], parts[part_of(link.rank if alike else 0)]
+    first = parts[COMMON_PART]
+    own = parts[part_of(link.rank if alike else 0)]
     others = stateful(training, prepared)
     check_fits(path, first, training, others)
     weights = load_scales(training.model, first["model"])

@@ -62,7 +62,9 @@ class BackwardWatch:
     """
 
     def __init__(self, before: Callable[[Tensor | None], None], after: Callable[[], None]) -> None:
-        self.before, self.after, self.backward = before, after, torch.autograd.backward
+        self.before = before
+        self.after = after
+        self.backward = torch.autograd.backward
         self._passes_through = False  # in the nested calls of activation checkpointing, and after remove()
         torch.autograd.backward = self
 

@@ -78,7 +78,9 @@ class PreparedLoader:
 
     def __init__(self, loader: DataLoader[Any], link: Link, training: Callable[[], Training]) -> None:
         check_loader(loader, link.world)
-        self.original, self._training, self._sampler = loader, training, SamplerState(loader)
+        self.original = loader
+        self._training = training
+        self._sampler = SamplerState(loader)
         owners = (loader, loader.sampler, loader.batch_sampler, getattr(loader.batch_sampler, "sampler", None))
         found = (getattr(owner, "generator", None) for owner in owners)
         self._generators = list(dict.fromkeys(each for each in found if isinstance(each, torch.Generator)))
@@ -114,7 +116,8 @@ class PreparedLoader:
         return 0 if self._resumed is None else self._resumed.batches
 
     def __iter__(self) -> Iterator[Any]:
-        training, is_resumed = self._training(), self._resumed is not None
+        training = self._training()
+        is_resumed = self._resumed is not None
         has_offset = is_resumed and not self._is_offset_known
         if has_offset and sampling.is_enumerated():
             training.recorder.warn(BATCH_COUNTER_WARNING)
@@ -122,7 +125,8 @@ class PreparedLoader:
         progress = self._resumed or Progress(broadcast_random_state(training.link, self._generators))
         self._resumed = None
         self._open.append(progress)
-        parts, is_custom = self._parts(progress, training), sampling.is_custom(self.original.batch_sampler)
+        parts = self._parts(progress, training)
+        is_custom = sampling.is_custom(self.original.batch_sampler)
         try:
             for number in itertools.count(1):
                 with training.setup.outside_replay():
@@ -154,7 +158,8 @@ class PreparedLoader:
 
         During an equivalence check, each batch is a list of examples that has not been collated yet.
         """
-        original, done = self.original, progress.batches
+        original = self.original
+        done = progress.batches
         shared_rng = SharedRandomStream(progress.random_state, self._generators)
         split_batch = training.batches.share_rule(original.batch_size)
         collate = original.collate_fn if training.setup.trial is None else uncollated
@@ -200,7 +205,9 @@ class PreparedLoader:
         collate: Callable[[Any], Any],
         link: Link,
     ) -> Iterator[Part]:
-        original, seeds, seed = self.original, torch.Generator(), 0
+        original = self.original
+        seeds = torch.Generator()
+        seed = 0
         if not (original.persistent_workers and self._passes):
             with shared_rng.drawing():  # torch draws a seed for the loader's processes before it draws the order
                 seeds.set_state((original.generator or torch.default_generator).get_state())
@@ -338,7 +345,8 @@ def collate_part(
 
     ``collate`` runs under a temporary seed, so that random augmentation does not make the workers' streams diverge.
     """
-    share, digest = split_batch(len(examples)), checksum([examples[0], examples[-1]])
+    share = split_batch(len(examples))
+    digest = checksum([examples[0], examples[-1]])
     if share.stop - share.start == share.total:
         return collate(examples), share, digest
     with temporary_seed(lambda: key_int(int(torch.randint(2**62, ())), repr(digest), share.start)):

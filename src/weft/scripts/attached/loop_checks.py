@@ -46,7 +46,9 @@ class LossChecks:
         Pass ``is_verified=True`` if the script has passed the equivalence check. The loss reduction is then not
         checked.
         """
-        self.world, self.sums, self.warn = world, sums, warn
+        self.world = world
+        self.sums = sums
+        self.warn = warn
         self._losses_left = 0 if is_verified else CHECKED_LOSSES
         self._pending = deque[LocalBatch](maxlen=MAX_PENDING)  # training batches that no forward pass has used yet
         self._newest: dict[int, LocalBatch] = {}  # the latest batch of each loader since the last backward pass
@@ -173,7 +175,8 @@ class OtherOptimizers:
             prepared: The parameters of the prepared model.
             batch: The number of the local batch that produced the gradients, or None if no local batch did.
         """
-        name, params = type(optimizer).__name__, parameters_of(optimizer)
+        name = type(optimizer).__name__
+        params = parameters_of(optimizer)
         if {*map(id, params)} & {*map(id, prepared)}:
             raise Incompatible(
                 f"{name} updates the model but was not prepared. Write optimizer = run.prepare(optimizer)."
@@ -197,7 +200,9 @@ class BufferCheck:
 
     def __init__(self, model: nn.Module, warn: Callable[[str], None]) -> None:
         statistics = {id(b) for each in model.modules() if isinstance(each, _NormBase) for b in each.buffers()}
-        self.model, self.warn, saved = model, warn, saved_buffers(model)
+        self.model = model
+        self.warn = warn
+        saved = saved_buffers(model)
         self._initial = {
             name: checksum(b) for name, b in model.named_buffers() if name in saved and id(b) not in statistics
         }

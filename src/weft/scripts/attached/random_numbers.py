@@ -78,7 +78,8 @@ class SharedRandomStream:
     """A random stream that is identical on all workers, no matter what other random numbers each worker samples."""
 
     def __init__(self, state: State, generators: Sequence[torch.Generator] = ()) -> None:
-        self.state, self.generators = state, generators
+        self.state = state
+        self.generators = generators
 
     @contextmanager
     def drawing(self) -> Iterator[None]:
@@ -87,7 +88,8 @@ class SharedRandomStream:
         On exit, a generator gets its previous state back if that state differed from the shared stream's. Otherwise, it
         keeps the advanced state, as it would without Weft.
         """
-        own, before = get_state(self.generators), self.state
+        own = get_state(self.generators)
+        before = self.state
         set_state(before, self.generators)
         try:
             yield

@@ -69,15 +69,14 @@ class AttachedRun:
         self.device = rendezvous.own_device()
         self.run_dir = recorder.folder.path
         self.finished = False
-        self._rendezvous, self._lockstep, self._recorder, self._on_prepared = (
-            rendezvous,
-            lockstep,
-            recorder,
-            on_prepared,
-        )
+        self._rendezvous = rendezvous
+        self._lockstep = lockstep
+        self._recorder = recorder
+        self._on_prepared = on_prepared
         self._current: Training | None = None
         self._stateful: list[Any] = []
-        self._trial, self._has_read_workers = trial, False
+        self._trial = trial
+        self._has_read_workers = False
         self._unprepared = contextlib.ExitStack()
         if rendezvous.world > 1 or trial is not None:
             self._unprepared.enter_context(UnpreparedSteps(self.is_main).handle)

@@ -63,7 +63,8 @@ def draw_on_demand(
     After a resume, the sampler first replays the earlier batches of this pass from its state at the start of the pass.
     Its state is then set to the one in the checkpoint.
     """
-    saved_draws, saved_digest = progress.draws, progress.digest
+    saved_draws = progress.draws
+    saved_digest = progress.digest
     if saved_draws:
         sampler.restore(progress.sampler_state)
     else:

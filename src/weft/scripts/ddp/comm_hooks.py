@@ -30,7 +30,8 @@ from weft.scripts.periodic_exchange import checksum_of_trained
 from weft.scripts.recorder import Recorder
 from weft.scripts.script_model import ScriptModel
 
-SAMPLES, MIN_COSINE = 4096, 0.999
+SAMPLES = 4096
+MIN_COSINE = 0.999
 KEEP_THE_REDUCER = (
     "If the script works under torchrun, start it with `weft launch --ddp-reducer`, without a codec. Otherwise, add "
     "up the losses and call backward() once."
@@ -231,7 +232,8 @@ class AllReduceHook(CommHook):
     def after_step(self) -> None:
         super().after_step()
         if self._sample is not None and not self._is_proportional_to(self._sample):
-            self._may_revert, self._committed = False, []
+            self._may_revert = False
+            self._committed = []
             self.recorder.warn(
                 "The optimizer uses gradients that differ from the last backward pass, so Weft cannot tell which "
                 "gradients are discarded. From now on, the codec's error feedback keeps them all."

@@ -101,7 +101,8 @@ class Interception:
     """Passes the script's calls of torch to its ``DDPRun``, which is created when it is first needed."""
 
     def __init__(self, process: Process) -> None:
-        self.process, self.patches = process, process.patches
+        self.process = process
+        self.patches = process.patches
         self._batch_sizes = weakref.WeakKeyDictionary[Any, int]()  # by DataLoader iterator
 
     @property

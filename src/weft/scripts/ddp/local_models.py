@@ -63,7 +63,10 @@ class LocalModel(CommHook):
                 "Choose another value, or use weft.attach()."
             )
         ddp.broadcast_buffers = False  # they are averaged with the parameters
-        self.has_stepped, self.has_step, self.is_averaged, self.is_loaded = False, False, True, True
+        self.has_stepped = False
+        self.has_step = False
+        self.is_averaged = True
+        self.is_loaded = True
         self.roots = {id(ddp.module), id(getattr(ddp.module, "_orig_mod", ddp.module))}  # torch.compile wraps a model
         self.modules = {id(m) for m in ddp.module.modules() if any(p.requires_grad for p in m.parameters())}
         self._untrained = set[float]()  # checksums of the parameters before the first optimizer step
@@ -93,7 +96,8 @@ class LocalModel(CommHook):
 
     def advance(self) -> None:
         """Count the latest step, and exchange the models if a round is due."""
-        replica, exchange = self.replica, self.exchange
+        replica = self.replica
+        exchange = self.exchange
         if self.is_loaded and not self.has_step:
             exchange.rebase()
             exchange.announce_model()
@@ -120,7 +124,9 @@ class AveragingCoordinator:
     """Coordinates the local models of one worker with those of the others."""
 
     def __init__(self, link: Link, warn: Callable[[str], None], after_round: Callable[[], None]) -> None:
-        self.link, self.warn, self.after_round = link, warn, after_round
+        self.link = link
+        self.warn = warn
+        self.after_round = after_round
         self.models: list[LocalModel] = []
         self.is_open = False  # a backward pass has ended, and no training forward pass has begun since
         self.is_busy = False
@@ -162,7 +168,8 @@ class AveragingCoordinator:
             wanted = {int(number) for why, number in zip(reasons, numbers) if why == Reason.USE}
             is_unanimous = len({*zip(reasons, numbers)}) == 1
             if Reason.LEAVE in reasons or not (wanted or is_unanimous):
-                wanted, self.is_open = set(range(len(models))), False
+                wanted = set(range(len(models)))
+                self.is_open = False
             elif not wanted:
                 self.is_open = reason != Reason.TRAIN
             for number in sorted(wanted):

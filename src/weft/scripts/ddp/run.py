@@ -59,14 +59,19 @@ class DDPRun:
     """
 
     def __init__(self, process: Process, rendezvous: Rendezvous, recorder: Recorder, link: Link | None = None) -> None:
-        self.process, self.rendezvous, self.recorder, self.link = process, rendezvous, recorder, link
-        self.world, self.is_local = rendezvous.world, recorder.config.pattern != "allreduce"
+        self.process = process
+        self.rendezvous = rendezvous
+        self.recorder = recorder
+        self.link = link
+        self.world = rendezvous.world
+        self.is_local = recorder.config.pattern != "allreduce"
         self.has_settings = has_settings(recorder.config)
         self.recovery: Recovery | None = None
         self.hooks: list[CommHook] = []
         self.replica_check = ReplicaCheck(process.send)
         self.coordinator: AveragingCoordinator | None = None
-        self.clock, self.obstacle = StepClock(), ""
+        self.clock = StepClock()
+        self.obstacle = ""
         self.examples = ExampleCounter()
         self.in_backward = self.finished = self._has_gradients = False
         self._awaits_backward = False  # whether the autograd engine will call after_backward
@@ -87,7 +92,8 @@ class DDPRun:
 
     def adopt(self, ddp: DistributedDataParallel) -> None:
         """Take over a new wrapper. All workers call this together, unless the wrapper is for a subgroup."""
-        config, spec = self.recorder.config, self.process.spec
+        config = self.recorder.config
+        spec = self.process.spec
         if config.pattern in NEED_ATTACH or (spec is not None and spec.trial is not None):
             option = f"--pattern {config.pattern}" if config.pattern in NEED_ATTACH else "--check-equivalence"
             raise Incompatible(
@@ -342,7 +348,8 @@ class DDPRun:
 
     def _check(self, optimizer: Optimizer) -> None:
         """Raise an error or warn if Weft has no part in the communication of this step."""
-        steps, why = self.recorder.step + 1, self.obstacle
+        steps = self.recorder.step + 1
+        why = self.obstacle
         if self._facts is not None:
             self.recorder.check_may_train()
         elif steps == 1:

@@ -21,9 +21,14 @@ class StepClock:
     """
 
     def __init__(self) -> None:
-        self.report, self._models, self._barriers = StepReport(), Meter({}), Meter({})
-        self.loading_s, self.batch = 0.0, 0
-        self._began_s, self._is_between_steps, self._is_paused = time.perf_counter(), True, True
+        self.report = StepReport()
+        self._models = Meter({})
+        self._barriers = Meter({})
+        self.loading_s = 0.0
+        self.batch = 0
+        self._began_s = time.perf_counter()
+        self._is_between_steps = True
+        self._is_paused = True
 
     def watch(self, models: list[Context], barriers: Link | None) -> None:
         links = {str(number): ctx.link for number, ctx in enumerate(models)}
@@ -44,7 +49,8 @@ class StepClock:
 
     def before_forward(self, examples: int) -> None:
         if self._is_paused:
-            self._began_s, self.loading_s = time.perf_counter(), 0.0
+            self._began_s = time.perf_counter()
+            self.loading_s = 0.0
             self._barriers.begin()
         self._is_between_steps = self._is_paused = False
         self.batch = self.batch or examples
@@ -54,12 +60,16 @@ class StepClock:
         self.batch = 0
 
     def end_step(self) -> StepReport:
-        report, now_s = self.report, time.perf_counter()
+        report = self.report
+        now_s = time.perf_counter()
         for meter in (self._models, self._barriers):
             meter.end(report)
             meter.begin()
         report.data_s = self.loading_s
         report.compute_s = max(1e-9, now_s - self._began_s - report.data_s - report.exchange_s - report.wait_s)
-        self.report, self.loading_s, self._began_s = StepReport(), 0.0, now_s
-        self._is_between_steps, self._is_paused = True, False
+        self.report = StepReport()
+        self.loading_s = 0.0
+        self._began_s = now_s
+        self._is_between_steps = True
+        self._is_paused = False
         return report

@@ -21,7 +21,9 @@ from weft.utils.safe_text import sanitize
 from weft.utils.shell_commands import weft_command
 
 REFRESH_S = 0.25
-SAVE, RESTORE, ERASE = "\x1b7", "\x1b8", "\x1b[2K"
+SAVE = "\x1b7"
+RESTORE = "\x1b8"
+ERASE = "\x1b[2K"
 
 
 def own_streams() -> Streams:
@@ -86,7 +88,8 @@ class ScriptConsole(Warnings):
 
     def status(self) -> str:
         assert self.plan is not None
-        summary, name = self.summary, main_metric(self.summary.script_metrics)
+        summary = self.summary
+        name = main_metric(self.summary.script_metrics)
         metric = [f"{name} {format_metric(summary.script_metrics[name])}"] if name else []
         parts = [f"step {summary.step}", format_throughput(summary.speed.examples_per_s, summary.steps_per_s), *metric]
         return " · ".join([self.plan.pattern, *parts, self._shares(), self._sent()])

@@ -152,7 +152,8 @@ class Node:
 
     def end_attempt(self, error: BaseException | None) -> WeftError | None:
         """End the current attempt, if there is one, and return the failure of its workers."""
-        attempt, self.attempt = self.attempt, None
+        attempt = self.attempt
+        self.attempt = None
         return None if attempt is None else attempt.close(error)
 
 

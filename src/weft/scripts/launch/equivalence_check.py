@@ -52,7 +52,8 @@ def run_trial(spec: ScriptSpec, settings: TrialSettings, interrupts: Interrupts)
 
     Trials always use ``allreduce``, because the check tests the script and not the pattern.
     """
-    world, journal = spec.workers, Path(settings.journal)
+    world = spec.workers
+    journal = Path(settings.journal)
     folder = RunFolder.create(Path(settings.tape, f"run-{world}"))
     journal.mkdir()
     plain = ScriptRequest(pattern="allreduce", run_dir=str(folder.path), deadline_s=spec.request.deadline_s)

@@ -101,7 +101,8 @@ def as_measured(event: Event, names: Collection[str]) -> Event | None:
 
 def read_script_trial(events: Iterable[Event], names: Collection[str], folder: RunFolder) -> Trial:
     trial = read_trial(filter(None, (as_measured(event, names) for event in events)), str(folder.path))
-    size, workers = -(-len(trial.evaluations) // MAX_EVALUATIONS) or 1, folder.config().workers
+    size = -(-len(trial.evaluations) // MAX_EVALUATIONS) or 1
+    workers = folder.config().workers
     groups = [trial.evaluations[max(0, end - size) : end] for end in range(len(trial.evaluations), 0, -size)]
     return msgspec.structs.replace(
         trial,

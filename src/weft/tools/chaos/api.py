@@ -130,7 +130,8 @@ def chaos(
                 f"The fault {kind!r} under {config.pattern_name} starts no recovery. Remove it from --faults."
             )
     folder = new_folder(run_dir, new_name(config, ""))
-    disturbed, interrupts = RunFolder(folder / DISTURBED), Interrupts()
+    disturbed = RunFolder(folder / DISTURBED)
+    interrupts = Interrupts()
 
     with open_cluster(config) as session:
         assert isinstance(session, AgentSession)
@@ -143,9 +144,11 @@ def chaos(
         guarantee, after_resize = guarantees_of(config, session)
         schedule = make_schedule(kinds, count, seed, twin.steps)
         timeout_s = 2 * (deadline_s + twin.seconds) + HANG_MARGIN_S
-        step_s, say = clock.training_s / twin.steps, partial(on_progress, DISTURBED)
+        step_s = clock.training_s / twin.steps
+        say = partial(on_progress, DISTURBED)
         injector = Injector(schedule, session, disturbed.events, step_s, timeout_s, say)
-        run, failure = None, ""
+        run = None
+        failure = ""
         try:
             run = start(config, session, injector, disturbed.path, interrupts)
         except WeftError as error:
@@ -208,7 +211,8 @@ def guarantees_of(config: Config, session: Session) -> tuple[Guarantee, Guarante
     if not registry.build(config.pattern, config.pattern_options).recovery.is_reproducible:
         return "metric", "metric"
     prepared = prepare(config, session, SilentObserver(), None)
-    pattern, facts = prepared.pattern, prepared.facts
+    pattern = prepared.pattern
+    facts = prepared.facts
     # BatchNorm's statistics depend on the size of the local batches.
     is_equivalent = not (pattern.why_not_equivalent(facts, prepared.total_steps) or facts.running)
     is_float64 = all(p.dtype == "float64" for p in facts.params if p.trainable)

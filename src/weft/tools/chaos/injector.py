@@ -21,7 +21,8 @@ from weft.report.progress import ProgressObserver
 from weft.resilience.signaled_faults import SIGNALS
 from weft.tools.chaos.results import ChaosResult, FaultRecord, Guarantee
 
-TWIN, DISTURBED = "twin", "disturbed"
+TWIN = "twin"
+DISTURBED = "disturbed"
 HANG_MARGIN_S = 60.0  # the run's own watchdog must act first, and it allows extra time for a first step
 KINDS = (*SIGNALS, "host")
 SPAN = 0.75  # the part of the run that faults are spread over; the rest is a margin, so that the last one lands
@@ -38,7 +39,8 @@ class PlannedFault(NamedTuple):
 
 def make_schedule(kinds: Sequence[str], count: int, seed: int, steps: int) -> list[PlannedFault]:
     """Return ``count`` faults, one in each of as many equal parts of ``SPAN``. All kinds are used equally often."""
-    rng, width = random.Random(seed), SPAN * steps / count
+    rng = random.Random(seed)
+    width = SPAN * steps / count
     order = rng.sample(kinds, len(kinds))
     return [
         PlannedFault(order[k % len(order)], width * (k + rng.random()), rng.random(), rng.random() < IN_RESTART)
@@ -89,7 +91,8 @@ class Injector(Stopwatch):
         self.events = events
         self.step_s = step_s
         self.timeout_s = timeout_s
-        self.pending, self.records = list(schedule), list[FaultRecord]()
+        self.pending = list(schedule)
+        self.records = list[FaultRecord]()
         self.step = self.restored_step = 0  # the latest reported step, and the latest one that a restart loaded
         self.is_resized = False
         self._running: dict[int, Event] = {}  # the "started" event of each member
@@ -141,7 +144,8 @@ class Injector(Stopwatch):
                 record.recover_s = event.time - record.detected_at
 
     def _on_detected(self, event: Event) -> None:
-        self.records[-1].detect_s, self._sent = event.time - self.records[-1].time, None
+        self.records[-1].detect_s = event.time - self.records[-1].time
+        self._sent = None
 
     def on_idle(self) -> None:
         if time.monotonic() > self._hung_at:
@@ -153,7 +157,8 @@ class Injector(Stopwatch):
         wait_s = self._reported_at + (fault.step - self.step) * self.step_s - time.time()
         if fault.in_restart and self.records and self.records[-1].recover_s is None:
             if new := [member for member in victims if self._running[member].time > self.records[-1].detected_at]:
-                victims, wait_s = new, 0.0
+                victims = new
+                wait_s = 0.0
         if victims and wait_s < IDLE_S:
             time.sleep(max(0.0, wait_s))
             self._send(fault, self._running.pop(victims[int(fault.pick * len(victims))]))

@@ -15,7 +15,8 @@ from rich.text import Text
 from weft.report.formatting import format_members, format_metric, format_seconds, format_share
 
 Guarantee = Literal["exact", "rounding", "metric"]
-MAX_ROUNDING, MAX_METRIC_CHANGE = 1e-9, 0.01
+MAX_ROUNDING = 1e-9
+MAX_METRIC_CHANGE = 0.01
 
 
 @dataclass

@@ -60,7 +60,8 @@ def disturb_script(
 
         clock = Stopwatch()
         twin = train(TWIN, sys.maxsize, clock)
-        metric, steps = main_metric(twin), int(twin["steps"])
+        metric = main_metric(twin)
+        steps = int(twin["steps"])
         if not (is_exact or metric):
             raise ConfigError(f"This pattern is tested by its final metric, but the script reports none. {HOW_TO_LOG}")
         schedule = make_schedule(kinds, count, seed, steps)
@@ -69,7 +70,8 @@ def disturb_script(
         say = partial(on_progress, DISTURBED)
         injector = ScriptInjector(schedule, session, disturbed.events, clock.training_s / steps, timeout_s, say)
         injector.steps = steps
-        run, failure = None, ""
+        run = None
+        failure = ""
         try:
             run = train(DISTURBED, spec.save_every or max(1, steps // (SAVES_PER_FAULT * count)), injector)
         except WeftError as error:

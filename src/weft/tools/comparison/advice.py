@@ -117,22 +117,26 @@ def against_baseline(
     if goal is None:
         if winner is None:
             return advice
-        speedup, noise = throughput(winner) / max(throughput(baseline), 1e-9), SINGLE_RUN_NOISE
+        speedup = throughput(winner) / max(throughput(baseline), 1e-9)
+        noise = SINGLE_RUN_NOISE
         own, other = (f"trains on {format_count(throughput(row))} examples/s" for row in (baseline, winner))
         facts = f"it {own}, and the fastest pattern, {winner.entry}, {other}"
         caveat = f" {NO_QUALITY if is_script else NOT_VALIDATED}"
     else:
-        alone, caveat = contender(baseline, goal), ""
+        alone = contender(baseline, goal)
+        caveat = ""
         if not math.isfinite(alone.seconds.high):
             more = " One process does not reach that goal within the budget." * bool(winner)
             return msgspec.structs.replace(advice, text=advice.text + more)
-        speedup, noise = 0.0, alone.noise
+        speedup = 0.0
+        noise = alone.noise
         facts = f"it reaches {goal} in {format_seconds(alone.seconds.middle)}, and "
         if winner is None:
             facts += "no pattern reaches that goal within the budget"
         else:
             best = contender(winner, goal)
-            speedup, noise = alone.seconds.middle / max(best.seconds.middle, 1e-9), max(noise, best.noise)
+            speedup = alone.seconds.middle / max(best.seconds.middle, 1e-9)
+            noise = max(noise, best.noise)
             facts += f"the fastest pattern, {winner.entry}, in {format_seconds(best.seconds.middle)}"
             if speedup > 1 and (evidence := contradiction(winner, baseline, goal)):
                 return msgspec.structs.replace(advice, text=f"Use one process: it {evidence}.", use_one_process=True)
@@ -198,7 +202,8 @@ def reason(first: Contender, second: Contender) -> str:
 
     The explanation compares their throughput and the number of examples that each needed.
     """
-    name, other = first.row.entry, second.row.entry
+    name = first.row.entry
+    other = second.row.entry
     fewer = second.examples / first.examples if first.examples else 1.0
     speedup = first.row.spread("examples_per_s").middle / max(second.row.spread("examples_per_s").middle, 1e-9)
     if fewer > max(speedup, MIN_NOTABLE_RATIO):

@@ -147,7 +147,8 @@ def compare(
     if workers < 1:
         raise ConfigError(f"workers={workers} is invalid. Use 1 or more.")
     race = parse_target(target) if target is not None else None
-    metrics, is_default = [metric] if isinstance(metric, str) else list(metric), patterns in (ALL, [ALL], (ALL,))
+    metrics = [metric] if isinstance(metric, str) else list(metric)
+    is_default = patterns in (ALL, [ALL], (ALL,))
     if of_script := is_script(task, args):
         reject_task_settings(settings | {"task_options": task_options}, ("threads", "deadline_s", *BUDGETS))
         task_options = {"args": [str(word) for word in args or ()], "metrics": metrics}

@@ -34,7 +34,8 @@ def check_predictions(found: Comparison, trials: TaskTrials, place: ThisMachine)
     """
     assert found.goal is not None
     place.session.is_task_checked = True
-    measured, until_s = dict[str, float](), time.monotonic() + max(MIN_TOTAL_S, TOTAL_FRACTION * trials.trained_s)
+    measured = dict[str, float]()
+    until_s = time.monotonic() + max(MIN_TOTAL_S, TOTAL_FRACTION * trials.trained_s)
     for entry, forecast in forecasts(found.rows, trials.prepared, found.goal).items():
         step_s = forecast.seconds(found.workers, MBIT) * forecast.config.batch / forecast.examples
         if time.monotonic() + steps_of(forecast) * step_s > until_s:
@@ -60,7 +61,8 @@ def add_own_measurements(found: Comparison, trials: TaskTrials, network: str | N
         return found
     measured = dict[str, float]()
     for entry, forecast in forecasts(found.rows, trials.prepared, found.goal).items():
-        seconds, throughput = forecast.row.seconds_to(found.goal).middle, forecast.row.spread("examples_per_s").middle
+        seconds = forecast.row.seconds_to(found.goal).middle
+        throughput = forecast.row.spread("examples_per_s").middle
         measured[entry] = seconds if math.isfinite(seconds) else forecast.examples / throughput
     return _add_measurements(found, bits_per_s(parse_rate(network)) / 1e6, measured)
 
@@ -77,7 +79,8 @@ def _add_measurements(found: Comparison, mbit: float, measured: Mapping[str, flo
 
 def steps_of(forecast: Forecast) -> int:
     """Return the number of steps for the short run that checks ``forecast``. It never exceeds a full trial."""
-    plan, config = forecast.prepared.plan, forecast.config
+    plan = forecast.prepared.plan
+    config = forecast.config
     updates_per_s = forecast.examples / plan.batch / forecast.seconds(config.workers, MBIT)
     updates = max(MIN_SYNCS * plan.period, math.ceil(MIN_CHECK_S * updates_per_s))
     return max(1, math.ceil(min(updates, plan.steps) * plan.batch / config.batch))

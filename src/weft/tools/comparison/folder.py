@@ -18,7 +18,8 @@ from weft.storage.run_folder import RunFolder
 from weft.tasks.identity import equivalent_digests
 from weft.tools.comparison.results import Comparison
 
-SAVED, PAGE = "comparison.json", "comparison.html"
+SAVED = "comparison.json"
+PAGE = "comparison.html"
 
 
 def open_folder(
@@ -53,7 +54,8 @@ def open_folder(
         "network": before.network.partition(" (")[0],  # the remark in parentheses is only for display
     }
     now = {"task": task, "task options": dict(options), "workers": workers, "network": network.partition(" (")[0]}
-    was, now = was | before.settings, now | dict(settings)
+    was = was | before.settings
+    now = now | dict(settings)
     if before.task == task and before.code not in equivalent_digests(code):
         raise RunFolderError(
             f"{str(folder)!r} holds a comparison of {task}, whose code has changed. New results would not be "

@@ -41,8 +41,11 @@ class Forecast:
     """
 
     def __init__(self, row: Row, prepared: Prepared, examples: float) -> None:
-        self.row, self.prepared = row, prepared
-        self.pattern, self.facts, self.config = prepared.pattern, prepared.facts, prepared.config
+        self.row = row
+        self.prepared = prepared
+        self.pattern = prepared.pattern
+        self.facts = prepared.facts
+        self.config = prepared.config
         self.examples = examples
         workers = self.config.workers
         uses_endpoints = any(group.frames for group in self.pattern.groups(self.facts, workers))

@@ -101,7 +101,8 @@ def goal_warnings(rows: Sequence[Row], goal: Goal | None) -> list[str]:
     """Return warnings if the metric got worse or never improved, or if every trial met the goal right away."""
     if goal is None:
         return []
-    warnings, gains = [], _gains(rows, goal)
+    warnings = []
+    gains = _gains(rows, goal)
     if gains and all(each[-1] < 0 for each in gains):
         warnings.append(
             f"The validation {goal.metric} got worse: every pattern ended worse than at its first evaluation. "

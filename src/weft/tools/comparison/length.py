@@ -30,7 +30,9 @@ class Calibration(SilentObserver):
     """
 
     def __init__(self, budget_s: float, period: int, interrupts: Interrupts) -> None:
-        self.budget_s, self.period, self.interrupts = budget_s, period, interrupts
+        self.budget_s = budget_s
+        self.period = period
+        self.interrupts = interrupts
         self.has_killed = False
         self.examples_per_s = 0.0
         self._reporter: tuple[str, int] | None = None  # several processes may report the same examples

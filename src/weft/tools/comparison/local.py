@@ -32,7 +32,9 @@ class ThisMachine:
     env: list[str] | None = None
 
     def __init__(self, task: Task | str, task_options: Mapping[str, Any], workers: int) -> None:
-        self.task, self.task_options, self.workers = task, task_options, workers
+        self.task = task
+        self.task_options = task_options
+        self.workers = workers
         self.cluster: Cluster = Local()
         self.on_one_host = workers
 
@@ -82,9 +84,11 @@ class OnHosts(ThisMachine):
         env: list[str] | None,
     ) -> None:
         super().__init__(task, task_options, sum(slots.values()))
-        self.hosts, self.insecure = format_hosts(slots), insecure
+        self.hosts = format_hosts(slots)
+        self.insecure = insecure
         self.env = env
-        self.cluster, self.network = pick_cluster("auto", slots), f"the hosts {self.hosts}"
+        self.cluster = pick_cluster("auto", slots)
+        self.network = f"the hosts {self.hosts}"
         self.first, self.on_one_host = next((name, count) for name, count in slots.items() if count)
 
     def __enter__(self) -> Self:

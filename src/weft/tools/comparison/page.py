@@ -87,7 +87,8 @@ class ComparisonPage:
     @property
     def headline(self) -> str:
         """The title of the main chart. It states the result, because the chart is often shared on its own."""
-        advice, goal = self.found.advice, self.found.goal
+        advice = self.found.advice
+        goal = self.found.goal
         if goal and is_meaningless(self.measured, goal):
             return f"No pattern improves {goal.metric}"
         if advice.use_one_process:
@@ -100,7 +101,8 @@ class ComparisonPage:
 
     @property
     def conditions(self) -> str:
-        found, most = self.found, max(len(row.trials) for row in self.measured)
+        found = self.found
+        most = max(len(row.trials) for row in self.measured)
         runs = f" · median of {most} runs (faint lines show each run)" if most > 1 else ""
         workers = f"{found.workers} worker{'s' * (found.workers != 1)}"
         return f"{found.task} · {workers} · {found.budget} · {found.network}{runs}"
@@ -112,7 +114,9 @@ class ComparisonPage:
 
     @functools.cached_property
     def parts(self) -> list[PageSection]:
-        found, goal, parts = self.found, self.found.goal, list[PageSection]()
+        found = self.found
+        goal = self.found.goal
+        parts = list[PageSection]()
         if self.measured:
             parts.append(PageSection("table", "Results", figures_table(found) + note(measured_note(found))))
         if self.measured and goal:
@@ -134,7 +138,10 @@ class ComparisonPage:
 
 def figures_table(found: Comparison) -> Markup:
     """Return the results as a sortable HTML table, initially ordered by the time to the goal."""
-    goal, leaders, heads, body = found.goal, found.advice.leaders, [], []
+    goal = found.goal
+    leaders = found.advice.leaders
+    heads = []
+    body = []
     for row in found.ranking:
         speed, sent, memory = (row.spread(name).middle for name in FIGURES)
         label = " ".join(filter(None, [row.entry, row.hidden_options])) + STOPPED * row.stopped
@@ -150,7 +157,8 @@ def figures_table(found: Comparison) -> Markup:
             columns["speedup"] = found.speedup(row), format_speedup(found.speedup(row))
         if found.mixes_devices:
             columns["device"] = row.device, row.device
-        heads, cells = list(columns), list(columns.values())
+        heads = list(columns)
+        cells = list(columns.values())
         body.append(
             markup("<tr{}>{}</tr>", Markup(' class="first"') if row.entry in leaders else "", concat(_cells(cells)))
         )
@@ -197,10 +205,8 @@ def settings(found: Comparison) -> Markup:
     given = {"task": found.task, **{f"task: {name}": value for name, value in hide(found.task_options).items()}}
     given |= {"workers": found.workers, "network": found.network, "budget": found.budget, **found.settings}
     if found.goal:
-        better, source = (
-            ("or higher", "or lower")[found.goal.direction == "min"],
-            "" if found.goal.asked else ", derived from the best pattern's results",
-        )
+        better = ("or higher", "or lower")[found.goal.direction == "min"]
+        source = "" if found.goal.asked else ", derived from the best pattern's results"
         given["goal"] = f"{found.goal} {better}{source}"
     given["runs per pattern"] = max((len(row.trials) for row in found), default=0)
     parts.append(html_table(["setting", "value"], [(name, _text(value)) for name, value in given.items()]))

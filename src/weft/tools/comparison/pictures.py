@@ -61,7 +61,9 @@ def _picture(
     repeats = [[_line(trial, goal.metric, x_of) for trial in row.trials] if len(row.trials) > 1 else [] for row in rows]
     flags = list[Flag]()
     for n, (row, line) in enumerate(zip(rows, lines)):
-        x, y, text = arrivals[row.entry], goal.value, x_text(arrivals[row.entry])
+        x = arrivals[row.entry]
+        y = goal.value
+        text = x_text(arrivals[row.entry])
         if not math.isfinite(x):
             x, y = next(((x, y) for x, y in zip(line.xs[::-1], line.ys[::-1]) if math.isfinite(y)), (0.0, goal.value))
             text = "stopped early" if row.stopped else "not reached"

@@ -218,7 +218,8 @@ class Comparison(PrintedResult, msgspec.Struct, frozen=True, kw_only=True, forbi
         if (goal := self.goal) is None or not self.advice.winner or self.is_script:
             return []
         missed = [row.entry for row in self.rows if row.trials and math.isinf(row.examples_to(goal).middle)]
-        predicted, notes = {each.entry for each in self.predictions}, []
+        predicted = {each.entry for each in self.predictions}
+        notes = []
         if assumed := [entry for entry in missed if entry in predicted]:
             notes.append(
                 f"Predicted without having reached the goal: {', '.join(assumed)}. A pattern that is equivalent to a "

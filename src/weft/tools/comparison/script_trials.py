@@ -48,7 +48,8 @@ class ScriptTrials(Trials):
         self, asked: ComparisonRequest, place: ThisMachine, folder: Path, watcher: Watcher, interrupts: Interrupts
     ) -> None:
         super().__init__(asked, place.network, place.hosts, folder, watcher, interrupts)
-        settings, options = asked.settings, asked.task_options
+        settings = asked.settings
+        options = asked.task_options
         self.place = place
         self.script = spec.ScriptSpec(
             command=[asked.task, *options["args"]],
@@ -176,7 +177,8 @@ class ScriptWatch(TimeLimit):
         warnings: list[str],
     ) -> None:
         super().__init__(should_stop, interrupts, say, warnings)
-        self.convert, self.spent = convert, 0.0
+        self.convert = convert
+        self.spent = 0.0
         self.unit, self.limit = next(iter(limits.items()))
 
     def on_event(self, event: Event) -> None:

@@ -70,7 +70,8 @@ class ShapedNetwork(ThisMachine):
 
     def __init__(self, task: Task | str, task_options: Mapping[str, Any], workers: int, rate: str) -> None:
         super().__init__(task, task_options, workers)
-        self.rate, self.on_one_host = rate, 1
+        self.rate = rate
+        self.on_one_host = 1
         self.network = f"{describe_rate(rate)} between workers (network namespaces)"
         self._hosts = ExitStack()
 
@@ -97,7 +98,8 @@ class PacedSockets(ThisMachine):
 
     def __init__(self, task: Task | str, task_options: Mapping[str, Any], workers: int, rate: str, why: str) -> None:
         super().__init__(task, task_options, workers)
-        self.bytes_per_s, self.on_one_host = round(bits_per_s(rate) / 8), 1
+        self.bytes_per_s = round(bits_per_s(rate) / 8)
+        self.on_one_host = 1
         if self.bytes_per_s > MAX_PACING_RATE:
             raise ConfigError(
                 f"Cannot limit the network to {describe_rate(rate)}. Such a high limit requires virtual hosts, which "

@@ -133,7 +133,10 @@ def last_metrics(trial: Trial) -> str:
 
 def cells(found: Comparison, row: Row) -> dict[str, str]:
     """Return the row's cells by column header."""
-    goal, time, memory, texts = found.goal, row.time, row.spread("peak_memory").middle, dict[str, str]()
+    goal = found.goal
+    time = row.time
+    memory = row.spread("peak_memory").middle
+    texts = dict[str, str]()
     if goal:
         texts[f"time to\n{goal.value:.4g}"] = time_to_goal(row, goal)
     if found.baseline is not None:

@@ -128,7 +128,8 @@ class TaskTrials(Trials):
 
     def throughput(self, entry: Entry, budget_s: float) -> float:
         """Return the examples per second in the first steps of a run, which is then ended without an evaluation."""
-        prepared, path = self.prepared[entry.text], self.folder / "trying"
+        prepared = self.prepared[entry.text]
+        path = self.folder / "trying"
         period = prepared.plan.period if prepared.facts.between_hosts else 1  # on one host, a round costs little
         try:
             with Calibration(budget_s, period, self.interrupts) as watch:
@@ -139,7 +140,8 @@ class TaskTrials(Trials):
 
     def time_short_run(self, entry: Entry, steps: int, place: ThisMachine | None = None) -> Trial:
         """Time a short run and delete its run folder."""
-        path, arguments = self.folder / "trying", self._arguments(entry, epochs=None, steps=steps, save_every=0)
+        path = self.folder / "trying"
+        arguments = self._arguments(entry, epochs=None, steps=steps, save_every=0)
         try:
             (place or self.place).run(entry.pattern, *arguments, path, ProgressObserver(), self.interrupts)
             return trial_of(RunFolder.open(path))

@@ -56,7 +56,8 @@ class TimeLimit(ProgressObserver):
         warnings: list[str],
     ) -> None:
         super().__init__(say, warnings)
-        self.should_stop, self.interrupts = should_stop, interrupts
+        self.should_stop = should_stop
+        self.interrupts = interrupts
         self.is_exceeded = False
         self._reader = TrialReader()
 

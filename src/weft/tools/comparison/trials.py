@@ -94,8 +94,12 @@ class Trials(ABC):
     def __init__(
         self, asked: ComparisonRequest, network: str, hosts: str, folder: Path, watcher: Watcher, interrupts: Interrupts
     ) -> None:
-        self.asked, self.folder, self.watcher, self.interrupts = asked, folder, watcher, interrupts
-        self.network, self.hosts = network, hosts
+        self.asked = asked
+        self.folder = folder
+        self.watcher = watcher
+        self.interrupts = interrupts
+        self.network = network
+        self.hosts = hosts
         self.entries = list(asked.entries)
         self.failures: dict[str, str] = {}
         self.first_error: WeftError | None = None
@@ -239,9 +243,11 @@ class Trials(ABC):
         if durations := [*self._durations, *([elapsed_s / part] if 0.1 <= part < 1 else [])]:
             each_s = statistics.fmean(durations)
             left_s = (1 - min(part, 1.0)) * each_s + self._runs_left * each_s
-            rounds, per_round = self._round + 1, sum(not self.is_eliminated(entry) for entry in self.entries)
+            rounds = self._round + 1
+            per_round = sum(not self.is_eliminated(entry) for entry in self.entries)
             while self.needs_another_round(rounds, now_s - self._began_s + left_s):
-                rounds, left_s = rounds + 1, left_s + per_round * each_s
+                rounds = rounds + 1
+                left_s = left_s + per_round * each_s
             self.watcher.on_eta(left_s)
 
     def run_once(self, entry: Entry, number: int) -> None:
@@ -295,7 +301,8 @@ class Trials(ABC):
     def result(self) -> Comparison:
         """Return the comparison of the trials finished so far."""
         rows = self._rows()
-        goal, baseline = self._goal(rows), next((self._row(e) for e in self.entries if e.text == BASELINE), None)
+        goal = self._goal(rows)
+        baseline = next((self._row(e) for e in self.entries if e.text == BASELINE), None)
         advice = advise(rows, goal) if self.metrics else advise_by_throughput(rows, self.is_script)
         advice = against_baseline(advice, rows, baseline, goal, self.is_script)
         if advice.leaders:

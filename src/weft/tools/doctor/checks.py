@@ -41,7 +41,8 @@ from weft.tools.doctor.findings import (
 )
 from weft.utils.safe_text import sanitize
 
-STEPS, EXAMPLES_PER_WORKER = 3, 8
+STEPS = 3
+EXAMPLES_PER_WORKER = 8
 COMPUTES_ON = "computes on "  # what the task prints before its device
 MAX_WORKERS = 1024  # the slots of a host that is examined alone
 MAX_DETAIL = 500  # characters
@@ -90,7 +91,8 @@ def diagnose(
         raise ConfigError(f"--deadline {timeout_s:g} is invalid. Use a number of seconds from 1 to 86400.")
     if insecure and not hosts:
         raise Incompatible("--insecure allows unencrypted traffic between hosts. Add --hosts, or remove the option.")
-    slots, findings = parse_hosts(hosts) if hosts else {"": 1}, list[Finding]()
+    slots = parse_hosts(hosts) if hosts else {"": 1}
+    findings = list[Finding]()
     examiner = partial(
         Examiner,
         findings=findings,
@@ -153,8 +155,11 @@ class Examiner(Observer):
         on_begin: Callable[[str], None],
         env: list[str] | None = None,
     ) -> None:
-        self.hosts, self.findings, self.insecure = hosts, findings, insecure
-        self.timeout_s, self.on_begin = timeout_s, on_begin
+        self.hosts = hosts
+        self.findings = findings
+        self.insecure = insecure
+        self.timeout_s = timeout_s
+        self.on_begin = on_begin
         self.host = next(iter(hosts)) if len(hosts) == 1 else ""
         self.config = Config(task=TaskRef(name="doctor"), pattern="allreduce", hosts=format_hosts(hosts), env=env)
         self._session: AgentSession | None = None
@@ -228,7 +233,8 @@ class Examiner(Observer):
         return self._session
 
     def close(self) -> None:
-        session, self._session = self._session, None
+        session = self._session
+        self._session = None
         if session is not None:
             session.close()
 

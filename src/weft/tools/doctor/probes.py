@@ -45,7 +45,10 @@ def versions(handle: ProcessHandle) -> None:
 
 def driver(handle: ProcessHandle) -> None:
     """Ask the driver's libraries directly, because torch reports a driver that it cannot use as no GPU at all."""
-    cuda, gpus, version, error = ctypes.c_int(), ctypes.c_uint(), ctypes.create_string_buffer(80), ""
+    cuda = ctypes.c_int()
+    gpus = ctypes.c_uint()
+    version = ctypes.create_string_buffer(80)
+    error = ""
     with contextlib.suppress(OSError, AttributeError):
         ctypes.CDLL("libcuda.so.1").cuDriverGetVersion(ctypes.byref(cuda))
     with contextlib.suppress(OSError, AttributeError):
@@ -78,7 +81,8 @@ def gpu(handle: ProcessHandle) -> None:
     torch.cuda.set_device(device := torch.device("cuda", handle.spec.payload["index"]))
     (free, total), about = torch.cuda.mem_get_info(), torch.cuda.get_device_properties(device)
     torch.manual_seed(0)
-    images, kernels = torch.randn(8, 4, 16, 16), torch.randn(8, 4, 3, 3)
+    images = torch.randn(8, 4, 16, 16)
+    kernels = torch.randn(8, 4, 3, 3)
 
     def gradient(images: Tensor, kernels: Tensor) -> Tensor:
         features = F.conv2d(images, kernels.requires_grad_()).flatten(1)
@@ -105,7 +109,8 @@ def speed(handle: ProcessHandle) -> None:
 
 def collectives(handle: ProcessHandle) -> None:
     """Run an all-reduce, an all-gather and a broadcast. Raise CommError if a result is wrong."""
-    rank, device = handle.spec.member, torch.device(handle.spec.payload["devices"][handle.spec.member])
+    rank = handle.spec.member
+    device = torch.device(handle.spec.payload["devices"][handle.spec.member])
     if device.type == "cuda":
         torch.cuda.set_device(device)
     ramp = torch.arange(NUMEL, dtype=torch.float64, device=device)

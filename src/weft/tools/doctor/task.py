@@ -123,14 +123,17 @@ class FailsOnLastWorker(SelfTest):
 def compare(handle: ProcessHandle) -> None:
     """Report how far a run's final parameters are from those of a plain loop, relative to how far they moved."""
     task = SelfTest(**handle.spec.payload["options"])
-    model, batch = task.model(), task.data()[0].tensors
+    model = task.model()
+    batch = task.data()[0].tensors
     nn.utils.convert_conv2d_weight_memory_format(model, torch.contiguous_format)
     params = dict(model.named_parameters())
-    optimizer, initial = task.optimizer(Parameters(params)), parameters_to_vector(params.values()).detach()
+    optimizer = task.optimizer(Parameters(params))
+    initial = parameters_to_vector(params.values()).detach()
     for _ in range(STEPS):
         optimizer.zero_grad()
         task.loss(model, batch).backward()
         optimizer.step()
-    trained, expected = final_parameters(handle.spec.payload["folder"]), parameters_to_vector(params.values()).detach()
+    trained = final_parameters(handle.spec.payload["folder"])
+    expected = parameters_to_vector(params.values()).detach()
     found = parameters_to_vector(trained[name].flatten() for name in params)
     handle.send({"difference": float((found - expected).norm() / (expected - initial).norm())})

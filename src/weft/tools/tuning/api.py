@@ -138,7 +138,9 @@ def tune(
         pattern, pattern_options = pattern.name, {**arguments_of(pattern), **(pattern_options or {})}
     metrics = [metric] if isinstance(metric, str) else list(metric)
     if of_script := is_script(task, args) if task is not None else False:
-        name, options, task_class = os.path.abspath(str(task)), flat_options(task_options or {}) or None, None
+        name = os.path.abspath(str(task))
+        options = flat_options(task_options or {}) or None
+        task_class = None
     elif metrics and task is not None:
         raise ConfigError("--metric applies only to scripts. For a task, choose the metric with --goal.")
     else:

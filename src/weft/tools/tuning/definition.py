@@ -83,7 +83,8 @@ class RunArguments(NamedTuple):
 
         Each searched value replaces ``{name}`` in the script's arguments. Otherwise it is appended as ``--name VALUE``.
         """
-        words, settings = list(self.request.arguments or ()), self.settings
+        words = list(self.request.arguments or ())
+        settings = self.settings
         for name, _, value in (each.partition("=") for each in self.task_options):
             if any(f"{{{name}}}" in word for word in words):
                 words = [word.replace(f"{{{name}}}", value) for word in words]
@@ -125,7 +126,8 @@ class RunArguments(NamedTuple):
         task: Any = self.task
         options = parse_assignments(self.task_options, "task")
         if task_class is not None:
-            task, options = construct(task_class, options, f"task {task_class.__name__!r}"), {}
+            task = construct(task_class, options, f"task {task_class.__name__!r}")
+            options = {}
         settings: dict[str, Any] = {"partition": "shuffle", "batch": None, "workers": 1, **self.settings}
         settings["restarts"] = 0  # the study resumes a killed trial itself, and never with fewer workers
         pattern = settings.pop("pattern", DEFAULT_PATTERN)

@@ -35,7 +35,9 @@ class Coordinate(NamedTuple):
 
 
 def _of_dimension(dimension: Dimension) -> Coordinate:
-    name, low, high = dimension.name, dimension.low, dimension.high
+    name = dimension.name
+    low = dimension.low
+    high = dimension.high
     if dimension.choices:
         places = {choice: k / (len(dimension.choices) - 1) for k, choice in enumerate(dimension.choices)}
         return Coordinate(
@@ -62,7 +64,8 @@ def _of_goal(goal: Objective, trials: Iterable[Trial]) -> Coordinate:
 
 def parallel_coordinates(study: Study) -> Markup:
     """Draw one line per trial through its settings and latest result. The best trials are drawn on top."""
-    definition, front = study.definition, study.front
+    definition = study.definition
+    front = study.front
     axes = [*map(_of_dimension, definition.space), *(_of_goal(goal, study.searched) for goal in definition.goals)]
     xs = [round(LEFT + k * (WIDTH - LEFT - RIGHT) / (len(axes) - 1)) for k in range(len(axes))]
 
@@ -110,7 +113,8 @@ def history(study: Study) -> Markup:
 def pareto_fronts(study: Study) -> Markup:
     """Plot the first goal against each of the other goals."""
     first, *others = (goal.metric for goal in study.definition.goals)
-    front, charts = {trial.number for trial in study.front}, []
+    front = {trial.number for trial in study.front}
+    charts = []
     for k, other in enumerate(others):
         lines = []
         for label, numbers in (("finished", study.finalists.keys()), ("Pareto front", front)):

@@ -100,7 +100,8 @@ def points(space: Sequence[Dimension], fixed: Params) -> Iterator[Params]:
     Every other setting takes one of its choices, or one end of its range.
     """
     for number in range(max(TRIES, len(space[0].choices))):
-        point, rest = dict[str, Value](), number
+        point = dict[str, Value]()
+        rest = number
         for each in space:
             if each.applies_to(point):
                 rest, at = (rest, 0) if each.name in fixed else divmod(rest, len(each.extremes))
@@ -117,7 +118,8 @@ def _check_values(definition: Definition, task_class: type | None, session: Sess
     groups: list[list[TaskRef]] = []
     for dimension in definition.space:
         for value in dimension.extremes:
-            tasks, errors = list[TaskRef](), list[ConfigError]()
+            tasks = list[TaskRef]()
+            errors = list[ConfigError]()
             for point in points(definition.space, {dimension.name: value}):
                 try:
                     tasks.append(definition.arguments(point).config(task_class).task)

@@ -37,7 +37,8 @@ def name_task(task: Any, options: Mapping[str, Any]) -> tuple[str, dict[str, str
             "task_options cannot be used with a task instance. Set the options on the instance, or pass the task's "
             "name or class."
         )
-    cls, own = type(task), flat_options(arguments_of(task))
+    cls = type(task)
+    own = flat_options(arguments_of(task))
     with contextlib.suppress(WeftError):
         again = construct(cls, parse_assignments([f"{name}={value}" for name, value in own.items()], "task"), "task")
         if _is_same(again, task):

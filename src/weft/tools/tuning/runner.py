@@ -62,7 +62,8 @@ class Runner:
                 LocalSession(ForkServerClient(PRELOAD, {VISIBLE: ",".join(gpus)})) if gpus else Local().open(PRELOAD)
             )
         session.runs_trials = True
-        self._session, self.gpus = session, gpus
+        self._session = session
+        self.gpus = gpus
         return session
 
     def _close_session(self) -> None:
@@ -99,10 +100,12 @@ def train(config: Config, path: Path, observer: Observer, interrupts: Interrupts
             saved = msgspec.structs.replace(folder.config(), task=config.task, track=config.track)
             resume_with(saved, folder, session, observer, interrupts, this_launch(), (), brings_task=True)
     events = list(read_events(folder.events))
-    measured, curve = read_trial(events, str(path)), Curve(CURVE_POINTS)
+    measured = read_trial(events, str(path))
+    curve = Curve(CURVE_POINTS)
     for loss in dict(pair for event in events for pair in losses_of(event)).values():  # a repeated step counts once
         curve.add(loss)
-    last, total = measured.evaluations[-1], decode_json((path / PLAN).read_bytes(), Plan).steps
+    last = measured.evaluations[-1]
+    total = decode_json((path / PLAN).read_bytes(), Plan).steps
     metrics = {SECONDS: measured.seconds, BYTES: measured.bytes_per_worker} | last.metrics
     points = [float(f"{loss:.4g}") for loss in curve.points if abs(loss) < float("inf")]
     return Outcome(Result(last.step, metrics, last.step / total), points, folder.result() is not None)

@@ -67,7 +67,8 @@ def propose(definition: Definition, searched: Sequence[Trial]) -> Params:
             is_known = trial.ended or trial.results
             study.add_trial(frozen(trial, definition, TrialState.PRUNED if is_known else TrialState.RUNNING))
     for redraw in range(REDRAWS):
-        asked, point = study.ask(), dict[str, Value]()
+        asked = study.ask()
+        point = dict[str, Value]()
         for dimension in definition.space:
             if dimension.applies_to(point):
                 point[dimension.name] = _draw(asked, dimension)
@@ -78,7 +79,10 @@ def propose(definition: Definition, searched: Sequence[Trial]) -> Params:
 
 
 def _draw(asked: optuna.Trial, dimension: Dimension) -> Value:
-    name, low, high, log = dimension.name, dimension.low, dimension.high, dimension.log
+    name = dimension.name
+    low = dimension.low
+    high = dimension.high
+    log = dimension.log
     if dimension.choices:
         return asked.suggest_categorical(name, dimension.choices)
     if dimension.integer:

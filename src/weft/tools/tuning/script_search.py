@@ -128,7 +128,9 @@ def train_script(
         with open_session(spec, runs_trials=True) as session:
             run_trial(spec, path, session, observer, interrupts)
     events = list(read_events(folder.events))
-    measured, curve, last = read_script_trial(events, (), folder), Curve(CURVE_POINTS), dict[str, float]()
+    measured = read_script_trial(events, (), folder)
+    curve = Curve(CURVE_POINTS)
+    last = dict[str, float]()
     for values in (event.values for event in events if event.kind == "log"):
         last |= {name: number(value) for name, value in values.items()}
         for loss in [number(values[name]) for name in ("loss", "train_loss") if name in values][:1]:

@@ -77,8 +77,11 @@ class Search:
         runners: list[Runner],
         watcher: SearchWatcher,
     ) -> None:
-        self.storage, self.task_class, self.resources = storage, task_class, resources
-        self.runners, self.watcher = runners, watcher
+        self.storage = storage
+        self.task_class = task_class
+        self.resources = resources
+        self.runners = runners
+        self.watcher = watcher
         self.running: dict[int, Running] = {}
         self.progress: dict[int, float] = {}
         self.warnings: list[str] = []
@@ -179,7 +182,8 @@ class Search:
             trial.killed += 1
             self.watcher.on_killed(trial, f"one of its processes was {cause.removeprefix('it was ')}")
         else:
-            trial.state, trial.failure = "failed", cause
+            trial.state = "failed"
+            trial.failure = cause
 
     def _take_over(self) -> None:
         for trial in self.trials:
@@ -205,7 +209,8 @@ class Search:
 
         The failure frees a place in the ranking, so a pruned trial may now be good enough to be resumed.
         """
-        searched, untold = self._searched, self.storage.unreported_trials()
+        searched = self._searched
+        untold = self.storage.unreported_trials()
         for trial in halving.bracket_of(failed, searched):
             may_go_on = trial.state == "pruned" and trial.number in untold
             if may_go_on and halving.decide(trial, searched, self.total, self.definition.goals) == "run":
@@ -282,7 +287,8 @@ class Search:
         self._save(trial)
         interrupts = Interrupts(pause_at=halving.next_pause(trial) if self.definition.request.halving else None)
         observer = ProgressObserver(partial(self.progress.__setitem__, trial.number), self.warnings)
-        path, runner = trial_folder(self.storage.folder, trial.number), self._free_runner(allocation)
+        path = trial_folder(self.storage.folder, trial.number)
+        runner = self._free_runner(allocation)
         if self.definition.request.arguments is None:
             config = msgspec.structs.replace(config, track=self._track)
             future = runner.submit(partial(train, config, path, observer, interrupts), allocation.gpus)

@@ -121,7 +121,8 @@ def parse_dimension(name: str, values: Any) -> Dimension:
 
 
 def _parse_range(name: str, text: str) -> Dimension:
-    said, log = f"--space {name}={text}", text.endswith(":log")
+    said = f"--space {name}={text}"
+    log = text.endswith(":log")
     ends = text.removesuffix(":log").split("..")
     try:
         low, high = map(float, ends)
@@ -161,7 +162,8 @@ def with_owner(dimension: Dimension, of_task: Mapping[str, str], patterns: Colle
     Returns:
         A copy of ``dimension`` with its ``owner`` set and its choices converted to the option's type.
     """
-    name, by_pattern = dimension.name, {each: option_types(cls) for each, cls in PATTERNS.items()}
+    name = dimension.name
+    by_pattern = {each: option_types(cls) for each, cls in PATTERNS.items()}
     of_patterns = {option: kind for each in patterns for option, kind in by_pattern[each].items()}
     known: dict[Owner, Mapping[str, str]] = {"task": of_task, "pattern": of_patterns, "run": OF_RUN}
     owners = [owner for owner, options in known.items() if name.removeprefix(f"{owner}.") in options]

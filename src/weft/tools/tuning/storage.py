@@ -34,7 +34,8 @@ from weft.utils.safe_text import hide_passwords
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
 
-JOURNAL, LOCKS = "study.journal", ".locks"
+JOURNAL = "study.journal"
+LOCKS = ".locks"
 KEY = "weft"  # the key of Weft's user attributes in Optuna, and the default study name
 LOCK_S = 120.0
 CREATION_S = 10.0  # the wait for another launcher to define the study that it has just created
@@ -101,7 +102,8 @@ class Storage:
         warn: Callable[[str], None] = warnings.warn,
         interrupts: Interrupts | None = None,
     ) -> None:
-        self.folder, self.url = folder, url
+        self.folder = folder
+        self.url = url
         parsed = DatabaseURL(url)
         self.shown = parsed.shown or str(folder)
         self._name = parsed.name or KEY

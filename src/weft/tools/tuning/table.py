@@ -36,7 +36,8 @@ def columns(study: Study) -> list[str]:
 
 def rows(study: Study) -> list[list[str]]:
     """Return the table rows in the order of ``study.ranking``."""
-    front, goals = {trial.number for trial in study.front}, study.definition.goals
+    front = {trial.number for trial in study.front}
+    goals = study.definition.goals
     return [
         [
             str(trial.number),
@@ -71,7 +72,8 @@ def remarks(study: Study) -> list[str]:
     lines = [f"{len(same)} failed (first: trial {same[0].number}): {same[0].failure}" for same in failed.values()]
     if len(study.finalists) < 2:
         return lines
-    metric, (first, second, *_) = study.definition.goals[0].metric, study.finalists
+    metric = study.definition.goals[0].metric
+    (first, second, *_) = study.finalists
     a, b = (study.over_seeds(study.trials[number], metric) for number in (first, second))
     if len(a) == 1:
         return [

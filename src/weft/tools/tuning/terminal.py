@@ -57,7 +57,8 @@ class StudyDisplay(StatusDisplay, SearchWatcher):
         has_curves = any(trial.curve for trial in study.trials)
         heads = [Column(Text(name), no_wrap=True) for name in (*table.columns(study), *["train loss"] * has_curves)]
         shown = Table(*heads, box=box.SIMPLE_HEAD, pad_edge=False, padding=(0, 1, 0, 0))
-        rows, front = list(zip(study.ranking, table.rows(study))), study.front
+        rows = list(zip(study.ranking, table.rows(study)))
+        front = study.front
         for trial, row in rows if whole else rows[: max(MAX_ROWS, len(front))]:
             curve = braille_curve(trial.curve, CURVE_WIDTH, 1)[0] if trial.curve else ""
             shown.add_row(*map(Text, [*row, *[curve] * has_curves]), style="bold green" if trial in front else "")

@@ -32,7 +32,8 @@ class Client(NamedTuple):
 
         The update shares memory with the model, so restore the global model before training again.
         """
-        trained, model = self.train(request, corrections), self.training.global_model
+        trained = self.train(request, corrections)
+        model = self.training.global_model
         torch._foreach_sub_(model.params, model.start)
         updates = ClientUpdates(
             [self.number],

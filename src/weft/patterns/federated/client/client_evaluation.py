@@ -44,8 +44,11 @@ class ClientEvaluation:
         clients: Sequence[Client],
         personal: PersonalModels | None,
     ) -> None:
-        self.replica, self.rule, self.validation = replica, pattern.personal, validation
-        self.clients, self.personal = clients, personal
+        self.replica = replica
+        self.rule = pattern.personal
+        self.validation = validation
+        self.clients = clients
+        self.personal = personal
         self.training = clients[0].training
         self.shapes = of_first_set(replica.ctx.facts.sums, replica.ctx.facts.sums)
 
@@ -95,7 +98,8 @@ class ClientEvaluation:
             totals of the personalized models. A client's row is ``(1, *metrics)``, or all zeros if the client was not
             evaluated with that model.
         """
-        replica, global_model = self.replica, self.training.global_model
+        replica = self.replica
+        global_model = self.training.global_model
         found = torch.zeros(2, len(clients), 1 + num_metrics, dtype=torch.float64)
         personal_totals = MetricTotals(replica.task, self.shapes)
         global_model.set_start()

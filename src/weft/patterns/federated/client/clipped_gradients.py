@@ -57,7 +57,11 @@ class ClippedGradients:
     def __init__(
         self, task: Task, model: nn.Module, load: Callable[[Indices], Any], clip: float, method: Method = "loop"
     ) -> None:
-        self.task, self.model, self.load, self.clip, self.method = task, model, load, clip, method
+        self.task = task
+        self.model = model
+        self.load = load
+        self.clip = clip
+        self.method = method
         self.params = trainable(model)
         self._layers: list[Layer] | None = None if method == "factored" else []
 
@@ -95,7 +99,8 @@ class ClippedGradients:
         scale = (self.clip / (total + EPSILON)).clamp_(max=1.0)
         finite = total.isfinite()
         if not finite.all():
-            scale, rows = scale[finite], {name: each[finite] for name, each in rows.items()}
+            scale = scale[finite]
+            rows = {name: each[finite] for name, each in rows.items()}
             factored = {name: (outputs[finite], inputs[finite]) for name, (outputs, inputs) in factored.items()}
         for name, each in rows.items():
             sums[name].add_((scale.to(each) @ each).view(sums[name].shape))
@@ -143,7 +148,8 @@ class ClippedGradients:
         with torch.enable_grad():
             losses, *inputs = vmap(loss_of, randomness="different")(*own, *(leaf[:, None] for leaf in leaves))
             gradients = torch.autograd.grad(losses.sum(), own, materialize_grads=True)
-        full, factored = dict(zip(others, gradients[len(layers) :], strict=True)), {}
+        full = dict(zip(others, gradients[len(layers) :], strict=True))
+        factored = {}
         for layer, x in zip(called, inputs, strict=True):
             outputs = gradients[layers.index(layer)]
             if isinstance(conv := layer.module, nn.Conv2d):
@@ -171,7 +177,9 @@ class ClippedGradients:
             uses = _count_uses(self.task.loss(self.model, batch))
         layers = []
         for (prefix, module), seen in zip(modules.items(), shapes, strict=True):
-            weight, bias, dims = f"{prefix}weight", f"{prefix}bias", 3 if isinstance(module, nn.Conv2d) else 1
+            weight = f"{prefix}weight"
+            bias = f"{prefix}bias"
+            dims = 3 if isinstance(module, nn.Conv2d) else 1
             is_sole_user = all(uses[p] <= 1 for p in module.parameters())
             if weight in self.params and is_sole_user and len(seen) == 1 and seen[0][:-dims].numel() == 1:
                 layers.append(Layer(module, weight, bias if bias in self.params else None, seen[0]))
@@ -180,7 +188,9 @@ class ClippedGradients:
 
 def _count_uses(loss: Tensor) -> Counter[Tensor]:
     """Return the number of operations in the autograd graph of ``loss`` that read each parameter."""
-    uses, seen, nodes = Counter[Tensor](), set[Any](), [loss.grad_fn] if loss.grad_fn else []
+    uses = Counter[Tensor]()
+    seen = set[Any]()
+    nodes = [loss.grad_fn] if loss.grad_fn else []
     while nodes:
         for child, _ in nodes.pop().next_functions:
             if hasattr(child, "variable"):

@@ -95,7 +95,8 @@ class Scaffold(DriftCorrection):
             torch._foreach_sub_(sums, [before[:rows] for before in self.before])
 
     def end_client(self, client: int, updates: list[Tensor]) -> None:
-        row, sums = self.rows[client], list(self.sums.views.values())
+        row = self.rows[client]
+        sums = list(self.sums.views.values())
         new = [(total[row] / self.steps[row]).to(like) for total, like in zip(self.gradient_sums, self.zeros)]
         torch._foreach_add_(sums, new)
         torch._foreach_sub_(sums, [before[row] for before in self.before])

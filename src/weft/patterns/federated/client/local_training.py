@@ -87,7 +87,9 @@ class ClientTrainer:
     ) -> LocalResult:
         """Compute the gradients of each batch, and call ``step`` to apply them."""
         seed_everything(key_int(self.seed, "client", request.round, client))
-        loss_sum, weight, seen = 0.0, 0.0, 0
+        loss_sum = 0.0
+        weight = 0.0
+        seen = 0
         log = TaskLog()
         for indices in self._batches(client, examples, request):
             batch = self.load(indices)
@@ -101,7 +103,8 @@ class ClientTrainer:
             check_loss(loss, self.task)
             loss.backward()
             step()
-            loss_sum, weight = loss_sum + loss.item() * n, weight + n
+            loss_sum = loss_sum + loss.item() * n
+            weight = weight + n
         return LocalResult(loss_sum / weight if weight else 0.0, weight / seen, log.sums(weight))
 
     def _step(self, optimizer: torch.optim.Optimizer, pull: float, corrections: DriftCorrection | None) -> None:
@@ -123,7 +126,8 @@ class ClientTrainer:
 
     def _batches(self, client: int, own: Indices, request: RoundRequest) -> Iterator[Indices]:
         """Yield the indices of the client's batches, reshuffling its examples for each epoch."""
-        size, left = self.batch, request.steps
+        size = self.batch
+        left = request.steps
         for number in itertools.count():
             if left <= 0:
                 return

@@ -53,7 +53,8 @@ class PersonalModels:
     """The parameters that each client keeps for itself: some layers (FedBN, FedPer) or a complete model (Ditto)."""
 
     def __init__(self, replica: Replica, pattern: Federated, global_model: GlobalModel) -> None:
-        self.global_model, self.pull = global_model, pattern.personal.pull
+        self.global_model = global_model
+        self.pull = pattern.personal.pull
         places = {name: k for k, name in enumerate(replica.params)}
         names = list(places) if pattern.personal.rule == "ditto" else replica.ctx.facts.federated.personal_params
         like: dict[str, Tensor] = {name: replica.params[name] for name in names}
@@ -61,7 +62,8 @@ class PersonalModels:
         self.start = [self.global_model.start[place] for place in self.places]
         self.received = [torch.empty_like(start) for start in self.start]  # a backup of the server's values
         like |= {} if pattern.personal.rule == "head" else replica.running
-        self.client_state, self.model = ClientState(like), list(like.values())
+        self.client_state = ClientState(like)
+        self.model = list(like.values())
 
     def load_into_model(self, client: int) -> bool:
         """Load the client's personal tensors into the worker's model.

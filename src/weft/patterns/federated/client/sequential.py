@@ -34,7 +34,8 @@ class SequentialClients:
     @contextmanager
     def activate(self, client: int) -> Iterator[Callable[[], ClientUpdates]]:
         """Give the model to one client, and yield the function that trains it and returns its reply."""
-        global_model, parts = self.clients[0].training.global_model, self.personal_layers
+        global_model = self.clients[0].training.global_model
+        parts = self.personal_layers
         if client in global_model.stale_versions:
             global_model.load_version(global_model.stale_versions[client])
         if parts is not None:

@@ -72,7 +72,8 @@ class Constants(fx.Interpreter):
         self.values: dict[fx.Node, Tensor] = {}  # excludes large tensors
 
     def run_node(self, n: fx.Node) -> Any:
-        value, inputs = super().run_node(n), n.all_input_nodes
+        value = super().run_node(n)
+        inputs = n.all_input_nodes
         if n.op == "call_function" and (n.target in FILLED or (inputs and self.nodes.issuperset(inputs))):
             self.nodes.add(n)
             if isinstance(value, Tensor) and value.numel() <= MAX_FOLDED_NUMEL:
@@ -127,7 +128,8 @@ def _same_shape_and_dtype(before: Any, after: fx.Node) -> bool:
 
 def _unalias_outputs(traced: fx.GraphModule, given: Sequence[Tensor]) -> None:
     """Clone the outputs that share memory with an input or with another output."""
-    taken, output = {storage_address(t) for t in given}, traced.graph.output_node()
+    taken = {storage_address(t) for t in given}
+    output = traced.graph.output_node()
     results = list(cast(Sequence[fx.Node], output.args[0]))
     for k, tensor in enumerate(traced(*given)):
         if storage_address(tensor) in taken:

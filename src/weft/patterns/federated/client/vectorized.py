@@ -74,7 +74,9 @@ class VectorizedStep:
     """A traced function that computes the gradients and losses of stacked models, each on its own batch."""
 
     def __init__(self, task: Task, model: nn.Module, params: Iterable[nn.Parameter]) -> None:
-        self.task, self.model, self.params = task, model, list(params)
+        self.task = task
+        self.model = model
+        self.params = list(params)
         self._traced: dict[tuple[torch.Size, ...], tuple[Traced, list[str]]] = {}
 
     def __call__(
@@ -110,7 +112,8 @@ class VectorizedStep:
             return loss, values
 
         def flat(*tensors: Tensor) -> tuple[Tensor, ...]:
-            params, (*leaves, weights) = tensors[: len(self.params)], tensors[len(self.params) :]
+            params = tensors[: len(self.params)]
+            (*leaves, weights) = tensors[len(self.params) :]
             gradients, (losses, values) = vmap(grad_and_value(one, has_aux=True))(params, leaves, weights)
             return *gradients, losses, *values
 
@@ -172,9 +175,13 @@ class VectorizedClients:
         personal_layers: PersonalModels | None,
         corrections: DriftCorrection | None,
     ) -> None:
-        training, self.upload = clients[0].training, clients[0].upload
-        self.training, self.global_model, self.selection = training, training.global_model, selection
-        self.personal_layers, self.corrections = personal_layers, corrections
+        training = clients[0].training
+        self.upload = clients[0].upload
+        self.training = training
+        self.global_model = training.global_model
+        self.selection = selection
+        self.personal_layers = personal_layers
+        self.corrections = corrections
         group_size = selection.pattern.max_stacked_clients(selection.ctx.facts)
         self.batches = GroupBatches(training, selection, [client.examples for client in clients], group_size)
         self.step = VectorizedStep(training.task, training.model, self.global_model.named.values())
@@ -198,20 +205,25 @@ class VectorizedClients:
 
     def _train(self, cohort: ClientGroup) -> ClientUpdates:
         """Train one group of clients. Clients that finish early stay unchanged while the others continue."""
-        batches, corrections, clients = self.batches, self.corrections, cohort.clients
+        batches = self.batches
+        corrections = self.corrections
+        clients = cohort.clients
         request = self.selection.request(clients[0])
         others = {row: own for row, client in enumerate(clients) if (own := self._own_start(client)) is not None}
         start_rows, start_values = self._start(others)
         torch._foreach_copy_(self.rows, start_rows)
         if corrections is not None:
             corrections.start_clients(clients)
-        active, computed, stepped = 0, 0, list[nn.Parameter]()
+        active = 0
+        computed = 0
+        stepped = list[nn.Parameter]()
         step_losses = list[Tensor]()  # the per-client losses of each step
         step_values = list[StackedValues]()
         left = np.searchsorted(-np.asarray(cohort.steps), -np.arange(cohort.steps[0])).tolist()
         for number, now in enumerate(left):
             if now != active:
-                stepped, active = self._attach_optimizer(stepped, now), now
+                stepped = self._attach_optimizer(stepped, now)
+                active = now
                 computed = self._padded_size(now)  # padded with unused rows, so that few sizes need tracing
                 if computed not in self.inputs:
                     self.inputs[computed] = [value[:computed] for value in self.values]
@@ -235,12 +247,15 @@ class VectorizedClients:
         self.training.reset_optimizer(request)
         self._detach_optimizer(stepped)
         counts = batches.counts[cohort.begin : cohort.begin + len(left), : len(clients)]
-        sums, at, losses_of_all = np.zeros(len(clients)), 0, torch.cat(step_losses).double().cpu().numpy()
+        sums = np.zeros(len(clients))
+        at = 0
+        losses_of_all = torch.cat(step_losses).double().cpu().numpy()
         for now, count in zip(left, counts, strict=True):
             sums[:now] += losses_of_all[at : at + now] * count[:now]
             at += now
         torch._foreach_sub_(self.rows, start_rows)
-        flat, updates = self.rows, self.values
+        flat = self.rows
+        updates = self.values
         if len(clients) < len(updates[0]):
             flat, updates = ([t[: len(clients)] for t in each] for each in (flat, updates))
         means = (sums / counts.sum(0)).tolist()
@@ -294,7 +309,8 @@ class VectorizedClients:
         ``drawn`` maps each row of ``losses`` to the example indices of that client's batch. The check is repeated in
         rounds 1, 2, 4, 8, ..., because the two losses may differ only on some batches.
         """
-        task, dtype = self.training.task, self.global_model.start[0].dtype
+        task = self.training.task
+        dtype = self.global_model.start[0].dtype
         # These losses come from training, where a GPU may use TF32. That is as precise as float16.
         tolerance = TOLERANCE.get(torch.float16 if losses.is_cuda and dtype is torch.float32 else dtype, 1e-2)
         for row, indices in drawn.items():

@@ -40,7 +40,10 @@ class GroupBatches:
     def __init__(
         self, training: ClientTrainer, selection: ClientSelection, client_examples: Sequence[Indices], rows: int
     ) -> None:
-        self.training, self.selection, self.client_examples, self.rows = training, selection, client_examples, rows
+        self.training = training
+        self.selection = selection
+        self.client_examples = client_examples
+        self.rows = rows
         self.batch_size = training.batch
         self.examples = min(self.batch_size, max(map(len, client_examples)))  # the padded batch size
         self.ahead = max(1, PREFETCH_EXAMPLES // (rows * self.examples))  # steps that are loaded at once
@@ -70,9 +73,15 @@ class GroupBatches:
 
     def _sample_batches(self) -> None:
         """Group this worker's clients for the next few rounds, and sample the indices of their batches."""
-        training, size, seed = self.training, self.batch_size, self.training.seed
-        keys, clients, steps, groups = list[int](), list[int](), list[int](), list[int]()
-        number, total = 0, 0
+        training = self.training
+        size = self.batch_size
+        seed = self.training.seed
+        keys = list[int]()
+        clients = list[int]()
+        steps = list[int]()
+        groups = list[int]()
+        number = 0
+        total = 0
         for step, steps_by_client in self.selection.steps_ahead():  # played maps each client to its number of steps
             own = list(steps_by_client)
             for first in range(0, len(own), self.rows):
@@ -81,15 +90,14 @@ class GroupBatches:
                 clients += part
                 steps += [steps_by_client[client] for client in part]
                 groups += [number] * len(part)
-                number, total = number + 1, total + max(steps[-len(part) :])
+                number = number + 1
+                total = total + max(steps[-len(part) :])
             if total >= SAMPLE_AHEAD_FACTOR * self.ahead:
                 break
         own_items = [self.client_examples[client] for client in clients]
-        sizes, num_steps, group_of = (
-            np.asarray([len(each) for each in own_items]),
-            np.asarray(steps),
-            np.asarray(groups),
-        )
+        sizes = np.asarray([len(each) for each in own_items])
+        num_steps = np.asarray(steps)
+        group_of = np.asarray(groups)
         order = np.lexsort((-num_steps, group_of))
         starts = np.searchsorted(group_of, np.arange(number + 1))
         row = np.empty(len(order), np.int64)
@@ -97,20 +105,22 @@ class GroupBatches:
         longest = num_steps[order[starts[:-1]]]
         begins = np.cumsum(longest) - longest
 
-        items, which = np.concatenate(own_items), np.repeat(np.arange(len(sizes)), sizes)
+        items = np.concatenate(own_items)
+        which = np.repeat(np.arange(len(sizes)), sizes)
         firsts = np.cumsum(sizes) - sizes
-        place, owner, steps_per_epoch = (
-            np.arange(len(items)) - firsts[which],
-            np.asarray(keys)[which],
-            -(-sizes // size),
-        )
+        place = np.arange(len(items)) - firsts[which]
+        owner = np.asarray(keys)[which]
+        steps_per_epoch = -(-sizes // size)
         padding = np.full((number, self.rows), items[0])
         padding[group_of, row] = items[firsts]
         self.indices = np.repeat(np.repeat(padding, longest, 0)[:, :, None], self.examples, 2)
         weights = np.zeros(self.indices.shape)
-        batch, at, weight = place // size, place % size, 1 / np.minimum(size, sizes[which] - place // size * size)
+        batch = place // size
+        at = place % size
+        weight = 1 / np.minimum(size, sizes[which] - place // size * size)
         for epoch in range(int((-(-num_steps // steps_per_epoch)).max())):
-            drawn, later = shuffled(items, owner, seed, "order", epoch), batch + epoch * steps_per_epoch[which]
+            drawn = shuffled(items, owner, seed, "order", epoch)
+            later = batch + epoch * steps_per_epoch[which]
             is_used = later < num_steps[which]
             where = (begins[group_of[which]] + later)[is_used], row[which[is_used]], at[is_used]
             self.indices[where], weights[where] = drawn[is_used], weight[is_used]

@@ -10,7 +10,8 @@ from weft.patterns.model_parallel.forecast.model_split import ModelSplit
 
 def check(split: ModelSplit, config: Config, pattern: str, autocast: str) -> None:
     """Raise ConfigError for an unsupported setup, before any worker starts. ``pattern`` is the pattern's name."""
-    facts, layout = split.facts, split.layout
+    facts = split.facts
+    layout = split.layout
     check_autocast(autocast, config.dtype)
     if config.cluster == "inprocess" and config.workers > 1:
         raise Incompatible(

@@ -20,7 +20,9 @@ def worker_memory(split: ModelSplit, transport: str) -> dict[str, int]:
 
 def _memory_at(split: ModelSplit, place: int, transport: str) -> dict[str, int]:
     """Predict the memory of a worker with pipeline rank ``place``, in bytes per category."""
-    facts, layout, chosen = split.facts, split.layout, split.chosen
+    facts = split.facts
+    layout = split.layout
+    chosen = split.chosen
     params = split.params_by_pipeline_rank[place]
     trained = split.held_bytes(trainable(params))
     whole = sum(p.nbytes for p in trainable(facts.params))

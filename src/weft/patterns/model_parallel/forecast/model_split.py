@@ -47,7 +47,8 @@ class ModelSplit:
     @cached_property
     def params_by_pipeline_rank(self) -> list[list[ParamFact]]:
         """The parameters on each pipeline rank. Without a pipeline, there is a single list."""
-        facts, chosen = self.facts, self.chosen
+        facts = self.facts
+        chosen = self.chosen
         if chosen is None:
             return [facts.params]
         assert facts.pipeline is not None
@@ -67,7 +68,9 @@ class ModelSplit:
         This applies to parameters used by stages on different workers, and to those that tensor parallelism does not
         split.
         """
-        facts, chosen, shared = self.facts, self.chosen, set[str]()
+        facts = self.facts
+        chosen = self.chosen
+        shared = set[str]()
         cut = facts.tensor.parameters if facts.tensor else ()
         if chosen is not None:
             assert facts.pipeline is not None
@@ -103,7 +106,9 @@ class ModelSplit:
 
     def held_part(self, p: ParamFact) -> ParamFact:
         """Return a copy of ``p`` with the shape and size of one worker's shard (the largest, if they differ)."""
-        facts, layout, shape = self.facts, self.layout, list(p.shape)
+        facts = self.facts
+        layout = self.layout
+        shape = list(p.shape)
         if facts.tensor and layout.tensor > 1 and p.name in facts.tensor.parameters:
             dim = self._tensor_dims.get(p.name, 0)
             shape[dim] = -(-shape[dim] // layout.tensor)

@@ -73,14 +73,16 @@ def _preflight(split: ModelSplit) -> Iterator[str]:
 
 
 def _stages(split: ModelSplit) -> Iterator[str]:
-    chosen, pipeline = split.chosen, split.facts.pipeline
+    chosen = split.chosen
+    pipeline = split.facts.pipeline
     if chosen is None:
         if split.pipelined._replace(tensor=1) != DEFAULT_PIPELINE_OPTIONS:
             yield "One worker runs no pipeline, so schedule, microbatches, stages_per_worker and chunks have no effect."
         return
     assert pipeline is not None
     for stage, items in enumerate(chosen.stages):
-        first, last = pipeline.items[items.start].name, pipeline.items[items.stop - 1].name
+        first = pipeline.items[items.start].name
+        last = pipeline.items[items.stop - 1].name
         between = first if first == last else f"{first} to {last}"
         yield f"Stage {stage} runs on pipeline worker {chosen.program.placement[stage]}: {between}."
     for why in dict.fromkeys(pipeline.invalid.values()):
@@ -116,7 +118,8 @@ def _time_chunks(steps: Sequence[int]) -> str:
 
 
 def _tensor_parallelism(split: ModelSplit) -> Iterator[str]:
-    facts, layout = split.facts, split.layout
+    facts = split.facts
+    layout = split.layout
     if facts.tensor:
         yield from facts.tensor.describe()
     if across := layout.crossing(TENSOR, facts.local_groups):

@@ -37,7 +37,8 @@ def step_plan(
         halves: Alternatives with half as many workers, as ``(split, pattern name, options)`` tuples.
         tried_s: The step time measured in a trial run, or 0 if no trial was run.
     """
-    seconds, workers = step_seconds(split, bytes_for, transport), split.layout.world
+    seconds = step_seconds(split, bytes_for, transport)
+    workers = split.layout.world
     alone, copies = (ModelSplit(split.facts, Layout(data=n)) for n in (1, workers))
     others = [(alone, "allreduce", []), *halves, (copies, "allreduce", [])] if workers > 1 else []
     alternatives = [alternative(split, *other, bytes_for, transport) for other in others]
@@ -46,7 +47,9 @@ def step_plan(
 
 def step_seconds(split: ModelSplit, bytes_for: BytesFor, transport: str) -> dict[str, float]:
     """Return the predicted seconds per step, by activity."""
-    facts, layout, chosen = split.facts, split.layout, split.chosen
+    facts = split.facts
+    layout = split.layout
+    chosen = split.chosen
     slowdown = max(1.0, on_host(facts, layout.world) / facts.cores)
     if chosen is None:
         parts = {"computing": compute_s(facts, layout.tensor) * slowdown}
@@ -91,13 +94,17 @@ def alternative(
     If ``other`` has a single worker whose activations would not fit in memory, the result includes an ``accumulate``
     option that makes them fit.
     """
-    facts, workers = scaled(split.facts, split.layout.shares / other.layout.shares), other.layout.world
+    facts = scaled(split.facts, split.layout.shares / other.layout.shares)
+    workers = other.layout.world
     other = replace(other, facts=facts)
     purposes = worker_memory(other, transport)
-    left, activations, memory = facts.room_for(1), purposes["activations"], sum(purposes.values())
+    left = facts.room_for(1)
+    activations = purposes["activations"]
+    memory = sum(purposes.values())
     if workers == 1 and left and memory > left > memory - activations:
         pieces = math.ceil(activations / (left - memory + activations))
-        options, memory = [f"accumulate={pieces}"], memory - activations + activations // pieces
+        options = [f"accumulate={pieces}"]
+        memory = memory - activations + activations // pieces
     step_s = sum(step_seconds(other, bytes_for, transport).values())
     on_one_host = memory * on_host(facts, workers)
     return Alternative(pattern=pattern, workers=workers, options=options, step_s=step_s, bytes_on_host=on_one_host)

@@ -31,7 +31,8 @@ def sent_by_axis(split: ModelSplit, bytes_for: BytesFor, transport: str) -> dict
     The additional ``WORLD`` entry covers the example counts, losses, stop flags and running buffers that all workers
     exchange.
     """
-    facts, layout = split.facts, split.layout
+    facts = split.facts
+    layout = split.layout
     bookkeeping = 8 * tail_numel(layout.world, len(trainable(facts.params))) + facts.running_bytes
     sent = {WORLD: AxisTraffic(bytes_for(bookkeeping, layout.world), 1)}
     # On NCCL, FSDP and DTensor bypass the link and its headers, so they send as much as over shared memory.
@@ -48,7 +49,8 @@ def sent_by_axis(split: ModelSplit, bytes_for: BytesFor, transport: str) -> dict
 
 
 def _activations(split: ModelSplit, bytes_for: BytesFor, transport: str) -> AxisTraffic:
-    tensor_facts, size = split.facts.tensor, split.layout.tensor
+    tensor_facts = split.facts.tensor
+    size = split.layout.tensor
     assert tensor_facts is not None
     nbytes = bytes_for(tensor_facts.exchanged, size) if tensor_facts.exchanged else 0
     part = tensor_facts.gathered * tensor_facts.degree // size  # per worker
@@ -58,11 +60,14 @@ def _activations(split: ModelSplit, bytes_for: BytesFor, transport: str) -> Axis
 
 
 def _gathered_parameters(split: ModelSplit, bytes_for: BytesFor, transport: str) -> AxisTraffic:
-    facts, size, times = split.facts, split.layout.sharded, 2 if split.reshard_after_forward else 1
+    facts = split.facts
+    size = split.layout.sharded
+    times = 2 if split.reshard_after_forward else 1
     in_blocks = split.held_bytes(facts.gathered_params, in_blocks=True) * size
     # Parameters outside any block are gathered once and kept until the backward pass ends.
     rest = split.held_bytes(facts.gathered_params) * size - in_blocks
-    gathered, reduced = times * in_blocks + rest, split.held_bytes(trainable(facts.params)) * size
+    gathered = times * in_blocks + rest
+    reduced = split.held_bytes(trainable(facts.params)) * size
     nbytes = all_gather_bytes(transport, gathered // size, size)
     nbytes += reduce_scatter_bytes(transport, reduced, size, bytes_for)
     return AxisTraffic(nbytes, (times + 1) * len(facts.sharding.block_bytes) + 2)
@@ -76,7 +81,8 @@ def _gradients(
     If ``steps`` is nonzero, the traffic is averaged over that many steps, because a codec may compress less during
     warm-up.
     """
-    trained, size = trainable(params), split.layout.data
+    trained = trainable(params)
+    size = split.layout.data
     if split.sums_in_place(transport):
         bytes_for = ring_all_reduce_bytes
     if split.codec == NONE:
@@ -89,8 +95,10 @@ def link_plans(split: ModelSplit, config: Config, bytes_for: BytesFor, transport
     """Return the plan's description of each link: its members, payload and bytes per step."""
     if config.workers == 1:
         return []
-    facts, layout = split.facts, split.layout
-    sent, dtypes = sent_by_axis(split, bytes_for, transport), ", ".join(facts.gradient_bytes)
+    facts = split.facts
+    layout = split.layout
+    sent = sent_by_axis(split, bytes_for, transport)
+    dtypes = ", ".join(facts.gradient_bytes)
 
     def plan(axis: str, members: str, what: str, nbytes: int) -> LinkPlan:
         group = WORLD if axis == WORLD or getattr(layout, axis) == config.workers else axis

@@ -16,7 +16,8 @@ from weft.patterns.model_parallel.pipeline.schedule_choice import channel_name
 def groups(split: ModelSplit) -> list[CommGroup]:
     """Return the communication groups. The first one contains all workers."""
     layout = split.layout
-    workers, tail = layout.world, 8 * tail_numel(layout.world, len(split.facts.params))
+    workers = layout.world
+    tail = 8 * tail_numel(layout.world, len(split.facts.params))
     gradients = max(split.held_bytes(trainable(params)) for params in split.params_by_pipeline_rank)
     along_axes = [
         CommGroup(axis, ranks, gradients if axis == DATA else tail)

@@ -74,7 +74,8 @@ def input_gradient(
 
 def take_grad(tensor: Tensor) -> Tensor:
     """Return ``tensor.grad`` (zeros if it is None), and reset ``tensor.grad`` to None."""
-    grad, tensor.grad = tensor.grad, None
+    grad = tensor.grad
+    tensor.grad = None
     return torch.zeros_like(tensor) if grad is None else grad
 
 

@@ -71,21 +71,29 @@ class PipelineExecutor:
         pipeline_group: Sequence[int],
         running: Collection[str],
     ) -> None:
-        task, facts, groups, deadline_s = ctx.task, ctx.facts.pipeline, ctx.groups, ctx.link.deadline_s
+        task = ctx.task
+        facts = ctx.facts.pipeline
+        groups = ctx.groups
+        deadline_s = ctx.link.deadline_s
         assert facts is not None
-        self.task, self.model, self.pipeline_rank = task, model, pipeline_rank
-        self.through_time, self.num_items = facts.through_time, len(facts.items)
+        self.task = task
+        self.model = model
+        self.pipeline_rank = pipeline_rank
+        self.through_time = facts.through_time
+        self.num_items = len(facts.items)
         trained = {n: p for n, p in model.named_parameters() if p.requires_grad}
         #: The trainable parameters of each stage.
         self.weights = [[p for n, p in trained.items() if set(facts.uses[n]) & set(items)] for items in chosen.stages]
-        self.program, self.stages = chosen.program, chosen.stages
+        self.program = chosen.program
+        self.stages = chosen.stages
         self.staged = StagedModel(task, model, [item.name for item in facts.items[:-1]], facts.flow)
         self.staged.device = ctx.device  # this worker's stages may have no parameters
         #: Called before each micro-batch, to check for side effects of the task's code.
         self.before_forward: Callable[[], None] = lambda: None
         self.staged.track_buffers(running, facts.uses)
         orders = channel_order(self.program)
-        self.rank, self.order = pipeline_group[pipeline_rank], issue_order(self.program, pipeline_rank)
+        self.rank = pipeline_group[pipeline_rank]
+        self.order = issue_order(self.program, pipeline_rank)
         kind = NcclChannel if ctx.link.transport == "nccl" else TensorChannel
         self.outgoing: dict[int, TensorChannel] = {}  # by the peer's pipeline rank
         self.incoming: dict[int, TensorChannel] = {}
@@ -190,7 +198,11 @@ class PipelineStep:
         log: TaskLog,
     ) -> None:
         self.log = log
-        self.executor, self.batches, self.shares, self.seed, self.precision = executor, batches, shares, seed, precision
+        self.executor = executor
+        self.batches = batches
+        self.shares = shares
+        self.seed = seed
+        self.precision = precision
         self.losses: list[Tensor | float] = [0.0] * len(batches)
         self.piece = 0  # the current piece: micro-batch * chunks + chunk
         self.ran: dict[tuple[int, int], ForwardResult] = {}
@@ -237,7 +249,8 @@ class PipelineStep:
         return self.executor.incoming[sender].take(tuple(needs))
 
     def _forward(self, stage: int, piece: int, received: Sequence[Tensor] | None) -> list[Tensor]:
-        executor, items = self.executor, self.executor.stages[stage]
+        executor = self.executor
+        items = self.executor.stages[stage]
         executor.before_forward()
         microbatch, chunk = divmod(piece, executor.program.chunks)
         inputs = Boundary.from_message(received, executor.staged.device) if received else None
@@ -271,12 +284,14 @@ class PipelineStep:
         The seed depends on the part, the micro-batch and, for parts that run in time chunks, the chunk. Random numbers
         are therefore independent of the stage boundaries and the schedule.
         """
-        chunks, items = self.executor.program.chunks, self.executor.num_items
+        chunks = self.executor.program.chunks
+        items = self.executor.num_items
         piece = self.piece if item in self.executor.through_time else self.piece - self.piece % chunks
         seed_everything(self.seed + piece * items + item)
 
     def _wave(self, stage: int, microbatch: int) -> Wave:
-        executor, key = self.executor, (stage, microbatch)
+        executor = self.executor
+        key = (stage, microbatch)
         if key not in self.waves:
             self.waves[key] = Wave(
                 executor.staged, executor.stages[stage], executor.through_time, executor.program.chunks

@@ -100,11 +100,13 @@ def channel_name(sender: int, receiver: int) -> str:
 
 def sent_bytes(chosen: ChosenPipeline, facts: PipelineFacts) -> list[int]:
     """Return the bytes that each pipeline rank sends per step."""
-    result, shares = [0.0] * chosen.program.ranks, facts.shares
+    result = [0.0] * chosen.program.ranks
+    shares = facts.shares
     for (sender, _), actions in channel_order(chosen.program).items():
         for action in actions:
             cut = action.stage if action.kind == "F" else action.stage - 1
-            item, chunk = chosen.stages[cut].stop - 1, action.microbatch % chosen.program.chunks
+            item = chosen.stages[cut].stop - 1
+            chunk = action.microbatch % chosen.program.chunks
             result[sender] += facts.items[item].output_bytes * (shares[item][chunk] if shares else 1.0)
     return [round(nbytes) for nbytes in result]
 
@@ -226,7 +228,8 @@ def contenders(facts: Facts, asked: PipelineOptions, workers: int, of: str) -> l
     for one in (chosen, *near):
         unlike.setdefault((one.predicted.program.actions, one.partition), one)
     near = list(unlike.values())
-    simplest, among = min(near, key=lambda one: one.simplicity), near[:MAX_CANDIDATES]
+    simplest = min(near, key=lambda one: one.simplicity)
+    among = near[:MAX_CANDIDATES]
     if all(one is not simplest for one in among):
         among[-1] = simplest
     speed = describe_slowest_link(known.measured.values(), known.speed)
@@ -303,7 +306,8 @@ class ScheduleInputs:
         self.pipeline: PipelineFacts = facts.pipeline
         self.measured = {} if speed else facts.pipeline.speeds
         self.speed = speed or assumed_speed(facts)
-        self.cores, self.per_host = facts.cores, facts.per_host
+        self.cores = facts.cores
+        self.per_host = facts.per_host
         self.memory_bytes = facts.room_for(here := max(1, facts.per_host)) / here or math.inf
         ratio = 1 + 1 + facts.optimizer.state_bytes / max(1, facts.trainable_bytes)
         self.state = [0.0] * len(self.pipeline.items)
@@ -388,6 +392,7 @@ def _rank(known: ScheduleInputs, asked: PipelineOptions, workers: int) -> list[R
 
 
 def predicted(facts: Facts, asked: PipelineOptions, chosen: ChosenPipeline) -> Simulation:
-    known, workers = ScheduleInputs(facts, asked), chosen.program.ranks
+    known = ScheduleInputs(facts, asked)
+    workers = chosen.program.ranks
     costs = known.costs_of(chosen.stages)
     return simulate(chosen.program, costs, known.links(workers), action_s=ACTION_S, cores=known.cores_of(workers))

@@ -56,7 +56,8 @@ def profile(
     retain_freed_memory()  # as workers do
     whole: list[TimedPass] = []
     halves: list[TimedPass] = []
-    unsplit, begin = "", time.monotonic()
+    unsplit = ""
+    begin = time.monotonic()
     trained = {n: p for n, p in staged.model.named_parameters() if p.requires_grad}
     weights = [[p for n, p in trained.items() if k in uses[n]] for k in range(staged.num_items)]
     with background_load(beside, lambda: background_forward(staged, batch)):
@@ -65,7 +66,8 @@ def profile(
                 try:
                     halves.append(TimedPass(staged, batch, weights, split=not staged.flow.has_side_gradients))
                 except CannotSplitBackward as error:
-                    unsplit, halves = str(error), []
+                    unsplit = str(error)
+                    halves = []
             whole.append(TimedPass(staged, batch, weights, split=False, count=not whole))
     counted = whole.pop(0)
     del halves[:1]
@@ -121,16 +123,22 @@ class TimedPass:
         count: bool = False,
     ) -> None:
         num = staged.num_items
-        self.staged, self.split = staged, split
+        self.staged = staged
+        self.split = split
         self.inputs: list[list[Tensor]] = []
         self.output: list[list[Tensor]] = []
-        self.forward_s, self.saved, self.output_bytes = [0.0] * num, [0] * num, [0] * num
-        self.input_gradient_s, self.weight_gradient_s, self.backward_s = [0.0] * num, [0.0] * num, [0.0] * num
+        self.forward_s = [0.0] * num
+        self.saved = [0] * num
+        self.output_bytes = [0] * num
+        self.input_gradient_s = [0.0] * num
+        self.weight_gradient_s = [0.0] * num
+        self.backward_s = [0.0] * num
         self._forward(batch, count)
         grads = [torch.ones_like(loss) for loss in self.output[-1]]
         self._later: list[tuple[int, Callable[[], None]]] = []
         for k in reversed(range(num)):
-            waiting, self._later = self._later, []
+            waiting = self._later
+            self._later = []
             grads = self._backward(k, grads, weights[k])
             self._catch_up(waiting)
         self._catch_up(self._later)

@@ -55,7 +55,10 @@ class Wave:
     """
 
     def __init__(self, staged: StagedModel, items: range, through_time: range, chunks: int) -> None:
-        self.staged, self.items, self.inside, self.chunks = staged, items, through_time, chunks
+        self.staged = staged
+        self.items = items
+        self.inside = through_time
+        self.chunks = chunks
         self.inputs: list[list[Tensor]] = [[] for _ in range(chunks)]
         self.output: list[list[Tensor]] = [[] for _ in range(chunks)]
         #: For each chunk, pairs of an output and the detached leaf that replaces it.
@@ -82,7 +85,9 @@ class Wave:
             code: A function that computes the task's loss on the micro-batch.
         """
         self.chunk, first, last = chunk, chunk == 0, chunk == self.chunks - 1
-        begin, end, inside = self.items.start, self.items.stop, self.inside
+        begin = self.items.start
+        end = self.items.stop
+        inside = self.inside
         self.inputs[chunk] = needing_gradients(inputs)
         if end <= inside.start:
             output = self._run(code, begin, end, inputs) if first else None
@@ -106,7 +111,8 @@ class Wave:
         return output
 
     def _run(self, code: Callable[[], Any], begin: int, end: int, inputs: Any) -> Any:
-        outer, self.staged.compute = self.staged.compute, self._compute
+        outer = self.staged.compute
+        self.staged.compute = self._compute
         try:
             return self.staged.run(code, range(begin, end), inputs)
         finally:
@@ -162,10 +168,12 @@ class Wave:
 
         ``grads`` holds the gradients of the tensors that ``forward`` returned for the chunk.
         """
-        output, grads = self.output[chunk], list(grads)
+        output = self.output[chunk]
+        grads = list(grads)
         if self.finishes and output:  # the code after the recurrent blocks has its own graph, so it goes first
             backpropagate(zip(output, grads, strict=True))
-            output, grads = [], []
+            output = []
+            grads = []
         seams = self.seams[chunk]
         backpropagate(
             [*zip(output, grads, strict=True), *((t, take_grad(leaf)) for t, leaf in seams if t.requires_grad)]
@@ -173,7 +181,9 @@ class Wave:
         if chunk == 0:
             backpropagate(self._grads_of_whole())
         back = [take_grad(t) for t in self.inputs[chunk]]
-        self.output[chunk], self.seams[chunk], self.inputs[chunk] = [], [], []
+        self.output[chunk] = []
+        self.seams[chunk] = []
+        self.inputs[chunk] = []
         return back
 
     def _grads_of_whole(self) -> Iterator[tuple[Tensor, Tensor]]:
@@ -259,7 +269,8 @@ def dry_run(staged: StagedModel, batch: Any, recurrent_blocks: Sequence[int], ch
     """
     who = f"{type(staged.task).__name__}'s model"
     inside = range(recurrent_blocks[0], recurrent_blocks[-1] + 1)
-    first, last = staged.names[inside.start], staged.names[inside.stop - 1]
+    first = staged.names[inside.start]
+    last = staged.names[inside.stop - 1]
     training = staged.model.training
 
     def code() -> Any:
@@ -270,7 +281,8 @@ def dry_run(staged: StagedModel, batch: Any, recurrent_blocks: Sequence[int], ch
 
     def note(k: int, forward: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         if k == inside.start:
-            x, dim = input_and_state(*args, **kwargs)[0], time_dim(staged.blocks[k])
+            x = input_and_state(*args, **kwargs)[0]
+            dim = time_dim(staged.blocks[k])
             if not isinstance(x, Tensor) or dim is None or x.dim() < 3:
                 what = f"a {x.dim()}D tensor" if isinstance(x, Tensor) else f"an object of type {type(x).__name__}"
                 raise Incompatible(

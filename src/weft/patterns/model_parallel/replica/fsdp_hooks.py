@@ -174,7 +174,9 @@ class LoggedGather:
     """An all-gather that reports to ``log``. Its output is stored in the scratch buffer, if there is one."""
 
     def __init__(self, scratch: ScratchBuffer | None, log: GatherLog, block: int) -> None:
-        self.scratch, self.log, self.block = scratch, log, block
+        self.scratch = scratch
+        self.log = log
+        self.block = block
 
     def allocate(self, size: Sequence[int | torch.SymInt], *, dtype: torch.dtype, device: torch.device) -> Tensor:
         return self.scratch.take(size, dtype) if self.scratch else torch.empty(*size, dtype=dtype, device=device)
@@ -192,10 +194,12 @@ class ScatterThroughScratch:
     """
 
     def __init__(self, scratch: ScratchBuffer) -> None:
-        self.scratch, self.is_output = scratch, False
+        self.scratch = scratch
+        self.is_output = False
 
     def allocate(self, size: Sequence[int | torch.SymInt], *, dtype: torch.dtype, device: torch.device) -> Tensor:
-        is_output, self.is_output = self.is_output, not self.is_output
+        is_output = self.is_output
+        self.is_output = not self.is_output
         return torch.empty(*size, dtype=dtype, device=device) if is_output else self.scratch.take(size, dtype)
 
     def __call__(self, output_tensor: Tensor, input_tensor: Tensor, group: Any, op: Any, async_op: bool = False) -> Any:

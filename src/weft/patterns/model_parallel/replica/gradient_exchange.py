@@ -69,7 +69,8 @@ class SplitMean(GradientAllReduce):
 
         If several workers share a local batch, only one of them contributes each buffer.
         """
-        replica, position = self.replica, self.replica.mesh_position
+        replica = self.replica
+        position = self.replica.mesh_position
         is_first = position.place[TENSOR] == 0
         own = {n for n in replica.running if is_first and position.holders(n)[0] == position.pipeline_rank}
         return RunningBuffers(replica, self.link, replica.running.keys() - own, only)
@@ -82,7 +83,8 @@ class SplitMean(GradientAllReduce):
 
     def _exchange(self, beside: list[Tensor]) -> None:
         assert self.flat is not None
-        replica, layout = self.replica, self.replica.mesh_position.layout
+        replica = self.replica
+        layout = self.replica.mesh_position.layout
         order = torch.zeros(self.link.world, dtype=torch.float64)
         order[self.link.rank] = replica.gather_log.order
         with explain_mismatch(layout):
@@ -101,7 +103,8 @@ class SplitMean(GradientAllReduce):
 
     def _combined(self, update: Update, correction: float, presence: list[float]) -> Update:
         assert self.flat is not None
-        replica, views = self.replica, self.flat.views
+        replica = self.replica
+        views = self.flat.views
         gradients: dict[str, Tensor] = {}
         for name, p in replica.params.items():
             if not presence[self.position[name]]:
@@ -122,7 +125,9 @@ class SplitMean(GradientAllReduce):
         return Update(cast(Any, entries), sum(replica.report.weights), update.version)
 
     def whole(self, update: Update) -> Iterator[tuple[str, Tensor]]:
-        replica, position, own = self.replica, self.replica.mesh_position, dict(dense_tensors(update))
+        replica = self.replica
+        position = self.replica.mesh_position
+        own = dict(dense_tensors(update))
         row = position.link_on(PIPELINE)
         facts = {p.name: p for p in replica.ctx.facts.params}
         known = all_gather_object(row, list(own))

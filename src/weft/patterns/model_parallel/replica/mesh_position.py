@@ -18,10 +18,14 @@ class MeshPosition:
 
     def __init__(self, ctx: Context, layout: Layout, chosen: ChosenPipeline | None, is_hybrid: bool = False) -> None:
         self.is_hybrid = is_hybrid
-        self.rank, self.layout, self.chosen = ctx.rank, layout, chosen
+        self.rank = ctx.rank
+        self.layout = layout
+        self.chosen = chosen
         self.place = layout.place(ctx.rank)  # by axis
         self.pipeline_rank = self.place[PIPELINE]
-        self.link, self.groups, self.device = ctx.link, ctx.groups, ctx.device
+        self.link = ctx.link
+        self.groups = ctx.groups
+        self.device = ctx.device
         self.uses = ctx.facts.pipeline.uses if ctx.facts.pipeline is not None else {}
 
     @property

@@ -211,7 +211,8 @@ class TensorParallelTrial:
 def silence_op_errors() -> Iterator[None]:
     """Silence PyTorch's log of failed operations, which only repeats the exception."""
     log = logging.getLogger("torch._subclasses.fake_tensor")
-    before, log.disabled = log.disabled, True
+    before = log.disabled
+    log.disabled = True
     try:
         yield
     finally:

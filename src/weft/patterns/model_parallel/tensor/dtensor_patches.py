@@ -33,7 +33,8 @@ def _local_attention(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> 
     dimension, such as a mask, is not sharded.
     """
     parts = [t for t in (*args, *kwargs.values()) if isinstance(t, DTensor)]
-    mesh, shardable = parts[0].device_mesh, (Shard(0), Shard(1))
+    mesh = parts[0].device_mesh
+    shardable = (Shard(0), Shard(1))
     like = next((t for t in parts if any(p in shardable for p in t.placements)), parts[0])
     # The backward pass must be split like the forward pass, or a GPU kernel would sample another dropout mask.
     like = next((t for t, argument in zip(args, op._schema.arguments) if argument.name == "logsumexp"), like)
@@ -69,7 +70,8 @@ for _kernel in ("flash_attention_for_cpu", "flash_attention", "efficient_attenti
 
 def _sample_full(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     """Run a random operation on the full tensor and keep the local shard, so that the values match a single process."""
-    x, mesh = args[0], args[0].device_mesh
+    x = args[0]
+    mesh = args[0].device_mesh
     blank = torch.empty(x.shape, dtype=x.dtype, device=x.device)
     drawn = op(x.full_tensor() if op in BY_VALUES else blank, *map(_full, args[1:]), **kwargs)
     whole = _replicated(drawn, mesh)

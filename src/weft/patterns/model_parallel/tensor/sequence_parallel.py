@@ -78,7 +78,8 @@ class BetweenPairs(TorchDispatchMode):
         self, who: str, model: nn.Module, rows: Iterable[str], columns: Iterable[str], ends: Iterable[str]
     ) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
-        self.who, self.enabled = who, False
+        self.who = who
+        self.enabled = False
         modules = dict(model.named_modules())
         for name in rows:
             modules[name].register_forward_hook(lambda *_: self._set_enabled(True))

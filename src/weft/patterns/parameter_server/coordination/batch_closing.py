@@ -40,7 +40,9 @@ class BatchClosing:
 
     def __init__(self, version: int, shards: int, in_order: bool, wait: bool) -> None:
         self.version = version  # the last update that was announced to the servers
-        self.shards, self.in_order, self.wait = shards, in_order, wait
+        self.shards = shards
+        self.in_order = in_order
+        self.wait = wait
         self.is_aggregating = False  # an update is being aggregated and has not been applied
         self._done: dict[Share, m.Done] = {}
         self._complete: dict[int, list[int]] = {}  # the local batches of each completed global batch

@@ -22,8 +22,10 @@ class CheckpointBuilder:
     """A builder that merges the shard states and tracks the data position for checkpoints."""
 
     def __init__(self, ctx: Context, full_model: FullModel, layouts: Sequence[ShardLayout]) -> None:
-        self.full_model, self.layouts = full_model, layouts
-        self.workers, self.seed = ctx.world, ctx.config.seed
+        self.full_model = full_model
+        self.layouts = layouts
+        self.workers = ctx.world
+        self.seed = ctx.config.seed
         self.feed = make_feed(full_model.train, dataclasses.replace(ctx, rank=0))
         self.position = full_model.version  # the index of the feed's next batch
         changes = ctx.facts.config_changes  # a server never runs the loss

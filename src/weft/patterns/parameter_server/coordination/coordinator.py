@@ -40,12 +40,18 @@ class Coordinator:
     """
 
     def __init__(self, server: ShardServer, poll: Callable[[], None], may_lead: Callable[[], bool]) -> None:
-        self.server, self.poll, self.may_lead = server, poll, may_lead
+        self.server = server
+        self.poll = poll
+        self.may_lead = may_lead
         self.ctx = ctx = server.ctx
-        self.rank, self.pattern, self.voter = server.rank, server.pattern, server.voter
-        self.endpoint, self.outbox = server.endpoint, server.outbox
+        self.rank = server.rank
+        self.pattern = server.pattern
+        self.voter = server.voter
+        self.endpoint = server.endpoint
+        self.outbox = server.outbox
         config = ctx.config
-        is_open, patience = config.max_workers > 0, Patience(self.pattern.patience)
+        is_open = config.max_workers > 0
+        patience = Patience(self.pattern.patience)
         self.presence = WorkerPresence(ctx.world, config.min_workers, is_open, patience, self.endpoint.deadline_s)
         self.applied: deque[tuple[int, StepReport]] = deque()  # updates that have not been reported yet
         self.evaluation = DistributedEvaluation(MetricTotals(ctx.task, ctx.facts.sums))
@@ -66,7 +72,8 @@ class Coordinator:
 
     def reset_queue(self) -> None:
         """Reset the work queue to the server's current version, with no work in progress."""
-        pattern, shares = self.pattern, self.pattern.workload.num_local_batches(self.ctx.world)
+        pattern = self.pattern
+        shares = self.pattern.workload.num_local_batches(self.ctx.world)
         self.queue = WorkQueue(
             shares, self.server.open_from, pattern.bound, pattern.backup_workers, pattern.start, self.server.closed
         )
@@ -87,7 +94,8 @@ class Coordinator:
 
     def lead(self) -> Iterator[SafePoint]:
         """Coordinate training until the run ends or another server takes over."""
-        total, epoch = self.ctx.total_steps, self.server.epoch
+        total = self.ctx.total_steps
+        epoch = self.server.epoch
         self.checkpoint.follow(self.server.version)
         self.count_workers()
         # The previous coordinator may have failed after an update, before it had evaluated and saved.
@@ -156,7 +164,8 @@ class Coordinator:
     def safe_point(self, version: int, report: StepReport) -> SafePoint:
         self.outbox.count_into(report)
         stop = self.stopping and version == self.queue.limit
-        ended, snapshot = version == self.ctx.total_steps, version == self.snapshot_at == self.queue.limit
+        ended = version == self.ctx.total_steps
+        snapshot = version == self.snapshot_at == self.queue.limit
         at_safe_point = (self.parts, False, self.checkpoint.meta, self.evaluate, self.server.share_scores)
         return SafePoint(version, stop, ended, report, *at_safe_point, leads=True, snapshot=snapshot)
 
@@ -233,7 +242,8 @@ class Coordinator:
         self.server.reads.send_values(worker, first, included_version, first.read_versions.get(worker, -1))
 
     def work_for(self, worker: int, reachable: Collection[int]) -> m.Order | None:
-        server, evaluation = self.server, self.evaluation
+        server = self.server
+        evaluation = self.evaluation
         if self.task_states.take(worker):
             return m.StateOrder(server.epoch, server.version)
         if (part := evaluation.take(worker)) is not None:

@@ -23,7 +23,8 @@ class DistributedEvaluation:
     def begin(self, parts: int) -> None:
         """Start a new evaluation with ``parts`` parts."""
         self.number += 1
-        self.workers, self.sums = dict.fromkeys(range(parts)), {}
+        self.workers = dict.fromkeys(range(parts))
+        self.sums = {}
 
     def take(self, worker: int) -> int | None:
         """Assign a part of the validation set to ``worker``. Return the part's index, or None if no part is free.
@@ -50,7 +51,8 @@ class DistributedEvaluation:
 
     def drop(self) -> None:
         """Abandon the current evaluation."""
-        self.workers, self.sums = {}, {}
+        self.workers = {}
+        self.sums = {}
 
     @property
     def parts(self) -> int:

@@ -56,8 +56,11 @@ class ElectionManager:
 
     def __init__(self, server: ShardServer, candidate: Candidate, members: int) -> None:
         self.candidate = candidate
-        self.server, self.endpoint, self.voter = server, server.endpoint, server.voter
-        self.members, self.needed = members, majority(members)
+        self.server = server
+        self.endpoint = server.endpoint
+        self.voter = server.voter
+        self.members = members
+        self.needed = majority(members)
         self.election: Election | None = None
         self.awaited: set[int] = set()  # servers that are not yet ready for the view that we proposed
         self.participants: set[int] = set(server.servers)  # servers in the newest view, even without a shard
@@ -173,7 +176,8 @@ class ElectionManager:
             raise PeerLost(f"{subject} gone ({self.reasons.get(gone[0], 'no heartbeat')}).{agree}", gone)
 
     def must_propose(self, now: float) -> bool:
-        view, rank = self.voter.view, self.server.rank
+        view = self.voter.view
+        rank = self.server.rank
         if view.lead == rank and not self.is_behind:
             back = [s for s in self.server.servers if s not in self.participants and self.is_reachable(s)]
             gone = (self.gone_since.keys() | self.reported_unreachable) & (view.servers | self.awaited)

@@ -25,9 +25,14 @@ class Replication:
     """
 
     def __init__(self, server: ShardServer, coordinator: Coordinator, dispatch: Callable[..., None]) -> None:
-        self.server, self.coordinator, self.dispatch = server, coordinator, dispatch
+        self.server = server
+        self.coordinator = coordinator
+        self.dispatch = dispatch
         self.ctx = ctx = server.ctx
-        self.rank, self.voter, self.endpoint, self.outbox = server.rank, server.voter, server.endpoint, server.outbox
+        self.rank = server.rank
+        self.voter = server.voter
+        self.endpoint = server.endpoint
+        self.outbox = server.outbox
         self.voter.restore_from(ctx.elastic.remembered or b"")
         self.kept = (-1, -1)  # the promised epoch and the view's epoch that were last persisted
         self.outbox.before_sending = self.persist_promise
@@ -102,10 +107,15 @@ class Replication:
 
     def install(self, install: m.Install) -> None:
         """Switch to a new view, bring this server's shards to the agreed version, and discard other pending work."""
-        server, coordinator = self.server, self.coordinator
+        server = self.server
+        coordinator = self.coordinator
         view, fresh = install.view, {(shard, member) for shard, member in install.fresh}
-        self.is_active, coordinator.closing.is_aggregating, self.is_blank = False, False, False
-        self.adopted, coordinator.presence.idle, server.chains.early = set(), [], []
+        self.is_active = False
+        coordinator.closing.is_aggregating = False
+        self.is_blank = False
+        self.adopted = set()
+        coordinator.presence.idle = []
+        server.chains.early = []
         coordinator.evaluation.drop()
         coordinator.states = {}
         self.set_heartbeat_timeouts()
@@ -128,7 +138,8 @@ class Replication:
             if view.chains[number][0] == self.rank and number in server.shards:
                 server.send_state(member, server.shards[number])
         self.expected = set(view.held_by(self.rank)) - server.shards.keys()
-        early, self.early = self.early, []
+        early = self.early
+        self.early = []
         for peer, state, payload in early:
             if state.epoch >= view.epoch:
                 self.dispatch(peer, state, payload)
@@ -177,7 +188,8 @@ class Replication:
     def activate_if_known(self) -> None:
         voters = sum(member < self.elections.members for member in self.adopted)
         if voters >= self.elections.needed and not self.is_active:
-            idle, self.is_active = self.coordinator.presence.idle, True
+            idle = self.coordinator.presence.idle
+            self.is_active = True
             self.coordinator.reset_queue()
             self.coordinator.presence.idle = idle
             # Other workers may be partitioned off with the lost server, so only wait for those that ask for work.

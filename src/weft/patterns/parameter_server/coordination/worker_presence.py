@@ -28,7 +28,9 @@ class WorkerPresence:
             deadline_s: The communication timeout, in seconds.
         """
         self.workers = set(range(workers))
-        self.min_workers, self.is_open, self.deadline_s = min_workers, is_open, deadline_s
+        self.min_workers = min_workers
+        self.is_open = is_open
+        self.deadline_s = deadline_s
         self.awaited = set(self.workers)  # their own local batches are reserved for them while they respond
         self.idle: list[int] = []  # workers that have asked for work, in order of arrival
         self.patience = patience

@@ -19,13 +19,17 @@ class ChainReplication:
     """
 
     def __init__(self, rank: int, voter: Voter, outbox: Outbox, gradients: GradientBuffers) -> None:
-        self.rank, self.voter, self.outbox, self.gradients = rank, voter, outbox, gradients
+        self.rank = rank
+        self.voter = voter
+        self.outbox = outbox
+        self.gradients = gradients
         #: Updates that arrived before the coordinator's order to apply the previous one.
         self.early: list[tuple[int, m.ForwardUpdate, Bytes, Bytes]] = []
 
     def forward_update(self, shard: ServedShard) -> None:
         """Forward the shard's pending update to the next replica, or notify the coordinator at the end of the chain."""
-        store, view = shard.store, self.voter.view
+        store = shard.store
+        view = self.voter.view
         assert shard.pending is not None
         version, batch = shard.pending
         behind = view.successors(shard.number, self.rank)

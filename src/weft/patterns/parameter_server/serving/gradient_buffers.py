@@ -19,7 +19,8 @@ class GradientBuffers:
 
     def __init__(self, layouts: Sequence[ShardLayout], compressors: Sequence[ShardCompressor]) -> None:
         """Create one pool per shard. ``compressors`` has one entry per shard, or is empty without compression."""
-        self.layouts, self.compressors = layouts, compressors
+        self.layouts = layouts
+        self.compressors = compressors
         self.spare: list[list[Bytes]] = [[] for _ in layouts]  # by shard
         self.placed: dict[int, deque[tuple[Bytes, Bytes]]] = {}  # by sender, in message order
 

@@ -42,7 +42,8 @@ class MessageValidator:
 
         ``pushes`` holds each shard's gradient compressor, or is empty without compression.
         """
-        self.layouts, self.pushes = layouts, pushes
+        self.layouts = layouts
+        self.pushes = pushes
         self.servers = range(ctx.world, ctx.world + len(layouts))
         self.total_steps = ctx.total_steps
         self.shares = cast(ParameterServer, ctx.pattern).workload.num_local_batches(ctx.world)

@@ -16,7 +16,9 @@ class Outbox:
 
     def __init__(self, ctx: Context) -> None:
         assert ctx.elastic.endpoint is not None
-        self.ctx, self.rank, self.endpoint = ctx, ctx.rank, ctx.elastic.endpoint
+        self.ctx = ctx
+        self.rank = ctx.rank
+        self.endpoint = ctx.elastic.endpoint
         self.to_self: deque[m.Any] = deque()
         self.before_sending: Callable[[], None] | None = None  # called before each message
         self.seq = self.bytes_sent = self.messages = 0
@@ -47,5 +49,7 @@ class Outbox:
 
     def count_into(self, report: StepReport) -> None:
         """Move the traffic counters into a step's report, and reset them."""
-        report.bytes_sent, self.bytes_sent = self.bytes_sent, 0
-        report.messages, self.messages = self.messages, 0
+        report.bytes_sent = self.bytes_sent
+        self.bytes_sent = 0
+        report.messages = self.messages
+        self.messages = 0

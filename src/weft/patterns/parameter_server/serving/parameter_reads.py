@@ -26,7 +26,10 @@ class ParameterReads:
         ``compressors`` has one entry per shard, or is empty if parameters are sent uncompressed. If ``predicts`` is
         true, workers receive extrapolated parameters for training (the ``ahead`` option).
         """
-        self.outbox, self.voter, self.compressors, self.predicts = outbox, voter, compressors, predicts
+        self.outbox = outbox
+        self.voter = voter
+        self.compressors = compressors
+        self.predicts = predicts
 
     def answer(
         self, peer: int, request: m.Pull | m.PullRows, payload: Sequence[memoryview], shard: ServedShard
@@ -42,7 +45,8 @@ class ParameterReads:
 
     def answer_waiting(self, shard: ServedShard) -> None:
         """Answer the queued requests whose version is now available."""
-        ready, shard.waiting = shard.waiting, []
+        ready = shard.waiting
+        shard.waiting = []
         for peer, request, payload in ready:
             self.answer(peer, request, payload, shard)
 

@@ -22,7 +22,9 @@ class ServedShard:
     """A server's replica of a shard, together with the requests in progress."""
 
     def __init__(self, number: int, store: ShardStore) -> None:
-        self.number, self.store, self.layout = number, store, store.layout
+        self.number = number
+        self.store = store
+        self.layout = store.layout
         self.held: dict[Share, PushedGradient] = {}
         self.read_versions: dict[int, int] = {}  # the version that each worker is using
         self.waiting: list[tuple[int, m.Pull | m.PullRows, Any]] = []  # reads of a future version
@@ -45,6 +47,8 @@ class ServedShard:
 
     def drop(self) -> None:
         """Discard all pending gradients, reads and updates."""
-        self.held, self.waiting, self.pending = {}, [], None
+        self.held = {}
+        self.waiting = []
+        self.pending = None
         self.read_versions = {}
         self.forget()

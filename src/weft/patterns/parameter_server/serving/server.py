@@ -36,8 +36,11 @@ class ShardServer:
 
     def __init__(self, ctx: Context, layouts: Sequence[ShardLayout]) -> None:
         assert ctx.elastic.endpoint is not None
-        self.ctx, self.endpoint, self.pattern = ctx, ctx.elastic.endpoint, cast(ParameterServer, ctx.pattern)
-        self.rank, self.layouts = ctx.rank, layouts
+        self.ctx = ctx
+        self.endpoint = ctx.elastic.endpoint
+        self.pattern = cast(ParameterServer, ctx.pattern)
+        self.rank = ctx.rank
+        self.layouts = layouts
         self.servers = range(ctx.world, ctx.world + len(layouts))
         pushes = shard_compressors(ctx, self.pattern.compress, layouts)
         reads = shard_compressors(ctx, self.pattern.compress_values, layouts)
@@ -71,7 +74,8 @@ class ShardServer:
 
     def safe_point(self) -> SafePoint:
         """Return a safe point for a server that is not the coordinator."""
-        report, self.report = self.report, StepReport()
+        report = self.report
+        self.report = StepReport()
         self.outbox.count_into(report)
         return SafePoint(self.version, False, False, report, dict, False, dict, dict, is_follower=True)
 
@@ -100,7 +104,8 @@ class ShardServer:
 
         Duplicate and late gradients are silently dropped. Return False only if the push has invalid row indices.
         """
-        shard, share = self.shards[push.shard], Share(push.batch, push.share)
+        shard = self.shards[push.shard]
+        share = Share(push.batch, push.share)
         memory = self.gradients.unpacked(push, memory)
         rows = rows_in(row_memory, shard.layout.tables, push.rows)
         for some, table in zip(rows, shard.store.tables, strict=True):
@@ -159,7 +164,8 @@ class ShardServer:
                 f"Server {self.rank} was asked to apply update {apply.version}, but {pending} is pending.", (peer,)
             )
         self.apply(self.scale(apply.norm), apply.norm)
-        early, self.chains.early = self.chains.early, []
+        early = self.chains.early
+        self.chains.early = []
         for each in early:
             self.on_forwarded(*each)
 
@@ -169,7 +175,8 @@ class ShardServer:
 
     def apply(self, scale: float = 1.0, norm: float = 0.0) -> None:
         assert self.pending is not None
-        begun, self.norm = time.perf_counter(), norm
+        begun = time.perf_counter()
+        self.norm = norm
         for shard in self.shards.values():
             self.step(shard, scale)
         self.mark_applied(self.pending)
@@ -185,7 +192,8 @@ class ShardServer:
 
     def mark_applied(self, step: PendingUpdate) -> None:
         """Record that ``step`` has been applied."""
-        self.version, self.pending = step.version, None
+        self.version = step.version
+        self.pending = None
         self.closed.add(step.batch)
         while self.open_from in self.closed:
             self.closed.remove(self.open_from)

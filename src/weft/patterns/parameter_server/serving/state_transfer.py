@@ -26,7 +26,9 @@ def encode_state(epoch: int, shard: int, version: int, state: dict[str, Any]) ->
 
 def decode_state(peer: int, message: m.State, payload: Sequence[memoryview]) -> dict[str, Any]:
     """Decode the state that server ``peer`` sent. Raise CommError if it is invalid."""
-    data, offset, tensors = np.frombuffer(payload[0], np.uint8) if payload else np.empty(0, np.uint8), 0, {}
+    data = np.frombuffer(payload[0], np.uint8) if payload else np.empty(0, np.uint8)
+    offset = 0
+    tensors = {}
     try:
         for name, shape, dtype in message.tensors:
             tensors[name] = tensor = torch.empty(shape, dtype=dtype_named(dtype))

@@ -32,7 +32,8 @@ class Tape:
     """A file-backed store in which the single process records values for the workers to read later."""
 
     def __init__(self, folder: Path, records: bool) -> None:
-        self.folder, self.records = folder, records
+        self.folder = folder
+        self.records = records
 
     def exchange(self, key: Sequence[object], value: Any) -> Any:
         """Save ``value`` under ``key`` in the single process, or read the saved value on a worker.
@@ -67,11 +68,13 @@ class Replay(TorchDispatchMode):
         self.unreplayed = set[str]()  # sources of randomness that make the workers differ from the single process
         self._position: tuple[int, ...] = ()
         # counted per grad mode, because only worker 0 may sample previews
-        self._counts, self._pid = Counter[bool](), os.getpid()
+        self._counts = Counter[bool]()
+        self._pid = os.getpid()
         self.draws = 0  # random operations with gradients enabled
         self.is_order_known = True  # a custom collate_fn may sort the examples
         self._shares: list[LocalBatch] = []
-        self._batch_norm, F.batch_norm = F.batch_norm, self._fixed_batch_norm
+        self._batch_norm = F.batch_norm
+        F.batch_norm = self._fixed_batch_norm
 
     def begin_batch(self, position: tuple[int, ...], share: LocalBatch) -> None:
         self._position, self._counts, self.is_order_known = position, Counter(), True

@@ -56,7 +56,9 @@ class EquivalenceTrial:
     """
 
     def __init__(self, settings: TrialSettings, lockstep: Lockstep, end: Callable[[str | WeftError], NoReturn]) -> None:
-        self.settings, self.lockstep, self.end = settings, lockstep, end
+        self.settings = settings
+        self.lockstep = lockstep
+        self.end = end
         self.tape = Tape(Path(settings.tape), records=lockstep.link.world == 1)
         self.replay = Replay(self.tape)
         self.model: nn.Module | None = None
@@ -66,7 +68,8 @@ class EquivalenceTrial:
         self._gradients: dict[str, Tensor] | None = None  # after the last backward pass, before any clipping
         self._random_state = ""
         self._outside: dict[int, tuple[Tensor, set[int]]] = {}  # leaves of the loss, with the batches that used them
-        self._compared, self._largest = 0, 0.0
+        self._compared = 0
+        self._largest = 0.0
 
     def on_prepared(self, model: nn.Module) -> None:
         if self.model is None:
@@ -159,7 +162,8 @@ class EquivalenceTrial:
                     "two, or launch without the check."
                 )
             )
-        self._gradients, self._is_first_gradient_kept = gradients, in_closure
+        self._gradients = gradients
+        self._is_first_gradient_kept = in_closure
         states = [host_rng_state(), *map(generator_state, host_generators())]
         self._random_state = repr([checksum(state) for state in states])
 
@@ -179,7 +183,10 @@ class EquivalenceTrial:
             merged_options(optimizer),
         )
         self._adopt(("parameters", self._updates), list(self.model.parameters()))
-        self._updates, self._batches, self._gradients, self._is_first_gradient_kept = self._updates + 1, 0, None, False
+        self._updates = self._updates + 1
+        self._batches = 0
+        self._gradients = None
+        self._is_first_gradient_kept = False
         self._steps += completes_step
         if self._steps >= self.settings.steps:
             self.finish()

@@ -216,7 +216,8 @@ class Recovery:
             if signal.getsignal(number) == self._on_signal:  # the framework may have reset it
                 signal.signal(number, handler)
         self._handlers = {}
-        number, self.signal = self.signal, 0
+        number = self.signal
+        self.signal = 0
         if number:
             self.recorder.flush()
             signal.raise_signal(number)

@@ -64,7 +64,9 @@ def issue_order(program: Program, rank: int) -> list[Action | Transfer]:
     ready: dict[Input | None, int] = {}
     timed: list[tuple[tuple[int, int, int], Action | Transfer]] = []
     for action in _execute(program)[0]:
-        at, produced, channel = program.placement[action.stage], program.produces(action), program.sends(action)
+        at = program.placement[action.stage]
+        produced = program.produces(action)
+        channel = program.sends(action)
         start = max(free[at], ready.get(program.needs(action), 0))
         free[at] = start + (2 if action.kind == "B" else 1)
         if at == rank:

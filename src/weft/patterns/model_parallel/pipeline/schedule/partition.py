@@ -77,7 +77,8 @@ def partition(
     else:
         cuts = _looped(table) if looped else _v(table)
         if max(table.memory_by_rank(cuts)) > memory_bytes:
-            cuts, moved = _move_cuts(table, cuts), True
+            cuts = _move_cuts(table, cuts)
+            moved = True
     memory = table.memory_by_rank(cuts)
     if max(memory) > memory_bytes:
         raise ConfigError(
@@ -118,8 +119,13 @@ class _PrefixCosts:
         looped: bool,
         microbatches: int,
     ) -> None:
-        self.num_blocks, self.num_ranks, self.microbatches = len(blocks), num_ranks, microbatches
-        self.ranks, self.held, self.allowed, self.looped = ranks, held, allowed, looped
+        self.num_blocks = len(blocks)
+        self.num_ranks = num_ranks
+        self.microbatches = microbatches
+        self.ranks = ranks
+        self.held = held
+        self.allowed = allowed
+        self.looped = looped
         self._seconds = [0.0, *accumulate(block.seconds for block in blocks)]
         self._activations = [0.0, *accumulate(block.activation_bytes for block in blocks)]
         self._state = [0.0, *accumulate(block.state_bytes for block in blocks)]
@@ -186,13 +192,15 @@ def _best_cuts(table: _PrefixCosts, price: Callable[[int, int, int], Price | Non
     """
     best: list[tuple[Price, Cuts] | None] = [((0.0, 0.0), (0,))] + [None] * table.num_blocks  # by end
     for stage in range(len(table.ranks)):
-        before, best = best, [None] * (table.num_blocks + 1)
+        before = best
+        best = [None] * (table.num_blocks + 1)
         for end in range(stage + 1, table.num_blocks + 1):
             for begin in reversed(range(stage, end)):
                 priced = price(stage, begin, end)
                 if priced is None:
                     break
-                found, so_far = best[end], before[begin]
+                found = best[end]
+                so_far = before[begin]
                 if so_far is not None:
                     (added, largest), cuts = so_far
                     here = (added + priced[0], max(largest, priced[1]))
@@ -266,7 +274,8 @@ def _best_rounds(table: _PrefixCosts, rounds: Sequence[Sequence[float]], bound: 
     impossible: tuple[float, tuple[float, ...]] = (math.inf, ())
     best = [(0.0, ()), *[impossible] * table.num_blocks]  # by end
     for _ in range(len(table.ranks) // table.num_ranks):
-        before, best = best, [impossible] * (table.num_blocks + 1)
+        before = best
+        best = [impossible] * (table.num_blocks + 1)
         for begin, slowest in enumerate(rounds):
             seconds, so_far = before[begin]
             for end in range(begin + table.num_ranks, table.num_blocks + 1):
@@ -284,7 +293,8 @@ def _slowest_of_round(table: _PrefixCosts, begin: int) -> list[float]:
     best = [math.inf] * (table.num_blocks + 1)
     best[begin] = 0.0
     for stage in range(table.num_ranks):
-        before, best = best, [math.inf] * (table.num_blocks + 1)
+        before = best
+        best = [math.inf] * (table.num_blocks + 1)
         for end in range(begin + stage + 1, table.num_blocks + 1):
             for middle in reversed(range(begin + stage, end)):
                 last = table.seconds(middle, end)
@@ -327,12 +337,14 @@ def _inwards(table: _PrefixCosts, rank_s: float, stage_s: float, price: Callable
         stage_s: The time limit for a single stage.
         price: A function that returns two costs for a rank's pair of stages, as in ``_best_cuts``.
     """
-    rank_s, stage_s = rank_s * TOLERANCE, stage_s * TOLERANCE
+    rank_s = rank_s * TOLERANCE
+    stage_s = stage_s * TOLERANCE
     found: dict[tuple[int, int], tuple[Price, Cuts, Cuts]] = {
         (0, table.num_blocks): ((0.0, 0.0), (0,), (table.num_blocks,))
     }
     for ranks_left in reversed(range(1, table.num_ranks)):
-        before, found = found, {}
+        before = found
+        found = {}
         for (i, j), (so_far, left, right) in before.items():
             for a, b in _both_sides(table, i, j, ranks_left, rank_s, stage_s):
                 added, largest = price(((i, a), (b, j)))
@@ -387,7 +399,9 @@ def _move_cuts(table: _PrefixCosts, cuts: Cuts) -> Cuts:
         moved = False
         for other in _moves(cuts):
             if (rated := rate(other)) < rating:
-                cuts, rating, moved = other, rated, True
+                cuts = other
+                rating = rated
+                moved = True
                 break
     return cuts
 

@@ -191,7 +191,8 @@ def zbv(rank: int, ranks: int, per_rank: int, microbatches: int) -> Iterator[Act
 
     The schedule needs at least ``2 * ranks - 1`` micro-batches.
     """
-    first, last = rank, 2 * ranks - 1 - rank
+    first = rank
+    last = 2 * ranks - 1 - rank
     row = _Row()
     # warm-up
     for _ in range(2 * (ranks - rank) - 1):
@@ -231,7 +232,8 @@ def dualpipe_v(rank: int, ranks: int, per_rank: int, microbatches: int) -> Itera
     In the main phase, a forward pass of one stage is paired with a backward pass of the other to hide communication.
     The schedule needs at least ``2 * ranks`` micro-batches. The numbered steps follow github.com/deepseek-ai/DualPipe.
     """
-    first, last = rank, 2 * ranks - 1 - rank
+    first = rank
+    last = 2 * ranks - 1 - rank
     row = _Row()
     for _ in range(2 * (ranks - 1 - rank)):  # step 1
         row.forward(first)

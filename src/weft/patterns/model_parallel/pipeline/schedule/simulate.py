@@ -164,7 +164,8 @@ class _Simulator:
 
     def finish(self, rank: int) -> None:
         action = self.program.actions[rank][self.position[rank]]
-        produced, channel = self.program.produces(action), self.program.sends(action)
+        produced = self.program.produces(action)
+        channel = self.program.sends(action)
         self.timeline[rank].append(Span(self.started_s[rank], self.now, action))
         if channel is not None and produced is not None:
             speed = self.speed_of(channel)
