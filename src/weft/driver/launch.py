@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import datetime
-import hashlib
 import itertools
 import os
 import secrets
@@ -49,6 +48,7 @@ from weft.report.exporters import Observer, exported
 from weft.storage.bucket_run import holds_run, urls_of, working_folder
 from weft.storage.run_folder import DATA, ORIGIN, PLAN, RunFolder
 from weft.user_code.pinned_sources import read_pattern_sources, read_sources
+from weft.utils.digests import hex_digest
 from weft.utils.run_origin import Launch, Origin, ProcessEnvironment
 from weft.utils.run_record import RunRecord
 from weft.utils.status import report_status
@@ -249,7 +249,7 @@ def train(
     scheduler or torchrun repeated the command (``is_restart``), the hyperparameters stay as they are.
     """
     session.sources = read_sources(config.task, origin.surroundings.folder) | read_pattern_sources(config.pattern)
-    digests = {path: hashlib.sha256(source).hexdigest() for path, source in session.sources.items()}
+    digests = {path: hex_digest(source) for path, source in session.sources.items()}
     changed = sorted(path for path, digest in digests.items() if origin.sources.get(path, digest) != digest)
     if changed:
         notes = [*notes, f"The run continues with code that has changed since it last started: {', '.join(changed)}"]

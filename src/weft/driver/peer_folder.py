@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import os
 import platform
 import re
@@ -33,6 +32,7 @@ from weft.resilience.checkpoint_folder import list_checkpoints, read_encoded_man
 from weft.resilience.scoreboard import Scores
 from weft.storage.run_folder import DATA, ORIGIN, PLAN, RESULT, RunFolder
 from weft.user_code.pinned_sources import read_pattern_sources, read_sources
+from weft.utils.digests import hex_digest
 
 #: The settings that belong to the machine that has chosen them. A peer never takes them from another one.
 MACHINE_SETTINGS = (
@@ -162,7 +162,7 @@ class PeerFolder(contextlib.ExitStack):
             command=earlier.command,
             resumed_by=earlier.resumed_by,
             surroundings=job.surroundings,
-            sources={path: hashlib.sha256(source).hexdigest() for path, source in sources.items()},
+            sources={path: hex_digest(source) for path, source in sources.items()},
             probes=None,
         )
         reopen(self.folder, replace(config, checkpoint_copy=""), self.swarm.step)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import itertools
 import json
 import pickle
@@ -16,6 +15,7 @@ from weft.config import Config
 from weft.job import validation
 from weft.storage.bucket_run import holds_run, urls_of, working_folder
 from weft.storage.run_folder import RunFolder
+from weft.utils.digests import hex_digest
 from weft.utils.run_origin import Launch, Origin
 
 RUNS = Path("runs")
@@ -73,7 +73,7 @@ def find_bucket_run(
     command = {key: value for key, value in command.items() if key not in (*MACHINES, "run-dir", "faults")}
     if config.task.pickled:  # this process created the pickle, so loading it is safe
         attributes = json.dumps(vars(pickle.loads(config.task.pickled)), skipkeys=True, default=_plain_value)
-        command["task attributes"] = hashlib.sha256(attributes.encode()).hexdigest()[:8]
+        command["task attributes"] = hex_digest(attributes, 8)
     if "kernel_launcher" in sys.argv[0]:  # the arguments of Jupyter and Colab name a new file in each session
         command["arguments"] = ""
 

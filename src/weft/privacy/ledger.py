@@ -6,7 +6,6 @@ from the checkpoints, because repeating a round after a restart is a new release
 
 from __future__ import annotations
 
-import hashlib
 from collections import Counter
 from collections.abc import Mapping
 from pathlib import Path
@@ -18,6 +17,7 @@ from weft.errors import RunFolderError
 from weft.privacy.accounting import Mechanism
 from weft.storage.atomic import write_atomically
 from weft.storage.bounded_json import decode_json
+from weft.utils.digests import hex_digest
 
 
 class _Contents(msgspec.Struct, forbid_unknown_fields=True):
@@ -28,7 +28,7 @@ class _Contents(msgspec.Struct, forbid_unknown_fields=True):
     sha256: str = ""
 
     def digest(self) -> str:
-        return hashlib.sha256(msgspec.json.encode(msgspec.structs.replace(self, sha256=""))).hexdigest()
+        return hex_digest(msgspec.json.encode(msgspec.structs.replace(self, sha256="")))
 
 
 class Ledger:

@@ -6,7 +6,6 @@ An argument does not say whether it is an input or an output, so each worker wat
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import os
 import re
 from collections.abc import Iterable, Iterator
@@ -14,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from weft.scripts.file_changes import CHANGES, changed_paths, is_within
+from weft.utils.digests import hex_digest
 
 MAX_BYTES = 16 << 20  # a larger file is compared by evenly spaced blocks
 BLOCKS = 64
@@ -41,7 +41,7 @@ def file_digest(path: str) -> str:
             blocks = [file.read()]
         else:
             blocks = [os.pread(file.fileno(), BLOCK_BYTES, start) for start in range(0, size, size // BLOCKS)]
-        return hashlib.sha256(b"".join([b"%d " % size, *blocks])).hexdigest()[:16]
+        return hex_digest(b"".join([b"%d " % size, *blocks]), 16)
     return ""
 
 
@@ -113,7 +113,7 @@ class ArgumentFiles:
 
     def _marker(self, name: str) -> Path:
         assert self._folder is not None
-        return self._folder / f"output-{hashlib.sha256(os.fsencode(name)).hexdigest()[:16]}"
+        return self._folder / f"output-{hex_digest(os.fsencode(name), 16)}"
 
     def is_output(self, name: str) -> bool:
         """Return True if the script writes the file, unless it has read a version that it has not left itself."""

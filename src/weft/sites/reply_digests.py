@@ -15,13 +15,14 @@ import msgspec
 from weft.sites.messages import Offer, Train, encode
 from weft.sites.site_trainer import SiteTrainer
 from weft.tasks.identity import equivalent_digests
+from weft.utils.digests import hex_digest
 
 READY_FIELDS_V1 = ("type", "examples", "weight_per_example", "running", "withheld", "shares_loss")
 
 
 def run_digests(trainer: SiteTrainer) -> Iterator[str]:
     for offer in _offers_v1(trainer.offer):
-        yield hashlib.sha256(encode((offer, trainer.withheld))).hexdigest()
+        yield hex_digest(encode((offer, trainer.withheld)))
 
 
 def request_digests(trainer: SiteTrainer, request: Train) -> Iterator[bytes]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import inspect
 from pathlib import Path
 
@@ -30,6 +29,7 @@ from weft.resilience.scoreboard import KEEP_BEST, STOP_EARLY, parse_criterion
 from weft.sites.messages import TensorInfo
 from weft.task import Parameters, Task
 from weft.tasks.identity import identity_of
+from weft.utils.digests import hex_digest
 
 
 def make_model(task: Task, seed: int, dtype: str) -> nn.Module:
@@ -63,7 +63,7 @@ def describe_task(task: Task) -> str:
     except (OSError, TypeError):
         raise ConfigError("Sites compare the source of their task, so the task must be defined in a file.") from None
     lines = [line.rstrip() for line in MAIN.sub("", text).strip().splitlines()]
-    return f"{type(task).__name__} {hashlib.sha256(chr(10).join(lines).encode()).hexdigest()[:32]}"
+    return f"{type(task).__name__} {hex_digest(chr(10).join(lines), 32)}"
 
 
 def describe_model(model: nn.Module) -> dict[str, TensorInfo]:
@@ -80,7 +80,7 @@ def _describe_tensor(tensor: torch.Tensor) -> TensorInfo:
 def describe_layers(model: nn.Module, optimizer: torch.optim.Optimizer) -> str:
     """Return a digest of what task options commonly change besides tensors, such as dropout or the optimizer."""
     layers = [(type(m).__name__, m.extra_repr() * type(m).__module__.startswith("torch.")) for m in model.modules()]
-    return hashlib.sha256(repr([layers, type(optimizer).__name__, len(optimizer.param_groups)]).encode()).hexdigest()
+    return hex_digest(repr([layers, type(optimizer).__name__, len(optimizer.param_groups)]))
 
 
 def expected_goals(task: Task, config: Config) -> dict[str, str]:

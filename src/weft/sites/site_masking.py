@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -23,6 +22,7 @@ from weft.sites.site_file import SiteFile
 from weft.sites.site_state import SiteState
 from weft.sites.site_trainer import Refused, SiteTrainer
 from weft.sites.tensors import read_update
+from weft.utils.digests import hex_digest
 
 MISMATCH = "The server's request for secure aggregation does not match its offer."
 
@@ -95,7 +95,7 @@ class SiteMasking:
                 raise ProtocolViolation("A validation metric is not finite, or too large to be masked.")
             return encoded
 
-        model = hashlib.sha256(request.tensors).hexdigest()
+        model = hex_digest(request.tensors)
         self.details = {"model": model, "metrics": request.metrics}
         return self._start(model, terms, vector)
 

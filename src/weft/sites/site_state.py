@@ -5,7 +5,6 @@ from __future__ import annotations
 import datetime
 import fcntl
 import functools
-import hashlib
 import os
 from pathlib import Path
 from typing import Any
@@ -19,6 +18,7 @@ from weft.sites.messages import Update
 from weft.storage.atomic import write_atomically
 from weft.storage.bounded_json import read_json_lines
 from weft.storage.run_folder import LEDGER
+from weft.utils.digests import hex_digest
 
 SENT = "sent.jsonl"
 LAST_REPLY = "last-reply.msgpack"
@@ -80,7 +80,7 @@ class SiteState:
     def record(self, run: str, number: int | None, kind: str, message: bytes, details: dict[str, Any]) -> None:
         """Append a message to the log, durably. Call this before the message is sent."""
         now = datetime.datetime.now(datetime.UTC).isoformat()
-        digest = hashlib.sha256(message).hexdigest()
+        digest = hex_digest(message)
         entry = Sent(now, run, number, kind, len(message), digest, self.ledger.releases, details)
         line = msgspec.json.encode(entry) + b"\n"
         if self._log.write(line) != len(line):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import os
 from functools import partial
 from pathlib import Path
@@ -23,6 +22,7 @@ from weft.storage.run_folder import (
     STORED_ENTRIES,
     RunFolder,
 )
+from weft.utils.digests import hex_digest
 from weft.utils.urls import is_url
 
 
@@ -35,7 +35,7 @@ def working_folder(location: object) -> RunFolder:
     if not is_url(location):
         return RunFolder(Path(str(location)).absolute())
     url = BucketPath.parse(location)
-    digest = hashlib.sha256(str(url).encode()).hexdigest()[:16]
+    digest = hex_digest(str(url), 16)
     return RunFolder(cache_folder() / "runs" / digest / url.name, url)
 
 

@@ -15,6 +15,8 @@ from typing import Any
 
 import msgspec
 
+from weft.utils.digests import hex_digest
+
 GIT_TIMEOUT_S = 10.0
 SCHEDULER = "scheduler"  # stands for the scheduler in a list of hyperparameters
 OPTION = "task."  # precedes the name of a task option in such a list
@@ -82,7 +84,7 @@ def plain_value(value: Any, depth: int = 4) -> Any:
 def hash_sources(sources: Iterable[bytes]) -> str:
     """Return a digest of the contents of some files, whatever their order and paths."""
     digests = sorted(hashlib.sha256(source).digest() for source in sources)
-    return hashlib.sha256(b"".join(digests)).hexdigest()[:16] if digests else ""
+    return hex_digest(b"".join(digests), 16) if digests else ""
 
 
 def code_version(path: Path, sources: Iterable[bytes]) -> CodeVersion:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import os
 from pathlib import Path
 from typing import Any
@@ -16,6 +15,7 @@ from weft.errors import RunFolderError, WeftError
 from weft.resilience.checkpoint_folder import list_checkpoints
 from weft.resilience.deletion import Duplicate, delete_run
 from weft.storage.run_folder import ORIGIN, RunFolder
+from weft.utils.digests import hex_digest
 
 CODE = "code"  # the folder in a copy with the user's source files
 #: The settings of a copy. It resumes on its own host, unless the user names others.
@@ -25,7 +25,7 @@ ON_ONE_HOST |= {"link": AUTO, "port": 0, "collective": AUTO, "min_workers": 1, "
 
 def path_of_copy(original: str, run_id: str) -> Path:
     """Return where this host keeps its copy of the run folder ``original``."""
-    digest = hashlib.sha256(f"{original} {run_id}".encode(errors="replace")).hexdigest()[:8]
+    digest = hex_digest(f"{original} {run_id}".encode(errors="replace"), 8)
     state = Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state")
     return state / "weft" / "copies" / f"{Path(original).name[:200]}-{digest}"
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import hashlib
 from collections.abc import Callable
 from pathlib import Path
 from types import FunctionType
@@ -12,6 +11,8 @@ from typing import Any, ParamSpec, TypeVar, cast
 import numba
 from numba.core.codegen import get_host_cpu_features
 from numba.extending import intrinsic
+
+from weft.utils.digests import hex_digest
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -56,7 +57,7 @@ def _compile(function: Callable[..., Any], signature: tuple[Any, ...], options: 
     sources = [Path(path).read_bytes() for path in (__file__, function.__code__.co_filename)]
     variant = repr((signature, sources, numba.__version__, get_host_cpu_features()))
     renamed = FunctionType(function.__code__, function.__globals__)
-    renamed.__qualname__ += "_" + hashlib.sha256(variant.encode()).hexdigest()[:16]
+    renamed.__qualname__ += "_" + hex_digest(variant, 16)
     try:
         return numba.njit(signature, cache=True, **options)(renamed)
     except Exception:  # the cache is read-only, full or damaged; any other error is raised again below

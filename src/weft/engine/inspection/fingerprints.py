@@ -18,6 +18,7 @@ from torch import Tensor, nn
 
 from weft.comm.collectives import as_bytes
 from weft.engine.inspection.object_parts import COLLECTIONS, PLAIN, children_of
+from weft.utils.digests import hex_digest
 from weft.utils.run_origin import Sample
 
 LARGE = 1 << 24  # bytes; larger tensors and arrays may fill the memory or be memory-mapped
@@ -62,7 +63,7 @@ def fingerprint(value: Any, *, quick: bool = False, default: Callable[[Any], Any
             raise TypeError(f"Cannot fingerprint an instance of {type(part).__name__}.")
         return summarize(default(part))
 
-    return hashlib.sha256(repr(summarize(value)).encode()).hexdigest()
+    return hex_digest(repr(summarize(value)))
 
 
 def pickled_parts(value: Any) -> Any:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import math
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Protocol
@@ -17,6 +16,7 @@ from weft.resilience.checkpoint.frozen_checksums import FrozenChecksums
 from weft.resilience.checkpoint.parts import FileContent, slices_file, state_file
 from weft.resilience.checkpoint.state import Slice, State, encode
 from weft.resilience.checkpoint_folder import FROZEN, Part, Region, check_name
+from weft.utils.digests import hex_digest
 
 SLICES = "$slices"  # the entry of a process's parts that lists its slices of the common state
 FILE_BYTES = 64 << 20  # replicas divide their slices into files of about this size or more
@@ -177,4 +177,4 @@ def _regions(slices: list[Slice]) -> dict[str, Region]:
 
 
 def _digest(value: object) -> str:
-    return hashlib.sha256(msgspec.json.encode(value)).hexdigest()[:16]
+    return hex_digest(msgspec.json.encode(value), 16)
