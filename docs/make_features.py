@@ -16,7 +16,7 @@ from packaging.version import Version
 
 from weft.config import Config, TaskRef
 from weft.engine.pattern import Pattern
-from weft.engine.preflight.global_batch import why_no_global_batch
+from weft.engine.preflight.probes.global_batch import why_no_global_batch
 from weft.errors import ConfigError
 from weft.job import validation
 from weft.patterns import registry

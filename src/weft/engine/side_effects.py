@@ -1,11 +1,15 @@
-"""Undoes what the user's code changes while a check runs it, so that the check leaves no trace in the result."""
+"""Undoes what the user's code changes while a check runs it, so that the check leaves no trace in the result.
+
+``undoing_side_effects`` searches for everything that a task can reach. The other contexts restore only the state that
+they name. They need no search, so they suit the preflight's probes, which call the loss many times.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import inspect
 from collections import Counter, deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from types import FunctionType, MethodType, SimpleNamespace
 from typing import Any
@@ -15,12 +19,14 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import Dataset
 
+from weft.engine.attributes.attribute_state import Location
 from weft.engine.feed.loading.dataset_state import references_of
 from weft.engine.inspection.fingerprints import LARGE, fingerprint
 from weft.engine.inspection.object_parts import children_of, hooks_of, refill, remove_child, set_child
-from weft.engine.inspection.rng_state import GENERATORS, generator_state, preserve_cpu_rng, set_generator_state
+from weft.engine.inspection.rng_state import GENERATORS, generator_state, preserve_host_rng, set_generator_state
 from weft.engine.inspection.traversal import ATOMS, MAX_ITEMS, Limits, Node, Traversal, is_opaque
 from weft.engine.model.config_changes import is_config
+from weft.engine.model.running_buffers import buffer_slots, discard_writes
 from weft.task import Task
 from weft.utils.tracebacks import is_library
 
@@ -30,6 +36,17 @@ MAX_COPIED_BYTES = 256 << 20  # of all parameters, and of all other tensors and 
 PARAMETERS = "_parameters"  # FSDP swaps the entries of this attribute of a module
 
 Undo = partial[Any]
+
+
+@contextlib.contextmanager
+def undoing(undos: Sequence[Undo]) -> Iterator[None]:
+    """Call each of ``undos`` on exit, in order."""
+    try:
+        yield
+    finally:
+        with torch.no_grad():
+            for undo in undos:
+                undo()
 
 
 @contextlib.contextmanager
@@ -44,13 +61,51 @@ def undoing_side_effects(task: Task, model: nn.Module, *, has_written_parameters
     """
     undos = list(plan_undos(task, model, has_written_parameters))
     gpus = [torch.cuda.current_device()] if torch.cuda.is_initialized() else []
-    try:
-        with preserve_cpu_rng(), torch.random.fork_rng(gpus):
-            yield
-    finally:
-        with torch.no_grad():
-            for undo in undos:
-                undo()
+    with undoing(undos), preserve_global_generators(gpus):
+        yield
+
+
+@contextlib.contextmanager
+def preserve_global_generators(gpus: Iterable[int]) -> Iterator[None]:
+    """Restore the generators of Python and NumPy, and those of torch for the CPU and ``gpus``, on exit."""
+    with preserve_host_rng(), torch.random.fork_rng(gpus):
+        yield
+
+
+@contextlib.contextmanager
+def preserve_model_state(model: nn.Module) -> Iterator[None]:
+    """Restore the model's buffers and the global generators on exit."""
+    gpus = {p.device.index for p in model.parameters() if p.is_cuda}
+    with discard_buffer_writes(model), preserve_global_generators(gpus):
+        yield
+
+
+def discard_buffer_writes(model: nn.Module) -> contextlib.AbstractContextManager[None]:
+    """Return a context in which the model has copies of its buffers, whatever their size."""
+    buffers = buffer_slots(model, dict(model.named_buffers()))
+    return discard_writes([slot for slots in buffers.values() for slot in slots])
+
+
+@contextlib.contextmanager
+def preserve_attributes(places: Sequence[Location]) -> Iterator[list[Any]]:
+    """Yield copies of the attribute values at ``places``, and restore the attributes from them on exit."""
+    values = [clone_if_tensor(place.value) for place in places]
+    undos = [partial(set_child, place.holder, place.key, value) for place, value in zip(places, values, strict=True)]
+    with undoing(undos):
+        yield values
+
+
+def preserve_gradients(params: Iterable[nn.Parameter]) -> contextlib.AbstractContextManager[None]:
+    """Return a context that restores the current gradients and ``requires_grad`` flags on exit."""
+    undos: list[Undo] = []
+    for parameter in params:
+        undos.append(partial(setattr, parameter, "grad", parameter.grad))
+        undos.append(partial(parameter.requires_grad_, parameter.requires_grad))
+    return undoing(undos)
+
+
+def clone_if_tensor(value: Any) -> Any:
+    return value.detach().clone() if isinstance(value, Tensor) else value
 
 
 def own_generators(task: Task, model: nn.Module) -> list[tuple[Any, ...]]:

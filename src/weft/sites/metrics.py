@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from weft.engine.evaluation.metrics import MetricTotals
 from weft.engine.metric_goals import by_set
-from weft.engine.preflight.metrics import is_same
+from weft.engine.preflight.probes.metrics import is_same
 from weft.errors import TaskError
 from weft.privacy.secure_sum.primitives import RingLayout, RingVector, Terms
 from weft.sites.messages import Evaluate, encode

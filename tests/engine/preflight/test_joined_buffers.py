@@ -15,7 +15,7 @@ import weft
 from weft.engine.facts import Casting
 from weft.engine.feed.batches import BatchLoader
 from weft.engine.model.parameters import gradient_hook_warning, max_norm_warning, sync_batch_norm_warning
-from weft.engine.preflight.buffer_averaging import buffer_averaging_warning
+from weft.engine.preflight.probes.buffer_averaging import buffer_averaging_warning
 from weft.patterns.model_parallel.pipeline.data_flow import TaskCall, trace_data_flow
 
 

@@ -23,8 +23,8 @@ import weft
 from weft.engine.attributes.attribute_state import AttributeState
 from weft.engine.facts import Casting
 from weft.engine.feed.batches import BatchLoader
-from weft.engine.preflight.gradient_averaging import gradient_averaging_warning
-from weft.engine.preflight.loss import loss_weighting_warning, min_batch_size
+from weft.engine.preflight.probes.gradient_averaging import gradient_averaging_warning
+from weft.engine.preflight.probes.loss import loss_weighting_warning, min_batch_size
 from weft.errors import Incompatible, TaskError
 from weft.events import read_events
 

@@ -14,14 +14,14 @@ from weft.engine.feed.batches import BatchLoader
 from weft.engine.inspection.fingerprints import fingerprint
 from weft.engine.model.parameters import hooked_parameter
 from weft.engine.pattern import Pattern
-from weft.engine.preflight.batch_state import batch_state_warning
-from weft.engine.preflight.buffer_averaging import buffer_averaging_warning
-from weft.engine.preflight.coupling import single_example_warning
 from weft.engine.preflight.data import Data, probe_source
-from weft.engine.preflight.global_batch import gathered_loss_warning
-from weft.engine.preflight.gradient_averaging import gradient_averaging_warning
-from weft.engine.preflight.loss import COUPLED, LoadBatch, loss_weighting_warning, min_batch_size
-from weft.engine.preflight.metrics import EvaluationFindings, metrics_warning
+from weft.engine.preflight.probes.batch_state import batch_state_warning
+from weft.engine.preflight.probes.buffer_averaging import buffer_averaging_warning
+from weft.engine.preflight.probes.coupling import single_example_warning
+from weft.engine.preflight.probes.global_batch import gathered_loss_warning
+from weft.engine.preflight.probes.gradient_averaging import gradient_averaging_warning
+from weft.engine.preflight.probes.loss import COUPLED, LoadBatch, loss_weighting_warning, min_batch_size
+from weft.engine.preflight.probes.metrics import EvaluationFindings, metrics_warning
 from weft.engine.preflight.trial_step import StepFindings
 from weft.task import Task
 from weft.utils.run_origin import ProbeResults, Sample

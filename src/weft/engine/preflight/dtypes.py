@@ -28,7 +28,7 @@ from weft.engine.model.batch_placement import (
     placeable_fields,
 )
 from weft.engine.preflight.abridgement import Abridgement
-from weft.engine.preflight.loss import preserve_model_state
+from weft.engine.side_effects import preserve_model_state
 from weft.task import Task
 
 PROBE_EXAMPLES = MAX_LIST_NAMES  # examples

@@ -25,7 +25,7 @@ from weft.engine.optimizers.elementwise_optimizers import has_hooks
 from weft.engine.optimizers.optimizer_state import custom_entries, inner_optimizers
 from weft.engine.optimizers.parameter_replacement import foreign_parameters_message
 from weft.engine.pattern import Pattern
-from weft.engine.preflight.loss import preserve_model_state
+from weft.engine.side_effects import preserve_model_state
 from weft.engine.training.compressed_buffers import momentum_of, set_momentum
 from weft.errors import Incompatible, TaskError
 from weft.task import Parameters, Task

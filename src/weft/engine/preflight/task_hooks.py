@@ -12,8 +12,8 @@ from weft.engine.attributes.attribute_state import FROZEN, AttributeState
 from weft.engine.attributes.settings import Settings
 from weft.engine.inspection.fingerprints import checksum
 from weft.engine.pattern import Pattern
-from weft.engine.preflight.loss import discard_buffer_writes
 from weft.engine.preflight.optimizer import unsaved_state_warning
+from weft.engine.side_effects import discard_buffer_writes
 from weft.engine.state.task_hooks import check_unwritten, digest_of, versions_of
 from weft.errors import Incompatible
 from weft.task import Task

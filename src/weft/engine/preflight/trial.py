@@ -37,18 +37,11 @@ from weft.engine.optimizers.elementwise_optimizers import ELEMENTWISE
 from weft.engine.optimizers.hyperparameters import record_hyperparameters
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.abridgement import Abridgement
-from weft.engine.preflight.added_parameters import why_not as why_not_settled
 from weft.engine.preflight.batch_division import DivisionProbes
 from weft.engine.preflight.block_options import prepare_blocks, recomputed_bytes
-from weft.engine.preflight.buffer_averaging import microbatch_buffer_warning
-from weft.engine.preflight.coupling import coupling_warning
 from weft.engine.preflight.data import Data, describe_stream, drop_small_clients, load_data, probe_source
 from weft.engine.preflight.data_samples import samples_of
-from weft.engine.preflight.global_batch import GatherCalls, check_gather, plan_batch_norm
-from weft.engine.preflight.grouping import GroupingProbe
 from weft.engine.preflight.loading import probe_loading
-from weft.engine.preflight.loss import COUPLED, MAX_PROBE, SINGLE_EXAMPLE_ERROR, min_batch_size
-from weft.engine.preflight.metrics import check_picture, trial_evaluation
 from weft.engine.preflight.mixed_precision import autocasting, check_master_weights, half_precision_warnings
 from weft.engine.preflight.model import (
     ModelBuilder,
@@ -71,7 +64,15 @@ from weft.engine.preflight.optimizer import (
     momentum_before,
     monitored_metric,
 )
-from weft.engine.preflight.private_data import ProbeLoader, carried_data
+from weft.engine.preflight.probes.added_parameters import why_not as why_not_settled
+from weft.engine.preflight.probes.buffer_averaging import microbatch_buffer_warning
+from weft.engine.preflight.probes.coupling import coupling_warning
+from weft.engine.preflight.probes.global_batch import GatherCalls, check_gather, plan_batch_norm
+from weft.engine.preflight.probes.grouping import GroupingProbe
+from weft.engine.preflight.probes.loss import COUPLED, MAX_PROBE, SINGLE_EXAMPLE_ERROR, min_batch_size
+from weft.engine.preflight.probes.metrics import check_picture, trial_evaluation
+from weft.engine.preflight.probes.private_data import ProbeLoader, carried_data
+from weft.engine.preflight.probes.written_parameters import parameter_write_warning
 from weft.engine.preflight.sampling import check_sampler_allowed, probe_sampler
 from weft.engine.preflight.step_cost import LIGHT_BYTES, is_light, measure_step_cost
 from weft.engine.preflight.task_hooks import (
@@ -85,7 +86,6 @@ from weft.engine.preflight.task_hooks import (
 from weft.engine.preflight.trial_optimizer import TrialOptimizer
 from weft.engine.preflight.trial_step import describe_moved_parameter, repeated_writes, trial_step
 from weft.engine.preflight.tried_task import TriedTask
-from weft.engine.preflight.written_parameters import parameter_write_warning
 from weft.engine.step.global_batch.batch_norm import convert_batch_norms
 from weft.engine.step.global_batch.gather import gathering
 from weft.engine.step.step_timer import synchronized_time

@@ -27,7 +27,6 @@ from weft.engine.optimizers.optimizer_state import check_state, options_of
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.backward import first_backward
-from weft.engine.preflight.loss import preserve_model_state
 from weft.engine.preflight.optimizer import (
     StepSideEffects,
     check_between_steps,
@@ -35,7 +34,7 @@ from weft.engine.preflight.optimizer import (
 )
 from weft.engine.preflight.step_inputs import StepInputs, check_step_inputs
 from weft.engine.preflight.trial_optimizer import TrialOptimizer
-from weft.engine.side_effects import MAX_COPIED_BYTES
+from weft.engine.side_effects import MAX_COPIED_BYTES, preserve_model_state
 from weft.errors import Incompatible, TaskError
 from weft.task import Task
 

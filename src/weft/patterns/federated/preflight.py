@@ -12,7 +12,7 @@ from weft.engine.facts import Facts
 from weft.engine.feed.batches import count_examples
 from weft.engine.optimizers.combined_optimizer import build_optimizer
 from weft.engine.optimizers.parameter_replacement import optimizer_parameters
-from weft.engine.preflight.private_data import ProbeLoader, mixes_examples
+from weft.engine.preflight.probes.private_data import ProbeLoader, mixes_examples
 from weft.engine.preflight.tried_task import TriedTask
 from weft.errors import Incompatible
 from weft.patterns.federated.client.clipped_gradients import PROBE_EXAMPLES, ClippedGradients, fastest_method

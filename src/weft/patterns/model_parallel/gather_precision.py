@@ -16,8 +16,8 @@ from weft.engine.facts import Facts
 from weft.engine.model.precision import without_compilation
 from weft.engine.optimizers.parameter_replacement import replaced_parameters
 from weft.engine.preflight.abridgement import Abridgement
-from weft.engine.preflight.loss import preserve_model_state
 from weft.engine.preflight.tried_task import TriedTask
+from weft.engine.side_effects import preserve_model_state
 from weft.patterns.model_parallel.parameter_checks import check_results
 from weft.utils.tracebacks import one_line
 

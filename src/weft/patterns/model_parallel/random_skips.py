@@ -13,7 +13,7 @@ from torch.overrides import TorchFunctionMode
 
 from weft.engine.inspection.rng_state import host_rng_state, seed_everything
 from weft.engine.model.precision import without_compilation
-from weft.engine.preflight.loss import preserve_model_state
+from weft.engine.side_effects import preserve_model_state
 from weft.errors import Incompatible
 
 SAMPLERS = re.compile(r"rand|bernoulli|uniform|multinomial")

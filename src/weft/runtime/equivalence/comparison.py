@@ -14,7 +14,7 @@ from torch import Tensor
 from weft.clusters.base import ProcessHandle
 from weft.engine.model.precision import full_precision
 from weft.engine.model.rounding import rounding_tolerance
-from weft.engine.preflight.batch_state import preserve_attributes
+from weft.engine.side_effects import preserve_attributes
 from weft.errors import Incompatible
 from weft.job.equivalence_plan import GRADIENTS, PARAMETERS, EquivalenceRequest
 from weft.job.equivalence_result import Equivalence, StepComparison

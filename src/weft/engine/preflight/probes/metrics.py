@@ -20,8 +20,9 @@ from weft.engine.feed.batches import BatchLoader
 from weft.engine.metric_goals import by_set, goals_of, qualified
 from weft.engine.model.precision import full_precision
 from weft.engine.pattern import Pattern
-from weft.engine.preflight.loss import MAX_PROBE, preserve_model_state
+from weft.engine.preflight.probes.loss import MAX_PROBE
 from weft.engine.preflight.trial_step import snapshot, written
+from weft.engine.side_effects import preserve_model_state
 from weft.errors import Incompatible
 from weft.task import Task
 from weft.utils.name_lists import abbreviate_names

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import warnings
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, suppress
 from itertools import chain
 from typing import Any
 
@@ -21,11 +21,10 @@ from weft.data.partition import Indices
 from weft.engine.evaluation.metrics import evaluating
 from weft.engine.evaluation.validation import EVAL_BATCH_FACTOR
 from weft.engine.feed.batches import count_examples, targets_of
-from weft.engine.inspection.rng_state import preserve_host_rng
 from weft.engine.model.activation_memory import discarding_activations
 from weft.engine.model.precision import full_precision, without_compilation
-from weft.engine.model.running_buffers import buffer_slots, discard_writes
 from weft.engine.preflight.mixed_precision import Float32Forward, is_half
+from weft.engine.side_effects import preserve_model_state
 from weft.task import Task
 
 LoadBatch = Callable[[Indices], Any]  # builds the training batch with the given examples
@@ -209,19 +208,6 @@ def class_weight_warning(name: str) -> str:
         "(float(weight[targets].sum())), or divide by the number of examples: cross_entropy(..., weight=weight, "
         "reduction='sum') / len(targets)."
     )
-
-
-@contextmanager
-def preserve_model_state(model: nn.Module) -> Iterator[None]:
-    """Restore the model's buffers and the random generators on exit."""
-    gpus = {p.device.index for p in model.parameters() if p.is_cuda}
-    with discard_buffer_writes(model), preserve_host_rng(), torch.random.fork_rng(devices=gpus):
-        yield
-
-
-def discard_buffer_writes(model: nn.Module) -> AbstractContextManager[None]:
-    buffers = buffer_slots(model, dict(model.named_buffers()))
-    return discard_writes([at for each in buffers.values() for at in each])
 
 
 class LossProbe:

@@ -17,7 +17,7 @@ from weft.engine.feed.batches import count_examples
 from weft.engine.model.parameters import sync_batch_norm_warning
 from weft.engine.model.precision import full_precision, without_compilation
 from weft.engine.pattern import Pattern
-from weft.engine.preflight.loss import FEW, ROUNDING_EPS, LoadBatch, spread_indices
+from weft.engine.preflight.probes.loss import FEW, ROUNDING_EPS, LoadBatch, spread_indices
 from weft.engine.side_effects import undoing_side_effects
 from weft.engine.step.global_batch.batch_norm import sync_batch_norms
 from weft.engine.step.global_batch.gather import gathering

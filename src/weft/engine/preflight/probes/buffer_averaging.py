@@ -13,7 +13,8 @@ from weft.data.partition import Indices
 from weft.engine.inspection.rng_state import seed_everything
 from weft.engine.model.precision import full_precision
 from weft.engine.preflight.abridgement import Abridgement
-from weft.engine.preflight.loss import MAX_PROBE, LoadBatch, half_size, preserve_model_state, spread_indices
+from weft.engine.preflight.probes.loss import MAX_PROBE, LoadBatch, half_size, spread_indices
+from weft.engine.side_effects import preserve_model_state
 from weft.task import Task
 from weft.utils.name_lists import abbreviate_names
 

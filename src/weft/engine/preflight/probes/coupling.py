@@ -15,7 +15,8 @@ from weft.engine.evaluation.metrics import evaluating
 from weft.engine.feed.batches import count_examples
 from weft.engine.model.precision import without_compilation
 from weft.engine.pattern import Pattern
-from weft.engine.preflight.loss import COUPLED, LoadBatch, preserve_model_state, spread_indices
+from weft.engine.preflight.probes.loss import COUPLED, LoadBatch, spread_indices
+from weft.engine.side_effects import preserve_model_state
 from weft.task import Task
 
 PROBE_EXAMPLES = 3

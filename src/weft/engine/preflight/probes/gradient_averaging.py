@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Collection, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Collection, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -26,17 +26,14 @@ from weft.engine.inspection.rng_state import random_state
 from weft.engine.model.batch_placement import set_modes
 from weft.engine.model.precision import full_precision, without_compilation
 from weft.engine.model.rounding import rounding_tolerance
-from weft.engine.preflight.batch_state import preserve_attributes
-from weft.engine.preflight.loss import (
-    COUPLED,
-    MAX_PROBE,
-    PARTS,
-    LoadBatch,
+from weft.engine.preflight.probes.loss import COUPLED, MAX_PROBE, PARTS, LoadBatch, spread_indices
+from weft.engine.preflight.probes.routers import RouterFinder
+from weft.engine.side_effects import (
     discard_buffer_writes,
+    preserve_attributes,
+    preserve_gradients,
     preserve_model_state,
-    spread_indices,
 )
-from weft.engine.preflight.routers import RouterFinder
 from weft.engine.tolerances import base_tolerance
 from weft.task import Task
 
@@ -164,7 +161,8 @@ def gradient(task: Task, model: nn.Module, batch: Any, changed: Sequence[Locatio
     params = {n: p for n, p in model.named_parameters() if p.requires_grad}
     with (
         discard_buffer_writes(model),
-        preserve_gradients([*params.values()], changed),
+        preserve_attributes(changed),
+        preserve_gradients(params.values()),
         evaluating(model, gradients=True),
     ):
         if training:
@@ -187,16 +185,3 @@ def sketch(tensor: Tensor) -> Tensor:
         rows = tensor.reshape(len(tensor), -1).float()
         tensor = projection.to(rows) @ rows
     return tensor.cpu().double()
-
-
-@contextmanager
-def preserve_gradients(params: Sequence[nn.Parameter], changed: Sequence[Location]) -> Iterator[None]:
-    """Restore the gradients, the ``requires_grad`` flags and the ``changed`` attributes on exit."""
-    before = [(p, p.grad, p.requires_grad) for p in params]
-    with preserve_attributes(changed):
-        try:
-            yield
-        finally:
-            for p, grad, trained in before:
-                p.grad = grad
-                p.requires_grad_(trained)

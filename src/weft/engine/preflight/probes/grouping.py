@@ -33,8 +33,9 @@ from weft.engine.model.precision import full_precision, without_compilation
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.data import Data, probe_source
-from weft.engine.preflight.loss import preserve_model_state, spread_indices
 from weft.engine.preflight.mixed_precision import Float32Forward
+from weft.engine.preflight.probes.loss import spread_indices
+from weft.engine.side_effects import preserve_model_state
 from weft.errors import Incompatible
 from weft.task import Task
 from weft.utils.tracebacks import one_line
@@ -78,8 +79,8 @@ class GroupingProbe:
     @preserve_cpu_rng()
     def trial_size(self, microbatch: int, hooks: list[str], device: str) -> int:
         """Plan the micro-batches, and return how many ungrouped examples need about as much memory as one of them."""
-        workload = self.pattern.workload
-        tokens = workload.micro_tokens
+        options = self.pattern.step_options
+        tokens = options.micro_tokens
         if HOOK not in hooks:
             return microbatch
         self.sample = self._sample(SAMPLE)
@@ -96,7 +97,7 @@ class GroupingProbe:
         is_split = self.pattern.capabilities.splits_model and self.config.workers > 1
         params = Abridgement.of(self.model).full_size(self.model.named_parameters())
         overhead = overhead_tokens(sum(p.numel() for p in params.values()), device, is_split)
-        limits = Limits(overhead, tokens, workload.accumulation_steps)
+        limits = Limits(overhead, tokens, options.accumulate)
         typical = np.quantile(self.lengths, (np.arange(self.local_batch) + 0.5) / self.local_batch)
         count = len(group(typical.astype(np.int64), limits))
         if is_split:

@@ -20,7 +20,8 @@ from weft.engine.inspection.fingerprints import sample_of
 from weft.engine.inspection.rng_state import cpu_rng_state, generator_state, preserve_host_rng, seed_everything
 from weft.engine.model.batch_placement import tensors_in
 from weft.engine.model.precision import full_precision
-from weft.engine.preflight.loss import ROUNDING_EPS, LoadBatch, preserve_model_state, spread_indices
+from weft.engine.preflight.probes.loss import ROUNDING_EPS, LoadBatch, spread_indices
+from weft.engine.side_effects import preserve_model_state
 from weft.task import Task
 
 PART = 4  # examples in each half of a probe batch

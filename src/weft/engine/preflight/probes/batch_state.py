@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -14,7 +13,8 @@ from weft.engine.attributes.attribute_state import Location
 from weft.engine.inspection.object_parts import set_child
 from weft.engine.inspection.rng_state import seed_everything
 from weft.engine.model.precision import full_precision
-from weft.engine.preflight.loss import LoadBatch, preserve_model_state, spread_indices
+from weft.engine.preflight.probes.loss import LoadBatch, spread_indices
+from weft.engine.side_effects import clone_if_tensor, preserve_attributes, preserve_model_state
 from weft.task import Task
 from weft.utils.name_lists import abbreviate_names
 
@@ -53,11 +53,11 @@ def batch_dependent_attributes(
     def after(batch: Any, values: Sequence[Any]) -> list[Any]:
         """Compute the loss of ``batch`` with the attributes set to ``values``. Return [loss, *new values]."""
         for place, value in zip(changed, values, strict=True):
-            set_child(place.holder, place.key, copied(value))
+            set_child(place.holder, place.key, clone_if_tensor(value))
         with preserve_model_state(model):
             seed_everything(0)
             loss = task.loss(model, batch)
-        return [loss.detach(), *(copied(place.value) for place in changed)]
+        return [loss.detach(), *(clone_if_tensor(place.value) for place in changed)]
 
     with preserve_attributes(changed) as begun:
         usual, other = after(first, begun), after(second, begun)
@@ -68,21 +68,6 @@ def batch_dependent_attributes(
                 if not all(map(is_near, usual, moved)):
                     found.append(place.path)
         return found
-
-
-@contextmanager
-def preserve_attributes(places: Sequence[Location]) -> Iterator[list[Any]]:
-    """Yield copies of the attribute values at ``places``, and restore the attributes from them on exit."""
-    values = [copied(place.value) for place in places]
-    try:
-        yield values
-    finally:
-        for place, value in zip(places, values, strict=True):
-            set_child(place.holder, place.key, value)
-
-
-def copied(value: Any) -> Any:
-    return value.detach().clone() if isinstance(value, Tensor) else value
 
 
 def is_near(one: Any, other: Any) -> bool:
