@@ -102,7 +102,7 @@ FEATURES: dict[str, Check] = {
     "[`weft join` from other machines](faults.md)": lambda p: p.capabilities.is_elastic,
     "[`--loaders`](loaders.md)": accepts(loaders=1),
     "[`--partition shards`](streams.md)": accepts(partition="shards"),
-    "[Samplers](samplers.md)": lambda p: p.workload.num_clients is None,
+    "[Samplers](samplers.md)": lambda p: not p.workload.is_federated,
     "[Grouping by length](lengths.md)": lambda p: p.capabilities.groups_by_length,
     "[`weft.gather`, `SyncBatchNorm`](recipes.md)": lambda p: not why_no_global_batch(p, config_of(p)),
     "Schedule-free optimizers": lambda p: p.capabilities.supports_optimizer_modes,

@@ -64,8 +64,9 @@ class Sampling(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
     def steps_in(self, epochs: float) -> float:
         cycles, rest = divmod(epochs, len(self.epoch_steps))
-        whole = int(rest)
-        return cycles * sum(self.epoch_steps) + sum(self.epoch_steps[:whole]) + rest % 1 * self.epoch_steps[whole]
+        completed = int(rest)
+        steps = cycles * sum(self.epoch_steps) + sum(self.epoch_steps[:completed])
+        return steps + rest % 1 * self.epoch_steps[completed]
 
     def epochs_in(self, steps: float) -> float | None:
         if not self.epoch_steps:
@@ -138,19 +139,14 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     # The smallest size for which model parallelism makes another micro-batch, or gathers a model block by block. It is
     # stored because it changes the order of summation. 0 splits regardless of size.
     grain_bytes: int = 0
-    # Whether sharded parameters are gathered in bfloat16 under autocast. A run that started without it keeps float32.
+
+    # See COMPATIBILITY_FLAGS.
     gathers_bf16: bool = False
-    # Whether the random numbers of loading are keyed by example. A run that started without it uses the worker's.
     keys_examples: bool = False
-    # Whether the order of a large dataset is computed on demand. A run that started without it stores a permutation.
     computes_order: bool = False
-    # Whether the task's optional hooks are called, and SyncBatchNorm synchronizes. A run keeps what it started with.
     task_hooks: bool = False
-    # Whether example_length is one of those hooks.
     groups_lengths: bool = False
-    # Whether tensors keep any dtype that autocast accepts. A run that started without it keeps its casts.
     casts_under_autocast: bool = False
-    # Whether each rank reduces one chunk under int8, qsgd and sign. A run that started without it keeps the all-gather.
     reduces_chunks: bool = False
 
     @property
@@ -184,31 +180,39 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         return max(1, round((self.epochs or 1) * self.steps_per_epoch(num_examples)))
 
 
+#: Flags for the changes to Weft that affect a run's results, with their values for a new run. A flag is False if the
+#: stored config.json lacks it, so a resumed run keeps the behavior that it started with.
+COMPATIBILITY_FLAGS: dict[str, Any] = {
+    # Under autocast, sharded parameters are gathered in bfloat16 instead of float32.
+    "gathers_bf16": True,
+    # The random numbers of loading are keyed by example, instead of coming from the worker's generator.
+    "keys_examples": True,
+    # The order of a large dataset is computed on demand, instead of being stored as a permutation.
+    "computes_order": True,
+    # The task's optional hooks are called, and SyncBatchNorm synchronizes.
+    "task_hooks": True,
+    # example_length is one of those hooks.
+    "groups_lengths": True,
+    # Tensors keep any dtype that autocast accepts, instead of being cast beforehand.
+    "casts_under_autocast": True,
+    # Under int8, qsgd and sign, each rank reduces one chunk instead of all-gathering everything.
+    "reduces_chunks": True,
+}
+_NOT_SETTINGS = {
+    "task",
+    "pattern",
+    "pattern_options",
+    "cluster",
+    "faults",
+    "measured",
+    "sampling",
+    "skipped_steps",
+    "pinned_options",
+    "grain_bytes",
+    *COMPATIBILITY_FLAGS,
+}
 #: Fields that a user sets by the same name, as an option of a command or an argument of ``weft.run``.
-SETTING_NAMES = tuple(
-    name
-    for name in Config.__struct_fields__
-    if name
-    not in (
-        "task",
-        "pattern",
-        "pattern_options",
-        "cluster",
-        "faults",
-        "measured",
-        "sampling",
-        "skipped_steps",
-        "pinned_options",
-        "grain_bytes",
-        "gathers_bf16",
-        "keys_examples",
-        "computes_order",
-        "task_hooks",
-        "groups_lengths",
-        "casts_under_autocast",
-        "reduces_chunks",
-    )
-)
+SETTING_NAMES = tuple(name for name in Config.__struct_fields__ if name not in _NOT_SETTINGS)
 
 #: The settings that are the same for all runs of a comparison.
 COMPARISON_SETTINGS = (

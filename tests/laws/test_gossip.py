@@ -18,7 +18,7 @@ from tests.support.training import train as train_under
 
 import weft
 from weft import Gossip
-from weft.engine.aspects import OWN
+from weft.engine.aspects import PERSONAL_STATE
 from weft.errors import ConfigError, Incompatible
 from weft.events import read_events
 from weft.patterns.gossip.graph import KINDS, make_graph
@@ -192,7 +192,7 @@ def test_mixing_rule_equals_the_reference(
     saved = checkpoint.newest_good(RunFolder(tmp_path / "run").checkpoints)[0]
     assert saved is not None
     for part, model in zip(saved.parts.values(), models, strict=True):
-        own = part[OWN]["model"]
+        own = part[PERSONAL_STATE]["model"]
         assert distance(own, {name: model[name] for name in own}) <= EQUAL
 
 

@@ -22,7 +22,7 @@ def connections():
     handle.spec = mock.Mock(member=0, incarnation=0)
     handle.endpoint.return_value = inproc_endpoints(1)[0]
     pattern = mock.Mock()
-    pattern.groups.return_value = [mock.Mock(members=(0,), frames=True)]
+    pattern.groups.return_value = [mock.Mock(members=(0,), uses_endpoint=True)]
     job = mock.Mock(config=config, joins=None)
     reporter = mock.Mock(step=4)
     with contextlib.ExitStack() as cleanup:

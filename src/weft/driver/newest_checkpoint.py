@@ -83,28 +83,28 @@ def find_checkpoint(session: Session, folder: RunFolder, config: Config, observe
     return None
 
 
-def check_pattern_switch(found: NewestCheckpoint, now: Pattern) -> None:
-    saved = found.saving_pattern()
-    if (saved.workload.num_clients is None) != (now.workload.num_clients is None):
-        saved_unit, new_unit = ("steps", "rounds") if saved.workload.num_clients is None else ("rounds", "steps")
+def check_pattern_switch(checkpoint: NewestCheckpoint, now: Pattern) -> None:
+    saved = checkpoint.saving_pattern()
+    if saved.workload.is_federated != now.workload.is_federated:
+        saved_unit, new_unit = ("rounds", "steps") if saved.workload.is_federated else ("steps", "rounds")
         raise Incompatible(
             f"The run cannot be resumed with {now.name!r}, which counts progress in {new_unit}, because its checkpoint "
-            f"counts {saved_unit}. Resume it with {found.pattern!r}, or start a new run from it with --init-from."
+            f"counts {saved_unit}. Resume it with {checkpoint.pattern!r}, or start a new run from it with --init-from."
         )
 
 
-def resume_notes(found: NewestCheckpoint, config: Config) -> list[str]:
+def resume_notes(checkpoint: NewestCheckpoint, config: Config) -> list[str]:
     """Return a note for the plan if the run resumes with a different pattern or number of workers.
 
     The note also describes any checkpoint state that has to be dropped. The list is empty if there is nothing to
     report.
     """
-    saved = found.saving_pattern()
+    saved = checkpoint.saving_pattern()
     now = registry.build(config.pattern, config.pattern_options)
-    lost = [kept.otherwise for kept in dropped_state(saved, found.world, now, config.workers) if kept.otherwise]
-    if not lost and (found.pattern, found.world) == (config.pattern, config.workers):
+    lost = [kept.otherwise for kept in dropped_state(saved, checkpoint.world, now, config.workers) if kept.otherwise]
+    if not lost and (checkpoint.pattern, checkpoint.world) == (config.pattern, config.workers):
         return []
-    of = f"step {found.step} of {short_name(found.pattern)} with {found.world} worker{'s' * (found.world != 1)}"
+    of = f"step {checkpoint.step} of {short_name(checkpoint.pattern)} with {checkpoint.world} worker{'s' * (checkpoint.world != 1)}"
     return ["; ".join([f"Resuming from {of}", *lost]) + "."]
 
 

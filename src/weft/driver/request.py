@@ -12,7 +12,7 @@ from weft.clusters import HOSTS, PRELOAD, WITH_AGENTS, pick_cluster
 from weft.clusters.base import Cluster, Session
 from weft.clusters.host_list import format_hosts, parse_env, parse_hosts
 from weft.codecs.spec import AUTO
-from weft.config import Config, TaskRef, is_reference
+from weft.config import COMPATIBILITY_FLAGS, Config, TaskRef, is_reference
 from weft.data.partition import parse as parse_partitioner
 from weft.engine.pattern import Pattern
 from weft.errors import ConfigError
@@ -66,13 +66,7 @@ def make_config(
         pattern_options=options,
         cluster=place.name,
         grain_bytes=GRAIN_BYTES,
-        gathers_bf16=True,
-        keys_examples=True,
-        computes_order=True,
-        task_hooks=True,
-        groups_lengths=True,
-        casts_under_autocast=True,
-        reduces_chunks=True,
+        **COMPATIBILITY_FLAGS,
         **settings,
     )
 

@@ -76,6 +76,18 @@ def resumed_config(
         notes.append(
             f"balance: local batches are equal from now on, because {config.pattern_name} does not support balancing"
         )
+    changed = _reset_inapplicable(changed, config, cluster)
+    if task is not None:
+        changed["task"] = make_task_ref(task, {})
+    config = with_elastic_defaults(msgspec.structs.replace(config, **changed | {"cluster": cluster}))
+    validation.check(config)
+    check_trackers(config)
+    return config, notes
+
+
+def _reset_inapplicable(changed: Mapping[str, Any], config: Config, cluster: str) -> dict[str, Any]:
+    """Return ``changed`` with defaults for the saved settings that no longer suit the cluster, device or size."""
+    changed = dict(changed)
     if cluster != config.cluster and ("cluster" in changed or HOSTS in (cluster, config.cluster)):
         changed.setdefault("link", "auto")  # the saved transport may not suit the new cluster
     if cluster not in WITH_AGENTS:
@@ -88,12 +100,7 @@ def resumed_config(
         changed.setdefault("port", 0)
     if "link" in changed and changed["link"] not in cost.MESSAGE_TRANSPORTS:
         changed.setdefault("collective", cost.AUTO)
-    if task is not None:
-        changed["task"] = make_task_ref(task, {})
-    config = with_elastic_defaults(msgspec.structs.replace(config, **changed | {"cluster": cluster}))
-    validation.check(config)
-    check_trackers(config)
-    return config, notes
+    return changed
 
 
 def with_task_options(config: Config, options: Mapping[str, Any]) -> Config:
@@ -186,7 +193,7 @@ def with_carried_options(old: Pattern, name: str, options: Mapping[str, Any]) ->
     result = dict(options)
     notes = []
     for option, unset in CARRIED_OPTIONS.items():
-        value = next((getattr(p, option) for p in (old, *nested(old)) if hasattr(p, option)), unset)
+        value = getattr(old.step_options, option)
         if value == unset:
             continue
         inner = [each for each in new.nests if hasattr(registry.default_of(new, each), option)]
@@ -197,10 +204,6 @@ def with_carried_options(old: Pattern, name: str, options: Mapping[str, Any]) ->
         else:
             notes.append(f"{option}={value} no longer applies, because {short_name(name)} has no such option.")
     return result, notes
-
-
-def nested(pattern: Pattern) -> list[Pattern]:
-    return [getattr(pattern, option) for option in pattern.nests]
 
 
 def changed(options: Mapping[str, Any], by: Mapping[str, Any]) -> dict[str, Any]:

@@ -16,19 +16,11 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
 from weft.config import Config, PipelineChoice
 from weft.cost import ADD_BYTES_PER_S, SAME_MEMORY, UNMEASURED, BytesFor
 from weft.engine.facts import Facts
+from weft.engine.step_options import AUTOCAST_DTYPES, BLOCK_OPTIONS
 from weft.plan import LinkPlan, StepPlan
 
 if TYPE_CHECKING:
     from weft.task import Task
-#: The options that wrap each block's forward pass, with their help texts.
-BLOCK_OPTIONS = {
-    "recompute": "Apply activation checkpointing to each block. This uses less memory and more time.",
-    "compile": "Apply torch.compile to each block.",
-}
-AUTOCAST = "Mixed precision with torch.autocast. fp16 also scales the loss, and suits GPUs without bfloat16."
-AUTOCAST_DTYPES = {"bf16": "bfloat16", "fp16": "float16"}
-MICRO_TOKENS = "Maximum padded size of a micro-batch (examples times length), for a task with example_length."
-
 
 Trials = Literal["auto", "always", "never"]
 #: The values that each rank sends with its gradients, in order: weight, loss, stop flag, seconds, number of newly
@@ -55,16 +47,16 @@ def round_header_numel(world: int) -> int:
     return 3 * world
 
 
-#: The kinds of checkpoint state that only some patterns have.
-HELD_BACK = "held back"
-INNER = "inner"
-OUTER = "outer"
-LOCAL = "local"
-SERVED = "served"
-CLIENTS = "clients"
-OWN = "own"
-UNSENT = "unsent"
-PAST = "past"
+#: The kinds of checkpoint state that only some patterns have. Checkpoints use several of these values as keys.
+EXCHANGE_STATE = "held back"  # the error feedback and momentum that an exchange keeps outside the optimizer
+INNER = "inner"  # a separate optimizer state for each worker or island
+OUTER = "outer"  # the momentum of the outer optimizer
+LOCAL = "local"  # what a local SGD worker has not yet contributed to an average
+SERVED = "served"  # the state of the federated server's optimizer
+CLIENTS = "clients"  # the drift corrections of federated clients
+PERSONAL_STATE = "own"  # the separate model and state of each worker, peer or client
+UNSENT = "unsent"  # the error feedback of federated clients
+MODEL_VERSIONS = "past"  # earlier models on which federated clients are still training
 
 OUTER_MOMENTUM = "outer momentum"  # the checkpoint key of the OUTER state
 
@@ -187,7 +179,7 @@ class CostModel(Aspect[P_co], ABC):
             exchange_s *= 2
 
         # One worker's compute.
-        step_s = LOOP_S + pattern.workload.accumulation_steps * measured.fixed_s
+        step_s = LOOP_S + pattern.step_options.accumulate * measured.fixed_s
         step_s += measured.example_s * config.batch / workers
         step_s += measured.optimizer_s / shards
 
@@ -286,6 +278,11 @@ class Workload(Aspect[P_co]):
         A value of 0 means that the task defines the clients.
         """
         return None
+
+    @property
+    def is_federated(self) -> bool:
+        """Whether the data belongs to clients, which train in rounds."""
+        return self.num_clients is not None
 
     @property
     def fixed_updates(self) -> int | None:
@@ -448,10 +445,6 @@ class OptionResolver(Aspect[P_co]):
     @property
     def needs_momentum(self) -> bool:
         """Whether workers need to apply the optimizer's momentum themselves, before compression or aggregation."""
-        return False
-
-    @property
-    def clips_gradients(self) -> bool:
         return False
 
 

@@ -11,7 +11,18 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from weft.config import COMMON_PART
-from weft.engine.aspects import CLIENTS, HELD_BACK, INNER, LOCAL, OUTER, OUTER_MOMENTUM, OWN, PAST, SERVED, UNSENT
+from weft.engine.aspects import (
+    CLIENTS,
+    EXCHANGE_STATE,
+    INNER,
+    LOCAL,
+    MODEL_VERSIONS,
+    OUTER,
+    OUTER_MOMENTUM,
+    PERSONAL_STATE,
+    SERVED,
+    UNSENT,
+)
 from weft.engine.attributes.saved_attributes import ATTRIBUTES
 from weft.engine.optimizers.optimizer_state import mean_state
 from weft.engine.training.compressed_buffers import STATE, with_momentum
@@ -36,15 +47,15 @@ def drop_extra_state(parts: Parts, kinds: Collection[str]) -> Parts:
                 part.pop(ATTRIBUTES, None)
     if OUTER in kinds:
         del exchange[OUTER_MOMENTUM]
-    for kind in {SERVED, PAST}.intersection(kinds):
+    for kind in {SERVED, MODEL_VERSIONS}.intersection(kinds):
         del exchange[kind]
     if CLIENTS in kinds:
         for part in (exchange, *result.values()):
             del part[CLIENTS]
-    for kind in {OWN, UNSENT, LOCAL}.intersection(kinds):
+    for kind in {PERSONAL_STATE, UNSENT, LOCAL}.intersection(kinds):
         for part in result.values():
             del part[kind]
-    if HELD_BACK in kinds:
+    if EXCHANGE_STATE in kinds:
         saved = exchange.pop(STATE)
         own = [part.pop(STATE) for part in result.values()]
         first["optimizer"] = with_momentum(first["optimizer"], saved, own)

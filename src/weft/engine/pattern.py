@@ -18,6 +18,7 @@ from weft.engine.aspects import (
     Workload,
 )
 from weft.engine.facts import Facts
+from weft.engine.step_options import STEP_OPTION_NAMES, StepOptions
 from weft.internals.feature import Feature
 from weft.internals.training import COMPILE, RECOMPUTE, TRAINING
 
@@ -37,15 +38,15 @@ class CommGroup:
     Attributes:
         members: The process numbers, in rank order.
         nbytes: The bytes that each process exchanges, so that the transport can reserve its buffers.
-        aside: Whether messages arrive while the processes compute.
-        frames: Whether the group uses an Endpoint, which lets some processes leave while others continue.
+        is_background: Whether messages arrive while the processes compute.
+        uses_endpoint: Whether the group uses an Endpoint, which lets some processes leave while others continue.
     """
 
     name: str
     members: tuple[int, ...]
     nbytes: int
-    aside: bool = False
-    frames: bool = False
+    is_background: bool = False
+    uses_endpoint: bool = False
 
 
 @dataclass(frozen=True)
@@ -116,6 +117,12 @@ class Pattern(ABC):
     def __str__(self) -> str:
         return self.name
 
+    @property
+    def step_options(self) -> StepOptions:
+        """The options of a training step, with defaults for those that this pattern does not declare."""
+        declared = {name: getattr(self, name) for name in STEP_OPTION_NAMES if hasattr(self, name)}
+        return StepOptions(**declared)
+
     @abstractmethod
     def roles(self, workers: int) -> tuple[Role, ...]:
         """Return the kinds of processes to start."""
@@ -145,7 +152,7 @@ class Pattern(ABC):
 
     def torch_features(self, workers: int) -> list[Feature]:
         """Return the features whose requirements on torch are checked before a run starts."""
-        return [TRAINING, *(BLOCK_FEATURES[option] for option in self.workload.block_options)]
+        return [TRAINING, *(BLOCK_FEATURES[option] for option in self.step_options.block_options)]
 
     def check(self, facts: Facts, config: Config) -> None:
         """Raise ConfigError if the pattern cannot train this task. This runs before any worker starts."""
@@ -216,7 +223,7 @@ def dropped_state(saved: Pattern, saved_workers: int, now: Pattern, workers: int
 
 def why_no_loaders(config: Config, pattern: Pattern) -> str:
     """Return why the run cannot use loader processes for any task, or "" if it can."""
-    if pattern.workload.num_clients is not None:
+    if pattern.workload.is_federated:
         return "federated clients load their own batches"
     if config.cluster == "inprocess":
         return "the workers of this cluster are threads"

@@ -7,6 +7,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
+from weft.engine.step_options import StepOptions
+
 if TYPE_CHECKING:
     import torch
 
@@ -107,6 +109,11 @@ def multiply(tensors: Sequence[torch.Tensor], factor: float) -> None:
 
     if tensors and factor != 1.0:
         torch._foreach_mul_(list(tensors), factor)
+
+
+def gradient_transforms(options: StepOptions) -> list[Transform]:
+    """Return the transforms that ``options`` apply to the gradients before the optimizer step."""
+    return [] if options.clip_norm is None else [ClipNorm(options.clip_norm)]
 
 
 def norm(tensors: Sequence[torch.Tensor]) -> float:

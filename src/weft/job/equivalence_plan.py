@@ -65,12 +65,8 @@ class EquivalenceRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unkno
 
 def loop_of(pattern: Pattern, microbatches: int = 1) -> LoopOptions:
     """Extract the ``LoopOptions`` of a pattern. A pipeline's ``microbatches`` count as gradient accumulation."""
-    inner = getattr(pattern, "within", pattern)
-    return LoopOptions(
-        max(getattr(inner, "accumulate", 1), microbatches),
-        pattern.workload.autocast_dtype,
-        getattr(inner, "clip_norm", None),
-    )
+    options = pattern.step_options
+    return LoopOptions(max(options.accumulate, microbatches), options.autocast_dtype, options.clip_norm)
 
 
 def microbatches_of(facts: Facts) -> int:

@@ -95,7 +95,7 @@ def new_model(folder: RunFolder, task: Task | TaskRef, seed: int, found: Checkpo
         model = task.model()
 
     # The model may keep the progress, which the task's next model must not change.
-    has_rounds = earlier_pattern(folder).workload.num_clients is not None
+    has_rounds = earlier_pattern(folder).workload.is_federated
     epoch = found.step if has_rounds else found.meta.get("sampler", {}).get("epoch", 0)
     set_progress(task, is_training=False, step=found.step, epoch=epoch)
     del vars(task)[PROGRESS_ATTR]

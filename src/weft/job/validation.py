@@ -31,7 +31,42 @@ MIN_DEADLINE_S = 0.01  # with a shorter timeout, any computation would make a wo
 
 def check(config: Config) -> None:
     """Validate every setting that can be checked without loading the task."""
-    # Settings with a fixed set of values.
+    _check_choices(config)
+    _check_nesting(config)
+    _check_ranges(config)
+    _check_length(config)
+    _check_timeouts(config)
+
+    # Settings that depend on the pattern.
+    pattern = registry.build(config.pattern, config.pattern_options)
+    _check_processes(config, pattern)
+    for feature in pattern.torch_features(config.workers):
+        feature.check_version()
+    _check_attack(config, pattern)
+    _check_loading(config, pattern)
+    _check_skip_bad_steps(config, pattern)
+    _check_init_from(config, pattern)
+    if config.checkpoint_copy:
+        check_copyable(config)
+    _check_rounds(config, pattern)
+    _check_batch(config, pattern)
+
+    # Ports and transports.
+    _check_port(config)
+    check_collective(config.collective, config.link)
+    _check_metrics_port(config)
+    _check_link_device(config, pattern)
+
+    # Several hosts, and the number of workers.
+    _check_host_security(config)
+    _check_elastic(config)
+    _check_link_has_peers(config, pattern)
+    if config.balance == "auto":
+        _check_balance(config)
+
+
+def _check_choices(config: Config) -> None:
+    """Check the settings that have a fixed set of values."""
     for what, value, choices in (
         ("dtype", config.dtype, DTYPES),
         ("device", config.device, DEVICES),
@@ -42,9 +77,9 @@ def check(config: Config) -> None:
     ):
         if value not in choices:
             raise UnknownName.of(what, str(value), choices)
-    _check_nesting(config)
 
-    # Numeric ranges.
+
+def _check_ranges(config: Config) -> None:
     _at_least("workers", config.workers, 1)
     _at_least("batch", config.batch, 0)
     _at_least("threads", config.threads, 1)
@@ -72,6 +107,9 @@ def check(config: Config) -> None:
         _check_tolerance(config.tolerance, config.check_equivalence)
     if config.save_every is not None:
         _at_least("save-every", config.save_every, 0)
+
+
+def _check_length(config: Config) -> None:
     if config.steps is not None and config.epochs is not None:
         raise ConfigError(
             f"steps={config.steps} and epochs={config.epochs} both set the training length. Use only one of them."
@@ -80,6 +118,9 @@ def check(config: Config) -> None:
         _at_least("steps", config.steps, 1)
     if config.epochs is not None and not 0 < config.epochs < math.inf:
         raise ConfigError(f"epochs={config.epochs} is invalid. Use a positive number.")
+
+
+def _check_timeouts(config: Config) -> None:
     if not MIN_DEADLINE_S <= config.deadline_s < math.inf:
         raise ConfigError(
             f"deadline={config.deadline_s} is invalid. Use {MIN_DEADLINE_S:g} seconds or more (--deadline)."
@@ -87,19 +128,18 @@ def check(config: Config) -> None:
     if config.start_timeout_s is not None:
         _check_start_timeout(config.start_timeout_s, config.cluster)
 
-    # Settings that depend on the pattern.
-    pattern = registry.build(config.pattern, config.pattern_options)
-    _check_processes(config, pattern)
-    for feature in pattern.torch_features(config.workers):
-        feature.check_version()
-    _check_attack(config, pattern)
-    _check_loading(config, pattern)
+
+
+def _check_skip_bad_steps(config: Config, pattern: Pattern) -> None:
     if config.skip_bad_steps and (config.restarts == 0 or not pattern.recovery.skips_bad_steps):
         raise Incompatible(
             "--skip-bad-steps restarts all workers to replay a step, so it needs restarts and one of the patterns "
             "allreduce (without a robust rule), sharded, tensor, pipeline or mesh. Change those settings, or use "
             "--skip-bad-steps 0."
         )
+
+
+def _check_init_from(config: Config, pattern: Pattern) -> None:
     if config.init_matching and not config.init_from:
         raise ConfigError(
             "--init-matching selects among the weights of another run, but no run is given. Add --init-from RUN, or "
@@ -107,13 +147,17 @@ def check(config: Config) -> None:
         )
     if config.init_from and pattern.workload.has_remote_data:
         raise Incompatible("--init-from is not supported between real sites. Load the weights in the task's model().")
-    if config.checkpoint_copy:
-        check_copyable(config)
+
+
+def _check_rounds(config: Config, pattern: Pattern) -> None:
     if pattern.workload.fixed_updates is not None and (config.steps is not None or config.epochs is not None):
         asked = f"steps={config.steps}" if config.steps is not None else f"epochs={config.epochs}"
         raise ConfigError(
             f"rounds={pattern.workload.fixed_updates} and {asked} both set the training length. Use only one of them."
         )
+
+
+def _check_batch(config: Config, pattern: Pattern) -> None:
     local_batches = pattern.workload.num_local_batches(config.workers)
     if 0 < config.batch < local_batches:
         if local_batches == config.workers:
@@ -126,23 +170,31 @@ def check(config: Config) -> None:
             f"{local_batches} local batches. Use --batch {local_batches} or more."
         )
 
-    # Ports and transports.
-    if config.port:
-        if not 1 <= config.port <= 65536 - config.workers:
-            raise ConfigError(
-                f"port={config.port} is invalid. Each worker listens on this port plus its rank, and ports end at "
-                f"65535. Use a port from 1 to {65536 - config.workers}, or 0 to pick free ports."
-            )
-        if config.link != "tcp":
-            raise Incompatible(
-                f"port={config.port} is supported only with --link tcp, but the link is {config.link!r}. Add --link "
-                "tcp, or remove --port."
-            )
-    check_collective(config.collective, config.link)
+
+
+def _check_port(config: Config) -> None:
+    if not config.port:
+        return
+    if not 1 <= config.port <= 65536 - config.workers:
+        raise ConfigError(
+            f"port={config.port} is invalid. Each worker listens on this port plus its rank, and ports end at "
+            f"65535. Use a port from 1 to {65536 - config.workers}, or 0 to pick free ports."
+        )
+    if config.link != "tcp":
+        raise Incompatible(
+            f"port={config.port} is supported only with --link tcp, but the link is {config.link!r}. Add --link "
+            "tcp, or remove --port."
+        )
+
+
+def _check_metrics_port(config: Config) -> None:
     if not -1 <= config.metrics_port <= 65535:
         raise ConfigError(
             f"metrics_port={config.metrics_port} is invalid. Use 1 to 65535, 0 for any free port, or -1 for none."
         )
+
+
+def _check_link_device(config: Config, pattern: Pattern) -> None:
     if config.link == "nccl" and config.device == "cpu":
         raise Incompatible(
             "--link nccl requires GPUs, but the device is cpu. Use --device cuda, or choose --link gloo or --link shm."
@@ -151,7 +203,9 @@ def check(config: Config) -> None:
     if config.device == "cuda" and is_cpu_link and not pattern.capabilities.sends_from_host:
         raise Incompatible(f"--link {config.link} supports only CPU tensors, but the device is cuda. Use --link nccl.")
 
-    # Several hosts, and the number of workers.
+
+
+def _check_host_security(config: Config) -> None:
     if config.insecure and config.cluster not in WITH_AGENTS and not config.join_at:
         raise Incompatible(
             f"--insecure allows unencrypted traffic between hosts, but the cluster {config.cluster!r} runs on a "
@@ -164,14 +218,14 @@ def check(config: Config) -> None:
         )
     if config.key:
         context_of(config.key, server_side=True)
-    _check_elastic(config)
+
+
+def _check_link_has_peers(config: Config, pattern: Pattern) -> None:
     if config.workers == 1 and config.link != "auto" and sum(role.count for role in pattern.roles(1)) == 1:
         raise Incompatible(
             f"--link {config.link} selects how workers communicate, but the run has only one worker. Remove --link, "
             "or use more workers."
         )
-    if config.balance == "auto":
-        _check_balance(config)
 
 
 def _check_processes(config: Config, pattern: Pattern) -> None:
@@ -268,7 +322,7 @@ def _check_loading(config: Config, pattern: Pattern) -> None:
     why = why_no_loaders(config, pattern)
     if config.loaders and why:
         raise Incompatible(f"--loaders {config.loaders} is not supported, because {why}. Remove --loaders.")
-    has_clients = pattern.workload.num_clients is not None
+    has_clients = pattern.workload.is_federated
     if config.partition == DIVIDED and (has_clients or pattern.capabilities.is_elastic or config.check_equivalence):
         what = "--check-equivalence" if config.check_equivalence else f"pattern {config.pattern_name!r}"
         raise Incompatible(

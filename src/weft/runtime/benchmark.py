@@ -100,7 +100,10 @@ def time_candidates(handle: ProcessHandle) -> None:
     rank = handle.spec.member
     among = [with_settled(request.facts, one) for one in request.contenders]
     names = [
-        {group.name: trial_group_name(k, group.name, group.aside) for group in groups_of_rank(config, facts, rank)}
+        {
+            group.name: trial_group_name(k, group.name, group.is_background)
+            for group in groups_of_rank(config, facts, rank)
+        }
         for k, facts in enumerate(among)
     ]
     with contextlib.ExitStack() as at_end:

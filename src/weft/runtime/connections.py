@@ -55,9 +55,13 @@ class Connections:
 
         # Connect.
         groups = [g for g in pattern.groups(job.facts, config.workers) if self.rank in g.members or job.joins]
-        if any(group.frames for group in groups):
+        if any(group.uses_endpoint for group in groups):
             self.endpoint = cleanup.enter_context(closing_with_reason(handle.endpoint(), self.is_late))
-        links = {g.name: cleanup.enter_context(contextlib.closing(handle.link(g.name))) for g in groups if not g.frames}
+        links = {
+            g.name: cleanup.enter_context(contextlib.closing(handle.link(g.name)))
+            for g in groups
+            if not g.uses_endpoint
+        }
         self.can_regroup = self.endpoint is not None and pattern.capabilities.has_peer_collectives
         if self.can_regroup and not self.is_late:
             links[WORLD] = self._group_link(PeerGroup(0, tuple(range(config.workers))))

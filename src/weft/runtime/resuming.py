@@ -13,7 +13,7 @@ import msgspec
 from weft.clusters.agents.host_store import HostStore
 from weft.clusters.gateway import shared_client
 from weft.config import COMMON_PART, part_of
-from weft.engine.aspects import HELD_BACK, INNER
+from weft.engine.aspects import EXCHANGE_STATE, INNER
 from weft.engine.checkpoint_conversion import Parts, drop_extra_state
 from weft.engine.context import Resume
 from weft.engine.inspection.rng_state import HOST_RANDOM
@@ -72,7 +72,7 @@ def load_checkpoint(job: Job, pattern: Pattern, rank: int) -> Resume:
         if changed and pattern.resolver.needs_momentum and saved.resolver.needs_momentum and job.facts:
             held = load(only=(COMMON_PART,), lazy=checkpoint.LARGE_STATE).parts[COMMON_PART]["exchange"].get(STATE)
             if held and bool(held["momentum"]) != bool(job.facts.optimizer.momentum):
-                lost.append(HELD_BACK)
+                lost.append(EXCHANGE_STATE)
 
         # Read the other workers' own state only if it has to be merged or divided.
         own = pattern.recovery.writer_for(rank)

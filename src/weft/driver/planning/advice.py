@@ -10,12 +10,11 @@ from weft.config import Config
 from weft.driver.planning import replica_forecast
 from weft.engine.facts import Facts
 from weft.engine.pattern import Pattern
+from weft.engine.step_options import STEP_OPTION_NAMES
 from weft.plan import Alternative, StepPlan
 
 MIN_SPEEDUP = 1.25  # the smallest speedup worth reporting, because predictions are accurate to about 25%
 MIN_SAVED_S = 0.5  # over the whole run
-#: Pattern options that keep their meaning in a single process.
-KEPT_OPTIONS = ("accumulate", "micro_tokens", "autocast", "clip_norm", "recompute", "compile")
 #: Settings that require several workers, with their defaults.
 MULTI_WORKER_DEFAULTS = {"link": "auto", "port": 0, "collective": "auto", "balance": "none"}
 
@@ -44,9 +43,9 @@ def advise(pattern: Pattern, facts: Facts, config: Config, transport: str, steps
     # Predictions favor more workers, so choose the fewest workers among near ties.
     close_s = MIN_SPEEDUP * min(other.step_s for other in fewer)
     best = min((other for other in fewer if other.step_s <= close_s), key=lambda other: (other.workers, other.step_s))
-    who = "One worker is" if best.workers == 1 else f"{best.workers} workers are"
+    subject = "One worker is" if best.workers == 1 else f"{best.workers} workers are"
     text = (
-        f"{who} predicted to be faster than {config.workers}: {format_time(best.step_s)} per step instead of "
+        f"{subject} predicted to be faster than {config.workers}: {format_time(best.step_s)} per step instead of "
         f"{format_time(step_s)}, because {cause(facts, config)}. For a faster run, use {flags(best, pattern, config)}"
     )
     quickest = min(others, key=lambda other: other.step_s)
@@ -61,7 +60,7 @@ def needs_its_workers(pattern: Pattern, config: Config) -> bool:
     That is the case for federated or partitioned data, elastic runs, robust aggregation, simulated attacks, injected
     faults and the equivalence check.
     """
-    has_own_data = pattern.workload.num_clients is not None or config.partition != "shuffle"
+    has_own_data = pattern.workload.is_federated or config.partition != "shuffle"
     outvotes = getattr(getattr(pattern, "combine", None), "robust", False)
     is_tested = config.attackers or config.faults or config.check_equivalence
     return bool(has_own_data or config.max_workers or config.min_workers > 1 or outvotes or is_tested)
@@ -92,7 +91,7 @@ def flags(other: Alternative, pattern: Pattern, config: Config) -> str:
 def dropped_options(pattern: Pattern, config: Config) -> list[str]:
     """Return the user's ``-o`` options that must be removed to switch to a single process or another pattern."""
     changed = [field.name for field in dataclasses.fields(pattern) if getattr(pattern, field.name) != default_of(field)]
-    return [f"-o {name}" for name in changed if name in config.pattern_options and name not in KEPT_OPTIONS]
+    return [f"-o {name}" for name in changed if name in config.pattern_options and name not in STEP_OPTION_NAMES]
 
 
 def default_of(field: dataclasses.Field[object]) -> object:

@@ -30,7 +30,7 @@ def alternatives(pattern: Pattern, facts: Facts, config: Config, transport: str)
 
     The worker counts tried include one per core, and half, a quarter, ... of the requested count.
     """
-    found = [alternative(AllReduce(accumulate=pattern.workload.accumulation_steps), facts, config, 1, "shm")]
+    setups = [alternative(AllReduce(accumulate=pattern.step_options.accumulate), facts, config, 1, "shm")]
     most = min(config.workers - 1, facts.per_host or config.workers)
     counts = {int(facts.cores), most, *(config.workers >> k for k in range(config.workers.bit_length()))}
     for workers in sorted(n for n in counts if 1 < n <= min(most, facts.cores)):
@@ -39,8 +39,8 @@ def alternatives(pattern: Pattern, facts: Facts, config: Config, transport: str)
             fewer = replace(config, workers=workers)
             validation.check(fewer)
             pattern.check(facts, fewer)
-            found.append(alternative(pattern, facts, config, workers, transport))
-    return found
+            setups.append(alternative(pattern, facts, config, workers, transport))
+    return setups
 
 
 def alternative(pattern: Pattern, facts: Facts, config: Config, workers: int, transport: str) -> Alternative:

@@ -37,16 +37,16 @@ class TransportChoice:
         aside = "tcp" if self.name == "nccl" else cost.background_transport(self.name, config.link)
         return [
             LinkSpec(
-                aside if group.aside else self.name,
+                aside if group.is_background else self.name,
                 len(group.members),
                 config.deadline_s,
                 nbytes=group.nbytes + HEAP_SLACK,
-                aside=group.aside,
-                frames=group.frames,
+                aside=group.is_background,
+                frames=group.uses_endpoint,
                 host=validation.join_address(config.join_at)[0],
                 insecure=config.insecure,
                 key=config.key,
-                open_from=max(group.members) + 1 if config.max_workers and group.frames else None,
+                open_from=max(group.members) + 1 if config.max_workers and group.uses_endpoint else None,
                 port=config.port if group.name == WORLD else 0,
                 device=facts.device,
                 group=group.name,
@@ -98,7 +98,7 @@ def pick_transport(
 
 def choose_transport(config: Config, facts: Facts, pattern: Pattern, session: Session) -> TransportChoice:
     processes = len(enumerate_processes(pattern.roles(config.workers)))
-    comes_and_goes = any(group.frames for group in pattern.groups(facts, config.workers))
+    comes_and_goes = any(group.uses_endpoint for group in pattern.groups(facts, config.workers))
     device = "cpu" if pattern.capabilities.sends_from_host else facts.device
     transport, why = pick_transport(config, session, processes, device, comes_and_goes)
     if comes_and_goes and config.link == cost.AUTO:

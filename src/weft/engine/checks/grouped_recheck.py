@@ -67,7 +67,7 @@ def measure(passes: ForwardBackward, data: GroupedTrainingData, datasets: Datase
     with datasets.preserved(facts.loading.counters):
         examples = data.feed.examples(indices)
         batches = Examples(data.feed.batches, indices, examples).probe_batches(ctx.task)
-    dtype = "bfloat16" if ctx.pattern.workload.uses_autocast else facts.grouping.dtype
+    dtype = "bfloat16" if ctx.pattern.step_options.uses_autocast else facts.grouping.dtype
     seeds = count()
     with passes.trying(), checking(worker.model, facts, facts.grouping.has_dropout):
         error = grouping_error(ctx.task, batches, lambda each: passes.trial_forward(each, next(seeds)), dtype, largest)

@@ -90,7 +90,7 @@ class SplitCheck:
         self.datasets = datasets
         self.microbatches = microbatches
         self.precision = precision
-        self.options = ctx.pattern.workload.block_options
+        self.options = ctx.pattern.step_options.block_options
         self.is_split = ctx.world > 1 and ctx.pattern.capabilities.splits_model
         self.is_due = bool(self.is_split or self.options) and is_new_layout(ctx)
         self.link: Link = ctx.link if self.is_split else SoloLink()

@@ -399,7 +399,7 @@ def make_feed(
         sampler = ShardSampler(index, *where, config.seed)
     else:
         # With clients, the partition has already been applied to them.
-        partitioner = parse_partitioner(config.partition) if workload.num_clients is None else Random()
+        partitioner = Random() if workload.is_federated else parse_partitioner(config.partition)
         labels, keys = groups_of(train, ctx.task, partitioner)
         sampler = Sampler(len(train), *where, config.seed, partitioner, labels, keys, config.computes_order)
     kind = SampledFeed if config.sampling else IndexedFeed

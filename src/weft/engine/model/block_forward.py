@@ -27,7 +27,7 @@ from weft.task import Task
 
 
 def wrap_blocks(task: Task, model: nn.Module, options: list[str]) -> None:
-    """Apply ``options``, which are those of ``Workload.block_options``, to each block of ``model``."""
+    """Apply ``options``, which are those of ``StepOptions.block_options``, to each block of ``model``."""
     if not options:
         return
     blocks = find_blocks(task, model, disjoint=False)

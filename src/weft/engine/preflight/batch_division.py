@@ -91,7 +91,7 @@ class DivisionProbes:
     @property
     def _is_split(self) -> bool:
         workload = self.pattern.workload  # clients are weighted by num_examples too
-        return self.is_grouped or workload.splits_batches(self.config.workers) or workload.num_clients is not None
+        return self.is_grouped or workload.splits_batches(self.config.workers) or workload.is_federated
 
     @property
     def _chooses_sizes(self) -> bool:
@@ -102,7 +102,7 @@ class DivisionProbes:
         task = [self.config.task.options, self.config.task.pickled, f"{self.step.loss:.5g}", self.evaluation.shapes]
         data = [self.data.num_train, self.data.num_test, self.samples]
         layout = [self.config.pattern, self._local_batches, self._is_split, self._chooses_sizes, self.limit]
-        return fingerprint(repr([versions, task, data, layout, self.pattern.workload.autocast_dtype, self.checks]))
+        return fingerprint(repr([versions, task, data, layout, self.pattern.step_options.autocast_dtype, self.checks]))
 
     def _loss_warning(self) -> str:
         task = self.task
@@ -115,7 +115,7 @@ class DivisionProbes:
 
         if self._chooses_sizes or self.is_grouped or self.loading.saves_state or self.loading.unsaved:
             source = probe_source(self.data, self.repeatable())
-        autocast = self.pattern.workload.uses_autocast
+        autocast = self.pattern.step_options.uses_autocast
         text = loss_weighting_warning(task, model, *source, self.data.train, self.limit, autocast, self.is_slow)
         if not (self.step.side_effects.writes_parameter or hooked_parameter(model)):
             text = gradient_averaging_warning(task, model, *source, self.step.changed_attributes, self.limit, text)

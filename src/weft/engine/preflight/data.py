@@ -99,7 +99,7 @@ def load_data(task: Task, pattern: Pattern, config: Config, known: Mapping[str, 
     test = open_shards(test, indexes, warn)
     first: list[Any] | None = None
     if isinstance(train, IterableDataset):
-        if pattern.workload.num_clients is not None:
+        if pattern.workload.is_federated:
             raise Incompatible(
                 f"Pattern {pattern.name!r} reads each client's examples by index, but the training set of {name} is "
                 "a stream. Use a dataset with len() and [i]."
@@ -118,7 +118,7 @@ def load_data(task: Task, pattern: Pattern, config: Config, known: Mapping[str, 
         )
     partitioner = parse_partitioner(config.partition)
     streams = "a Shards dataset" if "training" in indexes else "a stream" if first is not None else ""
-    if "training" in indexes and pattern.workload.num_clients is not None:
+    if "training" in indexes and pattern.workload.is_federated:
         train = train.for_random_access()
         streams = ""
     is_divided = first is not None and config.partition == DIVIDED

@@ -59,7 +59,7 @@ def probe_loading(task: Task, data: Data, pattern: Pattern, config: Config) -> L
     if read_fields(task):
         found["why_in_worker"] = "loading reads the task's progress"
     read_fields(task).update(read_by_training)
-    if pattern.workload.num_clients is not None:  # clients have no loaders, and are seeded by round
+    if pattern.workload.is_federated:  # clients have no loaders, and are seeded by round
         return LoadingFacts(**{name: found[name] for name in found.keys() & {"saves_state", "counters", "unsaved"}})
     if data.first is not None:
         found |= probe_stream(task, name_of(data.train), config)

@@ -126,7 +126,7 @@ def casting_precision(
     task: Task, model: nn.Module, device: torch.device, pattern: Pattern, config: Config
 ) -> AbstractContextManager[None]:
     """Return the context in which to find the tensors that need a cast. Autocast lets them differ in dtype."""
-    dtype = pattern.workload.autocast_dtype
+    dtype = pattern.step_options.autocast_dtype
     trained = {p.dtype for p in model.parameters() if p.requires_grad}
     needs_one_dtype = pattern.capabilities.splits_model and len(trained) > 1  # FSDP reduces gradients in one tensor
     if not dtype or not config.casts_under_autocast or needs_one_dtype:

@@ -201,7 +201,7 @@ def momentum_before(
     """
     if sparse:
         return "some gradients are sparse"
-    if pattern.resolver.clips_gradients:
+    if pattern.step_options.clips_gradients and not pattern.nests:  # a nested pattern clips only its own exchange
         return "clip_norm would clip the momentum, which is larger than the gradient"
     found = plain_momentum(optimizer)
     if not isinstance(found, str) and pattern.resolver.needs_momentum:

@@ -91,7 +91,7 @@ def probe_sampler(task: Task, data: Data, pattern: Pattern, config: Config, has_
 
 
 def check_settings(source: TaskSampler, data: Data, pattern: Pattern, config: Config) -> None:
-    if pattern.workload.num_clients is not None:
+    if pattern.workload.is_federated:
         raise no_global_batch_error(source.task)
     if data.first is not None or "training" in data.indexes:
         kind = "a Shards dataset" if data.first is None else "a stream"

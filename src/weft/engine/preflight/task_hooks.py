@@ -37,7 +37,7 @@ def find_hooks(task: Task, pattern: Pattern, config: Config) -> tuple[list[str],
             warnings.append(f"{name}.{hook} is not used as a hook, because {why_not}.")
     if "after_update" in hooks and (pattern.workload.has_private_data or pattern.workload.has_remote_data):
         check_no_after_update(task)
-    tokens = pattern.workload.micro_tokens
+    tokens = pattern.step_options.micro_tokens
     if tokens and pattern.capabilities.groups_by_length and "example_length" not in hooks:
         why_not = why_no_hook(task, "example_length") or _why_not_called("example_length", pattern, config)
         raise Incompatible(

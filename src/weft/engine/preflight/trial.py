@@ -198,11 +198,11 @@ def collect_facts(
     global_batch, about_norm = plan_batch_norm(task, model, pattern, config)
     convert_batch_norms(task, model, global_batch)
     sharding = builder.sharding_facts(task, model, casting)
-    block_options = pattern.workload.block_options
+    block_options = pattern.step_options.block_options
     if block_options:
         check_not_compiled(model, name, in_place=True)
         prepare_blocks(task, model, block_options, target)
-    autocast = pattern.workload.autocast_dtype
+    autocast = pattern.step_options.autocast_dtype
     if autocast:
         # A CPU that stands in for a GPU may be over ten times slower in bfloat16 than in float32.
         stack.enter_context(autocasting(task, autocast, device, only_if_needed=device != target))
@@ -349,7 +349,7 @@ def collect_facts(
     torch.set_num_threads(threads)
     may_join = config.max_workers if pattern.capabilities.is_elastic else 0  # a resize has its own preflight
     max_workers = pattern.workload.num_local_batches(max(config.workers, may_join))
-    if pattern.workload.num_clients is None and config.batch < min_batch * max_workers and min_batch > 1:
+    if not pattern.workload.is_federated and config.batch < min_batch * max_workers and min_batch > 1:
         messages.append(
             f"batch={config.batch} leaves some of {max_workers} workers a single example, which BatchNorm cannot "
             f"normalize. They compute it together with a second example. Use --batch {min_batch * max_workers} or more "
@@ -506,9 +506,9 @@ def representative_batch(
     """
     available = (data.num_train or examples) if data.first is None else len(data.first)
     num = min(available, examples)
-    stride = 1 if pattern.workload.num_clients is None else available // num  # for clients, sample across the dataset
+    stride = available // num if pattern.workload.is_federated else 1  # for clients, sample across the dataset
     starts = range(0, available - (num - 1) * stride, num)
-    for start in (starts[::-1] if from_end else starts)[: MAX_BATCHES * pattern.workload.accumulation_steps]:
+    for start in (starts[::-1] if from_end else starts)[: MAX_BATCHES * pattern.step_options.accumulate]:
         indices = start + np.arange(num) * stride
         batch = batches(indices) if data.first is None else batches.of([data.first[k] for k in indices])
         if count_examples(task, batch):

@@ -83,7 +83,7 @@ def trial_step(
     before = snapshot(params)
     frozen = {n: (p, p._version, p.data_ptr()) for n, p in model.named_parameters() if n not in params}
     # Clients get a fresh optimizer in each round, so its attributes are not tracked.
-    attributes = AttributeState(task, model, optimizer if pattern.workload.num_clients is None else None)
+    attributes = AttributeState(task, model, None if pattern.workload.is_federated else optimizer)
     watcher = ParameterWatcher(model, params, name)
     options = options_of(optimizer)
     trained = [n for n, p in params.items() if p.requires_grad]  # optimizer() may have frozen some
@@ -110,13 +110,13 @@ def trial_step(
             + (describe_nan(batch) or "check the data and the initial weights.")
         )
     calls_backward = any(p.grad is not None for p in params.values())
-    if calls_backward and pattern.workload.scales_loss:
+    if calls_backward and pattern.step_options.scales_loss:
         raise Incompatible(
             f"{name}.loss calls backward() itself, so autocast=fp16 cannot scale those gradients. Return the sum of "
             "all losses, and let Weft call backward()."
         )
     if calls_backward and "loss" not in pattern.capabilities.step_may_read:
-        if other_batch is not None or pattern.workload.accumulates:
+        if other_batch is not None or pattern.step_options.accumulates:
             raise Incompatible(
                 f"{name}.loss calls backward() itself, so those gradients are not weighted correctly across workers "
                 "and micro-batches. Return the sum of all losses and let Weft call backward(), or use --workers 1 "

@@ -153,7 +153,7 @@ def rng_streams(ctx: Context, world: int) -> list[int]:
     Ranks that work on the same local batch get the same ID. In federated runs, every rank has its own.
     """
     workload = ctx.pattern.workload
-    if workload.num_clients is not None:
+    if workload.is_federated:
         return list(range(world))
     return [workload.local_batch_of(rank, world) for rank in range(world)]
 

@@ -56,7 +56,7 @@ class TrainingData:
         self.num_local_batches = workload.num_local_batches(ctx.world)
 
         # Clients read their examples in any order.
-        if isinstance(dataset, Shards) and workload.num_clients is not None:
+        if isinstance(dataset, Shards) and workload.is_federated:
             reader = as_indexable(dataset, ctx.facts.indexes["training"], partial(report_once, ctx))
             dataset = reader.for_random_access()
         self.dataset = dataset
@@ -69,7 +69,7 @@ class TrainingData:
         self._is_due = False
         self._reported_count = 0
         is_divided = self.num_local_batches > 1 and type(self.feed) not in (StreamFeed, SampledFeed)
-        self._reports_batches = is_divided and workload.num_clients is None and not workload.has_private_data
+        self._reports_batches = is_divided and not workload.is_federated and not workload.has_private_data
 
     def _make_balancer(self) -> Balancer | None:
         config = self._ctx.config

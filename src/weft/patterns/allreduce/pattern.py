@@ -15,10 +15,7 @@ from weft.codecs.spec import AUTO, NONE, parse, usages
 from weft.config import Config
 from weft.cost import BytesFor, all_gather_bytes, ring_all_reduce_bytes
 from weft.engine.aspects import (
-    AUTOCAST,
-    BLOCK_OPTIONS,
-    HELD_BACK,
-    MICRO_TOKENS,
+    EXCHANGE_STATE,
     Capabilities,
     CostModel,
     ExtraState,
@@ -36,6 +33,7 @@ from weft.engine.option_checks import (
     why_codec_not_equivalent,
 )
 from weft.engine.pattern import CommGroup, Pattern, Role
+from weft.engine.step_options import AUTOCAST, BLOCK_OPTIONS, MICRO_TOKENS
 from weft.errors import ConfigError, Incompatible
 from weft.patterns.allreduce.buckets import assign_buckets
 from weft.plan import LinkPlan
@@ -448,17 +446,16 @@ class AllReduceRecovery(Recovery[AllReduce]):
 
     def extra_state(self, workers: int) -> list[ExtraState]:
         pattern = self.pattern
+        is_clipped = pattern.step_options.clips_gradients  # with clipping, the optimizer keeps the momentum
         if pattern.combine.robust and workers > 1:
-            joined = f"the momentum buffers of the {workers} workers are merged: the optimizer resumes with their mean"
-            return [
-                ExtraState(HELD_BACK, f"momentum of {workers}{' clipped' * pattern.resolver.clips_gradients}", joined)
-            ]
+            layout = f"momentum of {workers} clipped" if is_clipped else f"momentum of {workers}"
+            merged = f"the momentum buffers of the {workers} workers are merged: the optimizer resumes with their mean"
+            return [ExtraState(EXCHANGE_STATE, layout, merged)]
         if pattern.compress == NONE or workers == 1:
             return []
-        of = (
-            "clipped gradients" if pattern.resolver.clips_gradients else "gradients"
-        )  # with clipping, the optimizer keeps the momentum
-        return [ExtraState(HELD_BACK, f"{pattern.compress} of {of}", parse(pattern.compress).dropped("gradients"))]
+        compressed = "clipped gradients" if is_clipped else "gradients"
+        dropped = parse(pattern.compress).dropped("gradients")
+        return [ExtraState(EXCHANGE_STATE, f"{pattern.compress} of {compressed}", dropped)]
 
 
 class AllReduceResolver(OptionResolver[AllReduce]):
@@ -468,10 +465,6 @@ class AllReduceResolver(OptionResolver[AllReduce]):
         if pattern.combine.robust or pattern.compress == AUTO:
             return True
         return pattern.compress != NONE and parse(pattern.compress).takes_momentum
-
-    @property
-    def clips_gradients(self) -> bool:
-        return self.pattern.clip_norm is not None
 
     def resolved(self, facts: Facts, config: Config) -> AllReduce:
         """Return the pattern to run, with ``shared_step`` and ``overlap`` turned off if the run simulates attackers."""
@@ -493,15 +486,15 @@ class AllReduceResolver(OptionResolver[AllReduce]):
         # Earlier versions accept overlap=on with SyncBatchNorm, so that pair only gets a warning.
         if why_not_overlapped and pattern.overlap == "on" and facts.global_batch.batch_norm != "global":
             raise unsupported_option_error("overlap", why_not_overlapped, config, transport, OVERLAP_TRANSPORTS)
-        shared = (
-            f"on ({'requested; ' * (pattern.shared_step == 'on')}parameters are in shared memory, and each worker "
-            "updates one slice)"
-        )
-        overlapped = (
-            f"on ({'requested; ' * (pattern.overlap == 'on')}{len(pattern.buckets(facts, config))} buckets, last "
-            "layers first)"
-        )
+        shared = "parameters are in shared memory, and each worker updates one slice"
+        overlapped = f"{len(pattern.buckets(facts, config))} buckets, last layers first"
         return {
-            "shared_step": f"off ({why_not_shared})" if why_not_shared else shared,
-            "overlap": f"off ({why_not_overlapped})" if why_not_overlapped else overlapped,
+            "shared_step": _describe_choice(pattern.shared_step, why_not_shared, shared),
+            "overlap": _describe_choice(pattern.overlap, why_not_overlapped, overlapped),
         }
+
+
+def _describe_choice(setting: str, why_off: str, effect: str) -> str:
+    if why_off:
+        return f"off ({why_off})"
+    return f"on (requested; {effect})" if setting == "on" else f"on ({effect})"

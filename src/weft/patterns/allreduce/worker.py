@@ -9,7 +9,7 @@ from weft.engine.context import Context
 from weft.engine.step.exchange import Exchange
 from weft.engine.training.gradient_all_reduce import GradientAllReduce
 from weft.engine.training.replica import Replica
-from weft.engine.update import ClipNorm
+from weft.engine.update import gradient_transforms
 from weft.patterns.allreduce.bucketed_overlap import OverlappedAllReduce
 from weft.patterns.allreduce.pattern import AllReduce
 from weft.patterns.allreduce.robust_mean import RobustMean
@@ -34,10 +34,30 @@ class IdenticalReplica(Replica):
 
 
 def make_replica(ctx: Context, pattern: AllReduce) -> Replica:
-    chain = []
-    if pattern.clip_norm is not None:
-        chain.append(ClipNorm(pattern.clip_norm))
-    return IdenticalReplica(ctx, accumulate=pattern.accumulate, autocast=pattern.autocast, chain=chain)
+    options = pattern.step_options
+    chain = gradient_transforms(options)
+    return IdenticalReplica(
+        ctx,
+        accumulate=options.accumulate,
+        autocast=options.autocast,
+        chain=chain,
+        saves_slices=divides_saving(ctx, pattern),
+    )
+
+
+def divides_saving(ctx: Context, pattern: AllReduce) -> bool:
+    """Return True if each rank saves a slice of the state, which requires that each has an identical copy of it."""
+    if pattern is not ctx.pattern:  # local SGD also uses this replica, but its workers differ
+        return False
+    facts = ctx.facts
+    link = ctx.link
+    has_copy = needs_robust_mean(ctx, pattern) or bool(pattern.why_not_shared(facts, link.world, link.transport))
+    is_identical = facts.optimizer.is_elementwise and not facts.side_effects.writes_parameter
+    return has_copy and is_identical and link.world > 1 and facts.param_bytes >= MIN_DIVIDED_BYTES
+
+
+def needs_robust_mean(ctx: Context, pattern: AllReduce) -> bool:
+    return ctx.link.world > 1 and bool(pattern.combine.robust or ctx.config.attackers)
 
 
 def make_exchange(replica: Replica, pattern: AllReduce) -> Exchange:
@@ -47,7 +67,7 @@ def make_exchange(replica: Replica, pattern: AllReduce) -> Exchange:
     link = replica.link
 
     exchange: GradientAllReduce
-    if link.world > 1 and (pattern.combine.robust or config.attackers):
+    if needs_robust_mean(replica.ctx, pattern):
         exchange = RobustMean(replica, link, pattern.combine)
     elif not pattern.why_not_shared(facts, link.world, link.transport):
         exchange = SharedStepAllReduce(replica, link)
@@ -59,6 +79,4 @@ def make_exchange(replica: Replica, pattern: AllReduce) -> Exchange:
     # Workers that share the optimizer step also share one copy of the parameters.
     has_copy = not isinstance(exchange, SharedStepAllReduce)
     exchange.divergence_check = DivergenceCheck(replica, has_copy=has_copy)
-    is_identical = facts.optimizer.is_elementwise and not facts.side_effects.writes_parameter
-    replica.saves_slices = has_copy and is_identical and link.world > 1 and facts.param_bytes >= MIN_DIVIDED_BYTES
     return exchange

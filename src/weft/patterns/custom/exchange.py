@@ -11,7 +11,7 @@ from torch import Tensor
 
 from weft.comm.link import SoloLink
 from weft.config import part_of
-from weft.engine.aspects import OWN
+from weft.engine.aspects import PERSONAL_STATE
 from weft.engine.context import Context, Resume
 from weft.engine.gradients.collected_gradients import collect_gradients
 from weft.engine.inspection.rng_state import preserve_host_rng
@@ -31,13 +31,9 @@ from weft.resilience.checkpoint import materialize
 class CustomReplica(Replica):
     why_buffers_fixed = "the buffers to average for an evaluation were determined before training"
 
-    def __init__(self, ctx: Context) -> None:
-        super().__init__(ctx)
-        self.averaged_over = 1
-
 
 def make_replica(ctx: Context, pattern: CustomPattern) -> Replica:
-    return CustomReplica(ctx)
+    return CustomReplica(ctx, averaged_over=1)
 
 
 def make_exchange(replica: Replica, pattern: CustomPattern) -> Exchange:
@@ -143,16 +139,16 @@ class CustomExchange(Exchange):
 
     def own_state(self) -> dict[str, Any]:
         own = {"model": self._set_aside, "state": pack(self.worker.state, self.replica.params)}
-        return self.replica.own_state() | {OWN: own}
+        return self.replica.own_state() | {PERSONAL_STATE: own}
 
     def load(self, resume: Resume) -> None:
         replica = self.replica
         own = resume.parts.get(part_of(replica.ctx.rank), {})
         if "optimizer" in own:
             load_optimizer_state_by_name(replica.optimizer, replica.params, own["optimizer"])
-        if OWN not in own:  # another pattern or number of workers has saved the checkpoint
+        if PERSONAL_STATE not in own:  # another pattern or number of workers has saved the checkpoint
             return
-        saved = materialize(own[OWN])
+        saved = materialize(own[PERSONAL_STATE])
         self._set_aside = saved["model"]
         fresh = pack(self.worker.state, replica.params)
         placed = place_like(saved["state"], fresh, replica.ctx.device)

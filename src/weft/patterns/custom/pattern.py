@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from weft.config import Config
 from weft.cost import BytesFor
-from weft.engine.aspects import INNER, OWN, Capabilities, CostModel, ExtraState, Recovery
+from weft.engine.aspects import INNER, PERSONAL_STATE, Capabilities, CostModel, ExtraState, Recovery
 from weft.engine.facts import Facts
 from weft.engine.pattern import Pattern, Role, Tier
 from weft.errors import ConfigError, Incompatible
@@ -181,7 +181,7 @@ class CustomRecovery(Recovery[CustomPattern]):
     def extra_state(self, workers: int) -> list[ExtraState]:
         identity = self.pattern.identity
         lost = f"the state of {identity} is dropped, and all workers start from the evaluated model"
-        states = [ExtraState(OWN, f"{identity} on {workers}", lost)]
+        states = [ExtraState(PERSONAL_STATE, f"{identity} on {workers}", lost)]
         if workers > 1:
             merged = "all workers start from the mean of the saved optimizer states"
             states.append(ExtraState(INNER, f"{workers} of 1", merged))

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from weft.comm.link import Link
 from weft.config import COMMON_PART
-from weft.engine.aspects import CLIENTS, OWN, UNSENT
+from weft.engine.aspects import CLIENTS, PERSONAL_STATE, UNSENT
 from weft.engine.training.gradient_all_reduce import GradientAllReduce
 from weft.engine.update import Update
 from weft.errors import TaskError
@@ -76,7 +76,7 @@ class ClientMean(GradientAllReduce):
         if replica.corrections is not None:
             result[CLIENTS] = replica.corrections.client_state
         if replica.personal is not None:
-            result[OWN] = replica.personal.client_state
+            result[PERSONAL_STATE] = replica.personal.client_state
         if (compression := replica.upload.compression) is not None and compression.unsent is not None:
             result[UNSENT] = compression.unsent
         return result

@@ -34,8 +34,8 @@ from weft.codecs.spec import NONE, is_compressed, parse
 from weft.data.partition import parse as parse_partitioner
 from weft.engine.aspects import (
     CLIENTS,
-    OWN,
-    PAST,
+    MODEL_VERSIONS,
+    PERSONAL_STATE,
     SERVED,
     UNSENT,
     Capabilities,
@@ -319,12 +319,12 @@ class FederatedCosts(CostModel[Federated]):
             large = sum(p.nbytes for p in facts.params if p.trainable and is_compressed(p.shape))
             result["unsent"] = min(large * clients_per_worker, IN_MEMORY_BYTES)
         if pattern.personal.has_personal_params:
-            own = (
+            personal_bytes = (
                 sum(p.nbytes for p in facts.params if p.name in facts.federated.personal_params)
                 if pattern.personal.parts
                 else trained
             )
-            result["clients' own"] = min((own + facts.running_bytes) * clients_per_worker, IN_MEMORY_BYTES)
+            result["clients' own"] = min((personal_bytes + facts.running_bytes) * clients_per_worker, IN_MEMORY_BYTES)
         return result
 
 
@@ -395,13 +395,17 @@ class FederatedRecovery(Recovery[Federated]):
             result.append(ExtraState(SERVED, pattern.server.rule, "the server optimizer's state is dropped"))
         if pattern.buffer:
             what = f"{pattern.buffer} of {pattern.sample} of {pattern.clients}, {pattern.devices!r}"
-            result.append(ExtraState(PAST, what, "earlier model versions are dropped, so clients in progress restart"))
+            result.append(
+                ExtraState(MODEL_VERSIONS, what, "earlier model versions are dropped, so clients in progress restart")
+            )
         if pattern.corrects_drift:
             what = f"{'SCAFFOLD' if pattern.control else 'FedDyn'} of {pattern.clients}"
             result.append(ExtraState(CLIENTS, what, f"the per-client state of {pattern.correction_name} is dropped"))
         if pattern.personal.has_personal_params:
             what = f"{pattern.personal.rule} of {pattern.clients}"
-            result.append(ExtraState(OWN, what, f"the personalized parameters of {pattern.personal} are dropped"))
+            result.append(
+                ExtraState(PERSONAL_STATE, what, f"the personalized parameters of {pattern.personal} are dropped")
+            )
         if pattern.uses_error_feedback:
             what = f"{pattern.compress} of {pattern.clients}"
             result.append(ExtraState(UNSENT, what, parse(pattern.compress).dropped("client updates")))
@@ -432,19 +436,19 @@ class FederatedResolver(OptionResolver[Federated]):
                 f"stack=on (vectorized training of clients) is not supported because {why_sequential}. Remove the "
                 "option to train the clients sequentially."
             )
-        own = (
+        optional_rows = (
             {"personal": f"{pattern.personal}: {', '.join(facts.federated.personal_params)}"}
             if pattern.personal.parts
             else {}
         )
         if pattern.devices:
-            own["devices"] = forecast(pattern, facts, config)
+            optional_rows["devices"] = forecast(pattern, facts, config)
         name = (
             "round"
             if not pattern.buffer
             else f"server step, with {pattern.concurrency(len(sizes))} training concurrently"
         )
-        return own | {
+        return optional_rows | {
             "algorithm": pattern.algorithm,
             "clients": f"{pattern.clients_per_round(len(sizes))} of {len(sizes)} per {name} ({of})",
             "stack": f"off ({why_sequential})"

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from weft.engine.aspects import PAST, SERVED
+from weft.engine.aspects import MODEL_VERSIONS, SERVED
 from weft.engine.gradients.byzantine import ByzantineWorkers
 from weft.engine.optimizers.elementwise_optimizers import unwrapped_step
 from weft.engine.optimizers.optimizer_state import (
@@ -114,7 +114,7 @@ class FederatedServer:
         if self.pattern.server.is_stateful:
             state[SERVED] = optimizer_state_by_name(self.optimizer, self.model.named)
         if self.pattern.buffer:
-            state[PAST] = {str(version): kept for version, kept in self.model.versions.items()}
+            state[MODEL_VERSIONS] = {str(version): kept for version, kept in self.model.versions.items()}
         return state
 
     def load(self, saved: Mapping[str, Any]) -> None:
@@ -122,4 +122,4 @@ class FederatedServer:
             options = options_of(self.optimizer)
             load_optimizer_state_by_name(self.optimizer, self.model.named, saved[SERVED])
             set_options(self.optimizer, options)  # this run's hyperparameters override the saved ones
-        self.model.versions = {int(version): kept for version, kept in saved.get(PAST, {}).items()}
+        self.model.versions = {int(version): kept for version, kept in saved.get(MODEL_VERSIONS, {}).items()}

@@ -16,7 +16,7 @@ from weft.comm.collectives import as_bytes
 from weft.comm.float16 import widened
 from weft.comm.link import SoloLink, all_gather_object
 from weft.config import part_of
-from weft.engine.aspects import OWN
+from weft.engine.aspects import PERSONAL_STATE
 from weft.engine.gradients.byzantine import ByzantineWorkers
 from weft.engine.gradients.flat_buffers import FlatBuffers, all_finite
 from weft.engine.optimizers.optimizer_state import load_optimizer_state_by_name
@@ -73,7 +73,6 @@ class Mixing(PeriodicExchange):
         if self.rule in ("dpsgd", "tracking"):
             self.rule_before_step = self.rule
         self.local = GradientAllReduce(replica, SoloLink(), [ctx.rank])
-        replica.averaged_over = 1
         if ctx.world == 1:
             return
         self.writers = range(ctx.world)
@@ -369,7 +368,7 @@ class Mixing(PeriodicExchange):
             own["last"] = dict(self.previous.views)
         for name, stage in self._stateful_stages().items():
             own[name] = stage.state()
-        return replica.own_state() | {OWN: own}
+        return replica.own_state() | {PERSONAL_STATE: own}
 
     def _stateful_stages(self) -> dict[str, TrackedGradient | CompressedMixing | OuterStep]:
         stages = {
@@ -386,9 +385,9 @@ class Mixing(PeriodicExchange):
         if "optimizer" in part:
             load_optimizer_state_by_name(self.replica.optimizer, self.replica.params, part["optimizer"])
         self.rebase()
-        if OWN not in part:
+        if PERSONAL_STATE not in part:
             return
-        own = part[OWN]
+        own = part[PERSONAL_STATE]
         device = self.replica.ctx.device
         self.replica.local_model = {name: tensor.to(device) for name, tensor in own["model"].items()}
         self.weight = own["weight"]

@@ -32,7 +32,7 @@ from weft.codecs.spec import usages as usages_of_codecs
 from weft.comm.link import WORLD
 from weft.engine.aspects import (
     INNER,
-    OWN,
+    PERSONAL_STATE,
     Capabilities,
     CostModel,
     ExtraState,
@@ -296,7 +296,7 @@ class Gossip(Pattern):
         )
 
     def groups(self, facts: Facts, workers: int) -> list[CommGroup]:
-        return [CommGroup(WORLD, tuple(range(workers)), self.mixed_bytes(facts), frames=workers > 1)]
+        return [CommGroup(WORLD, tuple(range(workers)), self.mixed_bytes(facts), uses_endpoint=workers > 1)]
 
     def mixed_bytes(self, facts: Facts) -> int:
         """Return the bytes that a peer sends to one neighbor per round."""
@@ -448,7 +448,9 @@ class GossipRecovery(Recovery[Gossip]):
         models_note = f"training continues from the mean of the {workers} peers' models"
         return [
             ExtraState(INNER, f"{workers} of 1", optimizers_note),
-            ExtraState(OWN, f"peers {workers} {pattern.rule} {pattern.compress} {pattern.outer}", models_note),
+            ExtraState(
+                PERSONAL_STATE, f"peers {workers} {pattern.rule} {pattern.compress} {pattern.outer}", models_note
+            ),
         ]
 
 
@@ -460,7 +462,3 @@ class GossipResolver(OptionResolver[Gossip]):
 
     def warnings(self, facts: Facts, config: Config) -> list[str]:
         return momentum_warnings(self.pattern.outer, facts.optimizer)
-
-    @property
-    def clips_gradients(self) -> bool:
-        return self.pattern.clip_norm is not None

@@ -5,7 +5,7 @@ from __future__ import annotations
 from weft.engine.context import Context
 from weft.engine.step.exchange import Exchange
 from weft.engine.training.replica import Replica
-from weft.engine.update import ClipNorm
+from weft.engine.update import gradient_transforms
 from weft.patterns.gossip.mixing import Mixing
 from weft.patterns.gossip.pair_averaging import PairAveraging
 from weft.patterns.gossip.pattern import Gossip
@@ -13,8 +13,9 @@ from weft.patterns.gossip.peer import Peer
 
 
 def make_replica(ctx: Context, pattern: Gossip) -> Replica:
-    chain = [ClipNorm(pattern.clip_norm)] if pattern.clip_norm is not None else []
-    return Peer(ctx, accumulate=pattern.accumulate, autocast=pattern.autocast, chain=chain)
+    options = pattern.step_options
+    chain = gradient_transforms(options)
+    return Peer(ctx, accumulate=options.accumulate, autocast=options.autocast, chain=chain)
 
 
 def make_exchange(replica: Replica, pattern: Gossip) -> Exchange:

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal
 from weft.codecs.spec import AUTO, NONE, parse
 from weft.comm.link import WORLD
 from weft.engine.aspects import (
-    HELD_BACK,
+    EXCHANGE_STATE,
     INNER,
     LOCAL,
     OUTER,
@@ -200,14 +200,14 @@ class LocalSGD(LocalSGDOptions):
         if self.is_sharded:
             result = self.sharded(workers).groups(facts, workers)
             if self.is_streaming:
-                result += [replace(group, name=ROUNDS, aside=True) for group in result if group.name == DATA]
+                result += [replace(group, name=ROUNDS, is_background=True) for group in result if group.name == DATA]
             return result
         running = facts.running_bytes
         trained = facts.trainable_bytes
         gradients = sum(facts.gradient_bytes.values()) + running
         result = [CommGroup(WORLD, tuple(range(workers)), trained + running + (gradients if self.start else 0))]
         if self.is_streaming and workers > 1:
-            result.append(CommGroup(ROUNDS, tuple(range(workers)), trained, aside=True))
+            result.append(CommGroup(ROUNDS, tuple(range(workers)), trained, is_background=True))
         if self.island > 1:
             result += [
                 CommGroup(ISLAND, tuple(range(first, first + self.island)), gradients)
@@ -220,7 +220,7 @@ class LocalSGD(LocalSGDOptions):
         if start := self.local_start_step(facts):
             why = " (when the learning rate has fallen to half of its peak)" if self.resolver.needs_lr_drop else ""
             result.append(f"Workers all-reduce gradients until step {start}{why}, and then train independently.")
-        if self.workload.scales_loss and self.island < config.workers:
+        if self.step_options.scales_loss and self.island < config.workers:
             result.append("With autocast=fp16, all workers exchange an overflow flag in every step, and wait for it.")
         if facts.running and self.is_streaming:
             result.append("Running buffers (BatchNorm) are averaged once per period, for which the workers wait.")
@@ -375,7 +375,7 @@ class LocalSGDRecovery(Recovery[LocalSGD]):
         elif pattern.compress != NONE and workers > 1:
             states.append(
                 ExtraState(
-                    HELD_BACK, f"{pattern.compress} of deltas", parse(pattern.compress).dropped("parameter deltas")
+                    EXCHANGE_STATE, f"{pattern.compress} of deltas", parse(pattern.compress).dropped("parameter deltas")
                 )
             )
         return states

@@ -11,6 +11,7 @@ from weft.codecs.spec import NONE, usages
 from weft.engine.facts import Facts
 from weft.engine.optimizers.outer_optimizer import Outer
 from weft.engine.pattern import Pattern
+from weft.engine.step_options import StepOptions
 from weft.errors import ConfigError
 from weft.patterns.allreduce.pattern import AllReduce
 from weft.patterns.model_parallel.sharded import Sharded
@@ -43,6 +44,10 @@ class LocalSGDOptions(Pattern):
     fragments: int = option_field(1, "Number of parts of the model that are averaged in turn, each once per period.")
     delay_steps: int = option_field(0, "Apply a round's result this many steps later, and keep training meanwhile.")
     alpha: float = option_field(0.5, "Weight of a worker's own parameters when a delayed result is applied.")
+
+    @property
+    def step_options(self) -> StepOptions:
+        return self.within.step_options
 
     @property
     def is_sharded(self) -> bool:

@@ -20,10 +20,7 @@ from weft.config import Config, PipelineChoice
 from weft.cost import BytesFor
 from weft.data.partition import parse as parse_partitioner
 from weft.engine.aspects import (
-    AUTOCAST,
-    BLOCK_OPTIONS,
-    HELD_BACK,
-    MICRO_TOKENS,
+    EXCHANGE_STATE,
     Capabilities,
     CostModel,
     ExtraState,
@@ -36,6 +33,7 @@ from weft.engine.aspects import (
 from weft.engine.facts import Facts
 from weft.engine.option_checks import check_clip_norm, check_micro_tokens, why_codec_not_equivalent
 from weft.engine.pattern import CommGroup, Pattern, Role
+from weft.engine.step_options import AUTOCAST, BLOCK_OPTIONS, MICRO_TOKENS
 from weft.errors import ConfigError
 from weft.internals.feature import Feature
 from weft.internals.model_parallel import PIPELINING, SEVERAL_AXES, SHARDING, SPLITTING, TENSOR_PARALLELISM
@@ -245,7 +243,7 @@ class SplitWorkload(Workload[SplitPattern]):
     def planned_microbatches(self, param_bytes: int, config: Config) -> int:
         workers = self.pattern.layout(config.workers).pipeline
         if workers == 1:
-            return self.accumulation_steps
+            return self.pattern.accumulate
         asked = self.pattern.pipelined
         most = -(-MICROBATCHES_PER_WORKER * workers // asked.chunks)
         # For a smaller model, the number depends on the activations of a local batch (see worthwhile_microbatches).
@@ -271,7 +269,7 @@ class SplitRecovery(Recovery[SplitPattern]):
         if pattern.codec == NONE:
             return []
         of = f"{pattern.codec} of gradients over {pattern.layout(workers)}, {pattern.pipelined}"
-        return [ExtraState(HELD_BACK, of, parse(pattern.codec).dropped("gradients"))]
+        return [ExtraState(EXCHANGE_STATE, of, parse(pattern.codec).dropped("gradients"))]
 
 
 class SplitResolver(OptionResolver[SplitPattern]):
@@ -283,10 +281,6 @@ class SplitResolver(OptionResolver[SplitPattern]):
 
     def warnings(self, facts: Facts, config: Config) -> list[str]:
         return plan_notes.warnings(self.pattern.split(facts, config.workers))
-
-    @property
-    def clips_gradients(self) -> bool:
-        return self.pattern.clip_norm is not None
 
 
 class SplitPlacement(Placement[SplitPattern]):
@@ -308,7 +302,7 @@ class SplitPlacement(Placement[SplitPattern]):
             return ""
         asked = self.pattern.pipelined
         pipeline = facts.pipeline
-        is_whole = self.pattern.workload.block_options or pipeline.is_split_wrong
+        is_whole = self.pattern.step_options.block_options or pipeline.is_split_wrong
         return (
             f"{self.pattern.layout(workers)}, {len(pipeline.items)} parts, "
             f"{pipeline.microbatches} micro-batches{' by size' if pipeline.is_by_size else ''}, "

@@ -89,9 +89,9 @@ def learn(pattern: SplitPattern, tried: TriedTask, facts: Facts) -> Facts:
                 check_uses(task, model, partial(first_evaluation, task, model, each), stays=False, has_root=True)
         except TaskError:
             learned["sharding"] = replace(sharding, evaluates_outside_blocks=not is_small)
-        if pattern.workload.uses_autocast and config.gathers_bf16:
+        if pattern.step_options.uses_autocast and config.gathers_bf16:
             facts = with_half_gathers(
-                pattern.workload.autocast_dtype,
+                pattern.step_options.autocast_dtype,
                 tried,
                 facts,
                 loss,
@@ -126,7 +126,7 @@ def plan_tensor_parallelism(
     repeated = dry_run(tried.task, tried.model, batch, plan)
     return replace(
         plan,
-        exchanged=plan.exchanged + round((ratio - 1) * repeated.exchanged),
+        all_reduce_bytes=plan.all_reduce_bytes + round((ratio - 1) * repeated.all_reduce_bytes),
         gathered=plan.gathered + round((ratio - 1) * repeated.gathered),
         scattered=plan.scattered + round((ratio - 1) * repeated.scattered),
         compute_s=ratio * plan.compute_s,
@@ -143,7 +143,7 @@ def plan_pipeline(
     config = tried.config
     layout = pattern.layout(config.workers)
     sizes = facts
-    if (pattern.workload.uses_autocast or pattern.recompute) and tried.microbatch == share:
+    if (pattern.step_options.uses_autocast or pattern.recompute) and tried.microbatch == share:
         # The number of micro-batches affects the result, so it does not depend on these options.
         with (
             full_precision(),
@@ -162,7 +162,7 @@ def plan_pipeline(
     if pattern.micro_tokens:
         examples = min(examples, max(2, tried.microbatch))
     # Schedules with time chunks never split the backward pass, and splitting is slow for recurrent blocks.
-    options = pattern.workload.block_options
+    options = pattern.step_options.block_options
     known = learn_stages(
         task,
         model,

@@ -5,15 +5,16 @@ from __future__ import annotations
 from weft.engine.checks.divergence import DivergenceCheck
 from weft.engine.context import Context
 from weft.engine.step.exchange import Exchange
-from weft.engine.update import ClipNorm
+from weft.engine.update import gradient_transforms
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.replica.gradient_exchange import SplitMean
 from weft.patterns.model_parallel.replica.replica import SplitReplica
 
 
 def make_replica(ctx: Context, pattern: SplitPattern, kind: type[SplitReplica] = SplitReplica) -> SplitReplica:
-    chain = [ClipNorm(pattern.clip_norm)] if pattern.clip_norm is not None else []
-    return kind(ctx, pattern, accumulate=pattern.accumulate, autocast=pattern.autocast, chain=chain)
+    options = pattern.step_options
+    chain = gradient_transforms(options)
+    return kind(ctx, pattern, accumulate=options.accumulate, autocast=options.autocast, chain=chain)
 
 
 def make_exchange(replica: SplitReplica, pattern: SplitPattern) -> Exchange:

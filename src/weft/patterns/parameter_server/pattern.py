@@ -225,7 +225,9 @@ class ParameterServer(ParameterServerOptions):
         return sharding.cut(sizes, self.servers) if self.cuts(facts) else sharding.whole(sizes, self.servers)
 
     def groups(self, facts: Facts, workers: int) -> list[CommGroup]:
-        return [CommGroup(WORLD, tuple(range(workers + self.servers)), self.heap_bytes(facts, workers), frames=True)]
+        return [
+            CommGroup(WORLD, tuple(range(workers + self.servers)), self.heap_bytes(facts, workers), uses_endpoint=True)
+        ]
 
     def heap_bytes(self, facts: Facts, workers: int) -> int:
         """Return the size of each process's send buffer, in bytes.
@@ -302,10 +304,10 @@ class ParameterServerCosts(CostModel[ParameterServer]):
         what = ", ".join(kinds)
         if pattern.compress != NONE:
             what += f", with large tensors compressed by {pattern.compress} (savings not counted)"
-        who = f"each of {config.workers} workers with {pattern.servers} server{'s' * (pattern.servers != 1)}"
+        members = f"each of {config.workers} workers with {pattern.servers} server{'s' * (pattern.servers != 1)}"
         return [
             LinkPlan(
-                members=who,
+                members=members,
                 transport=transport,
                 bytes_per_step=up + running,
                 what=(
@@ -334,7 +336,7 @@ class ParameterServerCosts(CostModel[ParameterServer]):
         pattern = self.pattern
         if role != SERVER:
             return self.worker_memory(facts, workers, transport)
-        whole = facts.param_bytes
+        model_bytes = facts.param_bytes
         trained = facts.trainable_bytes
         part = trained // pattern.servers
         optimizer = facts.optimizer.state_bytes
@@ -346,7 +348,7 @@ class ParameterServerCosts(CostModel[ParameterServer]):
         # The replicas, the versions being read, and the history for extrapolation.
         kept = pattern.replicas + pattern.runs_ahead + late + (3 if pattern.predicts else 0)
         result = {
-            "parameters": whole + kept * part,  # the full model is needed for sharding and saving
+            "parameters": model_bytes + kept * part,  # the full model is needed for sharding and saving
             "gradients": (2 * pattern.replicas - 1) * part,  # aggregated and forwarded gradients
             "pushed": came * part,
             "optimizer": pattern.replicas * optimizer // pattern.servers,
@@ -406,10 +408,6 @@ class ParameterServerResolver(OptionResolver[ParameterServer]):
         if any(p.sparse for p in facts.params):
             why += ", and earlier values of sparse parameters are not kept"
         return {"correction": f"{', '.join([pattern.correction, *options])} (auto: {why})"}
-
-    @property
-    def clips_gradients(self) -> bool:
-        return self.pattern.clip_norm is not None
 
 
 def dense_bytes(facts: Facts) -> int:

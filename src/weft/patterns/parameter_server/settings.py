@@ -146,7 +146,7 @@ class ParameterServerOptions(Pattern):
     @property
     def waits(self) -> bool:
         """Whether an update is only applied after all servers have aggregated it."""
-        return self.replicas > 1 or self.resolver.clips_gradients
+        return self.replicas > 1 or self.clip_norm is not None
 
     @property
     def bound(self) -> int | None:

@@ -48,7 +48,7 @@ class Forecast:
         self.config = prepared.config
         self.examples = examples
         workers = self.config.workers
-        uses_endpoints = any(group.frames for group in self.pattern.groups(self.facts, workers))
+        uses_endpoints = any(group.uses_endpoint for group in self.pattern.groups(self.facts, workers))
         #: The transport that this pattern would use between hosts.
         self.transport = endpoint_transport(BETWEEN_HOSTS) if uses_endpoints else BETWEEN_HOSTS
         #: Seconds per example. ``compute_s``: computation, summed over all workers. ``exchanging_s``: a lower bound on

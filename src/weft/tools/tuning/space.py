@@ -12,7 +12,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from weft.engine.aspects import BLOCK_OPTIONS
+from weft.engine.step_options import BLOCK_OPTIONS
 from weft.errors import ConfigError, UnknownName
 from weft.patterns.registry import PATTERNS
 from weft.settings.options import describe, parse_literal, split_items

@@ -35,7 +35,7 @@ def why_not(
     Return "" otherwise.
     """
     is_settled = pattern.capabilities.splits_model or not pattern.capabilities.workers_run_optimizer
-    has_clients = pattern.workload.num_clients is not None
+    has_clients = pattern.workload.is_federated
     held = {id(p) for group in optimizer.param_groups for p in group["params"]}
     if not (is_settled or has_clients) or all(id(p) in held for p in params.values()):
         return ""

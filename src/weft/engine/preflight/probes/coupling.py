@@ -47,11 +47,11 @@ def coupling_warning(about_loss: str, name: str, workload: Workload[Pattern], co
         sentences.append(f"To match a single process, use {' and '.join(flags)}.")
     elif chooses_microbatches:
         sentences = [f"{name}.loss depends on which examples are together in a batch."]
-    elif workload.num_clients is None:
+    elif not workload.is_federated:
         return ""
     if workload.num_local_batches(config.workers) > 1:
         sentences.append("On several workers, --pattern tensor and --pattern pipeline keep a batch together.")
-        if workload.num_clients is None:
+        if not workload.is_federated:
             sentences.append("Under allreduce and sharded, weft.gather(tensor) gives the loss the rows of all workers.")
     if chooses_microbatches:
         sentences.append(

@@ -247,7 +247,7 @@ class GroupingProbe:
         if not is_possible or self.task.collate is None or facts.about_loss or self._why_coupled(facts):
             return []
         with suppress(Exception):  # the task need not accept batches that the run never produces
-            sample = self._sample(min(PADDING_SAMPLE, self.local_batch // self.pattern.workload.accumulation_steps))
+            sample = self._sample(min(PADDING_SAMPLE, self.local_batch // self.pattern.step_options.accumulate))
             positions = range(len(sample.examples))
             unpadded = sum(shape.numel() for k in positions for shape in sample.shapes(k))
             padding = 1 - unpadded / sum(shape.numel() for shape in sample.shapes(*positions))

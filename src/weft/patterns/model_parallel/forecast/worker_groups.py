@@ -38,4 +38,4 @@ def _between_stages(split: ModelSplit) -> Iterator[CommGroup]:
     for sender, receiver in channel_order(split.chosen.program):
         for row in split.layout.groups(PIPELINE):
             pair = tuple(sorted((row[sender], row[receiver])))  # a link lists its members in rank order
-            yield CommGroup(channel_name(sender, receiver), pair, nbytes, aside=True)
+            yield CommGroup(channel_name(sender, receiver), pair, nbytes, is_background=True)

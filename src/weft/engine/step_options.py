@@ -1,0 +1,66 @@
+"""The options of a training step, which mean the same in every pattern. This module does not import torch."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, fields
+
+#: The options that wrap each block's forward pass, with their help texts.
+BLOCK_OPTIONS = {
+    "recompute": "Apply activation checkpointing to each block. This uses less memory and more time.",
+    "compile": "Apply torch.compile to each block.",
+}
+AUTOCAST = "Mixed precision with torch.autocast. fp16 also scales the loss, and suits GPUs without bfloat16."
+AUTOCAST_DTYPES = {"bf16": "bfloat16", "fp16": "float16"}
+MICRO_TOKENS = "Maximum padded size of a micro-batch (examples times length), for a task with example_length."
+
+
+@dataclass(frozen=True, kw_only=True)
+class StepOptions:
+    """The options with which a step computes its gradients.
+
+    A pattern declares those that it supports as its own fields. Other code reads them from ``Pattern.step_options``.
+
+    Attributes:
+        accumulate: The number of micro-batches in a local batch.
+        micro_tokens: The maximum padded size of a micro-batch.
+        autocast: "bf16" or "fp16" for mixed precision, or "none".
+        recompute: Whether each block uses activation checkpointing.
+        compile: Whether each block is compiled.
+        clip_norm: The maximum global L2 norm of the gradient.
+    """
+
+    accumulate: int = 1
+    micro_tokens: int | None = None
+    autocast: str = "none"
+    recompute: bool = False
+    compile: bool = False
+    clip_norm: float | None = None
+
+    @property
+    def accumulates(self) -> bool:
+        return self.accumulate > 1
+
+    @property
+    def autocast_dtype(self) -> str:
+        """The name of the dtype that ``autocast`` selects, or ""."""
+        return AUTOCAST_DTYPES.get(self.autocast, "")
+
+    @property
+    def uses_autocast(self) -> bool:
+        return bool(self.autocast_dtype)
+
+    @property
+    def scales_loss(self) -> bool:
+        return self.autocast_dtype == "float16"
+
+    @property
+    def block_options(self) -> list[str]:
+        """The ``BLOCK_OPTIONS`` that are turned on."""
+        return [name for name in BLOCK_OPTIONS if getattr(self, name)]
+
+    @property
+    def clips_gradients(self) -> bool:
+        return self.clip_norm is not None
+
+
+STEP_OPTION_NAMES = tuple(field.name for field in fields(StepOptions))
