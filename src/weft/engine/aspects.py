@@ -11,12 +11,12 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, Literal, Protocol, TypeVar
 
 from weft.config import Config, PipelineChoice
 from weft.cost import ADD_BYTES_PER_S, SAME_MEMORY, UNMEASURED, BytesFor
 from weft.engine.facts import Facts
-from weft.engine.step_options import AUTOCAST_DTYPES, BLOCK_OPTIONS
+from weft.engine.step_options import StepOptions
 from weft.plan import LinkPlan, StepPlan
 
 if TYPE_CHECKING:
@@ -78,7 +78,19 @@ class ExtraState:
     otherwise: str
 
 
-P_co = TypeVar("P_co", covariant=True)
+class PatternLike(Protocol):
+    """The members of ``Pattern`` that the helpers' defaults read. Importing that class would be a cycle."""
+
+    nests: ClassVar[dict[str, tuple[tuple[str, ...], str]]]
+
+    @property
+    def capabilities(self) -> Capabilities: ...
+
+    @property
+    def step_options(self) -> StepOptions: ...
+
+
+P_co = TypeVar("P_co", bound=PatternLike, covariant=True)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -170,7 +182,7 @@ class CostModel(Aspect[P_co], ABC):
         measured = facts.step_cost
         if measured is None:
             return None
-        pattern: Any = self.pattern  # importing Pattern would be a cycle
+        pattern = self.pattern
         workers = config.workers
         shards = self.optimizer_shards(facts, workers, transport)
         exchange_s = EXCHANGE_S
@@ -209,53 +221,17 @@ class Workload(Aspect[P_co]):
     def local_batch_of(self, rank: int, workers: int) -> int:
         return rank
 
-    @property
-    def accumulation_steps(self) -> int:
-        """The ``accumulate`` option of the pattern, or of the one nested in it."""
-        inner = getattr(self.pattern, "within", self.pattern)
-        return getattr(inner, "accumulate", 1)
-
-    @property
-    def accumulates(self) -> bool:
-        return self.accumulation_steps > 1
-
-    @property
-    def micro_tokens(self) -> int | None:
-        """The option of this name of the pattern, or of the one nested in it."""
-        inner = getattr(self.pattern, "within", self.pattern)
-        return getattr(inner, "micro_tokens", None)
-
-    @property
-    def autocast_dtype(self) -> str:
-        """The dtype that the ``autocast`` option of the pattern, or of the one nested in it, selects, or ""."""
-        inner = getattr(self.pattern, "within", self.pattern)
-        return AUTOCAST_DTYPES.get(getattr(inner, "autocast", "none"), "")
-
-    @property
-    def uses_autocast(self) -> bool:
-        return bool(self.autocast_dtype)
-
-    @property
-    def scales_loss(self) -> bool:
-        return self.autocast_dtype == "float16"
-
-    @property
-    def block_options(self) -> list[str]:
-        """The ``BLOCK_OPTIONS`` that are turned on in the pattern, or in the one nested in it."""
-        inner = getattr(self.pattern, "within", self.pattern)
-        return [name for name in BLOCK_OPTIONS if getattr(inner, name, False)]
-
     def planned_microbatches(self, param_bytes: int, config: Config) -> int:
         """Return the number of micro-batches per local batch, or 1 if it depends on the preflight's measurements."""
-        return self.accumulation_steps
+        return self.pattern.step_options.accumulate
 
     def has_microbatches(self, facts: Facts) -> bool:
         """Return True if a worker calls the task's loss several times per step."""
-        return self.accumulates or facts.grouping is not None
+        return self.pattern.step_options.accumulates or facts.grouping is not None
 
     def splits_batches(self, workers: int) -> bool:
         """Return True if the loss of a global batch is computed in parts, by several workers or in micro-batches."""
-        return self.num_local_batches(workers) > 1 or self.accumulates
+        return self.num_local_batches(workers) > 1 or self.pattern.step_options.accumulates
 
     def chooses_microbatches(self, workers: int) -> bool:
         """Return True if the pattern selects the number of micro-batches, because the user has not set it."""
@@ -266,8 +242,8 @@ class Workload(Aspect[P_co]):
         flags = []
         if self.num_local_batches(workers) > 1:
             flags.append("--workers 1")
-        if self.accumulates:
-            nested = "within." if hasattr(self.pattern, "within") else ""
+        if self.pattern.step_options.accumulates:
+            nested = "within." if "within" in self.pattern.nests else ""
             flags.append(f"-o {nested}accumulate=1")
         return flags
 

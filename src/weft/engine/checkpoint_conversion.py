@@ -57,6 +57,6 @@ def drop_extra_state(parts: Parts, kinds: Collection[str]) -> Parts:
             del part[kind]
     if EXCHANGE_STATE in kinds:
         saved = exchange.pop(STATE)
-        own = [part.pop(STATE) for part in result.values()]
-        first["optimizer"] = with_momentum(first["optimizer"], saved, own)
+        worker_states = [part.pop(STATE) for part in result.values()]
+        first["optimizer"] = with_momentum(first["optimizer"], saved, worker_states)
     return result

@@ -203,8 +203,8 @@ def _docs(cls: type) -> dict[str, str]:
     if not _generated(cls):
         hints = typing.get_type_hints(cls.__init__, include_extras=True)  # type: ignore[misc]
         for name, hint in hints.items():
-            if own := [extra for extra in getattr(hint, "__metadata__", ()) if isinstance(extra, str)]:
-                docs[name] = " ".join(own)
+            if help_texts := [extra for extra in getattr(hint, "__metadata__", ()) if isinstance(extra, str)]:
+                docs[name] = " ".join(help_texts)
     return docs
 
 
@@ -308,7 +308,10 @@ def _type_name(annotation: Any) -> str:
         return annotation.__name__.lower() if dataclasses.is_dataclass(annotation) else annotation.__name__
     parts = typing.get_args(annotation)
     if typing.get_origin(annotation) in SEQUENCES:
-        return ",".join("..." if part is Ellipsis else _type_name(part) for part in parts) + ",..." * (len(parts) == 1)
+        names = ["..." if part is Ellipsis else _type_name(part) for part in parts]
+        if len(parts) == 1:
+            names.append("...")
+        return ",".join(names)
     return "|".join("none" if p is type(None) else _type_name(p) for p in parts) if parts else str(annotation)
 
 

@@ -23,8 +23,10 @@ def plain_bucket_bytes(config: Config, device: str) -> int:
     """Return the size of a bucket without compression."""
     if device == "cuda":
         return DDP_BUCKET_BYTES
-    found = config.measured  # saved with the run, so a resumed run uses the same buckets
-    speed = cost.LinkSpeed(found.latency_s, found.bytes_per_s) if found and found.bytes_per_s > 0 else cost.GIGABIT
+    measured = config.measured  # saved with the run, so a resumed run uses the same buckets
+    speed = cost.GIGABIT
+    if measured and measured.bytes_per_s > 0:
+        speed = cost.LinkSpeed(measured.latency_s, measured.bytes_per_s)
     return cost.bucket_bytes(config.workers, speed)
 
 

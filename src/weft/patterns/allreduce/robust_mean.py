@@ -51,9 +51,9 @@ class RobustMean(GradientAllReduce):
         self.link.all_reduce(beside)
         weights = self.rows[:, 0].tolist()
         joined = self.replica.divisor
-        if own := weights[self.link.rank]:
+        if local_weight := weights[self.link.rank]:
             # rescale from a term of the global mean to the local mean
-            torch._foreach_mul_(self.flat.buffers, joined / own)
+            torch._foreach_mul_(self.flat.buffers, joined / local_weight)
             if isinstance(self.flat, LocalMomentumBuffers):
                 self.flat.follow()
         given = self.link.all_gather(flattened(self.flat.buffers))
@@ -110,13 +110,15 @@ class LocalMomentumBuffers(FlatBuffers):
 
     def load(self, resume: Resume) -> None:
         if STATE in resume.parts[COMMON_PART]["exchange"]:
-            own = resume.parts[part_of(self.rank)][STATE]["0"]
-            self.begin_with({name: value * self.world for name, value in own["velocity"].items()}, own["steps"])
+            local_state = resume.parts[part_of(self.rank)][STATE]["0"]
+            self.begin_with(
+                {name: value * self.world for name, value in local_state["velocity"].items()}, local_state["steps"]
+            )
 
     def begin_with(self, velocity: Mapping[str, Tensor], steps: int) -> None:
         """Restore the momentum from ``velocity``, which comes from the optimizer or from this worker's checkpoint."""
-        own = self.velocity
+        buffers = self.velocity
         for moment in self.moments:
             moment.steps = steps
         for name, value in velocity.items():
-            own[name].copy_(value)
+            buffers[name].copy_(value)

@@ -40,6 +40,11 @@ def why_not_shared_step(
     params = {n: p for n, p in model.named_parameters() if p.requires_grad}
     if sparse:
         return "some gradients are sparse"
+    return _why_not_shareable(params) or _why_not_sliceable(params, optimizer, schedule)
+
+
+def _why_not_shareable(params: dict[str, nn.Parameter]) -> str:
+    """Explain why the parameters cannot move into one buffer in shared memory, or return ""."""
     if any(p.device.type != "cpu" for p in params.values()):
         return "the parameters are not on the CPU"
     if len(dtypes := sorted({str(p.dtype).removeprefix("torch.") for p in params.values()})) > 1:
@@ -48,6 +53,13 @@ def why_not_shared_step(
         return f"parameter {part} is a view of a larger tensor, or not contiguous"
     if len(movable(params)) < len(params):
         return "two parameters share storage"
+    return ""
+
+
+def _why_not_sliceable(
+    params: dict[str, nn.Parameter], optimizer: torch.optim.Optimizer, schedule: LRScheduler | None
+) -> str:
+    """Explain why the optimizer cannot update each slice of the parameters separately, or return ""."""
     held = {id(p) for group in optimizer.param_groups for p in group["params"]}
     if left_out := next((name for name, p in params.items() if id(p) not in held), ""):
         return f"{type(optimizer).__name__} does not include parameter {left_out}, which might be added later"
@@ -85,22 +97,20 @@ class SharedBuffers(FlatBuffers):
         for name, p in params.items():
             self.starts[name] = numel
             numel += -(-p.numel() // per_line) * per_line
-        own = flat_buffer(link, numel, first.dtype, first.device)
-        self.buffers = [own]
-        self.all_grads = link.views(own)
+        local_grads = flat_buffer(link, numel, first.dtype, first.device)
+        self.buffers = [local_grads]
+        self.all_grads = link.views(local_grads)
         shared = link.views(flat_buffer(link, numel, first.dtype, first.device))
-        if not (self.all_grads and shared):
-            raise RuntimeError(
-                f"Cannot allocate {numel} elements in shared memory."
-            )  # Pattern.groups should have reserved the space
+        if not (self.all_grads and shared):  # Pattern.groups should have reserved the space
+            raise RuntimeError(f"Cannot allocate {numel} elements in shared memory.")
         self.shared = shared[0]
-        self.views = {n: own[s : s + params[n].numel()].view(params[n].shape) for n, s in self.starts.items()}
+        self.views = {n: local_grads[s : s + params[n].numel()].view(params[n].shape) for n, s in self.starts.items()}
         lines = numel // per_line
         self.bounds = [lines * rank // link.world * per_line for rank in range(link.world + 1)]
         begin, end = self.bounds[link.rank : link.rank + 2]
-        self.sums = [own[begin:end]]
+        self.sums = [local_grads[begin:end]]
         self.blocks = [
-            ([grads[k : min(k + BLOCK, end)] for grads in self.all_grads], own[k : min(k + BLOCK, end)])
+            ([grads[k : min(k + BLOCK, end)] for grads in self.all_grads], local_grads[k : min(k + BLOCK, end)])
             for k in range(begin, end, BLOCK)
         ]
         self.held = torch.empty(BLOCK if link.world > 2 else 0, dtype=first.dtype)
@@ -111,7 +121,7 @@ class SharedBuffers(FlatBuffers):
             stop = min(start + params[name].numel(), end)
             if k < stop:
                 param = nn.Parameter(self.shared[k:stop])
-                self.slices[name] = Slice(param, own[k:stop], slice(k - start, stop - start))
+                self.slices[name] = Slice(param, local_grads[k:stop], slice(k - start, stop - start))
 
     def _move(self, params: Mapping[str, nn.Parameter], link: Link) -> None:
         """Move the parameters, which are identical on all ranks, into shared memory."""
@@ -153,9 +163,9 @@ class SharedBuffers(FlatBuffers):
             self.slices[name].grad.copy_(tensor)
         link.barrier()
         pieces = zip(self.all_grads, self.bounds, self.bounds[1:], strict=False)
-        whole = torch.cat([grads[a:b] for grads, a, b in pieces]) if link.rank == 0 else None
+        gathered = torch.cat([grads[a:b] for grads, a, b in pieces]) if link.rank == 0 else None
         link.barrier()
-        return whole
+        return gathered
 
 
 class SharedStepAllReduce(GradientAllReduce):
@@ -249,9 +259,9 @@ class SharedStepAllReduce(GradientAllReduce):
 
         All ranks must call this. Only rank 0 receives the full tensors.
         """
-        own = optimizer_state_by_name(self.replica.optimizer, self.stepped)
+        local_state = optimizer_state_by_name(self.replica.optimizer, self.stepped)
         descriptions = all_gather_object(
-            self.link, {name: describe_state(state) for name, state in own["state"].items()}
+            self.link, {name: describe_state(state) for name, state in local_state["state"].items()}
         )
         known: dict[str, dict[str, Any]] = {n: kinds for each in reversed(descriptions) for n, kinds in each.items()}
         keys = sorted({key for kinds in known.values() for key, kind in kinds.items() if kind == LARGE})
@@ -259,7 +269,7 @@ class SharedStepAllReduce(GradientAllReduce):
             name: {key: scalar(kind) for key, kind in kinds.items()} for name, kinds in sorted(known.items())
         }
         for key in keys:
-            parts = {n: s[key] for n, s in own["state"].items() if describe_state(s).get(key) == LARGE}
+            parts = {n: s[key] for n, s in local_state["state"].items() if describe_state(s).get(key) == LARGE}
             flat = self.flat.whole(self.link, parts)
             for name, kinds in known.items():
                 if flat is not None and kinds.get(key) == LARGE:
@@ -267,7 +277,9 @@ class SharedStepAllReduce(GradientAllReduce):
                     start = self.flat.starts[name]
                     states[name][key] = flat[start : start + p.numel()].view(p.shape)
         order = [name for members in self.groups for name in members if name in states]
-        groups = [group | {"params": members} for group, members in zip(own["param_groups"], self.groups, strict=True)]
+        groups = [
+            group | {"params": members} for group, members in zip(local_state["param_groups"], self.groups, strict=True)
+        ]
         return {"state": {name: states[name] for name in order}, "param_groups": groups}
 
 

@@ -28,8 +28,8 @@ class IdenticalReplica(Replica):
             ranks = range(self.link.world)
             state["model"] = as_slices(state["model"], {p.name for p in self.ctx.facts.params}, "model", ranks)
             states = state["optimizer"]["state"]
-            for name, own in states.items():
-                states[name] = as_slices(own, own, f"optimizer.{name}", ranks)
+            for name, param_state in states.items():
+                states[name] = as_slices(param_state, param_state, f"optimizer.{name}", ranks)
         return state
 
 

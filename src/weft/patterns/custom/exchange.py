@@ -138,17 +138,17 @@ class CustomExchange(Exchange):
                 )
 
     def own_state(self) -> dict[str, Any]:
-        own = {"model": self._set_aside, "state": pack(self.worker.state, self.replica.params)}
-        return self.replica.own_state() | {PERSONAL_STATE: own}
+        worker_state = {"model": self._set_aside, "state": pack(self.worker.state, self.replica.params)}
+        return self.replica.own_state() | {PERSONAL_STATE: worker_state}
 
     def load(self, resume: Resume) -> None:
         replica = self.replica
-        own = resume.parts.get(part_of(replica.ctx.rank), {})
-        if "optimizer" in own:
-            load_optimizer_state_by_name(replica.optimizer, replica.params, own["optimizer"])
-        if PERSONAL_STATE not in own:  # another pattern or number of workers has saved the checkpoint
+        part = resume.parts.get(part_of(replica.ctx.rank), {})
+        if "optimizer" in part:
+            load_optimizer_state_by_name(replica.optimizer, replica.params, part["optimizer"])
+        if PERSONAL_STATE not in part:  # another pattern or number of workers has saved the checkpoint
             return
-        saved = materialize(own[PERSONAL_STATE])
+        saved = materialize(part[PERSONAL_STATE])
         self._set_aside = saved["model"]
         fresh = pack(self.worker.state, replica.params)
         placed = place_like(saved["state"], fresh, replica.ctx.device)

@@ -40,14 +40,14 @@ def base_rounds(n: int, most: int) -> list[Partners]:
     across the parts.
     """
     peers = list(range(n))
-    whole = _by_digits(peers, most)
+    by_digits = _by_digits(peers, most)
     smooth = math.prod(factor for factor in _factors(n) if factor <= most + 1)
     if smooth in (1, n):
-        return whole
+        return by_digits
     parts = [peers[k::smooth] for k in range(smooth)]
     first = _merge_rounds([_by_digits(part, most) for part in parts])
     across = _merge_rounds([_by_factors(list(column), most) for column in zip(*parts, strict=True)])
-    return min(whole, first + across, key=len)
+    return min(by_digits, first + across, key=len)
 
 
 def _by_factors(peers: Sequence[int], most: int) -> list[Partners]:

@@ -46,6 +46,34 @@ class PeerStatus(msgspec.Struct, frozen=True):
     metrics: dict[str, float | None] = {}
 
 
+class SyncPlan:
+    """The decision of which ranks of a new group copy whose state. All ranks derive it from the same statuses.
+
+    Attributes:
+        is_last: Whether the group only passes on the run's last model.
+        step: The step of the most advanced peer.
+        source: The rank whose state is copied.
+        parted_at: See ``GroupTraining``.
+        new: The ranks that have no model.
+        copying: The ranks that copy the state of ``source``.
+    """
+
+    def __init__(self, grouping: Grouping, statuses: Sequence[PeerStatus]) -> None:
+        members = grouping.members
+        steps = [status.step for status in statuses]
+        self.statuses = statuses
+        self.is_last = grouping.source is not None
+        self.step = max(steps)
+        self.source = steps.index(self.step) if grouping.source is None else members.index(grouping.source)
+        self.parted_at = statuses[self.source].parted_at if self.is_last else latest_partings(statuses)
+
+        # New peers copy the state, and so do those that return behind it. All peers do if it is the run's last one.
+        ranks = range(len(statuses))
+        self.new = [rank for rank in ranks if steps[rank] == NO_MODEL]
+        behind = [rank for rank in ranks if steps[rank] < self.step and members[rank] in self.parted_at]
+        self.copying = set(ranks if self.is_last else self.new + behind) - {self.source}
+
+
 class GroupTraining:
     """Trains one peer's replica, and rebuilds it for each new group.
 
@@ -108,72 +136,72 @@ class GroupTraining:
         if previous is not None and not is_last:
             previous.restore_local_model()
 
-        # Find the most advanced peer.
-        own = PeerStatus() if previous is None else self._status_of(previous, members)
-        gathered = all_gather_object(link, msgspec.to_builtins(own))
+        # Continue from the step of the most advanced peer.
+        status = PeerStatus() if previous is None else self._status_of(previous, members)
+        gathered = all_gather_object(link, msgspec.to_builtins(status))
         statuses = msgspec.convert(gathered, list[PeerStatus], str_keys=True)
-        steps = [status.step for status in statuses]
-        step = max(steps)
-        source = steps.index(step) if grouping.source is None else members.index(grouping.source)
-
-        # New peers copy its state, and so do those that return behind it. All peers do if it is the run's last one.
-        parted_at = statuses[source].parted_at if is_last else latest_partings(statuses)
-        new = [rank for rank in range(link.world) if steps[rank] == NO_MODEL]
-        behind = [rank for rank in range(link.world) if steps[rank] < step and members[rank] in parted_at]
-        copying = set(range(link.world) if is_last else new + behind) - {source}
-        state = own_state = previous.training_state.local() if previous is not None else None
-        if copying:
-            state = broadcast_state(link, source, None if link.rank in copying else state)
-        assert state is not None
-        if own_state is not None and not is_last:
-            state["model"] = own_state["model"]  # for the mean
-        if self._untrained is not None:
-            check_layout(layout_of(self._untrained), statuses[source].layout)
-
-        # Rebuild the replica for the new group, as if resuming from a checkpoint of that step.
-        loaded = previous or self._untrained
-        data = None
-        if loaded is not None:
-            data = loaded.data.dataset, loaded.validation.dataset
-        resume = Resume(
-            step=step,
-            world=link.world,
-            parts={COMMON_PART: {**state, "exchange": {}}},
-            meta=statuses[source].meta | {"step": step},
-        )
-        if not is_last:
-            cast(Gossip, ctx.pattern).check_group(ctx.config)
-        replica, exchange = set_up(replace(ctx, resume=resume, data=data))
-        if replica.schedule is not None and link.rank not in copying:
-            for _ in range(own.step, step):
-                replica.schedule.step()
-        agree_on_scores(link, ctx.scoreboard, replica.schedule, [grouping.lead_rank(member) for member in members])
-        peer = cast(Peer, replica)
-        mixing = cast(Mixing, exchange)
+        plan = SyncPlan(grouping, statuses)
+        peer, mixing = self._rebuild(ctx, previous, plan)
+        agree_on_scores(link, ctx.scoreboard, peer.schedule, [grouping.lead_rank(member) for member in members])
         if not grouping.saves_jointly:
             mixing.writers = ()
             peer.hooks.saves_per_worker = False
 
         # Average the models. The last one is not averaged again, because that would round it.
         if is_last:
-            ctx.scoreboard.reconsider(step)
+            ctx.scoreboard.reconsider(plan.step)
             peer.local_model = peer.mixed()
-            peer.global_metrics = none_to_nan(statuses[source].metrics)
+            peer.global_metrics = none_to_nan(statuses[plan.source].metrics)
         else:
-            mixing.replace_with_mean(mean_weights(statuses, members, source)[link.rank])
-        self.parted_at = {member: at for member, at in parted_at.items() if member not in members}
+            mixing.replace_with_mean(mean_weights(statuses, members, plan.source)[link.rank])
+        self.parted_at = {member: at for member, at in plan.parted_at.items() if member not in members}
 
         if grouping.leads(self.ctx.rank):
             ctx.emit(
                 "view",
                 lead=self.ctx.rank,
                 members=sorted(members),
-                new=sorted(members[rank] for rank in new),
+                new=sorted(members[rank] for rank in plan.new),
                 is_last=is_last,
             )
-        if ctx.rank in new and not ctx.elastic.is_joiner:
+        if ctx.rank in plan.new and not ctx.elastic.is_joiner:
             ctx.emit("back")
         return peer, mixing
+
+    def _rebuild(self, ctx: Context, previous: Peer | None, plan: SyncPlan) -> tuple[Peer, Mixing]:
+        """Rebuild the replica for the new group, as if resuming from a checkpoint of ``plan.step``."""
+        link = ctx.link
+        source_status = plan.statuses[plan.source]
+
+        # Send the state to the ranks that need it.
+        local_state = previous.training_state.local() if previous is not None else None
+        state = local_state
+        if plan.copying:
+            state = broadcast_state(link, plan.source, None if link.rank in plan.copying else state)
+        assert state is not None
+        if local_state is not None and not plan.is_last:
+            state["model"] = local_state["model"]  # for the mean
+        if self._untrained is not None:
+            check_layout(layout_of(self._untrained), source_status.layout)
+
+        # Resume from it, with the datasets that are already loaded.
+        loaded = previous or self._untrained
+        data = None
+        if loaded is not None:
+            data = loaded.data.dataset, loaded.validation.dataset
+        resume = Resume(
+            step=plan.step,
+            world=link.world,
+            parts={COMMON_PART: {**state, "exchange": {}}},
+            meta=source_status.meta | {"step": plan.step},
+        )
+        if not plan.is_last:
+            cast(Gossip, ctx.pattern).check_group(ctx.config)
+        replica, exchange = set_up(replace(ctx, resume=resume, data=data))
+        if replica.schedule is not None and link.rank not in plan.copying:
+            for _ in range(plan.statuses[link.rank].step, plan.step):
+                replica.schedule.step()
+        return cast(Peer, replica), cast(Mixing, exchange)
 
     def _status_of(self, peer: Peer, members: Sequence[int]) -> PeerStatus:
         missing = {*(peer.members or range(self.ctx.world))} - {*members}

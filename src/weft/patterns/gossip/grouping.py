@@ -86,24 +86,9 @@ def choose_grouping(
         links: For each peer, those that it is connected to.
     """
     step = max(standing.step for standing in standings.values())
-    waiting = {member for member, standing in standings.items() if not standing.is_done}
-    trained = {member for member in waiting if standings[member].step != NO_MODEL}
     # A last model does not count if the other side of a partition has trained further.
     sources = {member for member, each in standings.items() if each.has_last_model and each.step == step}
-
-    # Grow a group around each peer that has the right model. A model that is already saved takes priority.
-    group: set[int] = set()
-    source = None
-    for seed in sorted(sources or trained, key=lambda each: (each in waiting, -standings[each].step, each)):
-        candidates = waiting & {seed, *links[seed]}
-        if len(candidates) <= len(group):
-            continue
-        grown = grow_clique(seed, candidates, links)
-        if len(grown) > len(group):
-            group = grown
-        if sources:
-            source = seed
-            break
+    group, source = _grow_group(standings, sources, links)
     ranked = rank_order({member: standings[member].previous for member in group})
     members = tuple(sorted(ranked, key=lambda member: member >= workers))
 
@@ -122,6 +107,29 @@ def choose_grouping(
         is_primary=is_larger or min(unreachable) >= workers,
         is_takeover=had_first and min(members) >= workers,
     )
+
+
+def _grow_group(
+    standings: Mapping[int, Standing], sources: set[int], links: Mapping[int, frozenset[int]]
+) -> tuple[set[int], int | None]:
+    """Return the peers of the next group, and the one of ``sources`` that gives them the run's last model, if any."""
+    waiting = {member for member, standing in standings.items() if not standing.is_done}
+    trained = {member for member in waiting if standings[member].step != NO_MODEL}
+
+    # Grow a group around each peer that has the right model. A model that is already saved takes priority.
+    group: set[int] = set()
+    source = None
+    for seed in sorted(sources or trained, key=lambda each: (each in waiting, -standings[each].step, each)):
+        candidates = waiting & {seed, *links[seed]}
+        if len(candidates) <= len(group):
+            continue
+        grown = grow_clique(seed, candidates, links)
+        if len(grown) > len(group):
+            group = grown
+        if sources:
+            source = seed
+            break
+    return group, source
 
 
 def grow_clique(seed: int, candidates: set[int], links: Mapping[int, frozenset[int]]) -> set[int]:

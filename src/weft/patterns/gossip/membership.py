@@ -120,6 +120,13 @@ class Membership:
             self.rendezvous.poll(WAIT_S)
         return True
 
+    def _should_save_first(self) -> bool:
+        """Return True if a new group should save a checkpoint before it trains."""
+        # The lost machine may have had the only checkpoints, and a group that is too small may have to wait for long.
+        is_at_risk = self.grouping.is_takeover or self.link.world < self.ctx.config.min_workers
+        can_average = self.link.world >= cast(Gossip, self.ctx.pattern).min_peers
+        return is_at_risk and can_average and self.grouping.step > 0
+
     def _train_in_group(self) -> Iterator[SafePoint]:
         """Train until this peer is done or leaves. Raise CommError if the group changes first."""
         ctx = self.ctx
@@ -130,10 +137,7 @@ class Membership:
         lead_rank = grouping.lead_rank(self.member)
         ctx.scoreboard.is_cut_off = not is_handover and not any(map(grouping.leads, grouping.members))
 
-        # The lost machine may have had the only checkpoints, and a group that is too small may have to wait for long.
-        is_at_risk = grouping.is_takeover or link.world < ctx.config.min_workers
-        can_average = link.world >= cast(Gossip, ctx.pattern).min_peers
-        pauses = is_handover or (is_at_risk and can_average and grouping.step > 0)
+        pauses = is_handover or self._should_save_first()
         if not (pauses or self._await_quorum()):
             return
         for point in self.training.train(link, grouping, self._should_stop, pauses):

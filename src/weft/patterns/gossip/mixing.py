@@ -201,9 +201,9 @@ class Mixing(PeriodicExchange):
         """
         rank = self.link.rank
         replica = self.replica
-        own = torch.cat([self.stop_flags, self.stop_flags.new_tensor([replica.clock_s])])
+        flags_and_clock = torch.cat([self.stop_flags, self.stop_flags.new_tensor([replica.clock_s])])
         received = self.link.collect(
-            own,
+            flags_and_clock,
             self.graph.in_weights(rank, round_index),
             self.graph.receivers(rank, round_index),
         )
@@ -228,12 +228,12 @@ class Mixing(PeriodicExchange):
             return
         integers = replica.integers()
         tensors = replica.mixed() | integers
-        own = {name: tensor.clone() for name, tensor in tensors.items()}
+        local_model = {name: tensor.clone() for name, tensor in tensors.items()}
         self._global_average()
-        replica.local_model = own
+        replica.local_model = local_model
         if integers:
             self.link.all_reduce(list(integers.values()), op="max")
-        self._emit_average(self._verify_average(own))
+        self._emit_average(self._verify_average(local_model))
 
     def _emit_average(self, digest: int) -> None:
         replica = self.replica
@@ -291,10 +291,10 @@ class Mixing(PeriodicExchange):
                 multiply(sums, 1 / self.link.world)
         self._copy_to_model()
 
-    def _verify_average(self, own: Mapping[str, Tensor]) -> int:
+    def _verify_average(self, local_model: Mapping[str, Tensor]) -> int:
         """Verify that all peers hold the same model, record how far apart they were, and return the checksum."""
         replica = self.replica
-        squared_distance = math.fsum(_squared_norm(own[name] - mean) for name, mean in self.flat.views.items())
+        squared_distance = math.fsum(_squared_norm(local_model[name] - mean) for name, mean in self.flat.views.items())
         digest = 0
         for flat in self.flat.buffers:
             digest = zlib.crc32(as_bytes(flat.cpu()), digest)
@@ -360,15 +360,15 @@ class Mixing(PeriodicExchange):
 
     def own_state(self) -> dict[str, Any]:
         replica = self.replica
-        own: dict[str, Any] = {
+        peer_state: dict[str, Any] = {
             "model": dict(replica.local_model or {}),
             "weight": self.weight,
         }
         if self.previous is not None:
-            own["last"] = dict(self.previous.views)
+            peer_state["last"] = dict(self.previous.views)
         for name, stage in self._stateful_stages().items():
-            own[name] = stage.state()
-        return replica.own_state() | {PERSONAL_STATE: own}
+            peer_state[name] = stage.state()
+        return replica.own_state() | {PERSONAL_STATE: peer_state}
 
     def _stateful_stages(self) -> dict[str, TrackedGradient | CompressedMixing | OuterStep]:
         stages = {
@@ -387,14 +387,14 @@ class Mixing(PeriodicExchange):
         self.rebase()
         if PERSONAL_STATE not in part:
             return
-        own = part[PERSONAL_STATE]
+        peer_state = part[PERSONAL_STATE]
         device = self.replica.ctx.device
-        self.replica.local_model = {name: tensor.to(device) for name, tensor in own["model"].items()}
-        self.weight = own["weight"]
+        self.replica.local_model = {name: tensor.to(device) for name, tensor in peer_state["model"].items()}
+        self.weight = peer_state["weight"]
         if self.previous is not None:
-            self.previous.load_views(own["last"])
+            self.previous.load_views(peer_state["last"])
         for name, stage in self._stateful_stages().items():
-            stage.load(own[name])
+            stage.load(peer_state[name])
 
 
 def _squared_norm(tensor: Tensor) -> float:

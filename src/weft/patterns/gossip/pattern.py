@@ -225,7 +225,9 @@ class Gossip(Pattern):
     def chosen_graph(self) -> str:
         if self.graph != AUTO:
             return self.graph
-        return DENSE if self.combine.robust else FIXED if self.compress != NONE else DEFAULT
+        if self.combine.robust:
+            return DENSE
+        return FIXED if self.compress != NONE else DEFAULT
 
     def check(self, facts: Facts, config: Config) -> None:
         check_autocast(self.autocast, config.dtype)
@@ -418,7 +420,10 @@ class GossipCosts(CostModel[Gossip]):
         }
         if workers > 1:
             copies = {"atc": 1, "dpsgd": 1, "tracking": 3, "push-sum": 2, "adpsgd": 3}[pattern.rule]
-            copies += 2 * (pattern.compress != NONE) + 2 * (pattern.outer != Outer())
+            if pattern.compress != NONE:
+                copies += 2
+            if pattern.outer != Outer():
+                copies += 2
             result["mixing"] = copies * trained
         return result
 

@@ -36,10 +36,10 @@ class RobustMixing:
         Returns:
             The entries of ``in_weights`` for the peers whose models were finite.
         """
-        own = flattened(buffers)
-        received = self.link.collect(own, in_weights, receivers)
+        local = flattened(buffers)
+        received = self.link.collect(local, in_weights, receivers)
         finite = self.attackers.apply_attack(received, flattened(previous), self.link.rank)
-        unflatten_into(buffers, self._combined(own, finite, in_weights))
+        unflatten_into(buffers, self._combined(local, finite, in_weights))
         return {rank: in_weights[rank] for rank in finite}
 
     def global_aggregate(self, buffers: Sequence[Tensor]) -> None:
@@ -48,29 +48,31 @@ class RobustMixing:
         finite = self.attackers.apply_attack(received)
         unflatten_into(buffers, self.combine(torch.stack(list(finite.values())), len(received) - len(finite)))
 
-    def _combined(self, own: Tensor, models: Mapping[int, Tensor], weights: Mapping[int, float]) -> Tensor:
+    def _combined(self, local: Tensor, models: Mapping[int, Tensor], weights: Mapping[int, float]) -> Tensor:
         if self.combine.rule == "clip":
-            return self._clipped(own, models, weights)
+            return self._clipped(local, models, weights)
         if self.combine.rule == "mean":
-            return own + sum((weights[rank] * (model - own) for rank, model in models.items()), torch.zeros_like(own))
+            return local + sum(
+                (weights[rank] * (model - local) for rank, model in models.items()), torch.zeros_like(local)
+            )
         excluded = len(weights) - len(models)
         if len(models) < self.combine.least_without(excluded):  # too few finite models for the rule
-            return own
+            return local
         return self.combine(torch.stack(list(models.values())), excluded)
 
-    def _clipped(self, own: Tensor, models: Mapping[int, Tensor], weights: Mapping[int, float]) -> Tensor:
+    def _clipped(self, local: Tensor, models: Mapping[int, Tensor], weights: Mapping[int, float]) -> Tensor:
         """Move this peer's model toward its neighbors' models, limiting the influence of distant ones.
 
         The difference to each neighbor is clipped to a norm of ``combine.radius`` times the median norm of these
         differences. See He et al. 2022, arXiv 2202.01545.
         """
-        deltas = {rank: model - own for rank, model in models.items() if rank != self.link.rank}
+        deltas = {rank: model - local for rank, model in models.items() if rank != self.link.rank}
         if not deltas:
-            return own
+            return local
         norms = torch.stack([torch.linalg.vector_norm(delta) for delta in deltas.values()])
         max_norm = self.combine.radius * norms.median()
         scales = torch.where(norms > max_norm, max_norm / norms, 1.0).tolist()
-        result = own.clone()
+        result = local.clone()
         for (rank, delta), scale in zip(deltas.items(), scales, strict=True):
             result.add_(delta, alpha=weights[rank] * scale)
         return result

@@ -43,9 +43,9 @@ class LocalSGDCosts(CostModel[LocalSGDOptions]):
             inside := pattern.inner.group_traffic(facts, pattern.island, bytes_for, transport)
         ):
             islands = [f"{first}-{first + pattern.island - 1}" for first in range(0, workers, pattern.island)]
-            who = f"within each of {len(islands)} islands (workers {', '.join(islands)})"
+            label = f"within each of {len(islands)} islands (workers {', '.join(islands)})"
             per_step = round(inside.bytes_per_step * (total - pattern.local_start_step(facts)) / total)
-            result.append(replace(inside, members=who, group=ISLAND, bytes_per_step=per_step))
+            result.append(replace(inside, members=label, group=ISLAND, bytes_per_step=per_step))
         if workers == 1:
             return result
         extra_bytes = facts.running_bytes + 8 * round_header_numel(workers)

@@ -238,10 +238,16 @@ class LocalSGD(LocalSGDOptions):
                 f"All workers are in one island, so averaging changes nothing. --pattern {self.within} gives the same "
                 "result with less traffic."
             )
+        return result + self._period_notes(facts, config)
+
+    def _period_notes(self, facts: Facts, config: Config) -> list[str]:
+        """Describe how the period interacts with the end of the run, validations, checkpoints and Ctrl-C."""
         if self.is_streaming:
-            return [*result, "Validations and checkpoints use the latest averages, and do not affect the result."]
+            return ["Validations and checkpoints use the latest averages, and do not affect the result."]
+        result = []
         period = self.recovery.sync_period(facts, config)
-        if self.local_start_step(facts) + period > (total := config.total_steps(facts.train_examples)):
+        total = config.total_steps(facts.train_examples)
+        if self.local_start_step(facts) + period > total:
             long = f" ({period} steps)" if self.every == "epoch" else ""
             result.append(
                 f"every={self.every}{long} ends after the last of the {total} steps of this run, so workers average "
@@ -359,8 +365,8 @@ class LocalSGDRecovery(Recovery[LocalSGD]):
         islands = workers // pattern.island
         states = []
         if islands > 1:
-            who = "workers" if pattern.island == 1 else "islands"
-            note = f"the optimizers of the {islands} {who} are merged: all resume with the mean of their states"
+            unit = "workers" if pattern.island == 1 else "islands"
+            note = f"the optimizers of the {islands} {unit} are merged: all resume with the mean of their states"
             states.append(ExtraState(INNER, f"{islands} of {pattern.island}", note))
         if pattern.outer.momentum:
             states.append(ExtraState(OUTER, "by name", "the momentum of the outer optimizer is dropped"))

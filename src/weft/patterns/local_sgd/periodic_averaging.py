@@ -132,14 +132,14 @@ class PeriodicAveraging(PeriodicExchange):
         """Run one averaging round. All ranks call this together."""
         replica = self.replica
         link = self.link
-        (whole,) = self.fragments
+        (fragment,) = self.fragments
 
         # Sum the deltas, the running buffers and the header in one all-reduce.
         if self.running.count != len(replica.running):
             self.running = RunningBuffers(replica, link)
-        scale = whole.stage(self._request_flags(), len(replica.late_buffers))
-        correction = whole.all_reduce(replica.step, self.running.stage(scale))
-        _, flags, late_buffers = whole.rows.T.tolist()
+        scale = fragment.stage(self._request_flags(), len(replica.late_buffers))
+        correction = fragment.all_reduce(replica.step, self.running.stage(scale))
+        _, flags, late_buffers = fragment.rows.T.tolist()
         self.agree(flags)
         self.running.finish(correction)
         if any(late_buffers):
@@ -147,8 +147,8 @@ class PeriodicAveraging(PeriodicExchange):
             RunningBuffers(replica, link, only=names).all_reduce(scale, correction)
 
         # Take the outer step, and continue from its result.
-        whole.step(self.optimizer)
-        whole.anchor.copy_to(self.params)
+        fragment.step(self.optimizer)
+        fragment.anchor.copy_to(self.params)
         self.local_steps = 0
 
     @torch.no_grad()

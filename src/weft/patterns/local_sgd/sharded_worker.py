@@ -44,8 +44,8 @@ class IslandModelState(SplitModelState):
     def load_optimizer(self, state: Mapping[str, Any]) -> None:
         ctx = self.worker.ctx
         assert ctx.resume is not None
-        own = island_optimizer(ctx.resume, ctx.rank, self.slices.position.layout.sharded)
-        super().load_optimizer(own or state)
+        island_state = island_optimizer(ctx.resume, ctx.rank, self.slices.position.layout.sharded)
+        super().load_optimizer(island_state or state)
 
 
 class IslandValidation(SplitValidation):

@@ -31,7 +31,7 @@ class LocalBatchFeeds:
     Only the feed of the worker's own index has loaders, because the coordinator prefers to assign that one.
     """
 
-    def __init__(self, ctx: Context, train: Any, split: Split, own: Feed) -> None:
+    def __init__(self, ctx: Context, train: Any, split: Split, own_feed: Feed) -> None:
         self.ctx = ctx
         self.train = train
         self.split = split
@@ -41,7 +41,7 @@ class LocalBatchFeeds:
         self._epochs: Epochs | None = None  # shared, because all feeds read the same map-style dataset
         self._first: dict[str, Any] = {}  # the initial state of all feeds
         # One feed serves all local batches, because a task's samplers may share a generator.
-        self._sampled = own if isinstance(own, SampledFeed) else None
+        self._sampled = own_feed if isinstance(own_feed, SampledFeed) else None
         if self._sampled is not None and ctx.resume is not None:
             self._sampled.resume(ctx.resume)
         if ctx.elastic.is_joiner and ctx.resume is not None and isinstance(train, IterableDataset):
@@ -93,9 +93,9 @@ class WorkerPasses(ForwardBackward):
         except AttributeError as error:
             if error.obj is not self.task:
                 raise
-            who = type(self.task).__name__
+            task_name = type(self.task).__name__
             raise TaskError(
-                f"{who}.loss needs self.{error.name}, which is not set on workers, because only servers call "
+                f"{task_name}.loss needs self.{error.name}, which is not set on workers, because only servers call "
                 "optimizer() and schedule(). Set it in __init__() or model(), or use --pattern allreduce."
             ) from error
 
@@ -108,8 +108,10 @@ class WorkerReplica(Replica):
     def __init__(self, ctx: Context) -> None:
         pattern = cast(ParameterServer, ctx.pattern)
         # Start with any valid local batch index. Each order sets the actual one.
-        own = dataclasses.replace(ctx, resume=None, rank=ctx.rank % pattern.workload.num_local_batches(ctx.world))
-        super().__init__(own, accumulate=pattern.accumulate, autocast=pattern.autocast)
+        index = ctx.rank % pattern.workload.num_local_batches(ctx.world)
+        worker_ctx = dataclasses.replace(ctx, resume=None, rank=index)
+        options = pattern.step_options
+        super().__init__(worker_ctx, accumulate=options.accumulate, autocast=options.autocast)
         if ctx.resume is not None:  # servers only send tensors
             saved = ctx.resume.parts[COMMON_PART].get("model", {})
             load_extra_state(self.model, place_extra_state(self.model, saved, ctx.device))
