@@ -69,7 +69,7 @@ def facts_of(
         known["tensor"] = TensorFacts(
             styles={},
             parameters=[p.name for p in params],
-            exchanged=8 * output_bytes,
+            all_reduce_bytes=8 * output_bytes,
             exchanges=2 * NUM_BLOCKS,
             degree=tensor,
             compute_s=share_s / tensor,

@@ -53,7 +53,17 @@ class Casting(msgspec.Struct, frozen=True, kw_only=True):
     model: list[str] = []  # parameters and buffers that keep their dtype
 
 
-class TensorFacts(msgspec.Struct, frozen=True, kw_only=True):
+#: The serialized keys of ``TensorFacts`` that differ from the names of their fields.
+_TENSOR_KEYS = {
+    "all_reduce_bytes": "exchanged",
+    "unsharded_reasons": "left",
+    "blocks_with_sharded_output": "parted",
+    "sequence_sharded_modules": "spread",
+    "sequence_gather_blocks": "joined",
+}
+
+
+class TensorFacts(msgspec.Struct, frozen=True, kw_only=True, rename=_TENSOR_KEYS):
     """How a model is sharded for tensor parallelism, as found by a dry run.
 
     See model_parallel/tensor/partition_plan.py.
@@ -63,19 +73,19 @@ class TensorFacts(msgspec.Struct, frozen=True, kw_only=True):
     dims: dict[str, dict[str, int]] = {}  # by module: the sharded dimension of each weight, by its path in the module
     parameters: list[str]  # the sharded parameters
     within: list[str] = []  # unsharded parameters whose gradients are sharded or still need to be summed
-    exchanged: int  # bytes all-reduced in forward and backward, per local batch
+    all_reduce_bytes: int  # in forward and backward, per local batch
     gathered: int = 0  # bytes of one worker's shards that are all-gathered
     scattered: int = 0  # bytes that are reduce-scattered
     exchanges: int
     degree: int = 1  # the number of workers in the dry run
     compute_s: float = 0.0  # one worker's forward and backward time per local batch; 0 if not measured
     activation_bytes: int  # per worker and local batch
-    left: dict[str, str] = {}  # weights that stay unsharded, with the reason
+    unsharded_reasons: dict[str, str] = {}  # by weight
     kernels: list[str] = []  # external kernels that ruled out a better split
-    parted: list[str] = []  # blocks with a sharded output, after which a pipeline cannot be split
-    spread: list[str] = []  # row-parallel modules whose output is sharded along the sequence dimension (-2)
+    blocks_with_sharded_output: list[str] = []  # a pipeline cannot be split after them
+    sequence_sharded_modules: list[str] = []  # row-parallel modules whose output is sharded along dimension -2
     entered: list[str] = []  # blocks that may receive a full input and continue with sequence shards
-    joined: list[str] = []  # blocks after which the sequence is gathered again
+    sequence_gather_blocks: list[str] = []  # the sequence is gathered after them
 
     def describe(self) -> list[str]:
         """Describe the sharding as notes for the plan."""
@@ -97,10 +107,11 @@ class TensorFacts(msgspec.Struct, frozen=True, kw_only=True):
                 'scaled_dot_product_attention (attn_implementation="sdpa"), or wrap the call in '
                 "torch.distributed.tensor.experimental.local_map."
             )
-        if self.spread:
+        if self.sequence_sharded_modules:
             result.append(
-                f"Sequence-parallel between row and column layers: the outputs of {summarize_names(self.spread)}, "
-                f"gathered again after {summarize_names(self.joined)}."
+                "Sequence-parallel between row and column layers: the outputs of "
+                f"{summarize_names(self.sequence_sharded_modules)}, "
+                f"gathered again after {summarize_names(self.sequence_gather_blocks)}."
             )
         return result
 
@@ -167,7 +178,15 @@ class PipelineFacts(msgspec.Struct, frozen=True, kw_only=True):
         first = [1.0] + [0.0] * (num - 1)
         last = [0.0] * (num - 1) + [1.0]
         even = [steps / sum(self.chunks) for steps in self.chunks]
-        return [even if k in inside else first if k < inside.start else last for k in range(len(self.items))]
+        shares = []
+        for k in range(len(self.items)):
+            if k in inside:
+                shares.append(even)
+            elif k < inside.start:
+                shares.append(first)
+            else:
+                shares.append(last)
+        return shares
 
 
 def summarize_names(names: Iterable[str]) -> str:

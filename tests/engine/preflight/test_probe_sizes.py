@@ -72,7 +72,7 @@ def test_measurements_in_parts_equal_those_of_a_whole_step(monkeypatch):
     monkeypatch.setattr(trial_optimizer, "PART_BYTES", 100)
     parts = facts_of(Blocks(), weft.Tensor(accumulate=8))
     assert parts.activation_bytes == whole.activation_bytes
-    assert parts.tensor.exchanged == whole.tensor.exchanged
+    assert parts.tensor.all_reduce_bytes == whole.tensor.all_reduce_bytes
     assert parts.optimizer.state_bytes == sum(2 * p.nbytes + 4 for p in Blocks().model().parameters())
 
 

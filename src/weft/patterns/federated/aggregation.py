@@ -67,7 +67,8 @@ class UpdateSum:
         self.buffers = BufferMean(global_model.buffers)
         #: One row per client of the round: a flag that is 1 once the client has reported, followed by its update.
         self.per_client = params[0].new_zeros(num_kept, 1 + sum(p.numel() for p in params)).detach()
-        self.loss, self.weight = 0.0, 0.0  # the weighted sum of losses, and the sum of their weights
+        self.loss = 0.0  # the weighted sum of losses
+        self.weight = 0.0  # the sum of their weights
         self.logged = TaskLog()
         self.has_float16 = any(p.dtype == torch.float16 for p in params)
         self.divisor = 1.0  # ``sums`` are divided by it, so that they stay in the range of float16
@@ -106,7 +107,8 @@ class UpdateSum:
             total.view(-1).addmv_(rows_of(update).t(), scale.to(update), alpha=-1)
         for row, (client, loss, weight) in enumerate(zip(sent.clients, sent.losses, weights, strict=True)):
             share = self.weights.loss[client] * weight
-            self.loss, self.weight = self.loss + share * loss, self.weight + share
+            self.loss += share * loss
+            self.weight += share
             if client in sent.logged:
                 self.logged.add(sent.logged[client], share)
             self.buffers.add(share)

@@ -52,7 +52,8 @@ class ClientSelection:
         selected = self._looked_ahead.popleft() if self._looked_ahead else next(self._rounds)
         if not self.is_secret:
             self.stats.add(selected)
-        self.number, self.steps = number, steps_in(selected, self._full_steps)
+        self.number = number
+        self.steps = steps_in(selected, self._full_steps)
         self.options = options
         return selected
 

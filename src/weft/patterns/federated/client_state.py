@@ -49,14 +49,16 @@ class ClientState:
 
         Do not modify the returned tensors.
         """
-        own = self._by_client.get(client)
-        return list(default) if own is None else [t.to(like.device) for t, like in zip(own, self.like, strict=True)]
+        stored = self._by_client.get(client)
+        if stored is None:
+            return list(default)
+        return [t.to(like.device) for t, like in zip(stored, self.like, strict=True)]
 
     def put(self, client: int, tensors: Iterable[Tensor]) -> None:
         if client not in self._by_client:
             self._by_client[client] = self._allocate()
-        for own, tensor in zip(self._by_client[client], tensors, strict=True):
-            own.copy_(tensor)
+        for stored, tensor in zip(self._by_client[client], tensors, strict=True):
+            stored.copy_(tensor)
 
     def _allocate(self) -> list[Tensor]:
         self._free_bytes -= self.nbytes
@@ -95,7 +97,7 @@ class ClientState:
         self._free = [chunk[k * self.nbytes : (k + 1) * self.nbytes] for k in range(clients)]
 
     def state(self) -> dict[str, dict[str, Tensor]]:
-        return {str(client): dict(zip(self.names, own, strict=True)) for client, own in self._by_client.items()}
+        return {str(client): dict(zip(self.names, stored, strict=True)) for client, stored in self._by_client.items()}
 
     def load(self, saved: Iterable[Mapping[str, Mapping[str, Tensor]]], clients: Collection[int]) -> None:
         """Load the state of ``clients`` from ``saved``, which has one entry per worker of the saved run."""

@@ -54,11 +54,11 @@ class ClientCompression:
         self.parts: list[CodecGroup] = []
         held: dict[str, Tensor] = {}
         for dtype in dict.fromkeys(p.dtype for _, _, p in large):
-            own = [(k, n, p.shape) for k, n, p in large if p.dtype == dtype]
-            codec = build_codec(spec, [(name, shape) for _, name, shape in own])
-            self.parts.append(CodecGroup([k for k, _, _ in own], codec))
+            members = [(k, n, p.shape) for k, n, p in large if p.dtype == dtype]
+            codec = build_codec(spec, [(name, shape) for _, name, shape in members])
+            self.parts.append(CodecGroup([k for k, _, _ in members], codec))
             like = large[0][2]
-            held[str(dtype)] = torch.zeros(sum(s.numel() for _, _, s in own), dtype=dtype, device=like.device)
+            held[str(dtype)] = torch.zeros(sum(s.numel() for _, _, s in members), dtype=dtype, device=like.device)
             preload_kernels(spec, held[str(dtype)])
         #: The error-feedback residuals of each client, by part.
         self.unsent = ClientState(held) if feedback and spec.choice.biased else None
@@ -78,16 +78,16 @@ class ClientCompression:
         new_residuals = []
         self.payloads = []
         for k, part in enumerate(self.parts):
-            own = [tensors[place] for place in part.places]
+            members = [tensors[place] for place in part.places]
             self._warm_up(part, number)
-            flat = torch.cat([t.reshape(-1) for t in own])
+            flat = torch.cat([t.reshape(-1) for t in members])
             if residuals is None:
                 payload = part.codec.encode(flat, keys)
             else:
                 new_residuals.append(residuals[k].clone())
                 payload = part.codec.encode_with_feedback(flat, new_residuals[-1], keys)
             self.payloads.append(payload)
-            _decode(part.codec, payload, keys, flat, own)
+            _decode(part.codec, payload, keys, flat, members)
         if self.unsent is not None and client is not None:
             self.unsent.put(client, new_residuals)
 
@@ -98,8 +98,8 @@ class ClientCompression:
             self._warm_up(part, number)
             if payload.dim() != 1 or payload.nbytes != part.codec.nbytes(like.numel(), like.itemsize):
                 raise ValueError(f"A payload of {payload.nbytes} bytes does not fit the codec.")
-            own = [tensors[place] for place in part.places]
-            _decode(part.codec, payload.to(like.device), keys, torch.empty_like(like), own)
+            members = [tensors[place] for place in part.places]
+            _decode(part.codec, payload.to(like.device), keys, torch.empty_like(like), members)
 
     def _warm_up(self, part: CodecGroup, number: int) -> None:
         part.codec.warm_up(min(1.0, number / self.warmup) if self.warmup else 1.0)

@@ -117,9 +117,8 @@ class DeployedFederated(Federated):
         options = (
             "The -t options set the server's model and the optimizer's settings. Each site has its own for the rest."
         )
-        return privacy_plan.notes(self, facts.federated.noise, len(facts.federated.sites)) + [options] * bool(
-            config.task.options
-        )
+        notes = privacy_plan.notes(self, facts.federated.noise, len(facts.federated.sites))
+        return [*notes, options] if config.task.options else notes
 
     def report_sections(self, events: Iterable[Event]) -> Sequence[Section]:
         events = [event for event in events if event.kind in ("privacy", "participation")]

@@ -21,6 +21,7 @@ from weft.data.seeding import keyed
 from weft.data.tables.number_table import read_numbers
 from weft.errors import ConfigError, DataError, Incompatible
 from weft.utils.fields import option_field
+from weft.utils.plurals import counted
 
 DAY_S = 86400.0
 HOUR_S = 3600.0
@@ -130,7 +131,8 @@ class RoundStats:
     def add(self, one: Round) -> None:
         if one.begins:
             self.total_staleness += sum(self.rounds - begin for begin in one.begins)
-        self.rounds, self.seconds = self.rounds + 1, self.seconds + one.seconds
+        self.rounds += 1
+        self.seconds += one.seconds
         self.times[one.clients] += 1
         if one.dropped:
             self.dropped.update(one.dropped)
@@ -145,8 +147,11 @@ class RoundStats:
         } | dropped
 
     def load(self, state: Mapping[str, Any]) -> None:
-        self.rounds, self.seconds, self.total_staleness = state["rounds"], state["seconds"], state["behind"]
-        self.times, self.dropped = np.asarray(state["times"], np.int64), Counter(state.get("dropped", {}))
+        self.rounds = state["rounds"]
+        self.seconds = state["seconds"]
+        self.total_staleness = state["behind"]
+        self.times = np.asarray(state["times"], np.int64)
+        self.dropped = Counter(state.get("dropped", {}))
 
     @property
     def reported(self) -> int:
@@ -207,7 +212,7 @@ class Fleet:
         if self.windows is None:
             return np.flatnonzero((at - self.idle_from) % DAY_S < self.devices.available * DAY_S)
         at %= self.period_s  # the trace repeats
-        return np.asarray([c for c, own in self.windows.items() if any(a <= at < b for a, b in own)], np.int64)
+        return np.asarray([c for c, windows in self.windows.items() if any(a <= at < b for a, b in windows)], np.int64)
 
     def rounds(self) -> Iterator[Round]:
         """Yield an infinite, deterministic sequence of rounds."""
@@ -243,7 +248,8 @@ class Fleet:
             if len(reported):
                 clients = sorted(asked[reported].tolist())
                 return Round(clients, begun, at - begun, dict(dropped), missing=sorted({*asked.tolist()} - {*clients}))
-            at += POLL_INTERVAL_S * (not devices.deadline_s)
+            if not devices.deadline_s:
+                at += POLL_INTERVAL_S
         raise ConfigError(
             f"No simulated device returned an update in round {number + 1} after {ATTEMPTS} attempts. The fastest "
             f"device takes {self.duration_s.min():.3g} s, and devices.deadline_s={devices.deadline_s:g}. Increase "
@@ -260,14 +266,7 @@ class Fleet:
             dropped = Counter[str]()
             while len(reported) < self.needed:
                 if at - begun > ATTEMPTS * DAY_S or dropped.total() > ATTEMPTS * max(self.needed, self.concurrency):
-                    reasons = {"gone": "disconnected", "late": "missed the deadline"}
-                    why = ", ".join(f"{many} {reasons[how]}" for how, many in dropped.items())
-                    raise ConfigError(
-                        f"Only {len(reported)} of the {self.needed} required clients returned an update within "
-                        f"{format_simulated_time(at - begun)} of simulated time "
-                        f"({why or 'no other client was available'}). Increase devices.deadline_s or "
-                        "devices.available, or lower the `buffer` option."
-                    )
+                    raise self._stalled_round(len(reported), dropped, at - begun)
                 if room := self.concurrency - len(busy):
                     available = [c for c in self.available(at).tolist() if c not in busy and c not in reported]
                     for client in rng.choice(available, min(room, len(available)), replace=False).tolist():
@@ -277,17 +276,34 @@ class Fleet:
                     at += POLL_INTERVAL_S  # another client may be available by then
                     continue
                 at = ends
-                for client in [c for c, asked in busy.items() if asked.ends <= at]:
-                    asked = busy.pop(client)
-                    if asked.why:
-                        dropped[asked.why] += 1
-                    elif len(reported) < self.needed:
-                        reported[client] = asked.version
-                    else:
-                        busy[client] = asked  # it finished at the same time, and counts toward the next round
+                self._collect_finished(at, busy, reported, dropped)
             clients = sorted(reported)
             needed = {asked.version for asked in busy.values() if not asked.why}
             yield Round(clients, begun, at - begun, dropped, [reported[c] for c in clients], needed=needed)
+
+    def _collect_finished(
+        self, at: float, busy: dict[int, ActiveClient], reported: dict[int, int], dropped: Counter[str]
+    ) -> None:
+        """Move the ``busy`` clients that have finished by the time ``at`` to ``reported`` or ``dropped``."""
+        for client in [c for c, asked in busy.items() if asked.ends <= at]:
+            asked = busy.pop(client)
+            if asked.why:
+                dropped[asked.why] += 1
+            elif len(reported) < self.needed:
+                reported[client] = asked.version
+            else:
+                busy[client] = asked  # it finished at the same time, and counts toward the next round
+
+    def _stalled_round(self, num_reported: int, dropped: Mapping[str, int], waited_s: float) -> ConfigError:
+        """Return the error for an asynchronous round that does not get enough updates."""
+        reasons = {"gone": "disconnected", "late": "missed the deadline"}
+        why = ", ".join(f"{many} {reasons[how]}" for how, many in dropped.items())
+        return ConfigError(
+            f"Only {num_reported} of the {self.needed} required clients returned an update within "
+            f"{format_simulated_time(waited_s)} of simulated time "
+            f"({why or 'no other client was available'}). Increase devices.deadline_s or "
+            "devices.available, or lower the `buffer` option."
+        )
 
     def _ask(self, client: int, at: float, version: int, rng: np.random.Generator) -> ActiveClient:
         duration_s = float(self.duration_s[client])
@@ -303,7 +319,7 @@ class Fleet:
             at += POLL_INTERVAL_S
             if at > until:
                 raise ConfigError(
-                    f"A round needs {self.needed} client{'s' * (self.needed != 1)}, but that many are never available "
+                    f"A round needs {counted(self.needed, 'client')}, but that many are never available "
                     "at once. Lower the `sample` option, or increase devices.available."
                 )
         return at
@@ -319,7 +335,7 @@ def format_simulated_time(seconds: float) -> str:
 
 def read_trace(path: str, clients: int) -> dict[int, list[tuple[float, float]]]:
     """Read each client's availability windows, in seconds. Raise ConfigError if the file is invalid."""
-    found: dict[int, list[tuple[float, float]]] = {}
+    by_client: dict[int, list[tuple[float, float]]] = {}
     try:
         rows = list(read_numbers(path, ("client", "from", "to")))
     except DataError as error:
@@ -335,8 +351,8 @@ def read_trace(path: str, clients: int) -> dict[int, list[tuple[float, float]]]:
                 "number and two times in hours, such as 3,0.5,2."
             )
         client = int(number)
-        own = found.setdefault(client, [])
-        last = own[-1][1] / HOUR_S if own else 0.0
+        windows = by_client.setdefault(client, [])
+        last = windows[-1][1] / HOUR_S if windows else 0.0
         if not 0 <= client < clients:
             raise ConfigError(
                 f"{path}, line {line}: client {client} does not exist. Use a client from 0 to {clients - 1}."
@@ -347,12 +363,12 @@ def read_trace(path: str, clients: int) -> dict[int, list[tuple[float, float]]]:
                 "must be finite and later than the start time."
             )
         if begin < last:
-            earliest = f"the end of the client's previous window ({last:g})" if own else "time 0"
+            earliest = f"the end of the client's previous window ({last:g})" if windows else "time 0"
             raise ConfigError(
                 f"{path}, line {line}: client {client} has an invalid window from {begin:g} to {end:g}. It must not "
                 f"start before {earliest}."
             )
-        own.append((begin * HOUR_S, end * HOUR_S))
-    if not found:
+        windows.append((begin * HOUR_S, end * HOUR_S))
+    if not by_client:
         raise ConfigError(f"{path} lists no clients. Add lines of the form client,from,to below the header.")
-    return found
+    return by_client

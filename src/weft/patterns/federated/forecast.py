@@ -39,9 +39,9 @@ def forecast(options: FederatedOptions, facts: Facts, config: Config) -> str:
         other, _ = simulate_rounds(replace(options, buffer=drawn), facts, config)
     except ConfigError:  # the asynchronous alternative is infeasible, but the user did not request it
         return text
-    whole = other.seconds * number / other.rounds
+    async_s = other.seconds * number / other.rounds
     return (
-        f"{text}; asynchronous rounds (buffer={drawn}) would take {format_simulated_time(whole)}, with a mean "
+        f"{text}; asynchronous rounds (buffer={drawn}) would take {format_simulated_time(async_s)}, with a mean "
         f"staleness of {other.staleness:.2g} server steps"
     )
 

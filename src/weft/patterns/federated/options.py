@@ -133,8 +133,12 @@ class Personal:
     stays = has_personal_params  # the name in earlier releases
 
     def __str__(self) -> str:
-        more = {"tune": f" ({self.epochs} epochs)" * (self.epochs > 1), "ditto": f" ({self.pull:g})"}
-        return self.papers.get(self.rule, "none") + more.get(self.rule, "")
+        name = self.papers.get(self.rule, "none")
+        if self.rule == "tune" and self.epochs > 1:
+            return f"{name} ({self.epochs} epochs)"
+        if self.rule == "ditto":
+            return f"{name} ({self.pull:g})"
+        return name
 
 
 Personal.presets = {rule: Personal(rule) for rule in ("none", "tune", "norms", "head", "ditto")}

@@ -59,13 +59,15 @@ from weft.patterns.federated.report import sections
 from weft.patterns.federated.rounds import client_traffic, mean_stragglers
 from weft.patterns.federated.settings import DEFAULT_CLIENTS, PRIVATE_EPOCHS, ROUNDS, FederatedOptions
 from weft.plan import LinkPlan
+from weft.utils.plurals import counted
 
 if TYPE_CHECKING:
     from weft.config import Config
     from weft.events import Event
     from weft.task import Task
 
-WANTED_ROUNDS, MIN_SAMPLE = 75, 2  # what the suggested options aim for, and their fewest clients per round
+WANTED_ROUNDS = 75  # what the suggested options aim for
+MIN_SAMPLE = 2  # the fewest clients per round in the suggested options
 MIN_VECTORIZED_CLIENTS = 2000  # tracing the loss takes about as long as training this many clients sequentially
 STACK_BYTES = 256 << 20  # the memory budget for the parameters and activations of vectorized clients
 IN_MEMORY_BYTES = 1 << 30  # client state beyond this size per worker is stored in a file
@@ -142,14 +144,34 @@ class Federated(FederatedOptions):
                 f"{facts.side_effects.sets_optimizer_option}, but each client starts its round with a fresh "
                 f"optimizer: {USE_SCHEDULE}"
             )
+        self._check_round_size(facts, config)
+        self._check_attackers(config, num)
+        if sparse := [p.name for p in facts.params if p.sparse]:
+            raise Incompatible(
+                f"Parameter {sparse[0]!r} has sparse gradients, but federated training supports only dense gradients. "
+                "Create its layer with sparse=False."
+            )
+        self._check_personal_evaluation(facts)
+        if self.normalise and facts.optimizer.name != "SGD":
+            raise Incompatible(
+                f"normalise=True requires SGD, but the task's optimizer is {facts.optimizer.name}. Remove the option, "
+                "or use SGD."
+            )
+        per_round = self.clients_per_round(num)
+        if config.workers > per_round:
+            raise ConfigError(
+                f"There are {config.workers} workers but only {counted(per_round, 'client')} "
+                f"per round, so some workers would be idle. Lower --workers to {per_round} or fewer."
+            )
+        privacy_plan.check_task(self, facts, config)
+
+    def _check_round_size(self, facts: Facts, config: Config) -> None:
+        """Check that the task has enough clients for a round, and that enough of them report."""
+        num = len(facts.federated.client_examples)
         if self.sample > num:
-            raise ConfigError(
-                f"sample={self.sample} exceeds the task's {num} client{'s' * (num != 1)}. Use at most {num}."
-            )
+            raise ConfigError(f"sample={self.sample} exceeds the task's {counted(num, 'client')}. Use at most {num}.")
         if self.buffer > num:
-            raise ConfigError(
-                f"buffer={self.buffer} exceeds the task's {num} client{'s' * (num != 1)}. Use at most {num}."
-            )
+            raise ConfigError(f"buffer={self.buffer} exceeds the task's {counted(num, 'client')}. Use at most {num}.")
         per_round = self.clients_per_round(num)
         least = per_round - (0 if self.partial else math.ceil(mean_stragglers(self, num)))
         if least < 1:
@@ -164,21 +186,21 @@ class Federated(FederatedOptions):
                 f"combine={self.combine} needs at least {self.combine.least} clients per round, but some rounds will "
                 f"have only {least}. Sample more clients, or choose a rule that needs fewer."
             )
-        if config.attackers >= num:
+
+    def _check_attackers(self, config: Config, num_clients: int) -> None:
+        if config.attackers >= num_clients:
             raise ConfigError(
                 f"attackers={config.attackers} leaves no honest client. Use fewer attackers than the number of "
-                f"clients ({num})."
+                f"clients ({num_clients})."
             )
         if config.attackers and (other := next((n for n in ("buffer", "control", "dynamic") if getattr(self, n)), "")):
             raise Incompatible(
                 f"attack={config.attack} is not supported with {other}={getattr(self, other)}, which would use the "
                 "clients' updates from before the attack is applied. Remove one of the two options."
             )
-        if sparse := [p.name for p in facts.params if p.sparse]:
-            raise Incompatible(
-                f"Parameter {sparse[0]!r} has sparse gradients, but federated training supports only dense gradients. "
-                "Create its layer with sparse=False."
-            )
+
+    def _check_personal_evaluation(self, facts: Facts) -> None:
+        """Check that personalized models can be evaluated on their clients' validation examples."""
         num_sets = len(by_set(facts.sums))
         if (self.personal.rule != "none" and not facts.test_examples) or (self.personal.parts and num_sets > 1):
             raise Incompatible(
@@ -192,17 +214,6 @@ class Federated(FederatedOptions):
                 "    def held_out_client_of(self, index):\n"
                 "        return self.held_out_owners[index]  # like client_of, for validation examples"
             )
-        if self.normalise and facts.optimizer.name != "SGD":
-            raise Incompatible(
-                f"normalise=True requires SGD, but the task's optimizer is {facts.optimizer.name}. Remove the option, "
-                "or use SGD."
-            )
-        if config.workers > per_round:
-            raise ConfigError(
-                f"There are {config.workers} workers but only {per_round} client{'s' * (per_round != 1)} "
-                f"per round, so some workers would be idle. Lower --workers to {per_round} or fewer."
-            )
-        privacy_plan.check_task(self, facts, config)
 
     def why_not_equivalent(self, facts: Facts, steps: int) -> str:
         return (
@@ -249,9 +260,10 @@ class Federated(FederatedOptions):
         if facts.test_examples and not facts.federated.evaluated_clients and not self.privacy:
             result.append("Per-client metrics are not reported, because the task has no held_out_client_of.")
         if facts.running and self.personal.rule != "norms":
+            rounding = ", and rounds the mean of integer buffers" if self.secure else ""
             result.append(
                 "Running buffers (BatchNorm): each client normalizes with its own batches, and the server averages "
-                f"the statistics{', and rounds the mean of integer buffers' * bool(self.secure)}."
+                f"the statistics{rounding}."
             )
         if frozen := sum(not p.trainable for p in facts.params):
             result.append(f"{frozen} frozen parameter tensor(s) are neither sent nor trained.")
@@ -300,11 +312,12 @@ class FederatedCosts(CostModel[Federated]):
             if pattern.why_sequential(facts, pattern.rounds or MIN_VECTORIZED_CLIENTS)
             else -(-pattern.max_stacked_clients(facts) // workers)
         )
+        client_bytes = 2 * trained if stacked > 1 else trained
         result = {
             "parameters": facts.param_bytes + trained,  # the model and the starting point
-            "gradients": trained + trained * (workers > 1),  # this worker's sum and the all-reduced sum
+            "gradients": 2 * trained if workers > 1 else trained,  # this worker's sum and the all-reduced sum
             "optimizer": kept * trained,
-            "clients": stacked * (trained * (1 + (stacked > 1)) + facts.optimizer.state_bytes + facts.activation_bytes),
+            "clients": stacked * (client_bytes + facts.optimizer.state_bytes + facts.activation_bytes),
             "buffers": 2 * sum(b.nbytes for b in facts.buffers),
         }
         if pattern.combine.robust:
@@ -382,7 +395,9 @@ class FederatedRecovery(Recovery[Federated]):
         return max(1, total_steps // 100) if self.pattern.privacy else total_steps
 
     def prepare_folder(self, folder: Path, facts: Facts, config: Config, saved: object) -> None:
-        before = saved if isinstance(saved, Federated) else None if saved is None else Federated()
+        before = None
+        if saved is not None:
+            before = saved if isinstance(saved, Federated) else Federated()
         privacy_plan.open_ledger(self.pattern, folder, facts.federated.client_examples, before)
 
     def writer_for(self, rank: int) -> int:
@@ -436,11 +451,9 @@ class FederatedResolver(OptionResolver[Federated]):
                 f"stack=on (vectorized training of clients) is not supported because {why_sequential}. Remove the "
                 "option to train the clients sequentially."
             )
-        optional_rows = (
-            {"personal": f"{pattern.personal}: {', '.join(facts.federated.personal_params)}"}
-            if pattern.personal.parts
-            else {}
-        )
+        optional_rows = {}
+        if pattern.personal.parts:
+            optional_rows["personal"] = f"{pattern.personal}: {', '.join(facts.federated.personal_params)}"
         if pattern.devices:
             optional_rows["devices"] = forecast(pattern, facts, config)
         name = (

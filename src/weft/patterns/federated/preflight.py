@@ -33,51 +33,61 @@ IGNORED_WEIGHTS = (
 
 
 def learn(pattern: Federated, tried: TriedTask, facts: Facts) -> Facts:
+    """Check the task against the options, and return ``facts`` with the federated ones filled in."""
     task = tried.task
     model = tried.model
     if pattern.normalise:
-        groups = build_optimizer(task, optimizer_parameters(model)).param_groups
-        if any(
-            group.get(name) != groups[0].get(name) for group in groups for name in ("momentum", "dampening", "nesterov")
-        ):
-            raise Incompatible(
-                "normalise=True needs the same momentum in all parameter groups, but the groups of the task's "
-                "optimizer differ in momentum, dampening or nesterov. Use the same settings in every group, or "
-                "remove normalise."
-            )
-    found = facts.federated
+        check_same_momentum(tried)
+    learned = facts.federated
     if pattern.personal.parts:
-        found = replace(found, personal_params=personal_parameter_names(model, pattern.personal.rule))
+        learned = replace(learned, personal_params=personal_parameter_names(model, pattern.personal.rule))
     if pattern.secure and not pattern.privacy:
         weight = count_examples(task, tried.batch(tried.config.batch)) / tried.config.batch
-        found = replace(found, weight_per_example=weight or 1.0)
+        learned = replace(learned, weight_per_example=weight or 1.0)
     if pattern.privacy:
         pattern.check(facts, tried.config)  # before the slow calibration
         check_for_privacy(pattern, tried, facts)
-        found = replace(found, evaluated_clients=0, noise=plan_noise(pattern, facts, tried.config))
-        warnings = [UNEQUAL_WEIGHTS if text == facts.about_loss else text for text in facts.warnings]  # it quotes data
-        if pattern.privacy.level == "example" and type(task).num_examples is not Task.num_examples:
-            warnings.append(IGNORED_WEIGHTS)
-        facts = replace(facts, notes={}, warnings=warnings)  # the notes are computed from the data
-        # The exact size would reveal the length of the longest example in the trial batch.
-        facts = replace(facts, activation_bytes=2 ** facts.activation_bytes.bit_length() // 2)
+        learned = replace(learned, evaluated_clients=0, noise=plan_noise(pattern, facts, tried.config))
+        facts = redacted(pattern, task, facts)
     # Code that draws random numbers for a whole batch could mix its examples only now and then.
     if pattern.privacy.level == "example" and not cast(ProbeLoader, tried.load).is_random():
         method = fastest_method(task, model, tried.load, facts.train_examples or 0)
-        found = replace(found, per_example_method=method)
+        learned = replace(learned, per_example_method=method)
     played = pattern.rounds * pattern.clients_per_round(pattern.clients)
     wanted = pattern.stack == "on" or (pattern.stack == "auto" and not 0 < played < MIN_VECTORIZED_CLIENTS)
     if "after_update" in facts.hooks or read_fields(task):
-        found = replace(
-            found, why_not_vectorized="the loss is traced only once, but may change with the task's progress or state"
+        learned = replace(
+            learned, why_not_vectorized="the loss is traced only once, but may change with the task's progress or state"
         )
     elif wanted and not pattern.secure and pattern.privacy.level != "example":
-        from weft.patterns.federated.client.vectorized import (
-            why_not_vectorizable,  # imported lazily because it takes a second
+        # Imported lazily, because it takes a second.
+        from weft.patterns.federated.client.vectorized import why_not_vectorizable
+
+        learned = replace(learned, why_not_vectorized=why_not_vectorizable(task, model, tried.batch))
+    return replace(facts, federated=learned)
+
+
+def check_same_momentum(tried: TriedTask) -> None:
+    """Raise Incompatible if the parameter groups differ in momentum, which FedNova cannot normalize."""
+    groups = build_optimizer(tried.task, optimizer_parameters(tried.model)).param_groups
+    if any(
+        group.get(name) != groups[0].get(name) for group in groups for name in ("momentum", "dampening", "nesterov")
+    ):
+        raise Incompatible(
+            "normalise=True needs the same momentum in all parameter groups, but the groups of the task's "
+            "optimizer differ in momentum, dampening or nesterov. Use the same settings in every group, or "
+            "remove normalise."
         )
 
-        found = replace(found, why_not_vectorized=why_not_vectorizable(task, model, tried.batch))
-    return replace(facts, federated=found)
+
+def redacted(pattern: Federated, task: Task, facts: Facts) -> Facts:
+    """Return ``facts`` without the details that would reveal private data, and with the warnings for privacy."""
+    warnings = [UNEQUAL_WEIGHTS if text == facts.about_loss else text for text in facts.warnings]  # it quotes data
+    if pattern.privacy.level == "example" and type(task).num_examples is not Task.num_examples:
+        warnings.append(IGNORED_WEIGHTS)
+    facts = replace(facts, notes={}, warnings=warnings)  # the notes are computed from the data
+    # The exact size would reveal the length of the longest example in the trial batch.
+    return replace(facts, activation_bytes=2 ** facts.activation_bytes.bit_length() // 2)
 
 
 def check_for_privacy(pattern: Federated, tried: TriedTask, facts: Facts) -> None:

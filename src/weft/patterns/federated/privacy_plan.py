@@ -15,6 +15,7 @@ from weft.patterns.federated.rounds import iter_rounds, mean_stragglers, steps_i
 from weft.patterns.federated.settings import FederatedOptions
 from weft.privacy.ledger import Ledger
 from weft.storage.run_folder import LEDGER
+from weft.utils.plurals import counted
 
 NOT_COVERED = (
     "Not covered by epsilon: the clients' numbers of examples, the validation metrics, preprocessing in the task's "
@@ -149,7 +150,7 @@ def warnings(options: FederatedOptions, facts: Facts, config: Config, clients: i
         clients = options.clients_per_round(clients)
         if (multiplier := facts.federated.noise[0].noise_multiplier) > clients:
             result.append(
-                f"With only {clients} client{'s' * (clients != 1)} per round, the noise in each parameter "
+                f"With only {counted(clients, 'client')} per round, the noise in each parameter "
                 f"(multiplier {multiplier:.3g}) "
                 "exceeds the norm of all updates together. privacy=example suits a few clients better."
             )

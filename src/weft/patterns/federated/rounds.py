@@ -76,7 +76,7 @@ def mean_stragglers(options: FederatedOptions, clients: int) -> float:
 def fleet(options: FederatedOptions, facts: Facts, config: Config) -> Fleet:
     examples = [options.examples_of(n, config.batch) for n in facts.federated.client_examples]
     needed = options.clients_per_round(len(examples))
-    concurrency = options.concurrency(len(examples)) * (options.buffer > 0)
+    concurrency = options.concurrency(len(examples)) if options.buffer > 0 else 0
     return Fleet(options.devices, examples, sum(client_traffic(options, facts)), needed, config.seed, concurrency)
 
 
@@ -86,15 +86,15 @@ def client_traffic(options: FederatedOptions, facts: Facts, clients: int = 0) ->
     shared = msgspec.structs.replace(
         facts, params=[p for p in facts.params if p.trainable and p.name not in facts.federated.personal_params]
     )
-    whole = sum(p.nbytes for p in shared.params)
+    shared_bytes = sum(p.nbytes for p in shared.params)
     received, sent = (
-        whole if by == NONE else CompressionPlan(by, shared, of_gradients=False).payload_bytes()
+        shared_bytes if by == NONE else CompressionPlan(by, shared, of_gradients=False).payload_bytes()
         for by in (options.compress_values, options.compress)
     )
     if options.secure:  # 32 bits per parameter, 64 per buffer element, and keys and shares for each other client
         sent = sum(4 * math.prod(p.shape) for p in facts.params if p.trainable) + facts.running_bytes
         sent += SECURE_BYTES_PER_PEER * options.invited(clients or len(facts.federated.client_examples))
-    corrections = whole * options.control
+    corrections = shared_bytes if options.control else 0
     return running + received + corrections, running + sent + corrections
 
 

@@ -46,9 +46,12 @@ class SecureSimulation:
         The clients in ``selected.missing`` exchange keys but never send an update. All ranks must call this together.
         Raise RoundAbandoned if too few clients remain.
         """
-        own = {str(client): self._key_of(client) for client in shares if client % self.link.world == self.link.rank}
+        private_keys = {
+            str(client): self._key_of(client) for client in shares if client % self.link.world == self.link.rank
+        }
         public = {
-            n: key.public_key().public_bytes(Encoding.X962, PublicFormat.CompressedPoint) for n, key in own.items()
+            n: key.public_key().public_bytes(Encoding.X962, PublicFormat.CompressedPoint)
+            for n, key in private_keys.items()
         }
         roster = {
             name: ec.EllipticCurvePublicKey.from_encoded_point(CURVE, bytes.fromhex(point))
@@ -64,7 +67,9 @@ class SecureSimulation:
             with self.clients.activate(client) as reply:
                 return self.updates.encode(reply, shares[client], self.logged)
 
-        clients = {n: SecureClient(n, key, terms, functools.partial(input_of, int(n))) for n, key in own.items()}
+        clients = {
+            n: SecureClient(n, key, terms, functools.partial(input_of, int(n))) for n, key in private_keys.items()
+        }
         return secure_sum(terms, functools.partial(self._ask, clients))[0]
 
     def _ask(self, clients: Mapping[str, SecureClient], requests: Mapping[str, SecureRequest]) -> Iterator[Any]:

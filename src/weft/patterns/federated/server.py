@@ -26,6 +26,7 @@ from weft.patterns.federated.pattern import Federated
 from weft.patterns.federated.server_optimizer import make_server, set_options
 from weft.privacy.accounting import Mechanism
 from weft.privacy.noise import RandomStream
+from weft.utils.plurals import counted
 
 
 class FederatedServer:
@@ -86,8 +87,8 @@ class FederatedServer:
         known = len(sent) - len(updates)
         if len(updates) < rule.least_without(known):
             raise TaskError(
-                f"Round {self.number + 1} has usable updates from only {len(updates)} "
-                f"client{'s' * (len(updates) != 1)}, because the others dropped out or sent non-finite values. "
+                f"Round {self.number + 1} has usable updates from only {counted(len(updates), 'client')}, "
+                "because the others dropped out or sent non-finite values. "
                 f"combine={rule} needs at least {rule.least_without(known)}. Sample more clients."
             )
         combined = rule(torch.stack(list(updates.values())), known)

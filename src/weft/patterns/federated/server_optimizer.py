@@ -43,10 +43,10 @@ class AdaptiveServerOptimizer(torch.optim.Optimizer):
 
 def set_options(optimizer: torch.optim.Optimizer, options: Sequence[Mapping[str, Any]]) -> None:
     """Set the hyperparameters of each parameter group to ``options``, and remove any other entries."""
-    for group, own in zip(optimizer.param_groups, options, strict=True):
-        for name in group.keys() - own.keys() - {"params"}:
+    for group, group_options in zip(optimizer.param_groups, options, strict=True):
+        for name in group.keys() - group_options.keys() - {"params"}:
             del group[name]
-        group.update(own)
+        group.update(group_options)
 
 
 def make_server(server: Server, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
@@ -64,9 +64,9 @@ def effective_steps(group: Mapping[str, Any], most: int) -> list[float]:
     probe = nn.Parameter(torch.zeros((), dtype=torch.float64))
     same = {name: group[name] for name in ("momentum", "dampening", "nesterov")}
     twin = torch.optim.SGD([probe], lr=1.0, **same)
-    found = [0.0]
+    distances = [0.0]
     for _ in range(most):
         probe.grad = torch.ones_like(probe)
         twin.step()
-        found.append(-probe.item())
-    return found
+        distances.append(-probe.item())
+    return distances

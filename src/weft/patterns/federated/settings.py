@@ -90,6 +90,29 @@ class FederatedOptions(Pattern):
     )
 
     def __post_init__(self) -> None:
+        self._resolve_presets()
+        self._check_protection()
+        self._check_counts()
+        if self.prox and self.normalise:
+            raise Incompatible(
+                f"normalise=True is not supported with prox={self.prox}, because the proximal term changes the "
+                "effective number of steps. Use only one of them."
+            )
+        self._check_stragglers()
+        self._check_buffer()
+        if self.combine.robust:
+            self._check_robust_rule()
+        self._check_drift_correction()
+        if self.compress != NONE:
+            self._check_codec()
+        for name, strength in (("prox", self.prox), ("dynamic", self.dynamic)):
+            if not (strength >= 0 and math.isfinite(strength)):
+                raise ConfigError(
+                    f"{name}={strength} is invalid. Use a positive number such as 0.01, or 0 to disable it."
+                )
+
+    def _resolve_presets(self) -> None:
+        """Replace the short forms of nested options, such as ``secure=True``, with their objects."""
         secure: object = self.secure
         if isinstance(secure, bool):
             object.__setattr__(self, "secure", Secure(secure))
@@ -98,7 +121,8 @@ class FederatedOptions(Pattern):
                 if preset not in kind.presets:
                     raise UnknownName.of(f"{name} of federated", preset, kind.presets)
                 object.__setattr__(self, name, kind.presets[preset])
-        self._check_protection()
+
+    def _check_counts(self) -> None:
         minimums = {"clients": 0, "sample": 0, "buffer": 0, "rounds": 0, "local_epochs": 1, "local_steps": 0}
         for name, least in minimums.items():
             if (value := getattr(self, name)) < least:
@@ -110,11 +134,8 @@ class FederatedOptions(Pattern):
             )
         if self.clients and self.sample > self.clients:
             raise ConfigError(f"sample={self.sample} exceeds clients={self.clients}. Use at most {self.clients}.")
-        if self.prox and self.normalise:
-            raise Incompatible(
-                f"normalise=True is not supported with prox={self.prox}, because the proximal term changes the "
-                "effective number of steps. Use only one of them."
-            )
+
+    def _check_stragglers(self) -> None:
         if not 0 <= self.stragglers <= 1:
             raise ConfigError(f"stragglers={self.stragglers} is invalid. Use a fraction from 0 to 1.")
         if self.partial and not self.stragglers:
@@ -124,6 +145,8 @@ class FederatedOptions(Pattern):
                 f"stragglers={self.stragglers} and devices={self.devices.kind} both determine which clients are slow. "
                 "Use only one of them."
             )
+
+    def _check_buffer(self) -> None:
         if self.clients and self.buffer > self.clients:
             raise ConfigError(f"buffer={self.buffer} exceeds clients={self.clients}. Use at most {self.clients}.")
         if self.buffer and not self.devices:
@@ -132,48 +155,47 @@ class FederatedOptions(Pattern):
                 "devices=phones or devices=silos."
             )
         if self.buffer and (self.corrects_drift or self.combine.robust):
-            other = f"combine={self.combine.rule}" if self.combine.robust else "control" if self.control else "dynamic"
+            other = f"combine={self.combine.rule}" if self.combine.robust else self._correction_option
             raise Incompatible(
                 f"buffer={self.buffer} allows stale updates from earlier rounds, but the {other} option assumes that "
                 "all updates come from the same round. Use only one of the two options."
             )
-        if self.combine.robust:
-            if self.weights == "examples":
-                raise Incompatible(
-                    f"weights=examples is not supported with combine={self.combine.rule}. A robust rule weights all "
-                    "clients equally, because a Byzantine client could overstate its number of examples. Remove the "
-                    "weights option."
-                )
-            if other := next((name for name in ("control", "dynamic", "normalise") if getattr(self, name)), ""):
-                raise Incompatible(
-                    f"{other}={getattr(self, other)} trusts every client, so a Byzantine client could use it to "
-                    f"bypass the robust aggregation of combine={self.combine.rule}. Use only one of the two options."
-                )
+
+    def _check_robust_rule(self) -> None:
+        if self.weights == "examples":
+            raise Incompatible(
+                f"weights=examples is not supported with combine={self.combine.rule}. A robust rule weights all "
+                "clients equally, because a Byzantine client could overstate its number of examples. Remove the "
+                "weights option."
+            )
+        if other := next((name for name in ("control", "dynamic", "normalise") if getattr(self, name)), ""):
+            raise Incompatible(
+                f"{other}={getattr(self, other)} trusts every client, so a Byzantine client could use it to "
+                f"bypass the robust aggregation of combine={self.combine.rule}. Use only one of the two options."
+            )
+
+    def _check_drift_correction(self) -> None:
         if self.dynamic and (other := next((n for n in ("prox", "control", "normalise") if getattr(self, n)), "")):
             raise Incompatible(f"dynamic={self.dynamic} already corrects client drift. Remove the {other} option.")
         if self.corrects_drift and self.personal.parts:
             raise Incompatible(
-                f"The {'control' if self.control else 'dynamic'} option requires all parameters to be shared, but "
+                f"The {self._correction_option} option requires all parameters to be shared, but "
                 f"personal={self.personal.rule} keeps some parameters private to each client. Remove one of the two "
                 "options, or use personal=ditto."
             )
-        if self.compress != NONE:
-            if self.compress == AUTO or parse(self.compress).name not in STANDALONE_CODECS:
-                raise Incompatible(
-                    f"compress={self.compress} is not supported in federated training, where each client must "
-                    f"compress its update independently with a fixed codec. Use one of {', '.join(STANDALONE_CODECS)}."
-                )
-            if self.corrects_drift:
-                raise Incompatible(
-                    f"The {'control' if self.control else 'dynamic'} option needs the exact client updates, but "
-                    f"compress={self.compress} is lossy. Remove one of the two options. You can still use "
-                    "compress_values to compress the model that clients receive."
-                )
-        for name, strength in (("prox", self.prox), ("dynamic", self.dynamic)):
-            if not (strength >= 0 and math.isfinite(strength)):
-                raise ConfigError(
-                    f"{name}={strength} is invalid. Use a positive number such as 0.01, or 0 to disable it."
-                )
+
+    def _check_codec(self) -> None:
+        if self.compress == AUTO or parse(self.compress).name not in STANDALONE_CODECS:
+            raise Incompatible(
+                f"compress={self.compress} is not supported in federated training, where each client must "
+                f"compress its update independently with a fixed codec. Use one of {', '.join(STANDALONE_CODECS)}."
+            )
+        if self.corrects_drift:
+            raise Incompatible(
+                f"The {self._correction_option} option needs the exact client updates, but "
+                f"compress={self.compress} is lossy. Remove one of the two options. You can still use "
+                "compress_values to compress the model that clients receive."
+            )
 
     def _check_protection(self) -> None:
         """Reject the options that would break the guarantee of differential privacy or of secure aggregation."""
@@ -222,10 +244,17 @@ class FederatedOptions(Pattern):
         return self.control or self.dynamic > 0
 
     @property
+    def _correction_option(self) -> str:
+        """The name of the option that turned on the drift correction."""
+        return "control" if self.control else "dynamic"
+
+    @property
     def weighting(self) -> str:
         """The client weighting with "auto" resolved: "examples" or "uniform"."""
-        alike = self.combine.robust or self.dynamic > 0 or self.privacy.level == "client"
-        return ("uniform" if alike else "examples") if self.weights == "auto" else self.weights
+        if self.weights != "auto":
+            return self.weights
+        is_uniform = self.combine.robust or self.dynamic > 0 or self.privacy.level == "client"
+        return "uniform" if is_uniform else "examples"
 
     def clients_per_round(self, clients: int) -> int:
         """Return the number of client updates per round, given the total number of ``clients``."""
@@ -267,14 +296,28 @@ class FederatedOptions(Pattern):
     @property
     def algorithm(self) -> str:
         """A description of the configured algorithm, using the names from the papers."""
-        prox = [f"FedProx ({self.prox:g})"] * bool(self.prox)
-        parts = prox + [self.correction_name] * self.corrects_drift + ["FedNova"] * self.normalise
-        server = [f"server {self.server}"] * (self.server != Server())
-        server += [f"combined by {self.combine}"] * self.combine.robust
-        personal = [str(self.personal)] * (self.personal.rule != "none")
-        parts += [f"FedBuff ({self.buffer})"] * (self.buffer > 0)
-        private = [f"{self.privacy}-level privacy"] * bool(self.privacy) + ["secure aggregation"] * bool(self.secure)
-        return ", ".join([*(parts or ["FedAvg"]), *server, *personal, *private])
+        parts = []
+        if self.prox:
+            parts.append(f"FedProx ({self.prox:g})")
+        if self.corrects_drift:
+            parts.append(self.correction_name)
+        if self.normalise:
+            parts.append("FedNova")
+        if self.buffer > 0:
+            parts.append(f"FedBuff ({self.buffer})")
+        if not parts:
+            parts.append("FedAvg")
+        if self.server != Server():
+            parts.append(f"server {self.server}")
+        if self.combine.robust:
+            parts.append(f"combined by {self.combine}")
+        if self.personal.rule != "none":
+            parts.append(str(self.personal))
+        if self.privacy:
+            parts.append(f"{self.privacy}-level privacy")
+        if self.secure:
+            parts.append("secure aggregation")
+        return ", ".join(parts)
 
     @property
     def uses_error_feedback(self) -> bool:

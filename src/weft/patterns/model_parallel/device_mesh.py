@@ -87,7 +87,7 @@ class Layout:
 
     def check(self, workers: int) -> None:
         """Raise ConfigError unless the mesh has exactly ``workers`` ranks."""
-        if workers != self.world == 1:
+        if self.world == 1 and workers != 1:
             axes = ", ".join(f"-o {axis}={workers}" for axis in AXES)
             raise ConfigError(
                 f"No mesh layout was specified for the {workers} workers. Set the mesh axes so that their sizes "

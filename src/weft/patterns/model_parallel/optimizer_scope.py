@@ -39,13 +39,13 @@ def check_independent_updates(task: Task, model: nn.Module) -> None:
         return
     try:
         with preserve_host_rng(), torch.random.fork_rng(devices=[]):
-            whole = step_subset(task, model, names)
-            if whole is None:
+            full_step = step_subset(task, model, names)
+            if full_step is None:
                 return
             parts = [step_subset(task, model, half) for half in halves]
     except Exception:  # the optimizer is not required to support this test
         return
-    if any(differs(part[key], whole[key]) for part in parts if part is not None for key in part):
+    if any(differs(part[key], full_step[key]) for part in parts if part is not None for key in part):
         raise Incompatible(
             f"{type(optimizer).__name__} uses the gradients of all parameters together, for example to compute their "
             "norm or a learning rate. A pipeline worker has only the gradients of its own stages. Clip with -o "
@@ -66,9 +66,9 @@ def step_subset(task: Task, model: nn.Module, names: Sequence[str]) -> Mapping[s
         A dict that maps each parameter name to a sketch of its change, and each parameter group's index to its numeric
         hyperparameters. The result is None if the optimizer uses random numbers, because such runs cannot be compared.
     """
-    own = dict(model.named_parameters())
-    copies = {name: nn.Parameter(p.detach().clone(), p.requires_grad) for name, p in own.items()}
-    with replaced_parameters(model, {id(p): copies[name] for name, p in own.items()}):
+    originals = dict(model.named_parameters())
+    copies = {name: nn.Parameter(p.detach().clone(), p.requires_grad) for name, p in originals.items()}
+    with replaced_parameters(model, {id(p): copies[name] for name, p in originals.items()}):
         optimizer = build_optimizer(task, optimizer_parameters(model))
     own_ids = {id(copies[name]) for name in names}
     for group in optimizer.param_groups:
@@ -82,8 +82,10 @@ def step_subset(task: Task, model: nn.Module, names: Sequence[str]) -> Mapping[s
         optimizer.step()
         if random_state(copies.values()) != before:
             return None
-    found: dict[str | int, Tensor] = {name: sketch(copies[name].detach() - own[name].detach()) for name in names}
+    effects: dict[str | int, Tensor] = {
+        name: sketch(copies[name].detach() - originals[name].detach()) for name in names
+    }
     for number, (group, options) in enumerate(zip(optimizer.param_groups, options_of(optimizer), strict=True)):
         if group["params"]:
-            found[number] = torch.tensor([float(value) for value in numeric_options(options)], dtype=torch.float64)
-    return found
+            effects[number] = torch.tensor([float(value) for value in numeric_options(options)], dtype=torch.float64)
+    return effects

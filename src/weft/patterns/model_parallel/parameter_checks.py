@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
@@ -78,19 +78,19 @@ def check_hooks(task: Task, model: nn.Module, in_parts: bool) -> None:
         in_parts: Whether individual parameters are sharded, as opposed to the model only being split into stages. This
             affects only the error message.
     """
-    who = type(task).__name__
+    task_name = type(task).__name__
     if name := hooked_parameter(model):
         seen = "each worker holds only a shard of the gradient" if in_parts else "it would run for each micro-batch"
         raise Incompatible(
-            f"Parameter {name!r} of {who}'s model has a gradient hook, which is not supported because {seen}. Clip "
-            "with -o clip_norm=VALUE, scale updates with a parameter group that has its own learning rate, or use "
+            f"Parameter {name!r} of {task_name}'s model has a gradient hook, which is not supported because {seen}. "
+            "Clip with -o clip_norm=VALUE, scale updates with a parameter group that has its own learning rate, or use "
             "--pattern allreduce."
         )
     optimizer = build_optimizer(task, optimizer_parameters(model))
     if has_hooks(optimizer):
         raise Incompatible(
-            f"{who}'s {type(optimizer).__name__} has step hooks, which would see only the parameters that one worker "
-            "holds. Clip with -o clip_norm=VALUE instead of a hook, or use --pattern allreduce."
+            f"{task_name}'s {type(optimizer).__name__} has step hooks, which would see only the parameters that one "
+            "worker holds. Clip with -o clip_norm=VALUE instead of a hook, or use --pattern allreduce."
         )
 
 
@@ -154,27 +154,10 @@ def check_uses(
         TaskError: If a parameter is used while it would be sharded, or is shared across a block boundary.
         Incompatible: If a parameter is a scalar, or if ``loss`` never calls the model itself.
     """
-    who = type(task).__name__
-    for name, p in model.named_parameters():
-        if p.dim() == 0:
-            raise Incompatible(
-                f"Parameter {name!r} of {who}'s model is a scalar, which fully_shard does not support. Give it one "
-                "dimension (torch.tensor([x]) instead of torch.tensor(x)), or use --pattern allreduce, tensor or "
-                "pipeline."
-            )
+    task_name = type(task).__name__
+    _check_no_scalars(task_name, model)
     blocks = find_blocks(task, model)
-    inner = {id(m): name for name, block in reversed(blocks.items()) for m in block.modules()}
-    found: dict[int, tuple[str, str]] = {}  # parameter id -> (name, block that gathers it)
-    for prefix, module in model.named_modules():
-        unit = inner.get(id(module), "")
-        for last, p in module.named_parameters(prefix, recurse=False):
-            name, home = found.setdefault(id(p), (last, unit))
-            if home != unit:
-                raise TaskError(
-                    f"{who}'s model shares one parameter between two modules that are gathered at different times: "
-                    f"{name!r} and {last!r}. Put both modules in the same block in the task's blocks(model), or use "
-                    "--pattern allreduce, tensor or pipeline."
-                )
+    homes = _parameter_homes(task_name, model, blocks)
     inside = {""} if has_root else set()
     flagged_shards: set[int] = set()  # the parameters whose requires_grad was set while they were sharded
     unsure: dict[str, set[int]] = defaultdict(set)  # those that were set again since their block was last called
@@ -194,16 +177,16 @@ def check_uses(
             names_type = func is Tensor.type and len(args) == 1 and not kwargs  # as in the repr of a ParameterDict
             if not (func in SAFE_WHEN_SHARDED or names_type) or (freezes and func in SETS_REQUIRES_GRAD):
                 for t in tree_flatten((args, kwargs))[0]:
-                    if (at := found.get(id(t))) is not None and at[1] not in inside:
-                        raise TaskError(used_outside_message(who, *at, func))
+                    if (at := homes.get(id(t))) is not None and at[1] not in inside:
+                        raise TaskError(used_outside_message(task_name, *at, func))
                     if at is not None and id(t) in unsure[at[1]] and torch.is_grad_enabled():
                         raise TaskError(
-                            f"{who}.loss sets requires_grad of parameter {at[0]!r} before and after it calls the "
+                            f"{task_name}.loss sets requires_grad of parameter {at[0]!r} before and after it calls the "
                             "model, and then uses it. The second change may not have reached the gathered parameter "
                             "yet. Use torch.no_grad() or detach() instead, or use --pattern allreduce."
                         )
-            elif func in SETS_REQUIRES_GRAD and id(args[0]) in found:
-                _, unit = found[id(args[0])]
+            elif func in SETS_REQUIRES_GRAD and id(args[0]) in homes:
+                _, unit = homes[id(args[0])]
                 if unit not in inside:
                     flagged_shards.add(id(args[0]))
                 elif id(args[0]) in flagged_shards:
@@ -218,11 +201,38 @@ def check_uses(
             handle.remove()
     if "" not in inside:
         raise Incompatible(
-            f"{who}.loss calls submodules of its model ({type(model).__name__}) but never model(...) itself, which "
-            "fully_shard needs to detect the start of a step. Move the computation into the model's forward and call "
-            "the model, or use --pattern allreduce, tensor or pipeline."
+            f"{task_name}.loss calls submodules of its model ({type(model).__name__}) but never model(...) itself, "
+            "which fully_shard needs to detect the start of a step. Move the computation into the model's forward and "
+            "call the model, or use --pattern allreduce, tensor or pipeline."
         )
     return output
+
+
+def _check_no_scalars(task_name: str, model: nn.Module) -> None:
+    for name, p in model.named_parameters():
+        if p.dim() == 0:
+            raise Incompatible(
+                f"Parameter {name!r} of {task_name}'s model is a scalar, which fully_shard does not support. Give it "
+                "one dimension (torch.tensor([x]) instead of torch.tensor(x)), or use --pattern allreduce, tensor or "
+                "pipeline."
+            )
+
+
+def _parameter_homes(task_name: str, model: nn.Module, blocks: Mapping[str, nn.Module]) -> dict[int, tuple[str, str]]:
+    """Map the id of each parameter to its name and the block that gathers it, which is "" for the model itself."""
+    inner = {id(m): name for name, block in reversed(blocks.items()) for m in block.modules()}
+    homes: dict[int, tuple[str, str]] = {}
+    for prefix, module in model.named_modules():
+        unit = inner.get(id(module), "")
+        for last, p in module.named_parameters(prefix, recurse=False):
+            name, home = homes.setdefault(id(p), (last, unit))
+            if home != unit:
+                raise TaskError(
+                    f"{task_name}'s model shares one parameter between two modules that are gathered at different "
+                    f"times: {name!r} and {last!r}. Put both modules in the same block in the task's blocks(model), or "
+                    "use --pattern allreduce, tensor or pipeline."
+                )
+    return homes
 
 
 def check_results(task: Task, model: nn.Module, loss: Callable[[], Tensor]) -> None:
@@ -233,7 +243,7 @@ def check_results(task: Task, model: nn.Module, loss: Callable[[], Tensor]) -> N
     """
     from torch.distributed.fsdp._common_utils import collect_grad_tensors
 
-    who = type(task).__name__
+    task_name = type(task).__name__
     before = {p: p.grad for p in model.parameters()}
     blocks = find_blocks(task, model)
     owner = {p.untyped_storage().data_ptr(): n for n, block in blocks.items() for p in block.parameters() if p.numel()}
@@ -241,8 +251,9 @@ def check_results(task: Task, model: nn.Module, loss: Callable[[], Tensor]) -> N
     missed: list[str] = []
 
     def watch(name: str, module: nn.Module, args: Any, output: Any) -> None:
-        for t in collect_grad_tensors(output) if torch.is_grad_enabled() else ():
-            t.register_hook(lambda grad: gathered.add(name))
+        if torch.is_grad_enabled():
+            for t in collect_grad_tensors(output):
+                t.register_hook(lambda grad: gathered.add(name))
 
     def read(saved: Tensor) -> Tensor:
         name = owner.get(saved.untyped_storage().data_ptr()) if saved.layout == torch.strided else None
@@ -262,7 +273,7 @@ def check_results(task: Task, model: nn.Module, loss: Callable[[], Tensor]) -> N
             p.grad = grad
     if missed:
         raise TaskError(
-            f"The backward pass needs the parameters of block {missed[0]!r} of {who}'s model before a gradient "
+            f"The backward pass needs the parameters of block {missed[0]!r} of {task_name}'s model before a gradient "
             "reaches the block's output, so they would not be gathered yet. This happens if a block returns a custom "
             "object, stores a result elsewhere (such as an auxiliary loss in an attribute), or returns a view "
             "(.view, .transpose, a slice, or the 3D output of a Linear) that is then modified in place, for example "
@@ -272,10 +283,10 @@ def check_results(task: Task, model: nn.Module, loss: Callable[[], Tensor]) -> N
         )
 
 
-def used_outside_message(who: str, name: str, unit: str, func: Any) -> str:
+def used_outside_message(task_name: str, name: str, unit: str, func: Any) -> str:
     if func in SETS_REQUIRES_GRAD:
         return (
-            f"{who}.loss freezes parameter {name!r} during training, when each worker holds only a shard of it. "
+            f"{task_name}.loss freezes parameter {name!r} during training, when each worker holds only a shard of it. "
             "Unfreeze it before loss returns, freeze it in model() for the whole run, or use --pattern allreduce."
         )
     where = f"the forward pass of block {unit!r}" if unit else "the model's forward pass"
@@ -283,7 +294,7 @@ def used_outside_message(who: str, name: str, unit: str, func: Any) -> str:
     if by == "__get__":  # a property, such as .data
         by = f".{func.__self__.__name__}"
     return (
-        f"{who} uses parameter {name!r} outside {where} ({by}), where each worker holds only a shard of it. Use it "
-        "inside forward (which can compute and return a penalty), leave it to the optimizer (weight_decay for an L2 "
+        f"{task_name} uses parameter {name!r} outside {where} ({by}), where each worker holds only a shard of it. Use "
+        "it inside forward (which can compute and return a penalty), leave it to the optimizer (weight_decay for an L2 "
         "penalty), or use --pattern allreduce."
     )

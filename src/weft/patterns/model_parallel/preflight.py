@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 from unittest.mock import patch
 
 from msgspec.structs import replace
+from torch import Tensor
 
 from weft.engine.evaluation.metrics import first_evaluation
 from weft.engine.facts import Facts, PipelineFacts, TensorFacts, summarize_names
@@ -19,6 +21,7 @@ from weft.engine.preflight.tried_task import TriedTask
 from weft.errors import Incompatible, TaskError
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.blocks import is_gathered_at_once
+from weft.patterns.model_parallel.device_mesh import Layout
 from weft.patterns.model_parallel.gather_precision import with_half_gathers
 from weft.patterns.model_parallel.optimizer_scope import check_independent_updates
 from weft.patterns.model_parallel.parameter_checks import (
@@ -44,11 +47,10 @@ model_builder = SplitModelBuilder
 
 
 def learn(pattern: SplitPattern, tried: TriedTask, facts: Facts) -> Facts:
+    """Check that the model can be split along each axis of the layout, and add the plans for that to ``facts``."""
     task = tried.task
     config = tried.config
     model = tried.model
-    batch = tried.batch
-    held_out = tried.held_out
     layout = pattern.layout(config.workers)
     share = -(-config.batch // layout.shares)
     blocks = find_blocks(task, model, disjoint=layout.sharded * layout.pipeline > 1)
@@ -56,7 +58,47 @@ def learn(pattern: SplitPattern, tried: TriedTask, facts: Facts) -> Facts:
     block_bytes = {name: sum(p.nbytes for p in blocks[abridgement.source(name)].parameters()) for name in blocks}
     is_small = layout.sharded > 1 and is_gathered_at_once(task, model, config.grain_bytes)
     sharding = replace(facts.sharding, block_bytes={} if is_small else block_bytes, is_small=is_small)
+
+    check_optimizer(tried, facts, layout)
+    if layout.pipeline > 1:
+        check_fixed_blocks(type(task).__name__, model, blocks, partial(task.loss, model, tried.batch(tried.microbatch)))
+    if layout.sharded > 1:
+        check_modes(task, model)
+        loss = partial(task.loss, model, tried.batch(tried.microbatch))
+        if not is_small:
+            sharding = replace(sharding, skippable_lists=skippable_lists(model, blocks, loss))
+        check_sharded_loss(pattern, tried, facts, loss)
+        if evaluates_outside_blocks(tried):
+            sharding = replace(sharding, evaluates_outside_blocks=not is_small)
+        if pattern.step_options.uses_autocast and config.gathers_bf16:
+            facts = with_half_gathers(
+                pattern.step_options.autocast_dtype,
+                tried,
+                facts,
+                loss,
+                share,
+                pattern.reshard_after_forward and not is_small,
+            )
+
     learned: dict[str, Any] = {"sharding": sharding}
+    if layout.tensor > 1:
+        if pattern.sequence_parallel and not blocks:
+            raise Incompatible(
+                "sequence=true needs a model that is divided into blocks, such as transformer layers, but "
+                f"{type(task).__name__}'s model has none. Define blocks(model) on the task, or remove sequence=true."
+            )
+        ends = list(blocks) if layout.pipeline > 1 else list(blocks)[-1:]  # a stage sends unsharded activations
+        by_sequence = SequenceParallelRequest(list(blocks), ends) if pattern.sequence_parallel else None
+        learned["tensor"] = plan_tensor_parallelism(tried, share, layout.tensor, by_sequence)
+    if layout.pipeline > 1:
+        learned["pipeline"] = plan_pipeline(pattern, tried, facts, share, learned.get("tensor"))
+    return replace(facts, **learned)
+
+
+def check_optimizer(tried: TriedTask, facts: Facts, layout: Layout) -> None:
+    """Check that the task's optimizer and hooks work when each worker holds only a part of the model."""
+    task = tried.task
+    model = tried.model
     if facts.optimizer.copied_model and layout.sharded * layout.pipeline > 1:
         raise Incompatible(
             f"{type(task).__name__}.optimizer copies the model into self.{facts.optimizer.copied_model}, but with "
@@ -73,43 +115,26 @@ def learn(pattern: SplitPattern, tried: TriedTask, facts: Facts) -> Facts:
     if layout.pipeline > 1:
         check_frozen(task, model)
         check_independent_updates(task, model)
-        check_fixed_blocks(type(task).__name__, model, blocks, partial(task.loss, model, batch(tried.microbatch)))
-    if layout.sharded > 1:
-        check_modes(task, model)
-        loss = partial(task.loss, model, batch(tried.microbatch))
-        if not is_small:
-            sharding = learned["sharding"] = replace(sharding, skippable_lists=skippable_lists(model, blocks, loss))
-        check = partial(check_uses, task, model, loss, freezes=bool(facts.side_effects.freezes_parameter))
-        if pattern.reshard_after_forward:  # one forward pass serves both checks
-            check_results(task, model, partial(check, stays=False))
-        else:
-            check(stays=True)
-        try:
-            for each in held_out:
-                check_uses(task, model, partial(first_evaluation, task, model, each), stays=False, has_root=True)
-        except TaskError:
-            learned["sharding"] = replace(sharding, evaluates_outside_blocks=not is_small)
-        if pattern.step_options.uses_autocast and config.gathers_bf16:
-            facts = with_half_gathers(
-                pattern.step_options.autocast_dtype,
-                tried,
-                facts,
-                loss,
-                share,
-                pattern.reshard_after_forward and not is_small,
-            )
-    if layout.tensor > 1:
-        if pattern.sequence_parallel and not blocks:
-            raise Incompatible(
-                "sequence=true needs a model that is divided into blocks, such as transformer layers, but "
-                f"{type(task).__name__}'s model has none. Define blocks(model) on the task, or remove sequence=true."
-            )
-        ends = list(blocks) if layout.pipeline > 1 else list(blocks)[-1:]  # a stage sends unsharded activations
-        by_sequence = SequenceParallelRequest(list(blocks), ends) if pattern.sequence_parallel else None
-        learned["tensor"] = plan_tensor_parallelism(tried, share, layout.tensor, by_sequence)
-    if layout.pipeline > 1:
-        learned["pipeline"] = plan_pipeline(pattern, tried, facts, share, learned.get("tensor"))
-    return replace(facts, **learned)
+
+
+def check_sharded_loss(pattern: SplitPattern, tried: TriedTask, facts: Facts, loss: Callable[[], Tensor]) -> None:
+    """Check that FSDP would have each parameter gathered whenever ``loss`` or its backward pass needs it."""
+    check = partial(check_uses, tried.task, tried.model, loss, freezes=bool(facts.side_effects.freezes_parameter))
+    if pattern.reshard_after_forward:  # one forward pass serves both checks
+        check_results(tried.task, tried.model, partial(check, stays=False))
+    else:
+        check(stays=True)
+
+
+def evaluates_outside_blocks(tried: TriedTask) -> bool:
+    """Return True if the evaluation uses a block's parameters without calling the block."""
+    try:
+        for batch in tried.held_out:
+            evaluate = partial(first_evaluation, tried.task, tried.model, batch)
+            check_uses(tried.task, tried.model, evaluate, stays=False, has_root=True)
+    except TaskError:
+        return True
+    return False
 
 
 def plan_tensor_parallelism(

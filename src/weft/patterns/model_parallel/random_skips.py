@@ -96,7 +96,7 @@ def skippable_lists(model: nn.Module, blocks: Mapping[str, nn.Module], loss: Cal
         return []
     tracer = ListTracer(model, lists)
     calls = tracer.trace(loss, 0)
-    found = []
+    skippable = []
     for name, (owner, members) in lists.items():
         last = -1
         is_in_order = True
@@ -107,8 +107,8 @@ def skippable_lists(model: nn.Module, blocks: Mapping[str, nn.Module], loss: Cal
                 is_in_order &= members.index(module) > last
                 last = members.index(module)
         if owner in tracer.sampling and is_in_order:
-            found.append(name)
-    return found
+            skippable.append(name)
+    return skippable
 
 
 def check_fixed_blocks(who: str, model: nn.Module, blocks: Mapping[str, nn.Module], loss: Callable[[], Tensor]) -> None:

@@ -29,7 +29,7 @@ def scaled(facts: Facts, examples: float) -> Facts:
     if tensor is not None:
         tensor = replace(
             tensor,
-            exchanged=round(examples * tensor.exchanged),
+            all_reduce_bytes=round(examples * tensor.all_reduce_bytes),
             gathered=round(examples * tensor.gathered),
             scattered=round(examples * tensor.scattered),
             compute_s=examples * tensor.compute_s,
@@ -75,16 +75,16 @@ def extrapolate(whole: float, measured: float, degree: int, tensor: int) -> floa
 
 def compute_s(facts: Facts, tensor: int) -> float:
     """Return the forward and backward time per worker at tensor-parallel degree ``tensor``, on an idle machine."""
-    whole = facts.step_s - facts.optimizer_s
+    unsplit_s = facts.step_s - facts.optimizer_s
     cut = facts.tensor
-    return extrapolate(whole, cut.compute_s, cut.degree, tensor) if cut is not None and cut.compute_s else whole
+    return extrapolate(unsplit_s, cut.compute_s, cut.degree, tensor) if cut is not None and cut.compute_s else unsplit_s
 
 
 def activation_bytes(facts: Facts, tensor: int) -> float:
     """Return the bytes of activations per worker at tensor-parallel degree ``tensor``."""
-    whole = facts.activation_bytes
+    unsplit_bytes = facts.activation_bytes
     cut = facts.tensor
-    return extrapolate(whole, cut.activation_bytes, cut.degree, tensor) if cut is not None else whole
+    return extrapolate(unsplit_bytes, cut.activation_bytes, cut.degree, tensor) if cut is not None else unsplit_bytes
 
 
 def assumed_speed(facts: Facts) -> LinkSpeed:

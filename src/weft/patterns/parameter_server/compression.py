@@ -59,8 +59,9 @@ class ShardCompressor:
         for dtype, begin, indices, sizes, *_ in layout.regions:
             real = dtype.is_floating_point
             encoded = [real and k < len(names) and is_compressed(shapes[names[k]]) for k in indices]
-            for is_encoded, own in itertools.groupby(zip(encoded, indices, sizes, strict=True), key=lambda one: one[0]):
-                held = [(k, numel) for _, k, numel in own]
+            entries = zip(encoded, indices, sizes, strict=True)
+            for is_encoded, group in itertools.groupby(entries, key=lambda entry: entry[0]):
+                held = [(k, numel) for _, k, numel in group]
                 numel = sum(numel for _, numel in held)
                 codec = None
                 wire = dtype

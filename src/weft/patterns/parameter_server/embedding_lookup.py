@@ -57,10 +57,10 @@ class EmbeddingLookup:
         self.seen[name].append(rows)
         table = self.replica.params[name]
         for server, k, start, stop in self.indices[name]:
-            own = rows[(rows >= start) & (rows < stop)]
-            if len(own):
-                values = self.connection.pull_rows(server, k, own - start, self.version)
-                table[own] = values.view(-1, *table.shape[1:]).to(table.device)
+            shard_rows = rows[(rows >= start) & (rows < stop)]
+            if len(shard_rows):
+                values = self.connection.pull_rows(server, k, shard_rows - start, self.version)
+                table[shard_rows] = values.view(-1, *table.shape[1:]).to(table.device)
 
     def sparse_gradients(self, update: Update) -> list[list[IndexedRows]]:
         """Split the sparse gradients by server and table."""
@@ -77,6 +77,6 @@ class EmbeddingLookup:
                         "they were not fetched from the parameter server. Read the table through its module, or make "
                         "it dense (sparse=False)."
                     )
-                own = (indices >= start) & (indices < stop)
-                result[server].append(IndexedRows(indices[own] - start, values[own].reshape(-1, table.width)))
+                in_shard = (indices >= start) & (indices < stop)
+                result[server].append(IndexedRows(indices[in_shard] - start, values[in_shard].reshape(-1, table.width)))
         return result

@@ -156,6 +156,7 @@ def decide(epoch: int, lead: int, base: View, statuses: Mapping[int, ServerStatu
     Raises:
         PeerLost: If a shard has no replica left.
     """
+    # Find the replicas that are left.
     added_in = [dict(zip(*both, strict=True)) for both in zip(base.chains, base.added_in, strict=True)]
     valid = {  # excludes outdated replicas on servers that were dropped from a chain in the meantime
         (c.shard, m): c
@@ -163,27 +164,51 @@ def decide(epoch: int, lead: int, base: View, statuses: Mapping[int, ServerStatu
         for c in t.copies
         if c.shard < len(added_in) and t.view_epoch >= added_in[c.shard].get(m, math.inf)
     }
+    chains = surviving_chains(base, valid, statuses)
+
+    # Choose the version that training resumes from.
+    copies = list(valid.values())
+    top = max(max(c.version, c.pending) for c in copies)
+    if any(top not in (c.version, c.pending) for c in copies):
+        top -= 1  # some replica lacks this update, so no server has applied it
+    norm = norm_of(top, chains, valid, statuses)
+
+    # Replace the lost replicas.
+    fresh = rebalance_replicas(chains, sorted(statuses), replicas)
+    order_by_load(chains, fresh)
+    for shard, member in fresh:
+        added_in[shard][member] = epoch
+    held_since = [[added_in[shard][m] for m in chain] for shard, chain in enumerate(chains)]
+
+    ahead = max((statuses[m] for _, m in valid), key=lambda t: t.version)
+    lowest, closed = batch_progress(top, ahead, copies)
+    view = View(epoch, lead, chains, held_since)
+    return ElectionOutcome(view=view, version=top, norm=norm, fresh=fresh, lowest=lowest, closed=closed)
+
+
+def surviving_chains(
+    base: View, valid: Collection[tuple[int, int]], statuses: Mapping[int, ServerStatus]
+) -> list[list[int]]:
+    """Return the chains of ``base`` with only the ``valid`` (shard, server) pairs. Raise PeerLost if one is empty."""
     chains = [[m for m in chain if (shard, m) in valid] for shard, chain in enumerate(base.chains)]
     if empty := [shard for shard, chain in enumerate(chains) if not chain]:
         gone = tuple(sorted(set(base.chains[empty[0]]) - statuses.keys())) or tuple(base.chains[empty[0]])
         names = ", ".join(map(str, gone))
         holders = f"Server {names} held it and is" if len(gone) == 1 else f"Servers {names} held it and are"
         raise PeerLost(f"No replica of parameter shard {empty[0]} is left. {holders} gone.", gone)
-    copies = list(valid.values())
-    top = max(max(c.version, c.pending) for c in copies)
-    if any(top not in (c.version, c.pending) for c in copies):
-        top -= 1  # some replica lacks this update, so no server has applied it
-    norm = norm_of(top, chains, valid, statuses)
-    fresh = rebalance_replicas(chains, sorted(statuses), replicas)
-    order_by_load(chains, fresh)
-    for shard, member in fresh:
-        added_in[shard][member] = epoch
-    held_since = [[added_in[shard][m] for m in chain] for shard, chain in enumerate(chains)]
-    ahead = max((statuses[m] for _, m in valid), key=lambda t: t.version)
-    closed = {*ahead.closed, *(c.batch for c in copies if c.pending == top > ahead.version)}
+    return chains
+
+
+def batch_progress(version: int, ahead: ServerStatus, copies: Sequence[CopyState]) -> tuple[int, list[int]]:
+    """Return the first global batch that ``version`` does not include, and the later ones that it does.
+
+    ``ahead`` is the status of the server that has applied the most updates.
+    """
+    closed = set(ahead.closed)
+    if version > ahead.version:
+        closed.update(copy.batch for copy in copies if copy.pending == version)
     lowest = next(batch for batch in itertools.count(ahead.lowest) if batch not in closed)
-    view = View(epoch, lead, chains, held_since)
-    return ElectionOutcome(view, top, norm, fresh, lowest, sorted(batch for batch in closed if batch > lowest))
+    return lowest, sorted(batch for batch in closed if batch > lowest)
 
 
 def norm_of(
@@ -300,6 +325,7 @@ class Voter:
     def adopts(self, view: View) -> bool:
         if view.epoch < self.promised or view.epoch <= self.view.epoch:
             return False
-        self.view, self.promised = view, view.epoch
+        self.view = view
+        self.promised = view.epoch
         self.replaced.clear()
         return True

@@ -38,6 +38,7 @@ from weft.patterns.parameter_server.report import staleness_sections
 from weft.patterns.parameter_server.settings import ParameterServerOptions
 from weft.patterns.parameter_server.sharding import Piece, Size
 from weft.plan import LinkPlan
+from weft.utils.plurals import counted
 
 if TYPE_CHECKING:
     from weft.config import Config
@@ -165,6 +166,11 @@ class ParameterServer(ParameterServerOptions):
                     f"Pattern 'ps' cannot call after_update in this run, because {why}. Compute schedules from "
                     "self.progress, or use --pattern allreduce."
                 )
+        self._check_side_effects(facts)
+        self._check_faults(config)
+
+    def _check_side_effects(self, facts: Facts) -> None:
+        """Reject a task whose changes to the parameters or the optimizer would not reach the servers."""
         if facts.side_effects.moves_parameter:
             raise Incompatible(
                 f"{facts.side_effects.moves_parameter}, but the server keeps using the parameter's original storage: "
@@ -176,6 +182,8 @@ class ParameterServer(ParameterServerOptions):
             )
         if facts.side_effects.changes_parameter:
             raise Incompatible(f"{facts.side_effects.changes_parameter}, {LOST_CHANGE}")
+
+    def _check_faults(self, config: Config) -> None:
         wrong = [f["kind"] for f in config.faults if f["kind"] in ("corrupt", "skip")]
         if wrong:
             raise Incompatible(
@@ -298,13 +306,14 @@ class ParameterServerCosts(CostModel[ParameterServer]):
         up = sum(facts.gradient_bytes.values())
         running = facts.running_bytes
         kinds = [f"gradients ({dtype})" for dtype in facts.gradient_bytes]
-        kinds += ["running buffers"] * bool(running) + ["used rows of sparse parameters (not counted)"] * any(
-            p.sparse for p in facts.params
-        )
+        if running:
+            kinds.append("running buffers")
+        if any(p.sparse for p in facts.params):
+            kinds.append("used rows of sparse parameters (not counted)")
         what = ", ".join(kinds)
         if pattern.compress != NONE:
             what += f", with large tensors compressed by {pattern.compress} (savings not counted)"
-        members = f"each of {config.workers} workers with {pattern.servers} server{'s' * (pattern.servers != 1)}"
+        members = f"each of {config.workers} workers with {counted(pattern.servers, 'server')}"
         return [
             LinkPlan(
                 members=members,

@@ -15,8 +15,9 @@ if TYPE_CHECKING:
 def staleness_sections(staleness: int | str, events: Iterable[Event]) -> Sequence[Section]:
     late = Counter[int]()
     for event in events:
-        for tau, count in event.values.get("staleness", {}).items() if event.kind == "ticks" else ():
-            late[int(tau)] += count
+        if event.kind == "ticks":
+            for tau, count in event.values.get("staleness", {}).items():
+                late[int(tau)] += count
     if not late:
         return ()
     total = sum(late.values())

@@ -69,6 +69,23 @@ class ParameterServerOptions(Pattern):
         for name, value, least in counts:
             if value < least:
                 raise ConfigError(f"{name}={value} is invalid. Use an integer of {least} or more.")
+        self._check_replication()
+        if self.staleness != "none" and self.staleness < 0:
+            raise ConfigError(
+                f"staleness={self.staleness} is invalid. Use 0 (synchronous), a number of batches, or none (unbounded)."
+            )
+        if self.accumulate < 1:
+            raise ConfigError(f"accumulate={self.accumulate} is invalid. Use 1 (no accumulation) or more.")
+        self._check_correction()
+        self._check_waiting()
+        check_clip_norm(self.clip_norm)
+        if self.compress != NONE and self.pushed.name not in STANDALONE_CODECS:
+            raise Incompatible(
+                f"compress={self.compress} is not supported by pattern 'ps', where each worker compresses its "
+                f"gradient independently and has no optimizer state. Use one of {', '.join(STANDALONE_CODECS)}."
+            )
+
+    def _check_replication(self) -> None:
         if self.replicas > self.servers:
             raise ConfigError(
                 f"replicas={self.replicas} needs a separate server for each replica, but servers={self.servers}. Use "
@@ -81,12 +98,9 @@ class ParameterServerOptions(Pattern):
                 f"detect_s={self.detect_s} requires replicas=2 or more, because it sets when a replica takes over "
                 "from a failed server. Increase replicas, or remove detect_s."
             )
-        if self.staleness != "none" and self.staleness < 0:
-            raise ConfigError(
-                f"staleness={self.staleness} is invalid. Use 0 (synchronous), a number of batches, or none (unbounded)."
-            )
-        if self.accumulate < 1:
-            raise ConfigError(f"accumulate={self.accumulate} is invalid. Use 1 (no accumulation) or more.")
+
+    def _check_correction(self) -> None:
+        """Validate the options that compensate for stale gradients."""
         if not (self.dc_lambda > 0 and math.isfinite(self.dc_lambda)):
             raise ConfigError(f"dc_lambda={self.dc_lambda} is invalid. Use a positive number, such as 32.")
         if self.dc_lambda != type(self).dc_lambda and self.correction != "dc":
@@ -107,6 +121,9 @@ class ParameterServerOptions(Pattern):
                 f"correction={self.correction} has no effect with staleness=0, because no gradient is stale. Remove "
                 "it, or increase staleness."
             )
+
+    def _check_waiting(self) -> None:
+        """Validate the options that keep workers from running ahead."""
         if not (self.patience >= 0 and math.isfinite(self.patience)):
             raise ConfigError(
                 f"patience={self.patience} is invalid. Use a positive number such as 1, or 0 to disable it."
@@ -120,12 +137,6 @@ class ParameterServerOptions(Pattern):
             raise Incompatible(
                 f"start={self.start} has no effect with staleness=0, because all batches are synchronous. Remove it, "
                 "or increase staleness."
-            )
-        check_clip_norm(self.clip_norm)
-        if self.compress != NONE and self.pushed.name not in STANDALONE_CODECS:
-            raise Incompatible(
-                f"compress={self.compress} is not supported by pattern 'ps', where each worker compresses its "
-                f"gradient independently and has no optimizer state. Use one of {', '.join(STANDALONE_CODECS)}."
             )
 
     @property

@@ -197,15 +197,15 @@ class ShardStore:
         shapes = {n: p.shape for n, p in full_model.params.items()}
         self.stepped: dict[str, nn.Parameter] = {}
         for piece, values in zip(self.layout.pieces, self.values, strict=True):
-            whole = full_model.params[piece.name]
-            values.copy_(whole.reshape(-1)[piece.start : piece.stop])
-            is_whole = piece.size == whole.numel()
+            full_param = full_model.params[piece.name]
+            values.copy_(full_param.reshape(-1)[piece.start : piece.stop])
+            is_whole = piece.size == full_param.numel()
             self.stepped[piece.name] = self.optimizer_params[piece.name]
-            self.optimizer_params[piece.name].data = values.view(whole.shape) if is_whole else values
+            self.optimizer_params[piece.name].data = values.view(full_param.shape) if is_whole else values
         self.tables = []
         for piece, _, _ in self.layout.tables:
-            whole = full_model.params[piece.name]
-            self.tables.append(whole[piece.start : piece.stop].detach().clone())
+            full_param = full_model.params[piece.name]
+            self.tables.append(full_param[piece.start : piece.stop].detach().clone())
             self.stepped[piece.name] = self.optimizer_params[piece.name]
             self.optimizer_params[piece.name].data = self.tables[-1]
         buffers = dict(full_model.model.named_buffers())
@@ -221,8 +221,10 @@ class ShardStore:
             p = self.stepped[piece.name]
             numel = shapes[piece.name].numel()
             if p.numel() < numel and p in self.optimizer.state:
-                own = slice_state(self.optimizer.state[p], piece.start * width, piece.stop * width)
-                self.optimizer.state[p] = {k: v.view(p.shape) if is_per_element(k, v) else v for k, v in own.items()}
+                piece_state = slice_state(self.optimizer.state[p], piece.start * width, piece.stop * width)
+                self.optimizer.state[p] = {
+                    k: v.view(p.shape) if is_per_element(k, v) else v for k, v in piece_state.items()
+                }
 
     # -- versions
 
@@ -295,7 +297,9 @@ class ShardStore:
 
     def set_gradient(self, memory: Bytes, absent: frozenset[int], rows: Sequence[IndexedRows]) -> None:
         """Set the aggregated gradient for the next step. ``absent`` lists the pieces without a gradient."""
-        self.gradient_memory, self.absent, self.rows = memory, absent, list(rows)
+        self.gradient_memory = memory
+        self.absent = absent
+        self.rows = list(rows)
         self.grads, self.averaged_running = self.layout.views(memory)
         self.summed = self.grads  # the gradient of each piece that the next step uses
 
@@ -470,14 +474,14 @@ def merge_shard_states(
                 buffers[name].copy_(running.view(buffers[name].shape))
     states: dict[str, dict[str, Any]] = {}
     for name, p in full_model.params.items():
-        found = [part["optimizer"]["state"][name] for part in parts if name in part["optimizer"]["state"]]
-        if found:
-            states[name] = {key: concat_state([s[key] for s in found], key, p.shape) for key in found[0]}
+        piece_states = [part["optimizer"]["state"][name] for part in parts if name in part["optimizer"]["state"]]
+        if piece_states:
+            states[name] = {key: concat_state([s[key] for s in piece_states], key, p.shape) for key in piece_states[0]}
     groups = [
-        {k: v for k, v in group.items() if k != "params"} | {"params": own}
-        for group, own in zip(parts[0]["optimizer"]["param_groups"], full_model.groups, strict=True)
+        {k: v for k, v in group.items() if k != "params"} | {"params": group_names}
+        for group, group_names in zip(parts[0]["optimizer"]["param_groups"], full_model.groups, strict=True)
     ]
-    order = [name for own in full_model.groups for name in own if name in states]
+    order = [name for group_names in full_model.groups for name in group_names if name in states]
     return {
         "model": retie_weights(dict(full_model.model.state_dict()), full_model.first_names),
         "optimizer": {"state": {name: states[name] for name in order}, "param_groups": groups},

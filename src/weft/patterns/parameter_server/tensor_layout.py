@@ -64,8 +64,8 @@ class ShardLayout:
         order = sorted(range(len(held)), key=lambda k: (-held[k][0].itemsize, str(held[k][0]), k))
         self.regions: list[DtypeRegion] = []
         self.nbytes = 0
-        for dtype, own in itertools.groupby(order, key=lambda k: held[k][0]):
-            indices = list(own)
+        for dtype, group in itertools.groupby(order, key=lambda k: held[k][0]):
+            indices = list(group)
             sizes = [held[k][1] for k in indices]
             trained = sum(held[k][1] for k in indices if k < len(pieces))
             self.regions.append(DtypeRegion(dtype, self.nbytes, indices, sizes, sum(sizes), trained))
@@ -75,8 +75,8 @@ class ShardLayout:
         """Return 1-D views into ``memory`` for the parameter pieces and for the running buffers."""
         tensors = [NOTHING] * (len(self.pieces) + len(self.running))
         for region in self.regions:
-            whole = tensor_view(memory, region.begin, region.numel, region.dtype)
-            for k, tensor in zip(region.indices, whole.split_with_sizes(region.sizes), strict=True):
+            flat = tensor_view(memory, region.begin, region.numel, region.dtype)
+            for k, tensor in zip(region.indices, flat.split_with_sizes(region.sizes), strict=True):
                 tensors[k] = tensor
         return tensors[: len(self.pieces)], tensors[len(self.pieces) :]
 
@@ -135,10 +135,10 @@ def rows_in(memory: Bytes, tables: Sequence[SparseTable], counts: Sequence[int])
     for count in counts:
         indices.append(tensor_view(memory, offset, count, torch.int64))
         offset += count * INDEX_BYTES
-    for table, count, own in zip(tables, counts, indices, strict=True):
+    for table, count, row_indices in zip(tables, counts, indices, strict=True):
         values = tensor_view(memory, offset, count * table.width, table.dtype).view(count, table.width)
         offset += count * table.row_bytes
-        result.append(IndexedRows(own, values))
+        result.append(IndexedRows(row_indices, values))
     return result
 
 

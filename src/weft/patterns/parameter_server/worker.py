@@ -16,7 +16,7 @@ import torch
 from weft.codecs.spec import NONE
 from weft.engine.context import Context, SafePoint
 from weft.engine.gradients.flat_buffers import movable
-from weft.engine.training.loop import MEMORY_STEPS
+from weft.engine.step.memory_meter import MEMORY_STEPS
 from weft.engine.update import Dense, Update
 from weft.errors import TaskError
 from weft.patterns.parameter_server import messages as m
@@ -88,9 +88,8 @@ class ParameterTransfer:
             copy_all(targets, sources)
             for pulled, value in zip(self._pulled_buffers, running, strict=False):
                 pulled.copy_(value.view(pulled.shape))
-        for buffer, pulled in zip(
-            self.running, self._pulled_buffers, strict=True
-        ):  # undo the updates of our last local batch
+        # Undo the updates of our last local batch.
+        for buffer, pulled in zip(self.running, self._pulled_buffers, strict=True):
             buffer.copy_(pulled)
 
     def release(self) -> None:
@@ -173,18 +172,10 @@ def work(ctx: Context) -> Iterator[SafePoint]:
                     return
 
                 # Pull the parameters that have changed.
-                if isinstance(order, m.TrainOrder):
-                    shards = connection.pull(order.version, order.included_version)
-                else:
-                    shards = connection.pull(order.version, exact=pattern.predicts)
-                transfer.load_parameters(shards)
-                if pattern.runs_ahead:  # release the read buffers before other workers' gradients are applied
-                    connection.endpoint.poll((), "a check for messages")
+                pull_parameters(pattern, transfer, order)
                 replica.catch_up(max(order.version, min(connection.versions)))
                 if isinstance(order, m.StateOrder):
-                    state = pack_state(ctx, replica.hooks.state())
-                    reply = m.TaskState(connection.epoch, order.version, len(state))
-                    connection.send(connection.view.lead, reply, [memoryview(state)])
+                    send_task_state(ctx, replica, connection, order.version)
                     result = None
                     continue
                 if (order.share if isinstance(order, m.TrainOrder) else order.part) == 0:
@@ -210,11 +201,7 @@ def work(ctx: Context) -> Iterator[SafePoint]:
                 with changed.during("loss", order.batch + 1):
                     update = replica.local_gradients(order.batch, order.share)
                 (loss,) = report.losses
-                if not math.isfinite(loss):
-                    raise TaskError(
-                        f"The loss is {loss} on rank {ctx.rank} at step {order.batch + 1}, so no update was made. "
-                        "Lower the learning rate, set -o clip_norm=1.0, or inspect the examples of that step."
-                    ).at_bad_step(order.batch + 1, ctx.rank)
+                check_finite_loss(loss, order.batch + 1, ctx.rank)
                 computed_at = time.perf_counter()
 
                 # Push them to the servers.
@@ -270,6 +257,35 @@ def work(ctx: Context) -> Iterator[SafePoint]:
                 evaluate=dict,
                 is_follower=True,
             )
+
+
+def pull_parameters(
+    pattern: ParameterServer, transfer: ParameterTransfer, order: m.TrainOrder | m.EvaluateOrder | m.StateOrder
+) -> None:
+    """Load the version of the parameters that ``order`` needs into the model."""
+    connection = transfer.connection
+    if isinstance(order, m.TrainOrder):
+        shards = connection.pull(order.version, order.included_version)
+    else:
+        shards = connection.pull(order.version, exact=pattern.predicts)
+    transfer.load_parameters(shards)
+    if pattern.runs_ahead:  # release the read buffers before other workers' gradients are applied
+        connection.endpoint.poll((), "a check for messages")
+
+
+def send_task_state(ctx: Context, replica: WorkerReplica, connection: ServerConnection, version: int) -> None:
+    """Send the task's state after ``version`` updates to the coordinator."""
+    state = pack_state(ctx, replica.hooks.state())
+    reply = m.TaskState(connection.epoch, version, len(state))
+    connection.send(connection.view.lead, reply, [memoryview(state)])
+
+
+def check_finite_loss(loss: float, step: int, rank: int) -> None:
+    if not math.isfinite(loss):
+        raise TaskError(
+            f"The loss is {loss} on rank {rank} at step {step}, so no update was made. "
+            "Lower the learning rate, set -o clip_norm=1.0, or inspect the examples of that step."
+        ).at_bad_step(step, rank)
 
 
 @torch.no_grad()

@@ -95,7 +95,7 @@ def test_names_are_ours_or_those_of_torch() -> None:
 
 
 def test_minimum_microbatches_that_fill_each_schedule() -> None:
-    assert {s.name: max(4, s.whole(4, 1)) for s in SCHEDULES} == {
+    assert {s.name: max(4, s.round_up(4, 1)) for s in SCHEDULES} == {
         "1f1b": 4,
         "gpipe": 4,
         "interleaved-1f1b": 4,

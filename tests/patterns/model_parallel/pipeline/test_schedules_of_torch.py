@@ -119,7 +119,7 @@ def test_multi_stage_schedules_match_torch(schedule: Schedule) -> None:
     assert compared > 50
     # If torch rejects a microbatch count, Weft takes the schedule for a larger count and drops the extra
     # microbatches.
-    assert all(schedule.whole(ranks, m) > m for ranks, m in refused), refused
+    assert all(schedule.round_up(ranks, m) > m for ranks, m in refused), refused
 
 
 def test_every_schedule_of_torch_is_known() -> None:

@@ -134,7 +134,7 @@ def test_kernels_that_get_plain_tensors_leave_the_pairs_intact(where):
 def test_a_weight_that_a_kernel_reads_is_replicated():
     facts = plan(WithKernels("weight"))
     assert "0.up" not in facts.styles
-    assert "the kernel in launch" in facts.left["0.up.weight"]
+    assert "the kernel in launch" in facts.unsharded_reasons["0.up.weight"]
 
 
 def test_a_requested_split_is_rejected_with_the_name_of_the_kernel():

@@ -212,7 +212,7 @@ class ReadsWeight(Tokens):
 
 def test_a_weight_that_evaluation_needs_in_full_stays_replicated():
     plan = plan_of(ReadsWeight("attention"))
-    assert list(plan.left) == ["layer.o.weight"]
+    assert list(plan.unsharded_reasons) == ["layer.o.weight"]
     assert "layer.q.weight" in plan.parameters
     with pytest.raises(weft.errors.Incompatible, match="fails to train or evaluate"):
         plan_of(ReadsWeight("attention", {"layer.o": "row"}))

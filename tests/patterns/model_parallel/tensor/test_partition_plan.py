@@ -148,15 +148,15 @@ def test_sequence_parallelism_saves_memory_for_little_extra_traffic() -> None:
     task = CodeLM(size="small", layers=2, seq_len=32, test_windows=8)
     whole, parts = learned(task), learned(task, by_sequence=True)
     assert parts.styles == whole.styles
-    assert parts.spread == [f"blocks.{k}.{name}" for k in range(2) for name in ("out", "down")]
-    assert parts.joined == ["blocks.1"]
+    assert parts.sequence_sharded_modules == [f"blocks.{k}.{name}" for k in range(2) for name in ("out", "down")]
+    assert parts.sequence_gather_blocks == ["blocks.1"]
     norms = {f"blocks.{k}.norm{j}.{name}" for k in range(2) for j in (1, 2) for name in ("weight", "bias")}
     assert norms <= set(parts.within)
     once = 4 * 32 * 256 * 4  # batch x sequence length x width x bytes per float32
     # An all-reduce of n bytes is a reduce-scatter of n plus an all-gather of two halves. Gradients are also gathered
     # where sharding begins.
-    travels = parts.exchanged + parts.scattered / 2 + parts.gathered
-    assert travels == pytest.approx(whole.exchanged + once, rel=0.02)
+    travels = parts.all_reduce_bytes + parts.scattered / 2 + parts.gathered
+    assert travels == pytest.approx(whole.all_reduce_bytes + once, rel=0.02)
     # The inputs of the four norms are sharded, except that of the first.
     assert whole.activation_bytes - parts.activation_bytes == pytest.approx(1.5 * once, rel=0.02)
 

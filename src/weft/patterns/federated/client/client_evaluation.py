@@ -100,22 +100,22 @@ class ClientEvaluation:
         """
         replica = self.replica
         global_model = self.training.global_model
-        found = torch.zeros(2, len(clients), 1 + num_metrics, dtype=torch.float64)
+        scores = torch.zeros(2, len(clients), 1 + num_metrics, dtype=torch.float64)
         personal_totals = MetricTotals(replica.task, self.shapes)
         global_model.set_start()
         for row, client in enumerate(clients):
             if client % replica.ctx.world != replica.ctx.rank:
                 continue
             if not self.rule.parts:
-                found[0, row] = torch.tensor([1.0, *self._evaluate_model(client).summary().values()])
+                scores[0, row] = torch.tensor([1.0, *self._evaluate_model(client).summary().values()])
             if self.rule.rule != "none" and self._personalize_model(client):
                 totals = self._evaluate_model(client)
                 personal_totals.flat += totals.flat
-                found[1, row] = torch.tensor([1.0, *totals.summary().values()])
+                scores[1, row] = torch.tensor([1.0, *totals.summary().values()])
                 global_model.restore()
-        found = torch.stack(replica.link.all_gather(found.to(replica.ctx.device))).sum(0).cpu()
+        scores = torch.stack(replica.link.all_gather(scores.to(replica.ctx.device))).sum(0).cpu()
         personal_totals.join(replica.link, replica.ctx.device)
-        return found[0], found[1], personal_totals
+        return scores[0], scores[1], personal_totals
 
     def _evaluate_model(self, client: int) -> MetricTotals:
         """Evaluate the worker's current model on the client's validation examples."""

@@ -128,7 +128,7 @@ class ClippedGradients:
         others = [name for name in self.params if name not in covered]
         shared = [self.params[layer.weight].new_zeros(layer.output_shape) for layer in layers]
         shared += [self.params[name].detach() for name in others]
-        own = [each.expand(len(leaves[0]), *each.shape).requires_grad_() for each in shared]
+        per_example = [each.expand(len(leaves[0]), *each.shape).requires_grad_() for each in shared]
         called: list[Layer] = []
 
         def loss_of(*tensors: Tensor) -> tuple[Tensor, ...]:
@@ -143,11 +143,11 @@ class ClippedGradients:
 
             views = {self.params[name]: view for name, view in zip(others, tensors[len(layers) :])}
             with _hooked([layer.module for layer in layers], record), substituted(self.model, views):
-                return self.task.loss(self.model, tree_unflatten(tensors[len(own) :], spec)), *inputs
+                return self.task.loss(self.model, tree_unflatten(tensors[len(per_example) :], spec)), *inputs
 
         with torch.enable_grad():
-            losses, *inputs = vmap(loss_of, randomness="different")(*own, *(leaf[:, None] for leaf in leaves))
-            gradients = torch.autograd.grad(losses.sum(), own, materialize_grads=True)
+            losses, *inputs = vmap(loss_of, randomness="different")(*per_example, *(leaf[:, None] for leaf in leaves))
+            gradients = torch.autograd.grad(losses.sum(), per_example, materialize_grads=True)
         full = dict(zip(others, gradients[len(layers) :], strict=True))
         factored = {}
         for layer, x in zip(called, inputs, strict=True):
@@ -235,9 +235,10 @@ def fastest_method(task: Task, model: nn.Module, load: Callable[[Indices], Any],
             candidate = ClippedGradients(task, model, load, 1.0, method)
             candidate(indices)  # once in training mode
             with evaluating(model):  # without dropout
-                found, expected = candidate(indices), ClippedGradients(task, model, load, 1.0)(indices)
+                actual = candidate(indices)
+                expected = ClippedGradients(task, model, load, 1.0)(indices)
             largest = max(float(each.abs().max()) for each in expected if each.numel())
             close = partial(torch.allclose, rtol=0, atol=TOLERANCE[expected[0].dtype] * largest / 10)
-            if all(map(close, found, expected)):
+            if all(map(close, actual, expected)):
                 return candidate.method
     return "loop"

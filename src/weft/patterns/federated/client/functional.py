@@ -17,8 +17,9 @@ TOLERANCE = {torch.float64: 1e-9, torch.float32: 1e-3}
 def substituted(model: nn.Module, views: Mapping[nn.Parameter, Tensor]) -> Iterator[None]:
     """Replace parameters temporarily. ``functional_call`` fails to restore a module that is registered twice."""
     with contextlib.ExitStack() as undo:
-        for module in model.modules() if views else ():
-            params: dict[str, Any] = module._parameters
-            undo.callback(params.update, dict(params))
-            params.update({name: views[p] for name, p in params.items() if p in views})
+        if views:
+            for module in model.modules():
+                params: dict[str, Any] = module._parameters
+                undo.callback(params.update, dict(params))
+                params.update({name: views[p] for name, p in params.items() if p in views})
         yield

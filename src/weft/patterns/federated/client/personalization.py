@@ -35,18 +35,18 @@ def personal_parameter_names(model: nn.Module, rule: str) -> list[str]:
         homes = {name for name, module in model.named_modules() if isinstance(module, NORMS)}
     else:
         homes = {trained[-1].rpartition(".")[0]}
-    own = [name for name in trained if name.rpartition(".")[0] in homes]
-    if not own:
+    personal = [name for name in trained if name.rpartition(".")[0] in homes]
+    if not personal:
         raise Incompatible(
             "personal=norms keeps the normalization layers on each client, but the model has none with trainable "
             "parameters. Use personal=head, personal=tune or personal=ditto."
         )
-    if len(own) == len(trained):
+    if len(personal) == len(trained):
         raise Incompatible(
             f"personal={rule} would keep the whole model on each client, which leaves nothing to train jointly. Use "
             "personal=tune or personal=ditto."
         )
-    return own
+    return personal
 
 
 class PersonalModels:

@@ -8,7 +8,7 @@ examples, so clients with different batch sizes can be stacked.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, cast
 
 import numpy as np
@@ -62,11 +62,11 @@ class StackedValues(NamedTuple):
         log = TaskLog()
         for name, values in zip(self.names, self.values, strict=True):
             log.add({name: (float(values[row]), 1.0)})
-        found = log.means()
+        actual = log.means()
         wanted = expected.means()
-        names = found.keys() ^ wanted.keys()
+        names = actual.keys() ^ wanted.keys()
         if not names:
-            names = {n for n in found if not np.isclose(found[n], wanted[n], tolerance, tolerance, equal_nan=True)}
+            names = {n for n in actual if not np.isclose(actual[n], wanted[n], tolerance, tolerance, equal_nan=True)}
         return min(names, default="")
 
 
@@ -140,28 +140,35 @@ def why_not_vectorizable(task: Task, model: nn.Module, batch: Callable[[int], An
         if len({count_examples(task, example) for example in one_by_one}) > 1:
             return "the task's num_examples weights examples unequally"
         for first in (0, PROBE_BATCH_SIZE):
-            own = [leaf[first : first + PROBE_BATCH_SIZE] for leaf in leaves]
+            probe = [leaf[first : first + PROBE_BATCH_SIZE] for leaf in leaves]
             before = AttributeState(task, model)
             with TaskLog().recording(1.0) as log:
-                loss = task.loss(model, tree_unflatten(own, spec))
+                loss = task.loss(model, tree_unflatten(probe, spec))
             given: Sequence[Tensor | None] = torch.autograd.grad(loss, list(params.values()), allow_unused=True)
             if changed := before.changed():
                 return f"the task's loss modifies state ({changed[0]})"
             with torch.no_grad():
-                both = [torch.stack([leaf] * 2) for leaf in own]
-                found, _, logged = step(
+                both = [torch.stack([leaf] * 2) for leaf in probe]
+                vectorized, _, logged = step(
                     twice, both, spec, twice[0].new_full((2, PROBE_BATCH_SIZE), 1 / PROBE_BATCH_SIZE)
                 )
-            for gradient, alone in zip(found, given, strict=True):
-                if alone is None:  # vmap would give it a zero gradient, so weight decay or momentum would change it
-                    return "a parameter is not used by the task's loss"
-                if float((gradient - alone).abs().max()) > TOLERANCE.get(alone.dtype, 1e-2) * float(alone.abs().max()):
-                    return "the task's loss is not the mean of per-example losses"
+            if reason := _gradient_mismatch(vectorized, given):
+                return reason
             if name := logged.differing(0, log, TOLERANCE.get(loss.dtype, 1e-2)):
                 return f"the logged value {name!r} is not a mean over the examples"
     except Exception as error:  # the task's code can raise anything under vmap
         cause = f"{type(error).__name__}: {''.join(str(error).splitlines()[:1])[:200]}"
         return f"the task's loss cannot be computed per example ({cause})"
+    return ""
+
+
+def _gradient_mismatch(vectorized: Sequence[Tensor], expected: Sequence[Tensor | None]) -> str:
+    """Return why the vectorized gradients differ from those of plain autograd, or "" if they agree."""
+    for gradient, alone in zip(vectorized, expected, strict=True):
+        if alone is None:  # vmap would give it a zero gradient, so weight decay or momentum would change it
+            return "a parameter is not used by the task's loss"
+        if float((gradient - alone).abs().max()) > TOLERANCE.get(alone.dtype, 1e-2) * float(alone.abs().max()):
+            return "the task's loss is not the mean of per-example losses"
     return ""
 
 
@@ -209,18 +216,20 @@ class VectorizedClients:
         corrections = self.corrections
         clients = cohort.clients
         request = self.selection.request(clients[0])
-        others = {row: own for row, client in enumerate(clients) if (own := self._own_start(client)) is not None}
+        others = {row: values for row, client in enumerate(clients) if (values := self._own_start(client)) is not None}
         start_rows, start_values = self._start(others)
         torch._foreach_copy_(self.rows, start_rows)
         if corrections is not None:
             corrections.start_clients(clients)
+
+        # Take the local steps of all clients together.
         active = 0
         computed = 0
         stepped = list[nn.Parameter]()
         step_losses = list[Tensor]()  # the per-client losses of each step
         step_values = list[StackedValues]()
-        left = np.searchsorted(-np.asarray(cohort.steps), -np.arange(cohort.steps[0])).tolist()
-        for number, now in enumerate(left):
+        active_by_step = np.searchsorted(-np.asarray(cohort.steps), -np.arange(cohort.steps[0])).tolist()
+        for number, now in enumerate(active_by_step):
             if now != active:
                 stepped = self._attach_optimizer(stepped, now)
                 active = now
@@ -238,29 +247,44 @@ class VectorizedClients:
             if corrections is not None:
                 corrections.correct([cast(Tensor, p.grad) for p in stepped])
             if number == 0 and request.round & (request.round + 1) == 0:
-                counts = batches.counts[cohort.begin].tolist()
-                rows = {k: batches.indices[cohort.begin, k, : counts[k]] for k in range(active) if k not in others}
+                rows = self._first_batches(cohort, active, skipped=others)
                 self._check(rows, losses, logged)
             self.step_optimizer()
             step_losses.append(losses[:active])
             step_values.append(logged)
         self.training.reset_optimizer(request)
         self._detach_optimizer(stepped)
-        counts = batches.counts[cohort.begin : cohort.begin + len(left), : len(clients)]
-        sums = np.zeros(len(clients))
-        at = 0
-        losses_of_all = torch.cat(step_losses).double().cpu().numpy()
-        for now, count in zip(left, counts, strict=True):
-            sums[:now] += losses_of_all[at : at + now] * count[:now]
-            at += now
+
+        # Collect each client's update, loss and logged values.
+        counts = batches.counts[cohort.begin : cohort.begin + len(active_by_step), : len(clients)]
+        sums = self._loss_sums(step_losses, active_by_step, counts)
         torch._foreach_sub_(self.rows, start_rows)
         flat = self.rows
         updates = self.values
         if len(clients) < len(updates[0]):
-            flat, updates = ([t[: len(clients)] for t in each] for each in (flat, updates))
+            flat = [t[: len(clients)] for t in flat]
+            updates = [t[: len(clients)] for t in updates]
         means = (sums / counts.sum(0)).tolist()
-        by_client = self._logged_by_client(clients, step_values, left, counts)
+        by_client = self._logged_by_client(clients, step_values, active_by_step, counts)
         return ClientUpdates(clients, means, updates, [1.0] * len(clients), flat, by_client)
+
+    def _first_batches(self, cohort: ClientGroup, active: int, skipped: Container[int]) -> dict[int, Any]:
+        """Return the example indices of the group's first step, for each active row that is not ``skipped``."""
+        counts = self.batches.counts[cohort.begin].tolist()
+        return {k: self.batches.indices[cohort.begin, k, : counts[k]] for k in range(active) if k not in skipped}
+
+    @staticmethod
+    def _loss_sums(
+        step_losses: list[Tensor], active_by_step: Sequence[int], counts: np.ndarray[Any, Any]
+    ) -> np.ndarray[Any, Any]:
+        """Sum each client's losses over its steps, weighted by ``counts``, the batch sizes by step and client."""
+        sums = np.zeros(counts.shape[1])
+        at = 0
+        losses_of_all = torch.cat(step_losses).double().cpu().numpy()
+        for now, count in zip(active_by_step, counts, strict=True):
+            sums[:now] += losses_of_all[at : at + now] * count[:now]
+            at += now
+        return sums
 
     def _logged_by_client(
         self,
@@ -283,10 +307,10 @@ class VectorizedClients:
 
     def _own_start(self, client: int) -> list[Tensor] | None:
         """Return the client's starting parameters, or None if it starts from this round's global model."""
-        own = {} if self.personal_layers is None else self.personal_layers.by_index(client)
-        if not own and client not in self.global_model.stale_versions:
+        personal = {} if self.personal_layers is None else self.personal_layers.by_index(client)
+        if not personal and client not in self.global_model.stale_versions:
             return None
-        return [own.get(place, value) for place, value in enumerate(self.global_model.start_of(client))]
+        return [personal.get(place, value) for place, value in enumerate(self.global_model.start_of(client))]
 
     def _start(self, others: Mapping[int, Sequence[Tensor]]) -> tuple[list[Tensor], list[Tensor]]:
         """Return the clients' starting parameters, both as flat buffers and as one stacked view per parameter.

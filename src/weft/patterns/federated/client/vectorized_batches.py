@@ -51,7 +51,8 @@ class GroupBatches:
         self.indices: Indices = np.empty((0, 0, 0), np.int64)  # (steps, rows, examples)
         self.counts = np.empty((0, 0))  # batch sizes without padding, (steps, rows)
         self.weights: Sequence[Tensor] = ()  # the example weights of each step
-        self.fetched, self.leaves = -1, list[Sequence[Tensor]]()  # the loaded chunk of ``ahead`` steps
+        self.fetched = -1  # identifies the loaded chunk of ``ahead`` steps
+        self.leaves = list[Sequence[Tensor]]()  # the tensors of that chunk
         self.spec: Any = None
 
     def next(self) -> ClientGroup:
@@ -83,9 +84,9 @@ class GroupBatches:
         number = 0
         total = 0
         for step, steps_by_client in self.selection.steps_ahead():  # played maps each client to its number of steps
-            own = list(steps_by_client)
-            for first in range(0, len(own), self.rows):
-                part = own[first : first + self.rows]
+            round_clients = list(steps_by_client)
+            for first in range(0, len(round_clients), self.rows):
+                part = round_clients[first : first + self.rows]
                 keys += [(step << ROUND_BITS) + client for client in part]
                 clients += part
                 steps += [steps_by_client[client] for client in part]
@@ -123,7 +124,8 @@ class GroupBatches:
             later = batch + epoch * steps_per_epoch[which]
             is_used = later < num_steps[which]
             where = (begins[group_of[which]] + later)[is_used], row[which[is_used]], at[is_used]
-            self.indices[where], weights[where] = drawn[is_used], weight[is_used]
+            self.indices[where] = drawn[is_used]
+            weights[where] = weight[is_used]
         self.counts = (weights > 0).sum(2)
         self.weights = torch.from_numpy(weights).to(training.global_model.start[0]).unbind()
         self.fetched = -1

@@ -23,7 +23,7 @@ def check(split: ModelSplit, config: Config, pattern: str, autocast: str) -> Non
             f"{pattern} does not support the sparse gradients of {', '.join(sparse)}. Make them dense (sparse=False), "
             "or use --pattern allreduce."
         )
-    if not split.reshard_after_forward and layout.sharded == 1 < config.workers:
+    if not split.reshard_after_forward and layout.sharded == 1 and config.workers > 1:
         raise Incompatible(
             f"reshard=false only applies to sharded parameters, but the layout {layout} does not shard any. Remove "
             "the option, or use --pattern mesh with -o sharded=2 or more."

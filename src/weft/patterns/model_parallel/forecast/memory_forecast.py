@@ -25,12 +25,13 @@ def _memory_at(split: ModelSplit, place: int, transport: str) -> dict[str, int]:
     chosen = split.chosen
     params = split.params_by_pipeline_rank[place]
     trained = split.held_bytes(trainable(params))
-    whole = sum(p.nbytes for p in trainable(facts.params))
+    trainable_bytes = sum(p.nbytes for p in trainable(facts.params))
     activations = activation_bytes(facts, layout.tensor) if chosen is None else chosen.activation_bytes[place]
     activations += facts.recomputed_bytes / (facts.pipeline.microbatches if facts.pipeline else 1)
     temporaries = _added_gradients(split, place)
     if facts.device == "cpu" and layout.sharded * layout.tensor > 1:
-        temporaries += min(OVERHEAD_BYTES, facts.param_bytes // 4 - whole // 8)  # frozen models measure higher
+        # Frozen models measure higher.
+        temporaries += min(OVERHEAD_BYTES, facts.param_bytes // 4 - trainable_bytes // 8)
     memory: dict[str, int] = {}
     if split.codec != NONE and layout.data > 1:
         memory["error feedback"] = compression(split, params).kept_bytes()
@@ -38,7 +39,7 @@ def _memory_at(split: ModelSplit, place: int, transport: str) -> dict[str, int]:
         "parameters": split.held_bytes(params),
         "gathered": _gathered_bytes(split) if layout.sharded > 1 else 0,
         "gradients": trained * (2 if layout.data > 1 and not split.sums_in_place(transport) else 1),
-        "optimizer": facts.optimizer.state_bytes * trained // whole,
+        "optimizer": facts.optimizer.state_bytes * trained // trainable_bytes,
         "activations": int(activations) // (1 if split.facts.pipeline else split.facts.memory_parts(split.accumulate)),
         "temporaries": temporaries,
         "buffers": sum(b.nbytes for b in facts.buffers),

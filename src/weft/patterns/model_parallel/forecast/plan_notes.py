@@ -45,15 +45,15 @@ def _held_parameters(split: ModelSplit) -> Iterator[str]:
     layout = split.layout
     if layout.world == layout.data:
         return
-    who = "The fullest worker" if layout.pipeline > 1 else "Each worker"
-    yield f"{who} holds {split.held_share:.0%} of the parameters."
+    subject = "The fullest worker" if layout.pipeline > 1 else "Each worker"
+    yield f"{subject} holds {split.held_share:.0%} of the parameters."
     tensor = split.facts.tensor
     nbytes = Counter[tuple[str, str]]()
     for p in split.facts.params:
         if p.name in split.duplicated_params:
             why = "stages on several workers use it"
             if tensor and p.name not in tensor.parameters:
-                why = tensor.left.get(p.name, "splitting it would save too little")
+                why = tensor.unsharded_reasons.get(p.name, "splitting it would save too little")
             nbytes[summarize_names([p.name]), why] += p.nbytes
     for (name, why), size in nbytes.most_common(NUM_LISTED):
         yield f"Replicated: {name} ({format_size(size)}), because {why}."

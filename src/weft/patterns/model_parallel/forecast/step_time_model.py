@@ -69,8 +69,8 @@ def step_seconds(split: ModelSplit, bytes_for: BytesFor, transport: str) -> dict
 
 def optimized_fraction(split: ModelSplit) -> float:
     """Return the fraction of the trainable parameters that the busiest worker's optimizer updates."""
-    whole = sum(p.nbytes for p in trainable(split.facts.params))
-    return max(split.held_bytes(trainable(params)) for params in split.params_by_pipeline_rank) / whole
+    trainable_bytes = sum(p.nbytes for p in trainable(split.facts.params))
+    return max(split.held_bytes(trainable(params)) for params in split.params_by_pipeline_rank) / trainable_bytes
 
 
 def speed_on(facts: Facts, layout: Layout, axis: str) -> LinkSpeed:

@@ -52,7 +52,7 @@ def _activations(split: ModelSplit, bytes_for: BytesFor, transport: str) -> Axis
     tensor_facts = split.facts.tensor
     size = split.layout.tensor
     assert tensor_facts is not None
-    nbytes = bytes_for(tensor_facts.exchanged, size) if tensor_facts.exchanged else 0
+    nbytes = bytes_for(tensor_facts.all_reduce_bytes, size) if tensor_facts.all_reduce_bytes else 0
     part = tensor_facts.gathered * tensor_facts.degree // size  # per worker
     nbytes += all_gather_bytes(transport, part, size) if part else 0
     nbytes += reduce_scatter_bytes(transport, tensor_facts.scattered, size, bytes_for) if tensor_facts.scattered else 0

@@ -243,18 +243,18 @@ def trace_data_flow(
     while opened != flow.opened:  # opening a module reveals the modules inside it
         opened = flow.opened
         flow = DataFlow(opened=set(opened))
-        found: dict[str, set[int]] = defaultdict(set)
+        traced_uses: dict[str, set[int]] = defaultdict(set)
         with closing(StagedModel(task, model, names, flow)) as staged:
             staged.track_buffers(written, dict.fromkeys(written, (0,)))
             for call in calls:
                 with call.on(model) as code:
-                    DataFlowTracer(staged, call.batch, found).trace(code)
+                    DataFlowTracer(staged, call.batch, traced_uses).trace(code)
 
     uses = {}
     for name, _ in (*model.named_parameters(), *model.named_buffers()):
         # Other batches may need an unused tensor, so it goes with its block, or with the first item.
         home = (k for k, block in enumerate(names) if name.startswith(f"{block}."))
-        uses[name] = sorted(found[name]) or [next(home, 0)]
+        uses[name] = sorted(traced_uses[name]) or [next(home, 0)]
     return flow, uses
 
 

@@ -40,10 +40,11 @@ class IndirectInputs:
     def watching(self, blocks: Iterable[str]) -> Iterator[None]:
         """Watch the forward methods. The blocks' own hooks are left out, because they also run in a skipped block."""
         with ExitStack() as hooks:
-            for name in blocks if self.abridgement.representatives else ():
-                block = self.abridgement.model.get_submodule(name)
-                hooks.enter_context(block.register_forward_pre_hook(partial(self._enter, name), with_kwargs=True))
-                hooks.enter_context(block.register_forward_hook(self._leave, prepend=True))
+            if self.abridgement.representatives:
+                for name in blocks:
+                    block = self.abridgement.model.get_submodule(name)
+                    hooks.enter_context(block.register_forward_pre_hook(partial(self._enter, name), with_kwargs=True))
+                    hooks.enter_context(block.register_forward_hook(self._leave, prepend=True))
             yield
 
     def note_read(self, tensor: Tensor) -> None:
@@ -55,10 +56,10 @@ class IndirectInputs:
         """Yield each block with the tensors that it may need. Raise NotImplementedError if they cannot be found."""
         for name, source in self.abridgement.representatives.items():
             # A tensor that a later block reads too is passed through all blocks in between anyway.
-            own = {key for key in self._inputs.get(source, ()) if self._last_reader[key] == source}
-            if not own or name not in self._reachable:
+            last_read = {key for key in self._inputs.get(source, ()) if self._last_reader[key] == source}
+            if not last_read or name not in self._reachable:
                 continue
-            if not own.issubset(self._reachable[source]):
+            if not last_read.issubset(self._reachable[source]):
                 raise NotImplementedError(f"block {source!r} reads another module's parameter or a global tensor")
             yield name, self._reachable[name].values()
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import ExitStack, closing
 from typing import Any
 
@@ -40,17 +40,12 @@ def learn(
         beside: The number of other workers that compute on this host at the same time.
     """
     training = TaskCall(task.loss, batch, is_training=True)
-    evaluations = [TaskCall(task.evaluate, each) for each in held_out]
-    loss_aside = False
-    for call in evaluations:
-        with call.on(model) as evaluate:
-            loss_aside |= "loss" not in evaluate()
-    if loss_aside:
-        evaluations += [TaskCall(task.loss, each) for each in held_out]
+    evaluations, loss_aside = evaluation_calls(task, model, held_out)
 
     runs = count_runs(task, model, training)
     invalid = {name: f"the block runs {count} times in one call of loss" for name, count in runs.items() if count != 1}
-    invalid |= dict.fromkeys(tensor.parted if tensor else (), "tensor parallelism splits its output")
+    if tensor is not None:
+        invalid |= dict.fromkeys(tensor.blocks_with_sharded_output, "tensor parallelism splits its output")
     while True:
         names = [name for name in runs if name not in invalid]
         check_enough(task, len(names) + 1, workers, invalid)
@@ -63,17 +58,13 @@ def learn(
 
         with closing(StagedModel(task, model, names, flow)) as staged:
             staged.track_buffers(written, uses)
-            found = {
-                name: f"buffer {buffer!r} changes in training and is used on both sides"
-                for buffer in written
-                for name in names[uses[buffer][0] : uses[buffer][-1]]
-            }
-            if not found:
+            rejected = boundaries_across_buffers(names, written, uses)
+            if not rejected:
                 dry_run = DryRun(staged, uses, training)
-                found = dry_run.invalid_boundaries()
-            if found:
+                rejected = dry_run.invalid_boundaries()
+            if rejected:
                 source = Abridgement.of(model).source
-                invalid |= {name: found[source(name)] for name in names if source(name) in found} | found
+                invalid |= {name: rejected[source(name)] for name in names if source(name) in rejected} | rejected
                 continue
             for call in evaluations:
                 why_not_staged = why_not_staged or DryRun(staged, uses, call).why_not()
@@ -94,6 +85,29 @@ def learn(
             unsplit=unsplit or split_error,
             is_split_wrong=bool(split_error),
         )
+
+
+def evaluation_calls(task: Task, model: nn.Module, held_out: Sequence[Any]) -> tuple[list[TaskCall], bool]:
+    """Return the calls that validation makes, and whether it needs a separate one for the loss."""
+    evaluations = [TaskCall(task.evaluate, each) for each in held_out]
+    loss_aside = False
+    for call in evaluations:
+        with call.on(model) as evaluate:
+            loss_aside |= "loss" not in evaluate()
+    if loss_aside:
+        evaluations += [TaskCall(task.loss, each) for each in held_out]
+    return evaluations, loss_aside
+
+
+def boundaries_across_buffers(
+    names: Sequence[str], written: Collection[str], uses: Mapping[str, Sequence[int]]
+) -> dict[str, str]:
+    """Return the blocks after which a ``written`` buffer rules out the end of a stage, each with the reason."""
+    return {
+        name: f"buffer {buffer!r} changes in training and is used on both sides"
+        for buffer in written
+        for name in names[uses[buffer][0] : uses[buffer][-1]]
+    }
 
 
 def count_runs(task: Task, model: nn.Module, call: TaskCall) -> dict[str, int]:
@@ -117,15 +131,15 @@ def check_tensor_parallel_modules(staged: StagedModel, tensor: TensorFacts) -> N
 
 
 def check_enough(task: Task, num_items: int, workers: int, invalid: dict[str, str]) -> None:
-    who = f"{type(task).__name__}'s model"
+    subject = f"{type(task).__name__}'s model"
     if invalid and num_items < workers:
         name = next(reversed(invalid))
         raise TaskError(
-            f"{who} cannot be split into {workers} stages. No stage can end after block {name!r}, because "
+            f"{subject} cannot be split into {workers} stages. No stage can end after block {name!r}, because "
             f"{invalid[name]}. Return other modules from the task's blocks(model), or use --pattern sharded."
         )
     if num_items == 1:
         raise Incompatible(
-            f"{who} has no blocks that run in sequence, so it cannot be split into stages. Define blocks(model) on "
+            f"{subject} has no blocks that run in sequence, so it cannot be split into stages. Define blocks(model) on "
             "the task, or use --pattern sharded."
         )

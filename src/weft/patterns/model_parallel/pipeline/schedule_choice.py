@@ -38,7 +38,8 @@ CHANNEL = "stage "  # prefix of the names of channel groups
 IN_HOST = (LinkSpeed(1e-3, 3e8), UNMEASURED, LinkSpeed(10e-6, 1e10))
 #: A trial times at most MAX_CANDIDATES schedules, each predicted to be at most MAX_SLOWDOWN slower than the best.
 #: Predictions can be off by that much on a slow link.
-MAX_CANDIDATES, MAX_SLOWDOWN = 6, 0.30
+MAX_CANDIDATES = 6
+MAX_SLOWDOWN = 0.30
 MIN_GAIN = 0.05  # links are measured only if that could save more than this fraction of a step
 ANYWHERE = (LinkSpeed(0.2, 1e5), LinkSpeed(1e-3, 1e7), GIGABIT, LinkSpeed(10e-6, 1e11))
 MICROBATCHES_PER_WORKER = 4  # the default for large models, which keeps the bubble below 20%
@@ -273,7 +274,8 @@ def goes_by_link(facts: Facts, asked: PipelineOptions, workers: int, far: bool) 
     """
     known = ScheduleInputs(facts, asked)
     assumed = _best(_rank(ScheduleInputs(facts, asked, known.speed), asked, workers))
-    for speed in ANYWHERE if far else IN_HOST:
+    speeds = ANYWHERE if far else IN_HOST
+    for speed in speeds:
         ranked = _rank(ScheduleInputs(facts, asked, speed), asked, workers)
         same = (assumed.schedule, assumed.stages_per_rank)
         as_assumed = next(one for one in ranked if (one.schedule, one.stages_per_rank) == same)
@@ -370,13 +372,13 @@ def _part(of_one: float, whole: float) -> float:
 def _rank(known: ScheduleInputs, asked: PipelineOptions, workers: int) -> list[RankedSchedule]:
     among: tuple[str, ...] = () if asked.schedule == AUTO else (asked.schedule,)
     if known.pipeline.unsplit:
-        whole = tuple(name for name in names() if not find(name).splits_backward)
+        usable = tuple(name for name in names() if not find(name).splits_backward)
         if among and find(asked.schedule).splits_backward:
             raise ConfigError(
                 f"schedule={asked.schedule} computes input and weight gradients separately, which PyTorch cannot do "
-                f"for this model ({known.pipeline.unsplit}). Use -o schedule={AUTO}, or one of {', '.join(whole)}."
+                f"for this model ({known.pipeline.unsplit}). Use -o schedule={AUTO}, or one of {', '.join(usable)}."
             )
-        among = among or whole
+        among = among or usable
     return rank_schedules(
         known.costs,
         workers,

@@ -139,15 +139,16 @@ class DryRun:
                     received = Boundary.from_message(sent, staged.device)
             self._is_in_backward = self.call.is_training
             grads = [torch.full_like(loss, LOSS_GRADIENT) for loss in needing_gradients(result)]
-            for items, inputs, outputs in reversed(passes) if self.call.is_training else ():
-                with self._holding(items):
-                    if splits_backward:
-                        weights = [p for p in staged.model.parameters() if p.requires_grad and not p.is_meta]
-                        grads, weight_gradients = input_gradient(outputs, grads, inputs, weights)
-                        grads = [grad.clone() for grad in grads]  # they are sent before the second part runs
-                        weight_gradients()
-                    else:
-                        grads = full_backward(outputs, grads, inputs)
+            if self.call.is_training:
+                for items, inputs, outputs in reversed(passes):
+                    with self._holding(items):
+                        if splits_backward:
+                            weights = [p for p in staged.model.parameters() if p.requires_grad and not p.is_meta]
+                            grads, weight_gradients = input_gradient(outputs, grads, inputs, weights)
+                            grads = [grad.clone() for grad in grads]  # they are sent before the second part runs
+                            weight_gradients()
+                        else:
+                            grads = full_backward(outputs, grads, inputs)
 
         values = [torch.as_tensor(each).detach().cpu().double().flatten() for each in tree_leaves(result)]
         samples = {

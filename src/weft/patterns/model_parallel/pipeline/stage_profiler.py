@@ -28,7 +28,9 @@ from weft.patterns.model_parallel.pipeline.tape import Boundary
 
 T = TypeVar("T")
 
-MIN_PASSES, MAX_PASSES, PASSES_S = 2, 10, 10.0  # minimum and maximum profiling passes, and the time budget
+MIN_PASSES = 2
+MAX_PASSES = 10
+PASSES_S = 10.0  # the time budget of the profiling passes
 
 
 @torch.no_grad()
@@ -54,29 +56,42 @@ def profile(
         The measurements, and an error text that is empty unless PyTorch failed to split the backward pass.
     """
     retain_freed_memory()  # as workers do
-    whole: list[TimedPass] = []
-    halves: list[TimedPass] = []
+    full_passes: list[TimedPass] = []
+    split_passes: list[TimedPass] = []
     unsplit = ""
     begin = time.monotonic()
     trained = {n: p for n, p in staged.model.named_parameters() if p.requires_grad}
     weights = [[p for n, p in trained.items() if k in uses[n]] for k in range(staged.num_items)]
     with background_load(beside, lambda: background_forward(staged, batch)):
-        while len(whole) < MAX_PASSES and (len(whole) < MIN_PASSES or time.monotonic() - begin < PASSES_S):
+        while len(full_passes) < MAX_PASSES and (len(full_passes) < MIN_PASSES or time.monotonic() - begin < PASSES_S):
             if split and not unsplit:
                 try:
-                    halves.append(TimedPass(staged, batch, weights, split=not staged.flow.has_side_gradients))
+                    split_passes.append(TimedPass(staged, batch, weights, split=not staged.flow.has_side_gradients))
                 except CannotSplitBackward as error:
                     unsplit = str(error)
-                    halves = []
-            whole.append(TimedPass(staged, batch, weights, split=False, count=not whole))
-    counted = whole.pop(0)
-    del halves[:1]
+                    split_passes = []
+            full_passes.append(TimedPass(staged, batch, weights, split=False, count=not full_passes))
+    counted = full_passes.pop(0)
+    del split_passes[:1]
+    return _item_facts(staged, full_passes, split_passes, counted), unsplit
+
+
+def _item_facts(
+    staged: StagedModel, full_passes: Sequence[TimedPass], split_passes: Sequence[TimedPass], counted: TimedPass
+) -> list[ItemFact]:
+    """Summarize the profiling passes for each item.
+
+    Args:
+        full_passes: The timed passes with an unsplit backward.
+        split_passes: Those that computed the input and weight gradients separately, if any.
+        counted: The pass that counted bytes.
+    """
     num = staged.num_items
 
     # Medians compare items well, but a step also pays for occasional slow items. On a busy machine, the mean pass takes
     # about 10% longer than the sum of the medians, so scale them up.
-    usual_s = sum(statistics.median(of.forward_s[k] + of.backward_s[k] for of in whole) for k in range(num))
-    longer = statistics.fmean(sum(of.forward_s) + sum(of.backward_s) for of in whole) / usual_s
+    usual_s = sum(statistics.median(of.forward_s[k] + of.backward_s[k] for of in full_passes) for k in range(num))
+    longer = statistics.fmean(sum(of.forward_s) + sum(of.backward_s) for of in full_passes) / usual_s
 
     def seconds(passes: Sequence[TimedPass], what: str, k: int) -> float:
         value: float = statistics.median(getattr(of, what)[k] for of in passes)
@@ -84,13 +99,13 @@ def profile(
 
     items = []
     for k in range(num):
-        backward_s = seconds(whole, "backward_s", k)
-        input_s = min(seconds(halves, "input_gradient_s", k), backward_s) if halves else backward_s / 2
-        weight_s = seconds(halves, "weight_gradient_s", k) if halves else backward_s / 2
+        backward_s = seconds(full_passes, "backward_s", k)
+        input_s = min(seconds(split_passes, "input_gradient_s", k), backward_s) if split_passes else backward_s / 2
+        weight_s = seconds(split_passes, "weight_gradient_s", k) if split_passes else backward_s / 2
         items.append(
             ItemFact(
                 name=staged.names[k] if k < num - 1 else REST,
-                forward_s=seconds([*whole, *halves], "forward_s", k),
+                forward_s=seconds([*full_passes, *split_passes], "forward_s", k),
                 input_gradient_s=input_s,
                 weight_gradient_s=backward_s - input_s,
                 split_s=max(0.0, weight_s - (backward_s - input_s)),
@@ -101,7 +116,7 @@ def profile(
     # A skipped block has the costs of the block that stands for it.
     source = Abridgement.of(staged.model).source
     measured = {item.name: item for item in items}
-    return [replace(measured[source(i.name)], name=i.name, output_bytes=i.output_bytes) for i in items], unsplit
+    return [replace(measured[source(i.name)], name=i.name, output_bytes=i.output_bytes) for i in items]
 
 
 class CannotSplitBackward(Exception):

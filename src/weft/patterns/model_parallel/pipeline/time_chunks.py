@@ -38,8 +38,8 @@ def time_dim(block: nn.Module) -> int | None:
     """Return the time dimension of a recurrent block, or None for any other block."""
     if isinstance(block, nn.RNNBase):
         return 1 if block.batch_first else 0
-    found: int | None = getattr(block, "time_dim", None)
-    return found
+    declared: int | None = getattr(block, "time_dim", None)
+    return declared
 
 
 def recurrent(staged: StagedModel) -> list[int]:
@@ -84,7 +84,9 @@ class Wave:
             inputs: The input received from the previous stage, or None.
             code: A function that computes the task's loss on the micro-batch.
         """
-        self.chunk, first, last = chunk, chunk == 0, chunk == self.chunks - 1
+        self.chunk = chunk
+        first = chunk == 0
+        last = chunk == self.chunks - 1
         begin = self.items.start
         end = self.items.stop
         inside = self.inside
@@ -190,8 +192,8 @@ class Wave:
         dim = time_dim(self.staged.blocks[self.inside.start])
         for t, leaves in self.whole:
             if t.requires_grad:
-                found = [take_grad(leaf) for leaf in leaves]
-                yield t, torch.cat(found, dim or 0) if len(found) > 1 else found[0]
+                chunk_grads = [take_grad(leaf) for leaf in leaves]
+                yield t, torch.cat(chunk_grads, dim or 0) if len(chunk_grads) > 1 else chunk_grads[0]
 
 
 def backpropagate(pairs: Iterable[tuple[Tensor, Tensor]]) -> None:
@@ -230,33 +232,33 @@ def learn(task: Task, model: nn.Module, batch: Any, facts: PipelineFacts, chunks
     """
     staged = StagedModel(task, model, [item.name for item in facts.items[:-1]], facts.flow)
     try:
-        found = replace(facts, recurrent=recurrent(staged))
+        learned = replace(facts, recurrent=recurrent(staged))
         if chunks == 1:
-            return found
-        check(staged, found.recurrent, chunks)
-        return replace(found, chunks=dry_run(staged, batch, found.recurrent, chunks))
+            return learned
+        check(staged, learned.recurrent, chunks)
+        return replace(learned, chunks=dry_run(staged, batch, learned.recurrent, chunks))
     finally:
         staged.close()
 
 
 def check(staged: StagedModel, recurrent_blocks: Sequence[int], chunks: int) -> None:
-    who = f"{type(staged.task).__name__}'s model"
+    subject = f"{type(staged.task).__name__}'s model"
     if not recurrent_blocks:
         raise Incompatible(
-            f"chunks={chunks} needs a recurrent model, but no block of {who} carries state through time. {REMEDY}, or "
-            "have the task's blocks(model) return nn.RNN, nn.GRU or nn.LSTM modules, or modules with time_dim and "
+            f"chunks={chunks} needs a recurrent model, but no block of {subject} carries state through time. {REMEDY}, "
+            "or have the task's blocks(model) return nn.RNN, nn.GRU or nn.LSTM modules, or modules with time_dim and "
             "forward(x, state) -> (y, state)."
         )
     if staged.flow.has_side_gradients or any(staged.is_open(staged.names[k]) for k in recurrent_blocks):
         raise Incompatible(
-            f"chunks={chunks}: {who} passes tensors around its blocks, as a skip connection does, and these cannot be "
-            f"divided into time chunks. {REMEDY}."
+            f"chunks={chunks}: {subject} passes tensors around its blocks, as a skip connection does, and these cannot "
+            f"be divided into time chunks. {REMEDY}."
         )
     for name, block in zip(staged.names, staged.blocks, strict=True):
         if getattr(block, "bidirectional", False):
             raise Incompatible(
-                f"chunks={chunks}: block {name!r} of {who} is bidirectional, so it needs the full sequence before it "
-                f"can compute any chunk. {REMEDY}, or make the block unidirectional."
+                f"chunks={chunks}: block {name!r} of {subject} is bidirectional, so it needs the full sequence before "
+                f"it can compute any chunk. {REMEDY}, or make the block unidirectional."
             )
 
 
@@ -267,7 +269,7 @@ def dry_run(staged: StagedModel, batch: Any, recurrent_blocks: Sequence[int], ch
 
     Raise TaskError if the outputs differ. ``recurrent_blocks`` holds the indices of the recurrent blocks.
     """
-    who = f"{type(staged.task).__name__}'s model"
+    subject = f"{type(staged.task).__name__}'s model"
     inside = range(recurrent_blocks[0], recurrent_blocks[-1] + 1)
     first = staged.names[inside.start]
     last = staged.names[inside.stop - 1]
@@ -286,7 +288,7 @@ def dry_run(staged: StagedModel, batch: Any, recurrent_blocks: Sequence[int], ch
             if not isinstance(x, Tensor) or dim is None or x.dim() < 3:
                 what = f"a {x.dim()}D tensor" if isinstance(x, Tensor) else f"an object of type {type(x).__name__}"
                 raise Incompatible(
-                    f"chunks={chunks}: block {first!r} of {who} receives {what}, but time chunks need a 3D tensor "
+                    f"chunks={chunks}: block {first!r} of {subject} receives {what}, but time chunks need a 3D tensor "
                     f"(batch, time, width). {REMEDY}, or pad the sequences to the same length."
                 )
             lengths.extend(chunk_lengths(x.shape[dim], chunks, staged))
@@ -296,7 +298,7 @@ def dry_run(staged: StagedModel, batch: Any, recurrent_blocks: Sequence[int], ch
     try:
         with torch.random.fork_rng(devices=[]):
             staged.compute = note
-            whole = tensors_of(staged.run(code, range(inside.stop)).tensors)
+            unchunked = tensors_of(staged.run(code, range(inside.stop)).tensors)
             wave = Wave(staged, range(inside.stop), inside, chunks)
             try:
                 parts = [tensors_of(wave.forward(t, None, code).tensors) for t in range(chunks)]
@@ -304,20 +306,20 @@ def dry_run(staged: StagedModel, batch: Any, recurrent_blocks: Sequence[int], ch
                 joined = [torch.cat([part[0] for part in parts], dim or 0), *parts[-1][1:]]
                 off = max(
                     float((a - b).abs().max() / b.abs().max().clamp(min=1e-30))
-                    for a, b in zip(joined, whole, strict=True)
+                    for a, b in zip(joined, unchunked, strict=True)
                     if a.is_floating_point()
                 )
             except (RuntimeError, ValueError, TypeError, IndexError) as error:
                 raise TaskError(
-                    f"chunks={chunks}: {who} cannot run in time chunks. The code from block {first!r} to {last!r} "
+                    f"chunks={chunks}: {subject} cannot run in time chunks. The code from block {first!r} to {last!r} "
                     f"must accept a partial sequence. {REMEDY}, or fix this error: {error}"
                 ) from error
     finally:
         staged.model.train(training)
     if not off <= TOLERANCE:
         raise TaskError(
-            f"chunks={chunks}: {who} computes a different result in time chunks than on the full sequence. The output "
-            f"of block {last!r} has a relative error of {off:.2g}. The code between blocks {first!r} and {last!r} "
-            f"probably mixes time steps without using the recurrent state. {REMEDY}."
+            f"chunks={chunks}: {subject} computes a different result in time chunks than on the full sequence. The "
+            f"output of block {last!r} has a relative error of {off:.2g}. The code between blocks {first!r} and "
+            f"{last!r} probably mixes time steps without using the recurrent state. {REMEDY}."
         )
     return lengths

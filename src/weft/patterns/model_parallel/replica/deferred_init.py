@@ -520,7 +520,8 @@ def why_not(make: Callable[[], nn.Module], model: nn.Module, definition: str = "
     try:
         with DeferredInit(limits_reads=True) as deferred:
             other = build_model(make)
-        names, mine = dict(all_tensors(other)), dict(all_tensors(model))
+        names = dict(all_tensors(other))
+        mine = dict(all_tensors(model))
         if names.keys() != mine.keys():
             raise CannotDefer("the model has different tensors each time it is built")
         deferred.check_source(other)

@@ -66,8 +66,8 @@ class FullTensorSemantics(TorchFunctionMode):
         """Run a ``foreach`` operation, whose tensors may each be sharded in another way."""
         results: list[Tensor] = []
         for index in range(len(args[0])):
-            own = [[each[index]] if isinstance(each, list | tuple) else each for each in args]
-            results += self._call(func, own, kwargs) or []
+            single_args = [[each[index]] if isinstance(each, list | tuple) else each for each in args]
+            results += self._call(func, single_args, kwargs) or []
         return results
 
     def _call(self, func: Any, args: Any, kwargs: Any) -> Any:

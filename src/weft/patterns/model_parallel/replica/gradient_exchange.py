@@ -72,8 +72,8 @@ class SplitMean(GradientAllReduce):
         replica = self.replica
         position = self.replica.mesh_position
         is_first = position.place[TENSOR] == 0
-        own = {n for n in replica.running if is_first and position.holders(n)[0] == position.pipeline_rank}
-        return RunningBuffers(replica, self.link, replica.running.keys() - own, only)
+        contributed = {n for n in replica.running if is_first and position.holders(n)[0] == position.pipeline_rank}
+        return RunningBuffers(replica, self.link, replica.running.keys() - contributed, only)
 
     def _fill_buffers(self, update: Update) -> None:
         super()._fill_buffers(local_parts(update))
@@ -110,8 +110,8 @@ class SplitMean(GradientAllReduce):
             if not presence[self.position[name]]:
                 continue
             entry = update.entries.get(name)
-            own = entry.tensor if isinstance(entry, Dense) else placed_like(torch.zeros_like(local(p)), p)
-            gradients[name] = placed_like(views[name], own) if views else own
+            local_gradient = entry.tensor if isinstance(entry, Dense) else placed_like(torch.zeros_like(local(p)), p)
+            gradients[name] = placed_like(views[name], local_gradient) if views else local_gradient
         if self.sums_in_place and not self.mesh_position.is_hybrid:
             for bucket in bounded_groups([local(gradient) for gradient in gradients.values()]):
                 self.copies.all_reduce_on_stream(bucket)
@@ -127,17 +127,17 @@ class SplitMean(GradientAllReduce):
     def whole(self, update: Update) -> Iterator[tuple[str, Tensor]]:
         replica = self.replica
         position = self.replica.mesh_position
-        own = dict(dense_tensors(update))
+        stage_gradients = dict(dense_tensors(update))
         row = position.link_on(PIPELINE)
         facts = {p.name: p for p in replica.ctx.facts.params}
-        known = all_gather_object(row, list(own))
+        known = all_gather_object(row, list(stage_gradients))
         for name in replica.names:
             holder = position.holders(name)[0]
             if name not in known[holder]:
                 continue
             tensor = torch.empty(facts[name].shape, dtype=getattr(torch, facts[name].dtype), device=position.device)
             if holder == position.pipeline_rank:
-                part = own[name]
+                part = stage_gradients[name]
                 tensor = full_tensor(part if isinstance(part, DTensor) else placed_like(part, replica.params[name]))
             if row.world > 1:
                 row.broadcast([tensor], holder)

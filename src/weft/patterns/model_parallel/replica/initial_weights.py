@@ -49,12 +49,12 @@ class InitialWeights:
     def _assign_sources(self) -> dict[str, int]:
         """Return the rank that computes each deferred tensor. The other tensors come from rank 0."""
         tensors = self._pending
-        own = {
+        summary = {
             "shapes": fingerprint([(name, t.shape, str(t.dtype)) for name, t in tensors.items()]),
             "recipe": self.deferred.recipe(tensors.values()),
             "deferred": [name for name, t in tensors.items() if t.is_meta and self.link.rank == 0],
         }
-        by_rank = all_gather_object(self.link, own)
+        by_rank = all_gather_object(self.link, summary)
         first = by_rank[0]
         if others := [rank for rank, each in enumerate(by_rank) if each["shapes"] != first["shapes"]]:
             raise TaskError(

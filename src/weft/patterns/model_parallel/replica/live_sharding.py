@@ -78,7 +78,8 @@ def shard(modules: Sequence[nn.Module], mesh: DeviceMesh, reshard: bool, log: We
         for name, new in model.named_parameters():
             old = before[name]
             successors[old] = new
-            old.grad, old.data = None, old.new_empty(0)
+            old.grad = None
+            old.data = old.new_empty(0)
             old.__class__ = ReplacedParameter
     return successors
 

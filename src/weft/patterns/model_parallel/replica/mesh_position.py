@@ -41,7 +41,11 @@ class MeshPosition:
     def link_on(self, axis: str) -> Link:
         """Return this worker's link along ``axis``."""
         size = getattr(self.layout, axis)
-        return SoloLink() if size == 1 else self.link if size == self.layout.world else self.groups[axis]
+        if size == 1:
+            return SoloLink()
+        if size == self.layout.world:
+            return self.link
+        return self.groups[axis]
 
     def holders(self, name: str) -> list[int]:
         """Return the pipeline ranks that hold the parameter or buffer ``name``, in ascending order."""

@@ -142,7 +142,7 @@ class ModelPartitioner:
             tensor,
             styles={name: style for name, style in tensor.styles.items() if name in names},
             entered=[name for name in tensor.entered if name in names],
-            joined=[name for name in tensor.joined if name in names],
+            sequence_gather_blocks=[name for name in tensor.sequence_gather_blocks if name in names],
         )
         parallelize_model(model, plan, self.mesh[TENSOR], self._initialize)
         self._initialize(part)

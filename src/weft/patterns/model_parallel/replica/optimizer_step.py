@@ -70,8 +70,9 @@ class OptimizerShards:
             }
 
     def clear_gradients(self) -> None:
-        for p in self.params.values() if self.are_plain else ():
-            p.grad = None
+        if self.are_plain:
+            for p in self.params.values():
+                p.grad = None
 
     @contextmanager
     def reading(self) -> Iterator[None]:

@@ -54,7 +54,6 @@ class SplitReplica(Replica):
     """One worker's part of a split model, with its optimizer. Sharded parameters and their gradients are DTensors."""
 
     computes_jointly = True
-    saves_slices = True
     #: Whether the optimizer's state differs between the replicas along the ``data`` axis.
     has_own_optimizer = False
     model_state_class = SplitModelState
@@ -91,7 +90,7 @@ class SplitReplica(Replica):
         # Build the model and the optimizer. If that fails, close the process groups and channels that were opened.
         with ExitStack() as on_error, explain_mismatch(self.layout):
             on_error.callback(self.cleanup.close)
-            super().__init__(ctx, **settings)
+            super().__init__(ctx, saves_slices=True, **settings)
             if self.link.world > 1:
                 self.cleanup.enter_context(forbid_replacement(self.model, type(self.task).__name__))
             on_error.pop_all()

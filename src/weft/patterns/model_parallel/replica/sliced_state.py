@@ -74,11 +74,11 @@ class SlicedState:
         With ``per_replica``, each replica along the ``data`` axis saves its state under keys of its own.
         """
         prefix = f"optimizer-{self.position.place[DATA]}" if per_replica else "optimizer"
-        own = optimizer_state_by_name(stepped.optimizer, stepped.params)
+        stage_state = optimizer_state_by_name(stepped.optimizer, stepped.params)
         with ReadFullValues():
-            kinds = {n: shapes(state) for n, state in own["state"].items()}
+            kinds = {n: shapes(state) for n, state in stage_state["state"].items()}
         # For each pipeline rank: the state layout of each parameter, and the parameters in each group.
-        members = [group["params"] for group in own["param_groups"]]
+        members = [group["params"] for group in stage_state["param_groups"]]
         gathered = all_gather_object(self.position.link_on(PIPELINE), [kinds, members])
 
         states: dict[str, dict[str, Any]] = {}
@@ -97,21 +97,25 @@ class SlicedState:
                     tensor = torch.empty(shape, dtype=getattr(torch, kind["dtype"]), device="meta")
                 elif stepped.are_plain and isinstance(params[name], DTensor):
                     tensor = params[name]  # for its layout, because building a DTensor is slow
-                    shard = own["state"][name][key]
+                    shard = stage_state["state"][name][key]
                 elif stepped.are_plain:
-                    tensor = own["state"][name][key]
+                    tensor = stage_state["state"][name][key]
                 else:
-                    tensor = _sharded_like(own["state"][name][key], params[name])
+                    tensor = _sharded_like(stage_state["state"][name][key], params[name])
                 states[name][key] = _slice_of(
                     f"{prefix}.{name}.{key}", tensor, self._replicas(tensor, stages, per_replica), shard
                 )
 
-        saved = [{name for _, groups in gathered for name in groups[k]} for k in range(len(members))]
-        groups = [
-            dict(group) | {"params": [name for name in self.trained if name in names]}
-            for group, names in zip(own["param_groups"], saved, strict=True)
-        ]
+        groups = self._merge_groups(stage_state["param_groups"], [names for _, names in gathered])
         return {"state": states, "param_groups": groups}
+
+    def _merge_groups(self, groups: list[dict[str, Any]], members: list[list[list[str]]]) -> list[dict[str, Any]]:
+        """Return ``groups`` with the parameters of all stages. ``members`` has their names, by stage and group."""
+        merged = []
+        for k, group in enumerate(groups):
+            names = {name for stage in members for name in stage[k]}
+            merged.append(dict(group) | {"params": [name for name in self.trained if name in names]})
+        return merged
 
     def of_task_tensor(self, path: str, tensor: Tensor, per_replica: bool) -> Slice | Tensor:
         """Return a sharded tensor of the task's state, which all stages hold."""
@@ -179,8 +183,8 @@ def _slice_of(key: str, tensor: Tensor, ranks: tuple[int, ...], shard: Tensor | 
 def _sharded_like(state: Tensor, param: Tensor) -> Tensor:
     """Shard ``state`` like its parameter, or replicate it if it has another shape. This is a collective."""
     if state.shape != param.shape:
-        whole: Tensor = full_tensor(state)
-        return whole
+        unsharded: Tensor = full_tensor(state)
+        return unsharded
     if isinstance(state, DTensor) and state.placements != getattr(param, "placements", None):
         return distributed_like(full_tensor(state), param).clone()
     return state

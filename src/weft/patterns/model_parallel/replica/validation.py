@@ -52,9 +52,9 @@ class SplitValidation(Validation):
             except (WeftError, torch.OutOfMemoryError):
                 raise
             except Exception as error:
-                who = type(self.ctx.task).__name__
+                task_name = type(self.ctx.task).__name__
                 raise Incompatible(
-                    f"{who}.evaluate works on the full model, but fails when the model is split "
+                    f"{task_name}.evaluate works on the full model, but fails when the model is split "
                     f"({type(error).__name__}: {one_line(error)}). Compute the metrics from one call of model(...), "
                     "or use another pattern."
                 ) from error

@@ -47,16 +47,16 @@ class BufferLost(Exception):
 class ForbidDataAssignment(TorchFunctionMode):
     """A torch function mode that rejects ``a.data = b`` for DTensors, because reading ``a`` could then crash."""
 
-    def __init__(self, who: str) -> None:
+    def __init__(self, task_name: str) -> None:
         super().__init__()
-        self.who = who
+        self.task_name = task_name
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         is_assigned = getattr(func, "__self__", None) is torch.Tensor.data and func.__name__ == "__set__"
         if is_assigned and any(isinstance(each, DTensor) for each in args):
             raise Incompatible(
-                f"{self.who}.loss assigns to the .data of a tensor (p.data = ...), which PyTorch does not support "
-                "with tensor parallelism. Use --pattern allreduce."
+                f"{self.task_name}.loss assigns to the .data of a tensor (p.data = ...), which PyTorch does not "
+                "support with tensor parallelism. Use --pattern allreduce."
             )
         return func(*args, **(kwargs or {}))
 
@@ -94,14 +94,17 @@ def dry_run(
         trial.check_buffers(running)
         if timed:
             trial.complete_gradients(peers)
-        found = replace(
+        measured = replace(
             asked,
             styles={name: asked.styles[abridgement.source(name)] for name in abridgement.extend(asked.styles)},
             dims={name: asked.dims[abridgement.source(name)] for name in abridgement.extend(asked.dims)},
-            left={name: asked.left[abridgement.source(name)] for name in abridgement.extend(asked.left)},
+            unsharded_reasons={
+                name: asked.unsharded_reasons[abridgement.source(name)]
+                for name in abridgement.extend(asked.unsharded_reasons)
+            },
             parameters=abridgement.extend(trial.parameters),
             within=abridgement.extend(within),
-            exchanged=peers.reduced,
+            all_reduce_bytes=peers.reduced,
             gathered=peers.gathered,
             scattered=peers.scattered,
             exchanges=peers.calls,
@@ -112,10 +115,10 @@ def dry_run(
         replicate_parameters(trial.model, trial.model, within, first_names(trial.model), trial.mesh)
         if timed:
             step_s = min(trial.timed_step(batch) for _ in range(REPEATS))
-            found = replace(found, compute_s=abridgement.time_ratio * step_s)
+            measured = replace(measured, compute_s=abridgement.time_ratio * step_s)
         for each in held_out:
             trial.evaluate(each)
-    return replace(found, parted=abridgement.extend(trial.parted))
+    return replace(measured, blocks_with_sharded_output=abridgement.extend(trial.blocks_with_sharded_output))
 
 
 class TensorParallelTrial:
@@ -129,7 +132,7 @@ class TensorParallelTrial:
         facts = replace(
             facts,
             styles={name: style for name, style in facts.styles.items() if self.abridgement.count(name)},
-            spread=list(filter(self.abridgement.count, facts.spread)),
+            sequence_sharded_modules=list(filter(self.abridgement.count, facts.sequence_sharded_modules)),
         )
         self.task = task
         self.facts = facts
@@ -142,11 +145,13 @@ class TensorParallelTrial:
             for n, p in self.model.named_parameters()
             if isinstance(p, DTensor) and any(at.is_shard() for at in p.placements)
         ]
-        self.parted = track_sharded_outputs(find_blocks(task, self.model, disjoint=False))
+        self.blocks_with_sharded_output = track_sharded_outputs(find_blocks(task, self.model, disjoint=False))
         self._between_pairs: AbstractContextManager[Any] = nullcontext()
-        if facts.spread:
-            who = type(task).__name__
-            self._between_pairs = BetweenPairs(who, self.model, facts.spread, columns_of(facts), facts.joined)
+        if facts.sequence_sharded_modules:
+            task_name = type(task).__name__
+            self._between_pairs = BetweenPairs(
+                task_name, self.model, facts.sequence_sharded_modules, columns_of(facts), facts.sequence_gather_blocks
+            )
 
     def first_step(self, batch: Any, repeats: Callable[[], int]) -> int:
         """Run one step while checking for unsupported operations, and return the bytes saved for the backward pass."""
@@ -224,12 +229,12 @@ def track_sharded_outputs(blocks: Mapping[str, nn.Module]) -> dict[str, None]:
 
     Return a dict that starts out empty. The hooks add the names of such blocks as keys while the model runs.
     """
-    found: dict[str, None] = {}
+    sharded: dict[str, None] = {}
 
     def hook(name: str, module: nn.Module, args: Any, output: Any) -> None:
         if any(isinstance(t, DTensor) and is_sharded(t) for t in tree_flatten(output)[0]):
-            found[name] = None
+            sharded[name] = None
 
     for name, block in blocks.items():
         block.register_forward_hook(partial(hook, name))
-    return found
+    return sharded

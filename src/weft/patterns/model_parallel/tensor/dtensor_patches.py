@@ -74,14 +74,16 @@ def _sample_full(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     mesh = args[0].device_mesh
     blank = torch.empty(x.shape, dtype=x.dtype, device=x.device)
     drawn = op(x.full_tensor() if op in BY_VALUES else blank, *map(_full, args[1:]), **kwargs)
-    whole = _replicated(drawn, mesh)
+    replicated = _replicated(drawn, mesh)
     if drawn.shape != x.shape:
-        return whole
+        return replicated
     if not op._schema.is_mutable:
-        return whole if any(at.is_partial() for at in x.placements) else whole.redistribute(mesh, x.placements)
+        if any(at.is_partial() for at in x.placements):
+            return replicated
+        return replicated.redistribute(mesh, x.placements)
     if any(at.is_partial() for at in x.placements):
         raise RuntimeError(f"{op} cannot write random numbers in place to a tensor that has not been all-reduced yet")
-    x.to_local().copy_(whole.redistribute(mesh, x.placements).to_local())
+    x.to_local().copy_(replicated.redistribute(mesh, x.placements).to_local())
     return x
 
 
@@ -180,7 +182,9 @@ for _op in (aten.cumsum.default, aten.cumprod.default, aten.logcumsumexp.default
     HANDLERS[_op] = _cumulative
 
 
-MEAN, SUM = 1, 2  # PyTorch's codes for loss reductions
+# PyTorch's codes for loss reductions.
+MEAN = 1
+SUM = 2
 
 
 def _mean_loss_backward(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
@@ -277,8 +281,8 @@ class ForbidWritesToCopies(TorchDispatchMode):
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         into = args[0] if args and func._schema.is_mutable else None
-        if isinstance(into, DTensor) and isinstance(whole := into._base, DTensor):
-            if into.to_local().untyped_storage().data_ptr() != whole.to_local().untyped_storage().data_ptr():
+        if isinstance(into, DTensor) and isinstance(base := into._base, DTensor):
+            if into.to_local().untyped_storage().data_ptr() != base.to_local().untyped_storage().data_ptr():
                 raise RuntimeError(
                     f"{func} writes to a slice of a sharded dimension, but such a slice is a copy, so the write would "
                     "be lost"

@@ -57,7 +57,7 @@ def parallelize_model(
         else:
             placements["bias"] = Replicate() if style == ROW else Shard(0)
             module.register_forward_pre_hook(hooks.shard_input if style == ROW else hooks.replicate_input)
-            module.register_forward_hook(partial(hooks.place_output, style, name in facts.spread))
+            module.register_forward_hook(partial(hooks.place_output, style, name in facts.sequence_sharded_modules))
         for path, p in list(module.named_parameters()):
             if path in placements and not isinstance(p, DTensor):
                 # PyTorch makes the shard contiguous, but would keep the DTensor's strides.
@@ -65,8 +65,8 @@ def parallelize_model(
                 sharded = nn.Parameter(shards, p.requires_grad)
                 for owner, key in places[id(p)]:
                     setattr(owner, key, sharded)
-    if facts.spread:
-        install_sequence_hooks(model, facts.entered, facts.joined, mesh)
+    if facts.sequence_sharded_modules:
+        install_sequence_hooks(model, facts.entered, facts.sequence_gather_blocks, mesh)
 
 
 class LinearHooks:
@@ -120,11 +120,15 @@ def replicate_parameters(
     output: dict[int, nn.Parameter] = {}
     inside = set(part.modules())
     for prefix, module in model.named_modules():
-        for name, p in list(module.named_parameters(recurse=False)) if module in inside else ():
+        if module not in inside:
+            continue
+        for name, p in list(module.named_parameters(recurse=False)):
             known = first[f"{prefix}.{name}" if prefix else name]
             if known in names and not isinstance(p, DTensor):
-                whole = DTensor.from_local(p.detach().contiguous(), mesh, [Replicate()], run_check=False)
-                module._parameters[name] = output.setdefault(id(p), nn.Parameter(whole, requires_grad=p.requires_grad))
+                replicated = DTensor.from_local(p.detach().contiguous(), mesh, [Replicate()], run_check=False)
+                module._parameters[name] = output.setdefault(
+                    id(p), nn.Parameter(replicated, requires_grad=p.requires_grad)
+                )
 
 
 def columns_of(facts: TensorFacts) -> list[str]:

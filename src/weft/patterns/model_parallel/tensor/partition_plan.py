@@ -56,11 +56,11 @@ class SequenceParallelRequest(NamedTuple):
 
     Attributes:
         blocks: The names of the blocks in which activations are sharded along the sequence.
-        joined: The names of the blocks whose outputs are gathered into full tensors.
+        sequence_gather_blocks: The names of the blocks whose outputs are gathered into full tensors.
     """
 
     blocks: list[str]
-    joined: list[str]
+    sequence_gather_blocks: list[str]
 
 
 class Split(NamedTuple):
@@ -138,11 +138,11 @@ class Planner:
             styles={split.module: split.style for split in splits},
             dims=dims,
             parameters=[],
-            exchanged=0,
+            all_reduce_bytes=0,
             exchanges=0,
             degree=self.degree,
             activation_bytes=0,
-            left={weight.name: why for weight, why in self.reasons.items() if weight not in sharded},
+            unsharded_reasons={weight.name: why for weight, why in self.reasons.items() if weight not in sharded},
             kernels=sorted(self.kernels),
         )
 
@@ -156,34 +156,36 @@ class Planner:
     # The task's own plan
 
     def plan_from_task(self, asked: Mapping[str, str]) -> TensorFacts:
-        who = f"{self.task_name}.tensor_plan"
+        method = f"{self.task_name}.tensor_plan"
         styles: dict[str, str] = {}
         for pattern, style in asked.items():
             if style not in (*STYLES, *ALIASES):
-                raise TaskError(f"{who} gives {pattern!r} the unknown style {style!r}. Use one of {', '.join(STYLES)}.")
-            found = [name for name in self.trace.modules if name and fnmatch.fnmatchcase(name, pattern)]
-            if not found:
                 raise TaskError(
-                    f"{who} names {pattern!r}, which matches no module of the model. Use a name from "
+                    f"{method} gives {pattern!r} the unknown style {style!r}. Use one of {', '.join(STYLES)}."
+                )
+            matches = [name for name in self.trace.modules if name and fnmatch.fnmatchcase(name, pattern)]
+            if not matches:
+                raise TaskError(
+                    f"{method} names {pattern!r}, which matches no module of the model. Use a name from "
                     "model.named_modules()."
                 )
-            styles |= dict.fromkeys(filter(self.abridgement.count, found), ALIASES.get(style, style))
+            styles |= dict.fromkeys(filter(self.abridgement.count, matches), ALIASES.get(style, style))
         splits = [
             split for name, style in styles.items() if style != REPLICATE for split in self.requested(name, style)
         ]
-        self.reasons = dict.fromkeys(self.trace.weights, f"{who} does not split it")
+        self.reasons = dict.fromkeys(self.trace.weights, f"{method} does not split it")
         try:
             return self.run(self.plan_of(splits), timed=True)
         except CannotSplit as error:
             raise Incompatible(
-                f"{who} cannot be applied, because {error}. Each column-parallel layer must feed a row-parallel layer, "
-                f"and the code between them must not need the full tensor. Give other layers the style {UNPAIRED!r}, "
-                "or remove them from the plan."
+                f"{method} cannot be applied, because {error}. Each column-parallel layer must feed a row-parallel "
+                f"layer, and the code between them must not need the full tensor. Give other layers the style "
+                f"{UNPAIRED!r}, or remove them from the plan."
             ) from error
 
     def requested(self, name: str, style: str) -> list[Split]:
         """Validate one entry of the task's plan, and return its splits."""
-        who = f"{self.task_name}.tensor_plan"
+        method = f"{self.task_name}.tensor_plan"
         module = self.trace.modules[name]
         weights = [each for each in self.trace.weights if each.parameter is module._parameters.get("weight")]
         if style == UNPAIRED:
@@ -198,7 +200,7 @@ class Planner:
             applies = isinstance(module, nn.Linear) or name in self.trace.linears
         if not (weights and applies):
             raise TaskError(
-                f"{who} gives {name!r} the style {style!r}, which applies only to {needs}. That module is of type "
+                f"{method} gives {name!r} the style {style!r}, which applies only to {needs}. That module is of type "
                 f"{type(module).__name__}. Change its style, or remove it from the plan."
             )
         splits = [split_of(name, style, weight) for weight in weights]
@@ -207,7 +209,7 @@ class Planner:
         except CannotSplit as error:
             raise Incompatible(
                 f"tensor={self.degree} cannot split {name}: {error}. Use another tensor-parallel degree, or remove the "
-                f"layer from {who}."
+                f"layer from {method}."
             ) from None
         return splits
 
@@ -237,19 +239,19 @@ class Planner:
         """Return the possible pairs. Those within one block come first, and among them those with more layers."""
         linears = self.trace.linears
         uses = Counter(linears.values())
-        found = []
+        candidates = []
         for columns, rows in self.trace.pairs():
             styles = dict.fromkeys(columns, COLUMN) | dict.fromkeys(rows, ROW)
             pair = [split_of(name, style, linears[name]) for name, style in styles.items()]
             is_tied = any(split.weight.tables or uses[split.weight] > 1 for split in pair)
             is_low_rank = all(4 * split.size**2 < split.weight.parameter.numel() for split in pair)
             if not is_tied and not is_low_rank:
-                found.append(pair)
+                candidates.append(pair)
 
         def priority(pair: list[Split]) -> tuple[bool, int]:
             return any(all(split.module.startswith(block) for split in pair) for block in self.blocks), len(pair)
 
-        return sorted(found, key=priority, reverse=True)
+        return sorted(candidates, key=priority, reverse=True)
 
     def singles(self, only_large: bool) -> Iterator[list[Split]]:
         """Yield the ways to split each weight on its own, best first. A tied weight has one split per user."""
@@ -330,22 +332,27 @@ class Planner:
 
     def with_sequence_parallelism(self, facts: TensorFacts, asked: SequenceParallelRequest) -> TensorFacts:
         """Extend the plan with sequence parallelism, or raise Incompatible if the model does not support it."""
-        who = f"{self.task_name}'s model"
+        subject = f"{self.task_name}'s model"
         inside = tuple(f"{block}." for block in asked.blocks)
         rows = [name for name, style in facts.styles.items() if style == ROW and name.startswith(inside)]
         if not rows:
             raise Incompatible(
-                f"sequence=true has no effect, because no pair of Linear layers within the blocks of {who} is split. "
-                "Remove sequence=true."
+                f"sequence=true has no effect, because no pair of Linear layers within the blocks of {subject} is "
+                "split. Remove sequence=true."
             )
-        plan = replace(facts, spread=rows, entered=asked.blocks, joined=asked.joined)
+        plan = replace(
+            facts,
+            sequence_sharded_modules=rows,
+            entered=asked.blocks,
+            sequence_gather_blocks=asked.sequence_gather_blocks,
+        )
         try:
             with as_another_rank():  # the last rank has the smallest shard
                 self.run(plan, rank=self.degree - 1)
             return self.run(plan, timed=True, held_out=())
         except CannotSplit as error:
             raise Incompatible(
-                f"sequence=true is not supported for {who}, because on a sharded sequence {error}. Remove "
+                f"sequence=true is not supported for {subject}, because on a sharded sequence {error}. Remove "
                 "sequence=true."
             ) from error
 

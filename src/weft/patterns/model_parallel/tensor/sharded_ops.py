@@ -99,8 +99,8 @@ def look_up(func: Any, indices: Tensor, table: DTensor, dim: int, options: dict[
     is_valid = (indices >= 0) & (indices < len(table))
     rows = indices - start
     is_remote = is_valid & ((rows < 0) | (rows >= len(shard)))
-    found = func(rows.masked_fill(is_remote, 0), shard, padding)
-    return full_output(found.masked_fill(is_remote.unsqueeze(-1), 0), table)
+    embeddings = func(rows.masked_fill(is_remote, 0), shard, padding)
+    return full_output(embeddings.masked_fill(is_remote.unsqueeze(-1), 0), table)
 
 
 class Exchange(torch.autograd.Function):

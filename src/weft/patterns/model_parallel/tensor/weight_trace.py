@@ -66,10 +66,10 @@ class WeightTrace(WeightMode):
 
     def _leave(self, module: nn.Module, args: tuple[Any, ...], output: Any) -> None:
         name = self._running.pop()
-        own = dict(module.named_parameters())
-        if own.keys() - {"bias"} != {"weight"} or own["weight"].dim() != 2 or len(args) != 1:
+        params = dict(module.named_parameters())
+        if params.keys() - {"bias"} != {"weight"} or params["weight"].dim() != 2 or len(args) != 1:
             return
-        weight = self._views.get(own["weight"])
+        weight = self._views.get(params["weight"])
         if weight is None or weight.output_dim is None or name in weight.tables:
             return
         if isinstance(args[0], Tensor) and isinstance(output, Tensor):

@@ -46,14 +46,14 @@ class CheckpointBuilder:
 
     def parts(self, states: Sequence[dict[str, Any]], version: int) -> dict[str, Any]:
         """Return the checkpoint after ``version`` updates. ``states`` holds the state of each shard, in order."""
-        whole = merge_shard_states(self.full_model, states, self.layouts)
-        own = {
+        merged = merge_shard_states(self.full_model, states, self.layouts)
+        run_state = {
             "host_random": self._random_states(version),
             "chain": [],
             "stream": self.feed.stream_state(),
             "exchange": {},
         }
-        return {COMMON_PART: whole | own}
+        return {COMMON_PART: merged | run_state}
 
     def _random_states(self, version: int) -> list[torch.Tensor]:
         """Create an RNG state for each rank, so that other patterns can resume from this checkpoint.

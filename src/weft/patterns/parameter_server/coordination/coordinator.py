@@ -115,13 +115,17 @@ class Coordinator:
                 else:
                     self.announced = version
                     yield self.safe_point(version, report)
-            if self.leads and not self.stopping and self.ctx.stop_requested():
-                self.stopping = True
-                self.resume_training()
-            elif self.leads and not self.stopping and self.snapshot_at <= self.announced and self.ctx.snapshot_due():
-                self.snapshot_at = self.queue.limit = min(
-                    self.queue.limit, max(self.queue.begun, self.queue.closed + 1)
-                )
+            self._schedule_requested_pause()
+
+    def _schedule_requested_pause(self) -> None:
+        """Bring the next pause forward if a stop was requested or a snapshot is due."""
+        if self.leads and not self.stopping and self.ctx.stop_requested():
+            self.stopping = True
+            self.resume_training()
+        elif self.leads and not self.stopping and self.snapshot_at <= self.announced and self.ctx.snapshot_due():
+            earliest = max(self.queue.begun, self.queue.closed + 1)
+            self.queue.limit = min(self.queue.limit, earliest)
+            self.snapshot_at = self.queue.limit
 
     def resume_training(self) -> None:
         """Let training continue until the next evaluation or checkpoint, or until the step where the run stops."""
@@ -152,7 +156,9 @@ class Coordinator:
 
     def is_due(self, version: int) -> bool:
         """Return True if an evaluation or checkpoint is due at ``version`` and may not have finished yet."""
-        if version == self.ctx.total_steps or self.ctx.scoreboard.is_due(version) or 0 < self.ctx.pause_at == version:
+        if version == self.ctx.total_steps or self.ctx.scoreboard.is_due(version):
+            return True
+        if version > 0 and version == self.ctx.pause_at:
             return True
         return version > max(self.server.full_model.version, self.announced) and self.next_pause(version - 1) == version
 
@@ -269,7 +275,8 @@ class Coordinator:
         """Turn each global batch that is ready into an update, and tell all servers to aggregate and apply it."""
         while self.leads and (closed := self.closing.next()) is not None:
             report = self.server.report
-            report.losses, report.weights = [d.loss for d in closed.done], [d.weight for d in closed.done]
+            report.losses = [d.loss for d in closed.done]
+            report.weights = [d.weight for d in closed.done]
             report.logged = TaskLog()
             for done in closed.done:
                 report.logged.add(done.logged)

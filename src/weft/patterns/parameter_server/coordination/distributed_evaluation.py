@@ -31,7 +31,7 @@ class DistributedEvaluation:
 
         A worker gets the part whose index equals its rank, if that part is still free.
         """
-        left = [part for part, who in self.workers.items() if who is None and part not in self.sums]
+        left = [part for part, assignee in self.workers.items() if assignee is None and part not in self.sums]
         if not left:
             return None
         part = worker if worker in left else left[0]
@@ -45,8 +45,8 @@ class DistributedEvaluation:
 
     def free(self, worker: int) -> None:
         """Unassign the worker's unfinished parts."""
-        for part, who in self.workers.items():
-            if who == worker and part not in self.sums:
+        for part, assignee in self.workers.items():
+            if assignee == worker and part not in self.sums:
                 self.workers[part] = None
 
     def drop(self) -> None:

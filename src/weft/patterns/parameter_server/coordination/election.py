@@ -159,19 +159,17 @@ class ElectionManager:
         elif now - self.unsettled_since > self.endpoint.deadline_s:
             gone = tuple(sorted(self.gone_since)) or (self.voter.view.lead,)
             names = ", ".join(map(str, gone))
-            agree = (
-                (
+            agree = ""
+            if self.election:
+                agree = (
                     f" Only {len(self.election.grants)} of {self.members} processes voted for a new coordinating "
                     f"server, but {self.needed} votes are required."
                 )
-                if self.election
-                else (
+            elif is_inactive:
+                agree = (
                     f" Only {len(self.candidate.adopted)} of {self.members} processes acknowledged the new "
                     f"coordinating server, but {self.needed} are required."
                 )
-                if is_inactive
-                else ""
-            )
             subject = f"Server {names} is" if len(gone) == 1 else f"Servers {names} are"
             raise PeerLost(f"{subject} gone ({self.reasons.get(gone[0], 'no heartbeat')}).{agree}", gone)
 
@@ -299,7 +297,8 @@ class ElectionManager:
 
     def on_install(self, peer: int, install: m.Install, _: Any) -> None:
         if self.voter.adopts(install.view):
-            self.election, self.newest = None, max(self.newest, install.view.epoch)
+            self.election = None
+            self.newest = max(self.newest, install.view.epoch)
             self.candidate.install(install)
         else:
             self.server.outbox.send(peer, m.Deny(self.voter.promised, self.voter.view.epoch))

@@ -109,7 +109,8 @@ class Replication:
         """Switch to a new view, bring this server's shards to the agreed version, and discard other pending work."""
         server = self.server
         coordinator = self.coordinator
-        view, fresh = install.view, {(shard, member) for shard, member in install.fresh}
+        view = install.view
+        fresh = {(shard, member) for shard, member in install.fresh}
         self.is_active = False
         coordinator.closing.is_aggregating = False
         self.is_blank = False
@@ -128,8 +129,11 @@ class Replication:
             else:
                 shard.drop()
                 del server.shards[number]
-        server.version, server.norm, server.pending = install.version, install.norm, None
-        server.open_from, server.closed = install.lowest, set(install.closed)
+        server.version = install.version
+        server.norm = install.norm
+        server.pending = None
+        server.open_from = install.lowest
+        server.closed = set(install.closed)
         server.apply_scores(install.scores)  # or they may belong to the version that it has now reached
         if server.version > was and view.lead == self.rank:
             coordinator.applied.append((server.version, server.report))

@@ -7,6 +7,7 @@ from collections.abc import Set as AbstractSet
 
 from weft.errors import DeadlineExceeded
 from weft.patterns.parameter_server.work_queue import Patience
+from weft.utils.plurals import counted
 
 DEADLINES = 10  # wait this many timeouts, because a worker sends no heartbeats while it computes
 
@@ -84,7 +85,7 @@ class WorkerPresence:
                 )
         if now - self._too_few_since > DEADLINES * self.deadline_s:
             raise DeadlineExceeded(
-                f"The run needs at least {self.min_workers} worker{'s' * (self.min_workers != 1)}, but has "
+                f"The run needs at least {counted(self.min_workers, 'worker')}, but has "
                 f"{len(self.workers)} after waiting {DEADLINES * self.deadline_s:g} s for more to join. Start more "
                 "workers, or increase --deadline to wait longer."
             )

@@ -48,9 +48,9 @@ class GradientBuffers:
         """Return the dense gradients of a push, decompressing them if necessary."""
         if not self.compressors:
             return memory
-        whole = self.take(push.shard)
-        self.compressors[push.shard].unpack(memory, whole, push.batch, push.share)
-        return whole
+        decoded = self.take(push.shard)
+        self.compressors[push.shard].unpack(memory, decoded, push.batch, push.share)
+        return decoded
 
     def take(self, shard: int) -> Bytes:
         """Return a buffer for the dense gradients of a shard."""

@@ -46,8 +46,8 @@ class ShardServer:
         reads = shard_compressors(ctx, self.pattern.compress_values, layouts)
         self.voter = Voter(first_view(self.servers, self.pattern.replicas))
         self.full_model = FullModel(ctx)
-        own = self.voter.view.held_by(self.rank) if ctx.elastic.remembered is None else []
-        self.shards = {n: ServedShard(n, ShardStore(self.full_model, self.layouts[n], self.pattern)) for n in own}
+        held = self.voter.view.held_by(self.rank) if ctx.elastic.remembered is None else []
+        self.shards = {n: ServedShard(n, ShardStore(self.full_model, self.layouts[n], self.pattern)) for n in held}
         self.full_model.finish_restore()
         self.version = self.full_model.version
         self.open_from = self.version  # all earlier batches are closed

@@ -118,26 +118,7 @@ def _check_counts(program: Program) -> None:
     done: set[Action] = set()
     for rank, row in enumerate(program.actions):
         for action in row:
-            stage, kind, m = action
-            wrong = ""
-            if not (0 <= stage < program.stages and 0 <= m < program.pieces):
-                wrong = f"but there are {program.stages} stages and {program.microbatches} micro-batches" + (
-                    f" of {program.chunks} time chunks" if program.chunks > 1 else ""
-                )
-            elif program.placement[stage] != rank:
-                wrong = f"but stage {stage} runs on rank {program.placement[stage]}"
-            elif action in done:
-                wrong = "for the second time"
-            elif kind != "F" and Action(stage, "F", m) not in done:
-                wrong = f"before {stage}F{m}"
-            elif kind == "W" and Action(stage, "I", m) not in done:
-                wrong = f"before {stage}I{m}"
-            elif kind in "BI" and Action(stage, "I" if kind == "B" else "B", m) in done:
-                wrong = "but a backward pass must be either full (B) or split (I, W), not both"
-            elif kind == "F" and m % program.chunks and Action(stage, "F", m - 1) not in done:
-                wrong = f"before {stage}F{m - 1}, which produces the initial state of its time chunk"
-            elif kind != "F" and (m + 1) % program.chunks and Action(stage, kind, m + 1) not in done:
-                wrong = f"before {stage}{kind}{m + 1}, which produces the gradient of its time chunk's final state"
+            wrong = _why_invalid(program, rank, action, done)
             if wrong:
                 raise ConfigError(
                     f"Schedule {program.schedule} is invalid: rank {rank} would compute {action} {wrong}."
@@ -152,3 +133,26 @@ def _check_counts(program: Program) -> None:
                     f"{', '.join(kinds) or 'nothing'} for micro-batch {m}. It needs a forward pass (F) and either a "
                     "full backward pass (B) or a split one (I and W)."
                 )
+
+
+def _why_invalid(program: Program, rank: int, action: Action, done: set[Action]) -> str:
+    """Return why ``rank`` cannot compute ``action`` after the actions in ``done``, or "" if it can."""
+    stage, kind, m = action
+    if not (0 <= stage < program.stages and 0 <= m < program.pieces):
+        chunks = f" of {program.chunks} time chunks" if program.chunks > 1 else ""
+        return f"but there are {program.stages} stages and {program.microbatches} micro-batches{chunks}"
+    if program.placement[stage] != rank:
+        return f"but stage {stage} runs on rank {program.placement[stage]}"
+    if action in done:
+        return "for the second time"
+    if kind != "F" and Action(stage, "F", m) not in done:
+        return f"before {stage}F{m}"
+    if kind == "W" and Action(stage, "I", m) not in done:
+        return f"before {stage}I{m}"
+    if kind in "BI" and Action(stage, "I" if kind == "B" else "B", m) in done:
+        return "but a backward pass must be either full (B) or split (I, W), not both"
+    if kind == "F" and m % program.chunks and Action(stage, "F", m - 1) not in done:
+        return f"before {stage}F{m - 1}, which produces the initial state of its time chunk"
+    if kind != "F" and (m + 1) % program.chunks and Action(stage, kind, m + 1) not in done:
+        return f"before {stage}{kind}{m + 1}, which produces the gradient of its time chunk's final state"
+    return ""

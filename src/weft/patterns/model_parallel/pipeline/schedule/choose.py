@@ -20,6 +20,7 @@ from weft.patterns.model_parallel.pipeline.schedule.simulate import (
     peak_activations,
     simulate,
 )
+from weft.utils.plurals import counted
 
 #: Step times within this fraction count as a tie, which the simpler schedule wins. Predictions are no more accurate
 #: than this, and the costs they omit (CPU time per byte sent, a split backward pass on a busy host) favor simpler
@@ -61,7 +62,7 @@ class RankedSchedule:
 def describe_schedule(schedule: Schedule, stages_per_rank: int) -> str:
     if schedule.most_stages == schedule.least_stages:
         return schedule.name
-    return f"{schedule.name} with {stages_per_rank} stage{'s' * (stages_per_rank != 1)} per rank"
+    return f"{schedule.name} with {counted(stages_per_rank, 'stage')} per rank"
 
 
 def rank_schedules(
@@ -103,13 +104,13 @@ def rank_schedules(
         schedule, v = min(wanted, key=lambda at: at[1])
         partition(blocks, program(schedule, ranks, 1, v).placement)  # raises an error that explains the remedy
     cuts = _Cuts(blocks, memory_bytes, shares)
-    found = []
+    ranked = []
     for schedule, v in possible:
         lists = program(schedule, ranks, microbatches, v, chunks)
         cut = cuts.of(lists)
         costs = cuts.costs(cut)
         predicted = simulate(lists, costs, link, action_s=action_s, cores=cores)
-        found.append(
+        ranked.append(
             RankedSchedule(
                 schedule=schedule,
                 partition=cut,
@@ -118,7 +119,7 @@ def rank_schedules(
                 allowed_bytes=memory_bytes,
             )
         )
-    return sorted(found, key=lambda one: (not one.fits, one.step_s, one.simplicity))
+    return sorted(ranked, key=lambda one: (not one.fits, one.step_s, one.simplicity))
 
 
 def best(ranked: Sequence[RankedSchedule]) -> RankedSchedule:

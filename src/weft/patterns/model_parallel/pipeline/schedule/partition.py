@@ -24,6 +24,7 @@ from weft.codecs.selection import format_size
 from weft.errors import ConfigError
 from weft.patterns.model_parallel.pipeline.schedule.costs import Cost
 from weft.patterns.model_parallel.pipeline.schedule.schedules import place
+from weft.utils.plurals import counted
 
 #: Upper bounds on the slowest stage, as multiples of its minimum possible time.
 SLOWEST = (1.0, 1.1, 1.25, 1.5, 2.0, math.inf)
@@ -84,16 +85,19 @@ def partition(
         raise ConfigError(
             f"The model does not fit in {format_size(memory_bytes)} per rank. With the best "
             f"partition{' found' if moved else ''}, one rank still needs {format_size(max(memory))}. Use more than "
-            f"{num_ranks} rank{'s' * (num_ranks != 1)}, or smaller micro-batches."
+            f"{counted(num_ranks, 'rank')}, or smaller micro-batches."
         )
     return tuple(range(begin, end) for begin, end in pairwise(cuts))
 
 
 def _too_few(blocks: int, ranks: int, per_rank: int) -> str:
-    remedies = [f"at most {(most := blocks // per_rank)} rank{'s' * (most != 1)}"] if blocks >= per_rank else []
+    remedies = []
+    if blocks >= per_rank:
+        remedies.append(f"at most {counted(blocks // per_rank, 'rank')}")
     fit = blocks // ranks
-    remedies += [f"at most {fit} stage{'s' * (fit != 1)} per rank"] if per_rank > 1 and fit else []
-    remedies += ["more and smaller blocks in the task's blocks(model)"]
+    if per_rank > 1 and fit:
+        remedies.append(f"at most {counted(fit, 'stage')} per rank")
+    remedies.append("more and smaller blocks in the task's blocks(model)")
     each = f" ({per_rank} on each of {ranks} ranks)" if per_rank > 1 else ""
     return (
         f"{blocks} parts (the model's blocks, plus the code after the last one) cannot fill {ranks * per_rank} "
@@ -199,12 +203,12 @@ def _best_cuts(table: _PrefixCosts, price: Callable[[int, int, int], Price | Non
                 priced = price(stage, begin, end)
                 if priced is None:
                     break
-                found = best[end]
+                best_so_far = best[end]
                 so_far = before[begin]
                 if so_far is not None:
                     (added, largest), cuts = so_far
                     here = (added + priced[0], max(largest, priced[1]))
-                    if found is None or here < found[0]:
+                    if best_so_far is None or here < best_so_far[0]:
                         best[end] = here, (*cuts, end)
     last = best[table.num_blocks]
     return None if last is None else last[1]
@@ -256,8 +260,10 @@ def _bounds(table: _PrefixCosts) -> list[float]:
 def _looped(table: _PrefixCosts) -> Cuts:
     """Return the best stage boundaries for a looped placement, ignoring the memory limit."""
     rounds = [_slowest_of_round(table, begin) for begin in range(table.num_blocks)]
-    found = [_best_rounds(table, rounds, bound) for bound in _bounds(table)]
-    slowest = min(found, key=lambda slowest: table.microbatches * sum(slowest) + (table.num_ranks - 1) * max(slowest))
+    candidates = [_best_rounds(table, rounds, bound) for bound in _bounds(table)]
+    slowest = min(
+        candidates, key=lambda slowest: table.microbatches * sum(slowest) + (table.num_ranks - 1) * max(slowest)
+    )
     return _fewest_bytes(table, [seconds for seconds in slowest for _ in range(table.num_ranks)], math.inf)
 
 
@@ -318,11 +324,11 @@ def _v(table: _PrefixCosts) -> Cuts:
         (_, a), (b, _) = at
         return 2 * (table.outputs[a - 1] + table.outputs[b - 1]), max(table.seconds(*stage) for stage in at)
 
-    found = []
+    candidates = []
     for bound in _bounds(table):
         possible = table.pace(tried) if table.slowest_stage(tried) <= bound else 2 * bound
-        found.append(_inwards(table, possible, bound, seconds))
-    cuts = min(found, key=table.step)
+        candidates.append(_inwards(table, possible, bound, seconds))
+    cuts = min(candidates, key=table.step)
     return _inwards(table, table.pace(cuts), table.slowest_stage(cuts), sent)
 
 
@@ -339,25 +345,25 @@ def _inwards(table: _PrefixCosts, rank_s: float, stage_s: float, price: Callable
     """
     rank_s = rank_s * TOLERANCE
     stage_s = stage_s * TOLERANCE
-    found: dict[tuple[int, int], tuple[Price, Cuts, Cuts]] = {
+    frontier: dict[tuple[int, int], tuple[Price, Cuts, Cuts]] = {
         (0, table.num_blocks): ((0.0, 0.0), (0,), (table.num_blocks,))
     }
     for ranks_left in reversed(range(1, table.num_ranks)):
-        before = found
-        found = {}
+        before = frontier
+        frontier = {}
         for (i, j), (so_far, left, right) in before.items():
             for a, b in _both_sides(table, i, j, ranks_left, rank_s, stage_s):
                 added, largest = price(((i, a), (b, j)))
                 here = (so_far[0] + added, max(so_far[1], largest))
-                if (a, b) not in found or here < found[a, b][0]:
-                    found[a, b] = here, (*left, a), (b, *right)
+                if (a, b) not in frontier or here < frontier[a, b][0]:
+                    frontier[a, b] = here, (*left, a), (b, *right)
     # The two stages of the innermost rank are adjacent.
     ways = [
         (
             (so_far[0], max(so_far[1], price(((i, m), (m, j)))[1]), max(table.seconds(i, m), table.seconds(m, j))),
             (*left, m, *right),
         )
-        for (i, j), (so_far, left, right) in found.items()
+        for (i, j), (so_far, left, right) in frontier.items()
         for m in range(i + 1, j)
         if table.seconds(i, j) <= rank_s and max(table.seconds(i, m), table.seconds(m, j)) <= stage_s
     ]

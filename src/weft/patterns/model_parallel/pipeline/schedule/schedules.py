@@ -349,7 +349,7 @@ class Schedule:
     splits_backward: bool
     order: Order
     #: Maps (ranks, microbatches) to the smallest count, at least ``microbatches``, that ``order`` supports.
-    whole: Callable[[int, int], int]
+    round_up: Callable[[int, int], int]
 
     def stages_per_rank(self, asked: int = 0) -> int:
         """Return the number of stages per rank: ``asked``, or the schedule's minimum if ``asked`` is 0.
@@ -400,7 +400,7 @@ SCHEDULES = (
         most_stages=1,
         splits_backward=False,
         order=one_f_one_b,
-        whole=_any,
+        round_up=_any,
     ),
     # All forward passes, then all backward passes; hides latency, but holds all micro-batches.
     # Huang et al. 2019, arXiv:1811.06965
@@ -412,7 +412,7 @@ SCHEDULES = (
         most_stages=1,
         splits_backward=False,
         order=gpipe,
-        whole=_any,
+        round_up=_any,
     ),
     # Several stages per rank for a smaller bubble and more messages; holds few micro-batches.
     # Narayanan et al. 2021, arXiv:2104.04473, 2.2.2
@@ -424,7 +424,7 @@ SCHEDULES = (
         most_stages=0,
         splits_backward=False,
         order=interleaved_1f1b,
-        whole=_rounds,
+        round_up=_rounds,
     ),
     # Several stages per rank, each running all micro-batches in a row; for slow links, if they all fit in memory.
     # Lamy-Poirier 2022, arXiv:2211.05953
@@ -436,7 +436,7 @@ SCHEDULES = (
         most_stages=0,
         splits_backward=False,
         order=looped_bfs,
-        whole=_any,
+        round_up=_any,
     ),
     # Weight gradients fill the bubble; one stage per rank (ZB-H1) or several.
     # Qi et al. 2023, arXiv:2401.10241, ZB-H1
@@ -448,7 +448,7 @@ SCHEDULES = (
         most_stages=0,
         splits_backward=True,
         order=interleaved_zb,
-        whole=_rounds,
+        round_up=_rounds,
     ),
     # Two stages per rank in a V; weight gradients fill the bubble.
     # Qi et al. 2023, arXiv:2401.10241, 6; Qi et al. 2024, arXiv:2405.15362
@@ -460,7 +460,7 @@ SCHEDULES = (
         most_stages=2,
         splits_backward=True,
         order=zbv,
-        whole=lambda ranks, microbatches: max(microbatches, 2 * ranks - 1),
+        round_up=lambda ranks, microbatches: max(microbatches, 2 * ranks - 1),
     ),
     # Two stages per rank in a V, pairing one's forward pass with the other's backward pass; splits the backward pass
     # only during warm-up and cool-down.
@@ -473,7 +473,7 @@ SCHEDULES = (
         most_stages=2,
         splits_backward=True,
         order=dualpipe_v,
-        whole=lambda ranks, microbatches: max(microbatches, 2 * ranks),
+        round_up=lambda ranks, microbatches: max(microbatches, 2 * ranks),
     ),
 )
 
@@ -511,7 +511,7 @@ def program(
             f"sequences are split into chunks (chunks={chunks}). Choose {_or(whole_ones)}."
         )
     per_rank = spec.stages_per_rank(stages_per_rank)
-    whole = spec.whole(ranks, microbatches)
+    padded_count = spec.round_up(ranks, microbatches)
     return Program(
         schedule=spec.name,
         microbatches=microbatches,
@@ -519,7 +519,7 @@ def program(
         actions=tuple(
             tuple(
                 piece
-                for action in spec.order(rank, ranks, per_rank, whole)
+                for action in spec.order(rank, ranks, per_rank, padded_count)
                 if action.microbatch < microbatches
                 for piece in _in_chunks(action, chunks)
             )
