@@ -52,10 +52,10 @@ class ChunkedSum:
         terms = yield AllToAll(rows)
         assert terms is not None
 
-        own = self.chunks[keys.rank]
-        with own.elements(x) as total:
+        own_chunk = self.chunks[keys.rank]
+        with own_chunk.elements(x) as total:
             for rank in others:
-                own.codec.add_to(total, terms[rank][: own.nbytes], keys)
+                own_chunk.codec.add_to(total, terms[rank][: own_chunk.nbytes], keys)
             encode(keys.rank, total)
         sums = yield Gather(rows[keys.rank])
         assert sums is not None

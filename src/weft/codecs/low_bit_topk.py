@@ -56,7 +56,9 @@ class LowBitTopK(TopK):
         if clear:
             out.zero_()
         k, low_bits = self._shape(len(out))
-        for payload in payloads if k else ():
+        if not k:
+            return
+        for payload in payloads:
             self.check_size(payload, out)
             levels, planes, bitmap = (part.numpy() for part in payload.cpu().split(self._lengths(len(out), 0)))
             entries = np.zeros(k, np.int64)

@@ -156,11 +156,11 @@ class PowerSgd(Codec):
         mean.
         """
         given = x if residual is None else residual.add_(x)
-        first, p, whole, q = self._buffers(given)
+        first, p, uncompressed, q = self._buffers(given)
         for m, left, right in self._each(given, p, q):
             torch.mm(right, m.T, out=left)
         if self.whole:
-            torch.cat([given[part] for part in self.whole], out=whole)
+            torch.cat([given[part] for part in self.whole], out=uncompressed)
         yield Sum([first])
         for m, left, right in self._each(given, p, q):
             orthonormalise_(left)
@@ -169,7 +169,7 @@ class PowerSgd(Codec):
         for m, left, right in self._each(x, p, q):
             torch.mm(left.T, right, out=m)
         for part, place in self._whole_places():
-            x[part] = whole[place]
+            x[part] = uncompressed[place]
             if residual is not None:
                 residual[part] = 0.0
         if residual is not None:
@@ -182,25 +182,25 @@ class PowerSgd(Codec):
 
         The stored Q, from which the next exchange starts, is not modified.
         """
-        first, p, whole, q = self._buffers(x)
+        first, p, uncompressed, q = self._buffers(x)
         payload = self._scratch("payload", len(first) + len(q), x.dtype, x.device)
         own_q = payload[len(first) :]
-        for (m, left, right), (_, _, own) in zip(self._each(x, p, q), self._each(x, p, own_q), strict=True):
+        for (m, left, right), (_, _, own_right) in zip(self._each(x, p, q), self._each(x, p, own_q), strict=True):
             torch.mm(right, m.T, out=left)
             orthonormalise_(left)
-            torch.mm(left, m, out=own)
+            torch.mm(left, m, out=own_right)
         if self.whole:
-            torch.cat([x[part] for part in self.whole], out=whole)
+            torch.cat([x[part] for part in self.whole], out=uncompressed)
         payload[: len(first)] = first
         return payload
 
     def add_to(self, out: Tensor, payload: Tensor, keys: CodecKeys, alpha: float = 1.0) -> None:
         p = payload[: self._p_numel]
-        whole = payload[self._p_numel : self._p_numel + self._whole_numel]
+        uncompressed = payload[self._p_numel : self._p_numel + self._whole_numel]
         for m, left, right in self._each(out, p, payload[self._p_numel + self._whole_numel :]):
             m.addmm_(left.T, right, alpha=alpha)
         for part, place in self._whole_places():
-            out[part].add_(whole[place], alpha=alpha)
+            out[part].add_(uncompressed[place], alpha=alpha)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the Q factor of each compressed parameter, keyed by name, or {} before the first exchange."""

@@ -51,13 +51,14 @@ class Blocks(GatheredCodec):
 
         If the last block is incomplete, it forms a chunk of its own.
         """
-        whole = numel - numel % self.block
+        tail_start = numel - numel % self.block
         step = PIECE - PIECE % self.block or self.block
-        for start in range(0, whole, step):
-            stop = min(start + step, whole)
+        for start in range(0, tail_start, step):
+            stop = min(start + step, tail_start)
             yield slice(start, stop), slice(start // self.block, stop // self.block), self.block
-        if whole < numel:
-            yield slice(whole, numel), slice(whole // self.block, whole // self.block + 1), numel - whole
+        if tail_start < numel:
+            last_block = tail_start // self.block
+            yield slice(tail_start, numel), slice(last_block, last_block + 1), numel - tail_start
 
     def work(self, x: Tensor) -> Tensor:
         return self._scratch("work", min(len(x), max(PIECE, self.block)), x.dtype, x.device)
@@ -328,11 +329,11 @@ class Sign(GatheredCodec):
 
     def _best(self, part: SignedMatrix, rows: Tensor, columns: Tensor) -> Tensor:
         """Return the least-squares factor that best fits the estimated magnitudes to the actual ones."""
-        found = torch.zeros_like(rows)
+        products = torch.zeros_like(rows)
         for place, values, _ in part.pieces():
-            torch.mv(torch.abs(values, out=self._work(values)), columns, out=found[place])
+            torch.mv(torch.abs(values, out=self._work(values)), columns, out=products[place])
         norm = rows.dot(rows) * columns.dot(columns) / len(columns)
-        return rows.dot(found) / torch.where(norm == 0, 1.0, norm)
+        return rows.dot(products) / torch.where(norm == 0, 1.0, norm)
 
     def _work(self, values: Tensor) -> Tensor:
         return self._scratch("work", values.numel(), values.dtype, values.device).view(values.shape)
@@ -375,12 +376,12 @@ def pack_signs(x: Tensor, out: Tensor) -> None:
 def unpack_signs(codes: Tensor, out: Tensor) -> None:
     """Fill ``out`` with +1 and -1 from the first ``len(out)`` bits of ``codes``."""
     table = _signs_of_bytes(out.dtype, out.device)
-    whole = len(out) // 8
-    head = out[: 8 * whole]
-    tail = out[8 * whole :]
+    full_bytes = len(out) // 8
+    head = out[: 8 * full_bytes]
+    tail = out[8 * full_bytes :]
     if suits_numpy(out):  # mode="clip" stops numpy from buffering ``out``; a byte is always a valid index
-        np.take(table.numpy(), codes[:whole].numpy(), axis=0, out=head.view(-1, 8).numpy(), mode="clip")
+        np.take(table.numpy(), codes[:full_bytes].numpy(), axis=0, out=head.view(-1, 8).numpy(), mode="clip")
     else:
-        torch.index_select(table, 0, codes[:whole].int(), out=head.view(-1, 8))
+        torch.index_select(table, 0, codes[:full_bytes].int(), out=head.view(-1, 8))
     if len(tail):
-        tail.copy_(table.index_select(0, codes[whole : whole + 1].int())[0, : len(tail)])
+        tail.copy_(table.index_select(0, codes[full_bytes : full_bytes + 1].int())[0, : len(tail)])

@@ -137,15 +137,15 @@ def break_even(whole: ExchangeOption, way: ExchangeOption, latency_s: float) -> 
 
 def advice(probe: Probe) -> str:
     """Return a recommendation for the user on whether to compress."""
-    whole = probe.ways[0]
+    baseline = probe.ways[0]
     choice = probe.choice
-    if choice.compress != whole.compress:
+    if choice.compress != baseline.compress:
         return f"Use --compress {choice.compress}: {choice.why}."
-    best = min(probe.ways[1:], key=lambda way: way.seconds(probe.speed), default=whole)
+    best = min(probe.ways[1:], key=lambda way: way.seconds(probe.speed), default=baseline)
     rate = format_rate(probe.speed.bytes_per_s)
-    if best.seconds(probe.speed) >= whole.seconds(probe.speed):
+    if best.seconds(probe.speed) >= baseline.seconds(probe.speed):
         return f"No codec is faster at {rate}. Send gradients uncompressed."
-    gain = whole.seconds(probe.speed) / best.seconds(probe.speed)
+    gain = baseline.seconds(probe.speed) / best.seconds(probe.speed)
     return (
         f"Send gradients uncompressed: {choice.why} (the exchange alone would be {gain:.2g}x faster with "
         f"{best.compress})."

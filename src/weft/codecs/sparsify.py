@@ -88,7 +88,7 @@ class TopK(Sparsifier, GatheredCodec):
         return [
             -(-k * (itemsize if self.full else 2) // 4) * 4,
             4 * -(-numel // BLOCK),
-            4 * (k > 0 and not self.full),
+            4 if k > 0 and not self.full else 0,
             2 * k,
         ]
 
@@ -140,8 +140,8 @@ class TopK(Sparsifier, GatheredCodec):
         """Add ``plus`` to ``x``, and return the ascending indices and the values of the elements to send."""
         k = num_kept(self.ratio, len(x))
         if suits_numpy(x):
-            where, found = largest(x.numpy(), k, None if plus is None else plus.numpy(), self._above)
-            return torch.from_numpy(where), torch.from_numpy(found)
+            where, values = largest(x.numpy(), k, None if plus is None else plus.numpy(), self._above)
+            return torch.from_numpy(where), torch.from_numpy(values)
         chosen = _largest_on_device(x if plus is None else x.add_(plus), k)
         return chosen, x[chosen]
 
@@ -209,10 +209,10 @@ def above(x: Array, threshold: float, plus: Array | None = None) -> tuple[Indice
         size = len(piece)
         np.less_equal(piece, threshold, out=at_most[:size])  # both comparisons are False for NaN
         np.less(piece, -threshold, out=below[:size])
-        found = where_true(np.equal(at_most[:size], below[:size], out=below[:size]))
-        values.append(piece[found])
-        found += start
-        chosen.append(found)
+        positions = where_true(np.equal(at_most[:size], below[:size], out=below[:size]))
+        values.append(piece[positions])
+        positions += start
+        chosen.append(positions)
     return np.concatenate(chosen), np.concatenate(values)
 
 
@@ -262,9 +262,9 @@ def where_true(mask: np.ndarray[Any, np.dtype[np.bool_]]) -> Indices:
     if num_words * 8 != len(mask) or not num_words:
         return np.flatnonzero(mask)
     words = mask.view(np.uint64)
-    found = np.ones(num_words + num_words // 9 + 1, np.bool_)
-    np.not_equal(words, 0, out=found[:num_words])
-    hot = np.flatnonzero(found)[: num_words - len(found)]
+    is_nonzero = np.ones(num_words + num_words // 9 + 1, np.bool_)
+    np.not_equal(words, 0, out=is_nonzero[:num_words])
+    hot = np.flatnonzero(is_nonzero)[: num_words - len(is_nonzero)]
     inside = np.flatnonzero(words[hot].view(np.bool_))
     chosen: Indices = hot[inside >> 3]
     chosen <<= 3
@@ -344,19 +344,19 @@ class RandomBlocks(Sparsifier):
     def encode(self, x: Tensor, keys: CodecKeys) -> Tensor:
         chosen = self._chosen(len(x), keys)
         payload = self._scratch("payload", len(chosen) * self.block, x.dtype, x.device)
-        whole = len(x) // self.block
-        inside = torch.from_numpy(chosen[chosen < whole]).to(x.device)
+        full_blocks = len(x) // self.block
+        inside = torch.from_numpy(chosen[chosen < full_blocks]).to(x.device)
         rows = payload.view(-1, self.block)
-        torch.index_select(x[: whole * self.block].view(-1, self.block), 0, inside, out=rows[: len(inside)])
+        torch.index_select(x[: full_blocks * self.block].view(-1, self.block), 0, inside, out=rows[: len(inside)])
         if len(inside) < len(chosen):  # the final, partial block was chosen
-            rows[-1].zero_()[: len(x) - whole * self.block] = x[whole * self.block :]
+            rows[-1].zero_()[: len(x) - full_blocks * self.block] = x[full_blocks * self.block :]
         return payload
 
     def add_to(self, out: Tensor, payload: Tensor, keys: CodecKeys, alpha: float = 1.0) -> None:
         chosen = self._chosen(len(out), keys)
-        whole = len(out) // self.block
-        inside = torch.from_numpy(chosen[chosen < whole]).to(out.device)
+        full_blocks = len(out) // self.block
+        inside = torch.from_numpy(chosen[chosen < full_blocks]).to(out.device)
         rows = payload.view(-1, self.block)
-        out[: whole * self.block].view(-1, self.block).index_add_(0, inside, rows[: len(inside)], alpha=alpha)
+        out[: full_blocks * self.block].view(-1, self.block).index_add_(0, inside, rows[: len(inside)], alpha=alpha)
         if len(inside) < len(chosen):
-            out[whole * self.block :].add_(rows[-1, : len(out) - whole * self.block], alpha=alpha)
+            out[full_blocks * self.block :].add_(rows[-1, : len(out) - full_blocks * self.block], alpha=alpha)

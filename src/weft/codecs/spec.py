@@ -129,8 +129,8 @@ class CodecSpec:
     @property
     def asks_for_warmup(self) -> bool:
         """Whether the spec asks for a warm-up whose length is neither zero nor the codec's default."""
-        own = {a.name: a.default for a in self.choice.arguments}
-        return self.arguments.get("warmup", 0) not in (0, own.get("warmup"))
+        defaults = {a.name: a.default for a in self.choice.arguments}
+        return self.arguments.get("warmup", 0) not in (0, defaults.get("warmup"))
 
     def __str__(self) -> str:
         return ":".join([self.name, *(v if isinstance(v, str) else f"{v:g}" for v in self.arguments.values())])
@@ -160,7 +160,11 @@ def warmup_value(whole: float, final: float, done: float) -> float:
         final: Value after the warm-up.
         done: Progress of the warm-up, from 0 to 1.
     """
-    return max(final, min(whole, final / done)) if 0 < done < 1 else (whole if done <= 0 else final)
+    if done <= 0:
+        return whole
+    if done < 1:
+        return max(final, min(whole, final / done))
+    return final
 
 
 def usages(of_gradients: bool = True) -> list[str]:

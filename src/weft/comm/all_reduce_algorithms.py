@@ -125,20 +125,20 @@ def _folded(rank: int, world: int, nbytes: int, within: Schedule) -> Iterator[Sc
     """
     size = 1 << (world.bit_length() - 1)
     num_aside = world - size
-    whole = (0, nbytes)
+    all_bytes = (0, nbytes)
     paired = rank < 2 * num_aside
     if paired and rank % 2:
-        yield ScheduleStep(rank - 1, whole, NO_RANK, NOTHING, adds=False)
-        yield ScheduleStep(NO_RANK, NOTHING, rank - 1, whole, adds=False)
+        yield ScheduleStep(rank - 1, all_bytes, NO_RANK, NOTHING, adds=False)
+        yield ScheduleStep(NO_RANK, NOTHING, rank - 1, all_bytes, adds=False)
         return
     if paired:
-        yield ScheduleStep(NO_RANK, NOTHING, rank + 1, whole, adds=True)
+        yield ScheduleStep(NO_RANK, NOTHING, rank + 1, all_bytes, adds=True)
     place = rank // 2 if paired else rank - num_aside
     for step in within(place, size, nbytes):
         partner = 2 * step.to if step.to < num_aside else step.to + num_aside
         yield step._replace(to=partner, source=partner)
     if paired:
-        yield ScheduleStep(rank + 1, whole, NO_RANK, NOTHING, adds=False)
+        yield ScheduleStep(rank + 1, all_bytes, NO_RANK, NOTHING, adds=False)
 
 
 def _span(bounds: list[int], chunks: tuple[int, int]) -> Span:

@@ -73,8 +73,8 @@ class TensorChannel:
 
     def take(self, tag: Tag) -> Message:
         """Wait for the message with ``tag`` and return it. Call ``expect`` first."""
-        found: Message = self._wait(lambda: self._arrived.pop(tag, None), f"the transfer of message {tag}")
-        return found
+        message: Message = self._wait(lambda: self._arrived.pop(tag, None), f"the transfer of message {tag}")
+        return message
 
     def flush(self) -> None:
         """Wait until all queued messages have been sent."""
@@ -120,7 +120,7 @@ class TensorChannel:
         begin = progress_at = time.monotonic()  # ``progress_at`` is the time of the last progress
         with self._change:
             pending = self._pending
-            while (found := ready()) is None:
+            while (result := ready()) is None:
                 self._check()
                 if self._pending != pending:
                     pending = self._pending
@@ -131,7 +131,7 @@ class TensorChannel:
                 self._change.wait(max(left, TICK_S))
         self._check()
         self.waited_s += time.monotonic() - begin
-        return found
+        return result
 
     def _check(self) -> None:
         if self._error is not None:

@@ -289,11 +289,11 @@ def inject_faults(endpoint: Endpoint, faults: Sequence[Fault], step: Callable[[]
 
 def _arm(faults: Sequence[Fault], rank: int, connection: Link | Endpoint) -> list[Fault]:
     """Apply the throttles of ``rank`` to ``connection``, and return its other communication faults."""
-    own = [fault for fault in faults if fault.rank == rank]
-    for fault in own:
+    rank_faults = [fault for fault in faults if fault.rank == rank]
+    for fault in rank_faults:
         if fault.kind == "throttle":
             connection.pace(fault.bytes_per_s)
-    return [fault for fault in own if fault.kind in COMMUNICATION_FAULTS]
+    return [fault for fault in rank_faults if fault.kind in COMMUNICATION_FAULTS]
 
 
 def _pop_due(pending: list[Fault], step: int) -> list[Fault]:

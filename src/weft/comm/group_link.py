@@ -64,7 +64,7 @@ class GroupLink(RingLink):
             self._fetches = None
         arrived = [message for receiving, message in self._arriving if receiving.done]
         self._arriving = [each for each in self._arriving if not each[0].done]
-        return [m._replace(tensors=[t.to(own.device) for t, own in zip(m.tensors, like)]) for m in arrived]
+        return [m._replace(tensors=[t.to(template.device) for t, template in zip(m.tensors, like)]) for m in arrived]
 
     @contextmanager
     def _exchanging(self) -> Iterator[None]:

@@ -252,7 +252,9 @@ class ClientStream(_Stream):
                 os.environ.pop(name, None)
         credentials = grpc.ssl_channel_credentials(server.pem, identity.key_pem, identity.party.pem)
         options = [*KEEPALIVE, ("grpc.ssl_target_name_override", PARTY_HOST), ("grpc.use_local_subchannel_pool", 1)]
-        self._channel = grpc.secure_channel(address, credentials, options + [("grpc.http_proxy", proxy)] * bool(proxy))
+        if proxy:
+            options.append(("grpc.http_proxy", proxy))
+        self._channel = grpc.secure_channel(address, credentials, options)
         method = self._channel.stream_stream(f"/{SERVICE}/{METHOD}")
         call = method(self._write(), metadata=[("weft-check", str(int(is_check))), HEARTBEATS])
         _spawn(self._read, call, call)

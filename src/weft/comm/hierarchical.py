@@ -122,14 +122,14 @@ class HierarchicalLink(Link):
                 lengths = torch.tensor([len(part) for part in parts])
                 if leaders := self._leaders():
                     lengths = torch.cat(leaders.all_gather(lengths))
-                    whole = torch.cat(leaders.all_gather(torch.cat(parts)))
+                    all_rows = torch.cat(leaders.all_gather(torch.cat(parts)))
                 else:
                     lengths = torch.empty(self.world, dtype=torch.int64)
                 self._broadcast_in_host([lengths])
                 if not leaders:
-                    whole = rows.new_empty((int(lengths.sum()), *rows.shape[1:]))
-                self._broadcast_in_host([whole])
-                gathered = [part.clone() for part in torch.split(whole, lengths.tolist())]
+                    all_rows = rows.new_empty((int(lengths.sum()), *rows.shape[1:]))
+                self._broadcast_in_host([all_rows])
+                gathered = [part.clone() for part in torch.split(all_rows, lengths.tolist())]
         by_rank = dict(zip(order, gathered, strict=True))
         return [by_rank[k] if tensor.dim() else by_rank[k].reshape(()) for k in range(self.world)]
 
@@ -369,9 +369,9 @@ def torch_store_by_store(rank: int, first: int, store: Store, address: str, dead
         host, port = _parse_address(_published_by(first, "store", store, deadline_s))
         return connect_store(host, port, prefix="weft", deadline_s=deadline_s)
     listener = listen(address, insecure=True)
-    own = listener.getsockname()[1]
-    hosted = connect_store(address, own, prefix="weft", deadline_s=deadline_s, serve=True, listener=listener)
-    store.set("store", f"{address} {own}")
+    own_port = listener.getsockname()[1]
+    hosted = connect_store(address, own_port, prefix="weft", deadline_s=deadline_s, serve=True, listener=listener)
+    store.set("store", f"{address} {own_port}")
     return hosted
 
 

@@ -113,9 +113,9 @@ class InprocEndpoint(Endpoint):
         finally:
             if not self._baton.acquire(timeout=self.deadline_s * (1 + len(self._others))):  # the threads take turns
                 holder = getattr(self._baton, "holder", None)
-                who = "Another worker" if holder is None else f"Worker {holder}"
+                worker = "Another worker" if holder is None else f"Worker {holder}"
                 raise DeadlineExceeded(
-                    f"{who} has been computing for more than {self.deadline_s * (1 + len(self._others)):g} s. This "
+                    f"{worker} has been computing for more than {self.deadline_s * (1 + len(self._others)):g} s. This "
                     "blocks the other workers, because in-process workers compute one at a time. Check whether it is "
                     "stuck, or use a longer --deadline.",
                     () if holder is None else (holder,),

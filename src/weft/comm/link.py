@@ -482,8 +482,8 @@ def all_gather_object(link: Link, value: Any) -> list[Any]:
     """Return every rank's JSON-serializable ``value``, in rank order."""
     import torch
 
-    own = torch.frombuffer(bytearray(msgspec.json.encode(value)), dtype=torch.uint8)
-    return [msgspec.json.decode(t.cpu().numpy().tobytes()) for t in link.all_gather(own)]
+    encoded = torch.frombuffer(bytearray(msgspec.json.encode(value)), dtype=torch.uint8)
+    return [msgspec.json.decode(t.cpu().numpy().tobytes()) for t in link.all_gather(encoded)]
 
 
 class SoloLink(Link):

@@ -61,14 +61,14 @@ def measure(link: Link, effort: Effort, device: torch.device) -> LinkSpeed:
         nbytes *= 2
     samples = max(1, min(MAX_SAMPLES, round(4 * effort.transfer_s / slow)))
     pairs = [(transfer(nbytes), transfer(nbytes // 2)) for _ in range(samples)]
-    whole, half = (min(column) for column in zip(*pairs, strict=True))  # noise only adds time
+    full_s, half_s = (min(column) for column in zip(*pairs, strict=True))  # noise only adds time
     # The lower bound includes latency. The upper bound removes a ring's 2 (n - 1) latencies, up to half of the time. It
     # is needed because noise in only the shorter transfers would inflate the estimate.
     sent = link.all_reduce_bytes(nbytes)
-    least = sent / whole
-    most = sent / max(whole / 2, whole - 2 * (link.world - 1) * alpha)
+    least = sent / full_s
+    most = sent / max(full_s / 2, full_s - 2 * (link.world - 1) * alpha)
     gained = sent - link.all_reduce_bytes(nbytes // 2)
-    rate = min(most, max(least, gained / (whole - half))) if whole > half else least
+    rate = min(most, max(least, gained / (full_s - half_s))) if full_s > half_s else least
     return LinkSpeed(alpha, 1 / _agreed(link, 1 / rate, device))
 
 

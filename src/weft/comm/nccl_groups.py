@@ -79,9 +79,11 @@ def nccl_groups(world: Link, groups: Mapping[tuple[int, ...], Link], admit: Admi
         links = {**groups, tuple(range(world.world)): world}
         with ExitStack() as stack:
             # An older torch names them differently, and runs only pipelines, which call none of them.
-            for module, name, sent in () if SHARDING.is_too_old else COLLECTIVES:
-                stack.callback(setattr, module, name, call := getattr(module, name))
-                setattr(module, name, _observed(call, sent, links, admit))
+            if not SHARDING.is_too_old:
+                for module, name, sent in COLLECTIVES:
+                    call = getattr(module, name)
+                    stack.callback(setattr, module, name, call)
+                    setattr(module, name, _observed(call, sent, links, admit))
             yield
     finally:
         _OWNER.clear()

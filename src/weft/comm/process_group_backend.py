@@ -114,9 +114,9 @@ class LinkGroup(dist.ProcessGroup):
                 self.link.reduce_scatter(total, rows.to(total.dtype))
                 total.div_(self.link.world)
         else:  # rare, and never part of a training step
-            whole = rows.clone()
-            self.allreduce([whole], opts)
-            output.view(-1).copy_(whole[self.link.rank])
+            reduced = rows.clone()
+            self.allreduce([reduced], opts)
+            output.view(-1).copy_(reduced[self.link.rank])
         return done(output)
 
     def reduce_scatter_single_coalesced(
@@ -135,11 +135,11 @@ class LinkGroup(dist.ProcessGroup):
         root = opts.rootRank if opts is not None else 0
         (output,) = outputs
         numel = output.numel()
-        whole = output.new_empty(self.link.world * numel)
+        all_parts = output.new_empty(self.link.world * numel)
         if self.link.rank == root:
-            torch.cat([part.reshape(-1) for part in inputs[0]], out=whole)
-        self.link.broadcast([whole], root)
-        output.copy_(whole.view(self.link.world, *output.shape)[self.link.rank])
+            torch.cat([part.reshape(-1) for part in inputs[0]], out=all_parts)
+        self.link.broadcast([all_parts], root)
+        output.copy_(all_parts.view(self.link.world, *output.shape)[self.link.rank])
         return done(list(outputs))
 
     def barrier(self, opts: Any = None) -> Any:

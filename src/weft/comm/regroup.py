@@ -159,9 +159,9 @@ class Rendezvous:
 
     def _check_neighbors(self) -> None:
         self.directory.refresh()
-        own = self._round.calls.get(self.endpoint.member)
+        call = self._round.calls.get(self.endpoint.member)
         neighbors = self.directory.neighbors
-        is_outdated = own is not None and (own.neighbors, own.connections) != (neighbors, self._connections)
+        is_outdated = call is not None and (call.neighbors, call.connections) != (neighbors, self._connections)
         if is_outdated or not self._round.senders <= neighbors:
             self._start_next_round()
 
@@ -169,15 +169,15 @@ class Rendezvous:
         self._round = Round(self._round.number + 1)
 
     def _call(self, current: Round, status: object) -> None:
-        own = Call(
+        own_call = Call(
             member=self.endpoint.member,
             incarnation=self.endpoint.incarnation,
             neighbors=self.directory.neighbors,
             connections=self._connections,
             status=msgspec.Raw(msgspec.json.encode(status)),
         )
-        current.add(own)
-        self._send(own.neighbors, CALL, current.number, Message(self.directory.entries, own))
+        current.add(own_call)
+        self._send(own_call.neighbors, CALL, current.number, Message(self.directory.entries, own_call))
 
     def _advance(self, current: Round) -> None:
         member = self.endpoint.member

@@ -164,8 +164,9 @@ class TcpEndpoint(Endpoint):
         while missing := sorted(expected - self._connected.keys()):
             left = until - time.monotonic()
             if left <= 0 and GRACE.is_over:
+                plural = "es" if len(missing) > 1 else ""
                 raise DeadlineExceeded(
-                    f"Process {self.member} could not connect to process{'es' * (len(missing) > 1)} "
+                    f"Process {self.member} could not connect to process{plural} "
                     f"{', '.join(map(str, missing))} within {self.deadline_s:g} s. Check that all processes are "
                     "running and can reach each other, or use a longer --deadline.",
                     tuple(missing),
@@ -438,7 +439,8 @@ class TcpEndpoint(Endpoint):
         if peer in self._connected:
             self._drop(self._connected[peer], f"replaced by its incarnation {hello.incarnation}")
         del self._unidentified[connection]
-        connection.peer, connection.incarnation = peer, hello.incarnation
+        connection.peer = peer
+        connection.incarnation = hello.incarnation
         if self._token:
             connection.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 0)
         self._newest[peer] = age

@@ -132,8 +132,8 @@ def context_of(path: str, server_side: bool) -> ssl.SSLContext:
     context.sslsocket_class = _PinnedSocket
     try:
         context.load_cert_chain(path)
-        own, *_ = CERTIFICATE.findall(Path(path).read_text("latin-1"))
-        context.certificate = ssl.PEM_cert_to_DER_cert(own)
+        leaf, *_ = CERTIFICATE.findall(Path(path).read_text("latin-1"))
+        context.certificate = ssl.PEM_cert_to_DER_cert(leaf)
         context.load_verify_locations(cadata=context.certificate)
     except (OSError, ValueError) as error:
         why = (

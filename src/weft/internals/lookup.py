@@ -17,10 +17,10 @@ def has_name(owner: str, name: str) -> bool:
     or a read does not count, since either can outlive the attribute.
     """
     try:
-        found = pkgutil.resolve_name(owner if ":" in owner else f"{owner}:")
+        resolved = pkgutil.resolve_name(owner if ":" in owner else f"{owner}:")
     except (ImportError, AttributeError):
         return False
-    return hasattr(found, name) or any(_assigns(code, name) for code in _code_of(found))
+    return hasattr(resolved, name) or any(_assigns(code, name) for code in _code_of(resolved))
 
 
 def _code_of(owner: object) -> Iterator[CodeType]:

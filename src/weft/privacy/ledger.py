@@ -84,7 +84,9 @@ class Ledger:
         self._write()
 
     def _write(self) -> None:
-        accounts = {name: [(*each, steps) for each, steps in own.items()] for name, own in self.accounts.items()}
+        accounts = {
+            name: [(*each, steps) for each, steps in account.items()] for name, account in self.accounts.items()
+        }
         contents = _Contents(1, self.terms, self.releases, accounts)
         contents.sha256 = contents.digest()
         try:

@@ -89,5 +89,5 @@ def is_script_file(filename: str) -> bool:
 
 def line_of_script(stack: Iterable[traceback.FrameSummary]) -> str:
     """Return the innermost script frame as "train.py:12", or "" if the stack has only library frames."""
-    own = [frame for frame in stack if is_script_file(frame.filename)]
-    return f"{Path(own[-1].filename).name}:{own[-1].lineno}" if own else ""
+    frames = [frame for frame in stack if is_script_file(frame.filename)]
+    return f"{Path(frames[-1].filename).name}:{frames[-1].lineno}" if frames else ""

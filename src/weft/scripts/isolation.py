@@ -30,7 +30,8 @@ from weft.scripts.patching import Patches
 MIRROR = ".mirror"
 #: Small files in the working directory and in output folders are copied up front, which also protects them from
 #: subprocesses and native code.
-SMALL_BYTES, MOST_COPIES = 1 << 20, 100
+SMALL_BYTES = 1 << 20
+MOST_COPIES = 100
 MAX_LINKS = 40  # as in Linux
 WORD = re.compile(r"""[^\s"';|&<>=()]+""")  # what may be a path in a command line
 
@@ -74,10 +75,10 @@ class Mirror:
 
     def _mapped(self, word: str) -> str:
         """Map an argument such as "/data/out" or "--out=/data/out"."""
-        found = re.fullmatch(r"([-+\w.]+=)?(~?/[^/].*)", word, re.DOTALL)
-        if found is None or is_within(path := os.path.expanduser(found[2]), *self._shared):
+        match = re.fullmatch(r"([-+\w.]+=)?(~?/[^/].*)", word, re.DOTALL)
+        if match is None or is_within(path := os.path.expanduser(match[2]), *self._shared):
             return word
-        return (found[1] or "") + self.root + path if os.path.exists("/" + path.split("/")[1]) else word
+        return (match[1] or "") + self.root + path if os.path.exists("/" + path.split("/")[1]) else word
 
     def _realpath(self, realpath: Callable[..., Any], /, filename: Any, **options: Any) -> Any:
         """Keep the result of ``realpath`` and ``Path.resolve`` in the mirror."""
@@ -158,8 +159,11 @@ class Mirror:
         """Replace the links to subfolders before a scan, because ``os.walk`` and ``rglob`` do not follow links."""
         if is_within(folder, self.root) and os.path.isdir(folder):
             with self._locked():
-                for name in os.listdir(folder) if os.path.realpath(folder) == folder else ():
-                    if not is_within(self.trial, (path := os.path.join(folder, name))[len(self.root) :]):
+                if os.path.realpath(folder) != folder:
+                    return
+                for name in os.listdir(folder):
+                    path = os.path.join(folder, name)
+                    if not is_within(self.trial, path[len(self.root) :]):
                         self._own(path)
 
     def _prepare(self, names: Iterable[Any], folder: Any = ".", most_bytes: float = SMALL_BYTES) -> None:

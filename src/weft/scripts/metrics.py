@@ -75,7 +75,8 @@ def main_metric(names: Iterable[str]) -> str:
 
     def rank(name: str) -> tuple[bool, ...]:
         words = words_of(name)
-        is_loss, is_of_one_batch = direction_of(name) == "min", name.endswith("_step")  # Lightning's suffix
+        is_loss = direction_of(name) == "min"
+        is_of_one_batch = name.endswith("_step")  # Lightning's suffix
         return not words & VALIDATION, "test" not in words, is_of_one_batch, is_loss, "train" in words
 
     return min(filter(direction_of, names), key=rank, default="")
@@ -114,13 +115,15 @@ class OutputMatcher:
         for line in filter(None, lines):
             numbers = {}
             for name, regex in self.regexes.items():
-                if (found := regex.search(COLORS.sub("", line[:MAX_LINE]))) and found[1]:
+                if (match := regex.search(COLORS.sub("", line[:MAX_LINE]))) and match[1]:
                     with contextlib.suppress(ValueError):
-                        numbers[name] = float(found[1].rstrip(".,%"))
+                        numbers[name] = float(match[1].rstrip(".,%"))
             if numbers:
                 self.log(numbers)
 
 
 def capture_output(metrics: Sequence[Metric], log: Log) -> None:
-    for stream in (sys.stdout, sys.stderr) if any(metric.regex for metric in metrics) else ():
+    if not any(metric.regex for metric in metrics):
+        return
+    for stream in (sys.stdout, sys.stderr):
         Patches().before(stream, "write", OutputMatcher(metrics, log).write)

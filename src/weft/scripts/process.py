@@ -116,7 +116,8 @@ class Process:
         Weft's own errors are shown without a traceback, and `weft launch` prints them once for all workers.
         """
         while self.handle is not None and stack is not None and is_launcher_frame(stack):
-            error = error.with_traceback(stack := stack.tb_next)
+            stack = stack.tb_next
+            error = error.with_traceback(stack)
         if os.getpid() != self.pid or hasattr(sys, "ps1"):  # a child process, or an interactive prompt
             self._print_error(kind, error, stack)
             return
@@ -126,10 +127,7 @@ class Process:
             error.add_note(f"weft: {hint}")
         wire = to_wire(error, "".join(traceback.format_exception(error)))
         if isinstance(error, WeftError):
-            if isinstance(error, Mismatch) and error.ranks and self.is_attaching:  # a link gives no advice for scripts
-                wire["message"] = f"{wire['message'].removesuffix('.')}. {DECIDE_TOGETHER}"
-            if line := line_of_script(traceback.extract_tb(stack)):
-                wire["message"] = f"{line}: {wire['message']}"
+            wire["message"] = self._with_context(wire["message"], error, stack)
             if self.handle is None:
                 say(f"error: {wire['message']}")
         elif self.handle is None:
@@ -141,6 +139,14 @@ class Process:
         self.send({"error": wire})
         if self.run is not None:
             self.run.finish(error)
+
+    def _with_context(self, message: str, error: WeftError, stack: TracebackType | None) -> str:
+        """Add the script's line and any advice for scripts to the message of ``error``."""
+        if isinstance(error, Mismatch) and error.ranks and self.is_attaching:  # a link gives no advice for scripts
+            message = f"{message.removesuffix('.')}. {DECIDE_TOGETHER}"
+        if line := line_of_script(traceback.extract_tb(stack)):
+            message = f"{line}: {message}"
+        return message
 
     def _as_secondary(self, error: BaseException) -> dict[str, Any]:
         """Translate an error of the script's own process group, so that the launcher looks for its cause elsewhere."""

@@ -89,7 +89,8 @@ class Recorder:
         """
         if self.has_plan:
             return
-        self.has_plan, spec = True, self._process.spec
+        self.has_plan = True
+        spec = self._process.spec
         self.emit("started", pid=os.getpid())
         if self.rank:
             return
@@ -233,7 +234,9 @@ def plan_of(config: Config, facts: Facts, transport: str, is_complete: bool, is_
     pattern = registry.build(config.pattern, config.pattern_options)
     does = pattern.roles(config.workers)[0].does
     examples = config.batch // config.workers
-    notes = ["Times and bytes are measured on worker 0."] * (config.workers > 1 and not is_complete)
+    notes = []
+    if config.workers > 1 and not is_complete:
+        notes.append("Times and bytes are measured on worker 0.")
     if lacks_warmup(config):
         notes.append(NO_WARMUP)
     return Plan(

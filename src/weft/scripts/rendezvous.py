@@ -84,7 +84,10 @@ class Rendezvous:
 
     def connect(self, deadline_s: float, insecure: bool, call: str) -> None:
         """Find the other workers. ``call`` names the function that the script has called, for error messages."""
-        self.deadline_s, place, handle, spec = deadline_s, self.place, self.process.handle, self.process.spec
+        self.deadline_s = deadline_s
+        place = self.place
+        handle = self.process.handle
+        spec = self.process.spec
         self.insecure = insecure or (spec is not None and spec.insecure)
         if spec is not None and place is not None:
             self._connect_nodes(spec, place)
@@ -92,7 +95,9 @@ class Rendezvous:
         if handle is not None and spec is not None:
             shared, link = cast(ForkedProcessHandle, handle).rendezvous()
             self._store: Store = shared
-            shared.deadline_s, self.address, self.key = deadline_s, link.host, link.key
+            shared.deadline_s = deadline_s
+            self.address = link.host
+            self.key = link.key
             self.hosts = [[rank] for rank in range(self.world)] if spec.is_virtual_network else spec.hosts
         if place is None or self.world == 1:
             return

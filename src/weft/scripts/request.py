@@ -25,7 +25,9 @@ from weft.scripts.spec import DEADLINE_S, ScriptRequest
 from weft.settings.options import parse_assignments
 from weft.storage.run_folder import RunFolder
 
-PATTERN, RUN_DIR = "WEFT_PATTERN", "WEFT_RUN_DIR"  # environment variables
+# Environment variables
+PATTERN = "WEFT_PATTERN"
+RUN_DIR = "WEFT_RUN_DIR"
 
 #: The patterns that support scripts, with their supported options.
 SUPPORTED_OPTIONS = {

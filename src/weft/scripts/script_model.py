@@ -30,16 +30,8 @@ def facts_of(model: nn.Module, config: Config, hosts: list[list[int]], checks: b
 
     With ``checks``, this raises Incompatible or ConfigError if the pattern cannot train the model.
     """
-    if checks and (lazy := [name for name, p in model.named_parameters() if nn.parameter.is_lazy(p) or p.is_meta]):
-        raise Incompatible(
-            f"Parameter {lazy[0]!r} is not initialized. Run a batch through the model before run.prepare."
-        )
-    if checks and any(
-        isinstance(each, nn.parallel.DistributedDataParallel | nn.DataParallel) for each in model.modules()
-    ):
-        raise Incompatible(
-            "The model is wrapped in (Distributed)DataParallel, which Weft replaces. Remove the wrapper."
-        )
+    if checks:
+        _check_model(model)
     tables = (each for each in model.modules() if isinstance(each, nn.Embedding | nn.EmbeddingBag))
     sparse = {id(table.weight) for table in tables if table.sparse}
     statistics = {id(b) for each in model.modules() if isinstance(each, _NormBase) for b in each.buffers()}
@@ -68,6 +60,18 @@ def facts_of(model: nn.Module, config: Config, hosts: list[list[int]], checks: b
     if checks and not pattern.capabilities.splits_model:
         pattern.check(facts, msgspec.structs.replace(config, steps=1, batch=config.workers))
     return facts
+
+
+def _check_model(model: nn.Module) -> None:
+    """Raise Incompatible if ``model`` is uninitialized or already wrapped for data parallelism."""
+    if lazy := [name for name, p in model.named_parameters() if nn.parameter.is_lazy(p) or p.is_meta]:
+        raise Incompatible(
+            f"Parameter {lazy[0]!r} is not initialized. Run a batch through the model before run.prepare."
+        )
+    if any(isinstance(each, nn.parallel.DistributedDataParallel | nn.DataParallel) for each in model.modules()):
+        raise Incompatible(
+            "The model is wrapped in (Distributed)DataParallel, which Weft replaces. Remove the wrapper."
+        )
 
 
 class ScriptModel(PeerModel):

@@ -37,11 +37,11 @@ class ScriptRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
         """
         given = {name: value for name, value in msgspec.structs.asdict(other).items() if value not in (None, {})}
         for name in given.keys() - {"options"}:
-            own = self._meaning(name)
+            ours = self._meaning(name)
             theirs = other._meaning(name)
-            if own not in (None, theirs):
+            if ours not in (None, theirs):
                 raise ConfigError(
-                    f"{name} is set to {own!r} in the launch command, but to {theirs!r} in {where}. Remove one "
+                    f"{name} is set to {ours!r} in the launch command, but to {theirs!r} in {where}. Remove one "
                     "of the two settings."
                 )
         return msgspec.structs.replace(self, **given)
@@ -124,10 +124,14 @@ class ScriptSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     def launch_command(self, hosts: str = "") -> str:
         """Return the `weft launch` command that runs the script with these settings."""
         request = self.request
-        words = ["--hosts", hosts, *["--insecure"] * self.insecure] if hosts else ["--workers", str(self.workers)]
+        words = ["--hosts", hosts] if hosts else ["--workers", str(self.workers)]
+        if hosts and self.insecure:
+            words.append("--insecure")
         words += [f"--env={name}" for name in self.env or ()]
-        words += ["--threads", str(self.threads)] * bool(self.threads)
-        words += ["--pattern", str(request.pattern)] * (request.pattern not in (None, "allreduce"))
+        if self.threads:
+            words += ["--threads", str(self.threads)]
+        if request.pattern not in (None, "allreduce"):
+            words += ["--pattern", str(request.pattern)]
         words += [word for each in assignments(request.options) for word in ("-o", each)]
         return weft_command("launch", *words, *self.command)
 

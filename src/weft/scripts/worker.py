@@ -104,7 +104,9 @@ def run_as_main(command: list[str], is_module: bool, copy: str = "", is_mirrored
     vars(main).update(__builtins__=builtins, __annotations__={})
     sys.modules["__weft_main__"] = sys.modules["__main__"]
     sys.modules["__main__"] = main
-    sys.argv, sys.orig_argv = list(command), [sys.executable, "-u", *["-m"] * is_module, *command]
+    module_flag = ["-m"] if is_module else []
+    sys.argv = list(command)
+    sys.orig_argv = [sys.executable, "-u", *module_flag, *command]
     locate = os.path.abspath if is_mirrored else os.path.realpath  # a mirror consists of links to the user's files
     sys.path[0] = os.getcwd() if is_module else os.path.dirname(locate(command[0]))
     if copy:

@@ -40,35 +40,39 @@ class Agreement:
         datasets = (data.train, data.test)
         self._search = encodings.Search(task, model, datasets)
         self._values = shared_attributes.site_values(task, model, datasets)
-        found = self._search.digests
+        discovered = self._search.digests
         declared = shared_attributes.site_digests(self._values)
 
         offered = offer.encodings if self._has_server else declared
-        own = found | declared
-        self._public = [path for path in own if offered.get(path)]
-        self._unsent = [path for path in found if has_privacy and not offered.get(path)]
-        sendable = declared if has_privacy else own
+        digests = discovered | declared
+        self._public = [path for path in digests if offered.get(path)]
+        self._unsent = [path for path in discovered if has_privacy and not offered.get(path)]
+        sendable = declared if has_privacy else digests
         self.private: Digests = {path: digest for path, digest in sendable.items() if not offered.get(path)}
         self.refusal = shared_attributes.why_unlike_server(declared, offered) or self._why_refused(offered)
 
         values = list(encodings.attributes_of(task).values())
         is_fitted = any(hasattr(type(value), "fit") for value in values)  # such as a scaler
-        is_public = {found[path] for path in found.keys() - self._search.adapters} <= {*offered.values()}
+        is_public = {discovered[path] for path in discovered.keys() - self._search.adapters} <= {*offered.values()}
         self._is_all_verified = _follows_one_of(values, data) and is_public and not is_fitted
         self.is_verified = self._is_all_verified
         if has_privacy:  # the records can decide whether a value is found or fitted, so only the operator learns that
-            compared = [value for path, value in encodings.roots_of(task).items() if offered.get(path)]
-            compared_ids = set(map(id, [*compared, *self._values.values()]))
-            self.is_verified = _follows_one_of([value for value in values if id(value) in compared_ids], data)
+            self.is_verified = _follows_one_of(self._compared_among(values, offered), data)
+
+    def _compared_among(self, values: list[object], offered: Digests) -> list[object]:
+        """Return those of ``values`` that the task declares or the server has too."""
+        compared = [value for path, value in encodings.roots_of(self._task).items() if offered.get(path)]
+        compared_ids = set(map(id, [*compared, *self._values.values()]))
+        return [value for value in values if id(value) in compared_ids]
 
     def _why_refused(self, offered: Digests) -> str:
-        found = self._search.digests
-        if different := encodings.differing(offered, {path: found[path] for path in self._search.adapters}):
+        discovered = self._search.digests
+        if different := encodings.differing(offered, {path: discovered[path] for path in self._search.adapters}):
             return (
                 f"The site's LoRA configuration differs from the server's in {different}. Use the same LoraConfig "
                 "everywhere, including lora_alpha, alpha_pattern and use_rslora, which set the scaling."
             )
-        if different := encodings.differing(offered, found):
+        if different := encodings.differing(offered, discovered):
             return f"The site differs from the server in {different}. {encodings.REMEDY}"
         private = shared_attributes.names_in(self.private)
         if private and self._lacks_roster:
@@ -165,8 +169,8 @@ def _follows_one_of(values: Collection[object], data: SiteData) -> bool:
 
 def _summarize(paths: Collection[str]) -> str:
     """Name all declared attributes and the first found ones. A model has too many settings to name."""
-    found = [path for path in paths if not path.startswith((shared_attributes.PREFIX, "model."))]
-    parts = [*shared_attributes.names_in(paths), listed(found)]
+    discovered = [path for path in paths if not path.startswith((shared_attributes.PREFIX, "model."))]
+    parts = [*shared_attributes.names_in(paths), listed(discovered)]
     if any(path.startswith("model.") for path in paths):
         parts.append("the model's settings")
     return ", ".join(filter(None, parts))

@@ -8,7 +8,6 @@ private run compares only the declared ones between sites.
 
 from __future__ import annotations
 
-import hashlib
 import hmac
 import os
 import re
@@ -32,6 +31,7 @@ from weft.engine.inspection.traversal import ENCODING_LIMITS, Node, Traversal, c
 from weft.sites import adapters
 from weft.task import Shared, Task
 from weft.task_support.batch_size import is_tensor
+from weft.utils.digests import hex_digest
 
 Digests = dict[str, bytes]  # by attribute path
 
@@ -156,7 +156,7 @@ class Search:
 
 
 def digest_of(canonical: object) -> bytes:
-    return hashlib.sha256(repr(canonical).encode()).digest()[:DIGEST_BYTES]
+    return bytes.fromhex(hex_digest(repr(canonical)))[:DIGEST_BYTES]
 
 
 def attributes_of(task: Task) -> dict[str, Any]:
@@ -226,21 +226,18 @@ def _as_encoding(path: str, value: Any, sizes: Collection[int], depth: int = 0) 
         return None
 
     if isinstance(value, Mapping):
-        for numbers, names, kinds in ((value.values(), value, (str, Integral)), (value, value.values(), (str,))):
-            if _is_numbering(numbers) and all(isinstance(name, kinds) for name in names):
-                return sorted(zip(map(int, numbers), map(str, names)))
-        items: Iterable[tuple[object, object]] = value.items()
-    elif is_array and path.endswith(("classes_", "categories_")):  # scikit-learn's, which may be numbers
+        if numbered := _numbered_names(value):
+            return numbered
+        return _column_encodings(path, value.items(), sizes, depth)
+    if is_array and path.endswith(("classes_", "categories_")):  # scikit-learn's, which may be numbers
         return value.tolist()
-    elif all(isinstance(item, str) for item in value):
-        are_files = all(FILE_NAME.search(item) or os.path.exists(item) for item in value)
-        if are_files or RECORDS_NAME.search(path) or len({*value}) < len(value):
-            return None
-        return list(map(str, value))
-    else:
-        items = enumerate(value)
+    if all(isinstance(item, str) for item in value):
+        return None if _names_records(path, value) else list(map(str, value))
+    return _column_encodings(path, enumerate(value), sizes, depth)
 
-    # One encoding per column
+
+def _column_encodings(path: str, items: Iterable[tuple[object, object]], sizes: Collection[int], depth: int) -> object:
+    """Return one encoding per column, or None if any of ``items`` is not an encoding."""
     columns = {}
     for key, child in items:
         columns[str(key)] = _as_encoding(path, child, sizes, depth + 1)
@@ -249,12 +246,27 @@ def _as_encoding(path: str, value: Any, sizes: Collection[int], depth: int = 0) 
     return sorted(columns.items())
 
 
+def _numbered_names(value: Mapping[Any, Any]) -> list[tuple[int, str]]:
+    """Return the sorted (number, name) pairs of a map between numbers and names, or [] for any other map."""
+    for numbers, names, kinds in ((value.values(), value, (str, Integral)), (value, value.values(), (str,))):
+        if _is_numbering(numbers) and all(isinstance(name, kinds) for name in names):
+            return sorted(zip(map(int, numbers), map(str, names)))
+    return []
+
+
+def _names_records(path: str, names: Collection[str]) -> bool:
+    """Return True if ``names`` look like files or values of records rather than categories."""
+    are_files = all(FILE_NAME.search(name) or os.path.exists(name) for name in names)
+    return are_files or bool(RECORDS_NAME.search(path)) or len({*names}) < len(names)
+
+
 def _is_numbering(values: Collection[Any]) -> bool:
     """Return True for several consecutive integers from about 0. A vocabulary may reserve the first few."""
     if not all(isinstance(value, Integral) for value in values):
         return False
     numbers = set(map(int, values))
-    return min(numbers) <= 4 and len(numbers) == max(numbers) - min(numbers) + 1 > 1
+    are_consecutive = len(numbers) == max(numbers) - min(numbers) + 1
+    return min(numbers) <= 4 and are_consecutive and len(numbers) > 1
 
 
 def key_digests(digests: Digests, identity: Identity, others: Iterable[Party], run: str) -> dict[str, Digests]:

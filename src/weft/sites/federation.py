@@ -148,33 +148,18 @@ class Federation:
         others = self.sites if others is None else others
         if not isinstance(ready := self._body(name, answer), Ready):
             return "It did not accept the offer."
-        buffers = dict(self.model.named_buffers())
-        is_counted = ready.examples > 0 or self.pattern.privacy.level == "client"
-        if not (
-            is_counted
-            and 0 < ready.weight_per_example < math.inf
-            and {*ready.running} <= {*buffers}
-            and all({*sums} <= {*ready.sums} for sums in ready.metrics.values())
-            and sum(map(math.prod, ready.sums.values())) <= MAX_SUM_VALUES
-        ):
+        if not self._is_valid(ready):
             return "Its description of itself is invalid."
         if why := shared_attributes.why_unconfirmed(self.offer.encodings, ready):
             return why
         for other, theirs in self.sites.items():
-            if other != name and (other in others or self.receipts[other].last_used >= 0):
-                keyed = (ready.encodings.get(other, {}), theirs.encodings.get(name, {}))
-                if why := shared_attributes.why_unlike_site(self.offer.encodings, *keyed, other):
-                    return why
-                if different := encodings.differing(*keyed):
-                    return f"It differs from site {other} in {different}. {encodings.REMEDY}"
-                for metric in ready.metrics.keys() & theirs.metrics.keys():
-                    if _layout(ready, metric) != _layout(theirs, metric):
-                        return f"Its sums for the metric {metric[:100]} have other shapes than those of site {other}."
+            is_compared = other != name and (other in others or self.receipts[other].last_used >= 0)
+            if is_compared and (why := self._why_unlike(name, ready, other, theirs)):
+                return why
         if ready.running and self.pattern.privacy:
             return "Its model has running buffers, which differential privacy does not cover."
-        if not others and ready.running != list(
-            self.server.model.running
-        ):  # only a site can find out which buffers training changes
+        # Only a site can find out which buffers training changes.
+        if not others and ready.running != list(self.server.model.running):
             state = self.server.state()
             self.server = self._make_server(ready.running)
             self.server.load(state)
@@ -188,6 +173,30 @@ class Federation:
         self._warn_of_older_release(name, ready)
         self.sites[name] = ready
         self.out_of_budget.discard(name)  # its operator may have raised a limit
+        return ""
+
+    def _is_valid(self, ready: Ready) -> bool:
+        """Return True if a site's description of itself is consistent and within the limits."""
+        buffers = dict(self.model.named_buffers())
+        is_counted = ready.examples > 0 or self.pattern.privacy.level == "client"
+        return (
+            is_counted
+            and 0 < ready.weight_per_example < math.inf
+            and {*ready.running} <= {*buffers}
+            and all({*sums} <= {*ready.sums} for sums in ready.metrics.values())
+            and sum(map(math.prod, ready.sums.values())) <= MAX_SUM_VALUES
+        )
+
+    def _why_unlike(self, name: str, ready: Ready, other: str, theirs: Ready) -> str:
+        """Return how the encodings or metrics of site ``name`` differ from those of site ``other``, or ""."""
+        keyed = (ready.encodings.get(other, {}), theirs.encodings.get(name, {}))
+        if why := shared_attributes.why_unlike_site(self.offer.encodings, *keyed, other):
+            return why
+        if different := encodings.differing(*keyed):
+            return f"It differs from site {other} in {different}. {encodings.REMEDY}"
+        for metric in ready.metrics.keys() & theirs.metrics.keys():
+            if _layout(ready, metric) != _layout(theirs, metric):
+                return f"Its sums for the metric {metric[:100]} have other shapes than those of site {other}."
         return ""
 
     def _warn_of_older_release(self, name: str, ready: Ready) -> None:

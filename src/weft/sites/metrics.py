@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import itertools
 import math
 from collections.abc import Collection, Mapping
@@ -18,6 +17,7 @@ from weft.errors import TaskError
 from weft.privacy.secure_sum.primitives import RingLayout, RingVector, Terms
 from weft.sites.messages import Evaluate, encode
 from weft.task import Task
+from weft.utils.digests import hex_digest
 
 Shapes = Mapping[str, tuple[int, ...]]
 
@@ -125,7 +125,7 @@ class SharedMetrics:
 
     def terms(self, request: Evaluate, roster: Mapping[str, ec.EllipticCurvePublicKey], threshold: int) -> Terms:
         """Return the terms of a secure evaluation, which bind the masks to the model and the metrics."""
-        context = hashlib.sha256(encode((request.tensors, request.sites, request.metrics))).digest()
+        context = bytes.fromhex(hex_digest(encode((request.tensors, request.sites, request.metrics))))
         layout = RingLayout(2 * sum(map(self.size, request.metrics)), 0)
         return Terms(roster, max(threshold, len(roster) // 2 + 1), layout, context)
 

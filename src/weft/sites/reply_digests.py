@@ -6,7 +6,6 @@ yields the digest to store, and then those that earlier releases stored for the 
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Iterator
 from typing import Any
 
@@ -28,14 +27,14 @@ def run_digests(trainer: SiteTrainer) -> Iterator[str]:
 def request_digests(trainer: SiteTrainer, request: Train) -> Iterator[bytes]:
     asked = (request.round, request.options, request.tensors)
     data = (trainer.examples, trainer.samples)
-    yield hashlib.sha256(encode((*asked, trainer.shares_loss, *data, *trainer.logged))).digest()
+    yield bytes.fromhex(hex_digest(encode((*asked, trainer.shares_loss, *data, *trainer.logged))))
 
     # Protocol 1 also included the offer and the site's answer to it.
     ready = msgspec.to_builtins(trainer.ready({}))
     ready_v1 = {name: ready[name] for name in READY_FIELDS_V1}
     ready_v1["metrics"] = sorted(ready.get("metrics", ()))
     for offer in _offers_v1(trainer.offer):
-        yield hashlib.sha256(encode((offer, *asked, ready_v1, *data))).digest()
+        yield bytes.fromhex(hex_digest(encode((offer, *asked, ready_v1, *data))))
 
 
 def _offers_v1(offer: Offer) -> Iterator[dict[str, Any]]:

@@ -116,12 +116,14 @@ class ServedRun:
         def absent() -> list[str]:
             return [name for name in hub.roster if name not in hub.sessions]
 
+        def absent_without_quorum() -> list[str]:
+            names = absent()
+            return names if len(hub.present) < quorum else []
+
         hub.drop_revoked()
         if len(hub.roster) < quorum:
             raise WeftError(f"The roster has {len(hub.roster)} valid keys left, but a round needs {quorum} sites.")
-        if not self.has_ended and (
-            missing := hub.wait_for(lambda: absent() * (len(hub.present) < quorum), options.wait_s)
-        ):
+        if not self.has_ended and (missing := hub.wait_for(absent_without_quorum, options.wait_s)):
             raise WeftError(
                 f"A round needs {quorum} sites, but {', '.join(missing)} did not connect within {options.wait_s:g} s. "
                 "Run `weft site FILE --check` there."
@@ -159,7 +161,8 @@ class ServedRun:
                 report.losses, report.weights = ([], []) if loss is None else ([loss], [1.0])
                 report.logged = federation.logged
             self._check_budget()
-        report.wait_s, report.bytes_sent = time.perf_counter() - begun, hub.bytes_sent - sent
+        report.wait_s = time.perf_counter() - begun
+        report.bytes_sent = hub.bytes_sent - sent
         report.examples = sum(
             self.pattern.examples_of(examples, self.ctx.config.batch)
             for name in federation.used
@@ -259,7 +262,7 @@ class ServedRun:
 
     def _parts(self) -> dict[str, Any]:
         federation = self.federation
-        own = {
+        progress = {
             "updates": dict(federation.updates),
             "epsilon": federation.epsilon,
             "receipts": msgspec.to_builtins(federation.receipts),
@@ -269,7 +272,7 @@ class ServedRun:
             "model": dict(federation.model.state_dict()),
             "optimizer": optimizer_state_by_name(federation.optimizer, federation.params),
             "schedule": federation.schedule.state_dict() if federation.schedule is not None else None,
-            "exchange": federation.server.state() | own | (self.budget.state() if self.budget is not None else {}),
+            "exchange": federation.server.state() | progress | (self.budget.state() if self.budget is not None else {}),
         }
         return {COMMON_PART: state}
 
@@ -289,6 +292,7 @@ class ServedRun:
         federation.updates.update(saved.get("updates", {}))
         federation.receipts |= msgspec.convert(saved.get("receipts", {}), dict[str, Receipt])
         self.scored_sites = {*saved.get("scored_sites", ())}
-        federation.round, federation.epsilon = resume.step, saved.get("epsilon", 0.0)
+        federation.round = resume.step
+        federation.epsilon = saved.get("epsilon", 0.0)
         for check in (Check.WITNESS_LOSS, Check.NEXT_EXAMPLES):
             self.ctx.verifier.skipped(check, "Sites send no witness and no fingerprint of their data.")

@@ -138,6 +138,11 @@ def _plain(value: Any) -> object:
         return int(number) if number.is_integer() else number
     if isinstance(value, bytes):
         return bytes(value)
+    return _plain_container(value)
+
+
+def _plain_container(value: Any) -> object:
+    """Apply ``_plain`` to the contents of a tokenizer, collection, record or array."""
     if is_tokenizer(value):
         return _plain(value.get_vocab())
     if isinstance(value, Mapping):

@@ -113,19 +113,19 @@ class SiteFile:
 
     def withheld(self, aliases: dict[str, Collection[str]]) -> list[str]:
         """Return the tensors that must not leave the site, given all names of each. Tied tensors have several."""
-        names = [name for own in aliases.values() for name in own]
+        names = [name for tied_names in aliases.values() for name in tied_names]
         for key in ("share_tensors", "withhold_tensors"):
             for pattern in getattr(self, key):
                 if not any(fnmatchcase(name, pattern) for name in names):
                     raise UnknownName.of(f"tensor in {key}:", pattern, names, "Use * as a wildcard.", names[:20])
 
-        def matches(own: Collection[str], patterns: list[str]) -> bool:
-            return any(fnmatchcase(name, pattern) for name in own for pattern in patterns)
+        def matches(tied_names: Collection[str], patterns: list[str]) -> bool:
+            return any(fnmatchcase(name, pattern) for name in tied_names for pattern in patterns)
 
         return [
             name
-            for name, own in aliases.items()
-            if matches(own, self.withhold_tensors) or not matches(own, self.share_tensors)
+            for name, tied_names in aliases.items()
+            if matches(tied_names, self.withhold_tensors) or not matches(tied_names, self.share_tensors)
         ]
 
     def why_refused(self, options: FederatedOptions, sites: int) -> str:
@@ -161,13 +161,13 @@ def _check_not_renamed(folder: Path, owner: str, state: str) -> None:
     def is_used(ledger: Path) -> bool:
         return os.access(ledger, os.R_OK) and Ledger.open(ledger).releases > 0
 
-    own = folder / owner
-    if not own.exists() or is_used(folder / state / LEDGER):
+    owner_file = folder / owner
+    if not owner_file.exists() or is_used(folder / state / LEDGER):
         return
-    nearby = {*own.parent.glob("*.state"), *folder.glob("*.state"), *folder.glob("*/*.state")}
+    nearby = {*owner_file.parent.glob("*.state"), *folder.glob("*.state"), *folder.glob("*/*.state")}
     for other in sorted(nearby):
-        its_owner = other.with_suffix(own.suffix)
-        is_another_site = its_owner.exists() and not filecmp.cmp(own, its_owner, shallow=False)
+        its_owner = other.with_suffix(owner_file.suffix)
+        is_another_site = its_owner.exists() and not filecmp.cmp(owner_file, its_owner, shallow=False)
         if not is_another_site and is_used(other / LEDGER):
             earlier = os.path.relpath(other, folder)
             raise ConfigError(

@@ -54,7 +54,7 @@ class SiteMasking:
         pattern = trainer.pattern
         roster = self._roster(cohort.sites)
         weight = trainer.examples if pattern.weighting == "examples" else 1
-        is_complete = len(roster) == pattern.invited(trainer.offer.sites) >= MIN_SECURE_CLIENTS
+        is_complete = len(roster) == pattern.invited(trainer.offer.sites) and len(roster) >= MIN_SECURE_CLIENTS
         if not (
             is_complete and cohort.total >= weight and cohort.unit > 0 and {*trainer.withheld} <= {*cohort.withheld}
         ):

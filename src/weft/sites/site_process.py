@@ -54,7 +54,7 @@ class Dialer:
         """Return a ConfigError if a certificate was rejected, and a CommError if trying again may help."""
         address = self.file.server
         details = error.message.lower()
-        own = self.identity.party
+        party = self.identity.party
         if "certificate_verify_failed" in details or "certificate verify failed" in details:
             return ConfigError(
                 f"The server at {address} does not have the key in {self.file.server_key!r}. Check the address, and "
@@ -62,8 +62,8 @@ class Dialer:
             )
         if any(sign in details for sign in ("socket closed", "connection reset", "alert", "broken pipe")):
             return ConfigError(
-                f"The server at {address} closed the connection, most likely because the key of {own.name} "
-                f"(fingerprint {own.fingerprint[:16]}) is not in its roster. Send {self.file.key}.pub to the "
+                f"The server at {address} closed the connection, most likely because the key of {party.name} "
+                f"(fingerprint {party.fingerprint[:16]}) is not in its roster. Send {self.file.key}.pub to the "
                 "server's operator, who must restart the server after adding it."
             )
         return CommError(f"Cannot reach the server at {address}: {error.message.rpartition('last error: ')[2]}.")
@@ -119,7 +119,10 @@ def run_site(path: Path, log: Say) -> None:
                     log(f"{(shown := problem.message)} Trying again for up to {site.file.wait_s:g} s.")
             except PeerLost as error:
                 log(f"lost the connection ({error.message}). Reconnecting.")
-                lost_at, pause_s, rejections, shown = time.monotonic(), RETRY_S[0], 0, ""
+                lost_at = time.monotonic()
+                pause_s = RETRY_S[0]
+                rejections = 0
+                shown = ""
             time.sleep(pause_s)
             pause_s = min(1.5 * pause_s, RETRY_S[1])
 
@@ -158,10 +161,10 @@ def _receive(connection: ClientStream, limit: int) -> Request:
 def check_site(path: Path, log: Say) -> None:
     """Test the keys, the data, the connection and one local round. Nothing is sent, and no privacy is spent."""
     with opened(path, log) as (site, dialer):
-        own = dialer.identity.party
+        party = dialer.identity.party
         log(
-            f"keys        ok: {own.name}, fingerprint {own.fingerprint[:16]}, valid until "
-            f"{own.certificate.not_valid_after_utc:%Y-%m-%d}"
+            f"keys        ok: {party.name}, fingerprint {party.fingerprint[:16]}, valid until "
+            f"{party.certificate.not_valid_after_utc:%Y-%m-%d}"
         )
         log(f"data        ok: {site.examples:,} training examples for {site.task_name}")
         problem: WeftError | None = None
@@ -169,7 +172,8 @@ def check_site(path: Path, log: Say) -> None:
             with dialer.connect(is_check=True) as connection:
                 offer = _receive(connection, SMALL_BYTES)
         except PeerLost as error:
-            problem, offer = dialer.explain(Unreachable(error.message)), _own_offer(site)
+            problem = dialer.explain(Unreachable(error.message))
+            offer = _own_offer(site)
         if not isinstance(offer, Offer):
             raise Refused("The server did not begin with an offer.")
         log(

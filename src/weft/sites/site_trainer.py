@@ -29,6 +29,7 @@ from weft.engine.optimizers.combined_optimizer import build_optimizer
 from weft.engine.optimizers.optimizer_state import options_of
 from weft.engine.preflight.data import INFERRED_TYPES
 from weft.engine.preflight.data_samples import samples_of
+from weft.engine.preflight.request import PreflightRequest
 from weft.engine.preflight.sampling import check_no_sampler
 from weft.engine.preflight.task_hooks import check_no_after_update
 from weft.engine.preflight.trial import preflight
@@ -163,7 +164,9 @@ class SiteTrainer:
         task = data.task
         self.samples = samples_of(data.train)
         object.__setattr__(task, "data", lambda: (data.train, data.test))
-        own = {name: getattr(self.pattern, name) for name in ("rounds", "local_epochs", "local_steps", "privacy")}
+        pattern_options = {
+            name: getattr(self.pattern, name) for name in ("rounds", "local_epochs", "local_steps", "privacy")
+        }
         batch = min(offer.batch, len(data.train))
         config = Config(
             task=ref, pattern="federated", batch=batch, seed=offer.seed, dtype=offer.dtype, device=file.device
@@ -171,7 +174,7 @@ class SiteTrainer:
         check_no_sampler(task)
         check_no_after_update(task)
         with TaskLog().recording(0.0 if self.pattern.privacy else 1.0) as log:
-            facts = preflight(task, Federated(clients=1, stack="off", **own), config)
+            facts = preflight(PreflightRequest(task, Federated(clients=1, stack="off", **pattern_options), config))
         self._logged_in_trial = {name for name, _, _ in log.entries}
         known = [*facts.metric_goals, TRAIN_LOSS, *(PREFIX + name for name in sorted(self._logged_in_trial))]
         for metric in file.share_metrics:
@@ -187,10 +190,10 @@ class SiteTrainer:
         return len(batches.dataset)
 
     def _check_model(self, running: Collection[str]) -> None:
-        own = describe_model(self.model)
+        ours = describe_model(self.model)
         theirs = self.offer.model or describe_model(self.model)
-        for name in dict.fromkeys([*theirs, *own]):
-            here = own.get(name)
+        for name in dict.fromkeys([*theirs, *ours]):
+            here = ours.get(name)
             there = theirs.get(name)
             if here is None or there is None or _layout(here) != _layout(there):
                 # The site's shapes and names can come from its records, as the size of a vocabulary does.
@@ -289,8 +292,8 @@ class SiteTrainer:
         set_progress(self.task, step=request.round, epoch=request.round)
         self.epochs.move_to(request.round)
         client = Client(number, self.first + np.arange(self.examples), self.training, self.upload)
-        own = options_of(self.training.optimizer)
-        options = [_merged(mine, theirs) for mine, theirs in zip(own, request.options, strict=True)]
+        local_options = options_of(self.training.optimizer)
+        options = [_merged(mine, theirs) for mine, theirs in zip(local_options, request.options, strict=True)]
         sent = client.reply(RoundRequest(request.round, self.steps, options, self.pattern.prox))
         set_progress(self.task, step=request.round + 1, epoch=request.round + 1)
         if not sent.clients:
@@ -346,6 +349,10 @@ def _merged(own: Mapping[str, Any], received: Mapping[str, Any]) -> dict[str, An
     result = dict(own)
     for name in own.keys() & received.keys():
         value = own[name]
-        convert = tuple if isinstance(value, tuple) else value.new_tensor if isinstance(value, torch.Tensor) else None
-        result[name] = received[name] if convert is None else convert(received[name])
+        if isinstance(value, tuple):
+            result[name] = tuple(received[name])
+        elif isinstance(value, torch.Tensor):
+            result[name] = value.new_tensor(received[name])
+        else:
+            result[name] = received[name]
     return result

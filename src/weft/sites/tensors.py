@@ -49,20 +49,20 @@ def unpack(
     ``number`` is the round, and ``client`` is the sender, or None for the server. Raise BadTensors for invalid data.
     """
     try:
-        found = safetensors.torch.load(data)
+        received = safetensors.torch.load(data)
     except (safetensors.SafetensorError, KeyError, ValueError, RuntimeError):
         raise BadTensors("tensors that cannot be read") from None
     expected = _plain(named, compression, withheld)
     payloads = [PAYLOAD.format(k) for k in range(len(compression.parts))] if compression is not None else []
-    if different := found.keys() ^ {*expected, *payloads}:
+    if different := received.keys() ^ {*expected, *payloads}:
         raise BadTensors(f"other tensors than expected, such as {min(different)[:100]!r}")
     for name, target in expected.items():
-        if (found[name].shape, found[name].dtype) != (target.shape, target.dtype):
+        if (received[name].shape, received[name].dtype) != (target.shape, target.dtype):
             raise BadTensors(f"{name!r} with the wrong shape or dtype")
-        target.copy_(found[name])
+        target.copy_(received[name])
     if compression is not None:
         try:
-            compression.receive([found[name] for name in payloads], list(named.values()), number, client)
+            compression.receive([received[name] for name in payloads], list(named.values()), number, client)
         except (ValueError, IndexError, RuntimeError):
             raise BadTensors("compressed tensors that cannot be decoded") from None
 

@@ -170,11 +170,11 @@ class FusedTopK(TopK):
         count = min(len(x), 2 * num_kept(self.ratio, len(x)) + 4096)
         while True:  # repeats once if there are more candidates than expected
             indices = np.empty(count, np.int64)
-            found = np.empty(count, x.dtype)
-            count = kernels.find_above(x, plus, float(threshold), indices, found)
+            values = np.empty(count, x.dtype)
+            count = kernels.find_above(x, plus, float(threshold), indices, values)
             plus = None
             if count <= len(indices):
-                return indices[:count], found[:count]
+                return indices[:count], values[:count]
 
     def _add_momentum(self, x: Tensor, residual: Tensor, momentum: RunningMomentum) -> Tensor:
         if not (kernels := kernels_for(x, residual, momentum.velocity)):

@@ -19,7 +19,8 @@ if TYPE_CHECKING:
 
 Area = Callable[[int], int]  # maps a rank to the byte offset of its slot, scratch area or heap
 Place = tuple[int, "torch.Size", "torch.dtype"]  # a buffer's (heap offset, shape, dtype)
-OUTSIDE, SCATTERED = -1, -2  # offsets of buffers that are outside the heap, and of non-contiguous ones
+OUTSIDE = -1  # the offset of a buffer that is outside the heap
+SCATTERED = -2  # the offset of a non-contiguous buffer
 
 
 class StagedCopy(NamedTuple):
@@ -302,8 +303,9 @@ def _broadcast_rounds(region: Region, rank: int, layout: _Layout, root: int) -> 
             copies = [StagedCopy(copy, buffer, part, staged[at]) for buffer, part, at in stream.pieces]
             (now.fill if rank == root else now.take).extend(copies)
         rounds.append(now)
-    for stream in layout.at_home if rank != root else ():
-        copy = arrays_of(stream.dtype).copy
-        whole = stream.views(region, region.heap)[root]
-        rounds[0].take += [StagedCopy(copy, buffer, part, whole) for buffer, part, _ in stream.pieces]
+    if rank != root:
+        for stream in layout.at_home:
+            copy = arrays_of(stream.dtype).copy
+            source = stream.views(region, region.heap)[root]
+            rounds[0].take += [StagedCopy(copy, buffer, part, source) for buffer, part, _ in stream.pieces]
     return rounds

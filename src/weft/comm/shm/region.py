@@ -22,11 +22,16 @@ SCRATCH = 2 << 20  # tensors outside the heap are staged in chunks of this many 
 
 # Indices of the 64-bit words in a rank's control page. SIGNATURE, LENGTH and the slots come in pairs, for even and odd
 # calls. A rank is at most one call ahead of any other, so it never overwrites data that is still needed.
-ARRIVED, SIGNATURE, LENGTH, PID, CLOSED = 0, 1, 3, 5, 6  # first cache line, written by the rank
+ARRIVED = 0  # starts the first cache line, which the rank writes
+SIGNATURE = 1
+LENGTH = 3
+PID = 5
+CLOSED = 6
 GAVE_UP = 7  # also in the first line: the first sync that a failed rank did not pass
 DEAD = 8  # second cache line, written by the supervisor
 TAKEN = 16  # third cache line: heap bytes that an endpoint has allocated
-TEXT, TEXT_BYTES = 3 * LINE, 512  # byte offset and size of the call's description, also a pair
+TEXT = 3 * LINE  # byte offset of the call's description, also a pair
+TEXT_BYTES = 512
 ERROR_TEXT = TEXT + 2 * TEXT_BYTES  # byte offset of the rank's error, which may fill the rest of the page
 
 BROKEN = 0  # word in the global page: 1 + the rank that failed, or 0
@@ -80,8 +85,9 @@ class Region:
                 os.ftruncate(fd, size)
             memory = mmap.mmap(fd, size, mmap.MAP_SHARED | (mmap.MAP_ANONYMOUS if fd < 0 else 0))
         except (OSError, OverflowError) as error:
+            plural = "" if world == 1 else "s"
             raise ConfigError(
-                f"Cannot map {size:,} bytes of shared memory for {world} rank{'s' * (world != 1)} ({error}). Use "
+                f"Cannot map {size:,} bytes of shared memory for {world} rank{plural} ({error}). Use "
                 "fewer workers, a smaller model, or --link tcp."
             ) from error
         if crowded is None:

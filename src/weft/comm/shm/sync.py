@@ -36,7 +36,9 @@ from weft.machine.resource_limits import usable_cores
 
 SPINS = 2000  # polls of a counter (about 60 us) before yielding the core
 YIELD_S = 2e-3  # how long to call sched_yield before sleeping
-NAP_S, NAP_PART, MAX_NAP_S = 50e-6, 1 / 16, 1e-3  # each sleep is a fraction of the time waited so far
+NAP_S = 50e-6
+NAP_PART = 1 / 16  # each sleep is this fraction of the time waited so far
+MAX_NAP_S = 1e-3
 REPORT_S = 1.0  # timeout for all ranks to report their call sites after a mismatch
 
 

@@ -77,8 +77,8 @@ class Transfers:
             if len(mine := data[start : start + step]):
                 arrays.copy(arrays.view(memory, scratch(self._rank), len(mine)), mine)
             self._ranks.sync()
-            for rank, whole in enumerate(gathered):
-                if len(into := whole[start : start + step]):
+            for rank, output in enumerate(gathered):
+                if len(into := output[start : start + step]):
                     arrays.copy(into, arrays.view(memory, scratch(rank), len(into)))
             self._ranks.sync()
         return list(zip(lengths, gathered, strict=True))

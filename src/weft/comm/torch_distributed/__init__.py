@@ -345,15 +345,15 @@ def connect_store(
     try:
         if serve and listener is None and host == "127.0.0.1":
             listener = socket.create_server((host, port))
-        own = {"master_listen_fd": listener.detach()} if listener else {}
+        listener_options = {"master_listen_fd": listener.detach()} if listener else {}
         store = dist.TCPStore(
             host,
             port,
             is_master=serve,
             wait_for_workers=False,
-            multi_tenant=serve and not own,
+            multi_tenant=serve and not listener_options,
             timeout=timedelta(seconds=deadline_s),
-            **own,
+            **listener_options,
         )
     except (RuntimeError, OSError) as error:
         first = str(error).splitlines()[0]

@@ -72,7 +72,8 @@ class Peers:
         self._add_to("failing")
         until = time.monotonic() + GRACE_S
         while True:
-            dead, stopped = self._in_state("XZ"), self._in_state("T")  # first, as in find_lost
+            dead = self._in_state("XZ")  # first, as in find_lost
+            stopped = self._in_state("T")
             if report := self._read("error"):
                 return _error_in(report)
             if left := tuple(sorted(self._others & self._ranks_in("left"))):

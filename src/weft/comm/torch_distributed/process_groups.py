@@ -25,7 +25,8 @@ if TYPE_CHECKING:
     import torch
     from torch._C._distributed_c10d import Store
 
-SPIN_S, MAX_PAUSE_S = 1e-3, 1e-3  # how long to busy-poll GPU work, and the longest sleep after that
+SPIN_S = 1e-3  # how long to busy-poll GPU work
+MAX_PAUSE_S = 1e-3  # the longest sleep after that
 POLL_S = 0.03  # interval between checks for lost ranks
 #: Groups with a call that never finished. Destroying one would block on that call, so they are kept until exit.
 _ABANDONED: list[Any] = []
@@ -77,9 +78,9 @@ class ProcessGroups:
             self._gloo = self._connect_gloo(rank, world, host, timeout)
         except RuntimeError as error:
             missing = self._peers.absent
-            who = f"{ranks_are(missing)} missing" if missing else str(error)
+            cause = f"{ranks_are(missing)} missing" if missing else str(error)
             raise DeadlineExceeded(
-                f"Rank {rank} could not join the group within {join_s:g} s: {who}.", missing
+                f"Rank {rank} could not join the group within {join_s:g} s: {cause}.", missing
             ) from error
         if backend == "nccl":
             RECORDER.start()

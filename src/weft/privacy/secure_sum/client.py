@@ -77,8 +77,8 @@ class SecureClient:
         masking = X25519PrivateKey.generate()
         seed = os.urandom(SECRET_BYTES)
         public = [key.public_key().public_bytes_raw() for key in (encryption, masking)]
-        own = Keys(public[0], public[1], terms.sign(self.key, "keys", me, *public))
-        keys: dict[str, Keys] = (yield own).keys
+        own_keys = Keys(public[0], public[1], terms.sign(self.key, "keys", me, *public))
+        keys: dict[str, Keys] = (yield own_keys).keys
 
         self._check_group(keys, terms.roster, "sent keys")
         for name, each in keys.items():
@@ -87,7 +87,7 @@ class SecureClient:
                     f"The keys of client {name} have an invalid signature. Either they are forged, or that client "
                     "received another model or other settings."
                 )
-        if keys[me] != own:
+        if keys[me] != own_keys:
             raise ProtocolViolation("The server replaced this client's keys.")
         split = (split_secret(secret, len(keys), terms.threshold) for secret in (seed, masking.private_bytes_raw()))
         shares = {name: of_seed + of_key for name, of_seed, of_key in zip(sorted(keys), *split, strict=True)}

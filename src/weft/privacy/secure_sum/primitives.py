@@ -109,8 +109,8 @@ def lagrange_weights(places: Sequence[int]) -> list[int]:
     """Return the weights with which ``join_secret`` combines the shares that have these zero-based indices."""
     xs = [place + 1 for place in places]
     return [
-        math.prod(x for x in xs if x != own) * pow(math.prod(x - own for x in xs if x != own), -1, PRIME) % PRIME
-        for own in xs
+        math.prod(x for x in xs if x != x_i) * pow(math.prod(x - x_i for x in xs if x != x_i), -1, PRIME) % PRIME
+        for x_i in xs
     ]
 
 

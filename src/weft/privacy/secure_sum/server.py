@@ -55,23 +55,27 @@ def secure_sum(
         if count < terms.threshold:
             raise RoundAbandoned(f"{count} of {len(terms.roster)} clients remained, and {terms.threshold} are required")
 
-    def is_signed(name: str, own: Keys) -> bool:
-        return terms.is_signed(name, own.signature, "keys", name, own.encryption, own.masking)
+    def is_signed(name: str, message: Keys) -> bool:
+        return terms.is_signed(name, message.signature, "keys", name, message.encryption, message.masking)
 
     keys = dict(phase(dict.fromkeys(terms.roster, Advertise()), Keys, is_signed))
-    shares = dict(phase(dict.fromkeys(keys, AllKeys(keys)), Shares, lambda n, own: {*own.sealed} == {*keys} - {n}))
+    shares = dict(
+        phase(dict.fromkeys(keys, AllKeys(keys)), Shares, lambda n, message: {*message.sealed} == {*keys} - {n})
+    )
 
-    forwarded = {to: PeerShares({by: own.sealed[to] for by, own in shares.items() if by != to}) for to in shares}
+    forwarded = {
+        to: PeerShares({by: message.sealed[to] for by, message in shares.items() if by != to}) for to in shares
+    }
     total = RingVector(terms.layout)
     survivors = list[str]()
-    for name, masked in phase(forwarded, MaskedInput, lambda _, own: len(own.data) == terms.layout.nbytes):
+    for name, masked in phase(forwarded, MaskedInput, lambda _, message: len(message.data) == terms.layout.nbytes):
         total.add(RingVector(terms.layout, masked.data))
         survivors.append(name)
 
     confirmed = phase(dict.fromkeys(survivors, Survivors(sorted(survivors))), Confirmation, lambda *_: True)
     signatures = {name: confirmation.signature for name, confirmation in confirmed}
     requests = dict.fromkeys(signatures, Confirmations(signatures))
-    revealed = dict(phase(requests, Unmasking, lambda _, own: own.shares.keys() == shares.keys()))
+    revealed = dict(phase(requests, Unmasking, lambda _, message: message.shares.keys() == shares.keys()))
 
     helpers = sorted(revealed)[: terms.threshold]
     weights = lagrange_weights([sorted(keys).index(name) for name in helpers])

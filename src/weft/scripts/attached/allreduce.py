@@ -109,8 +109,8 @@ class Reducer:
         This must precede the first gradient that is sent. Without overlap, it runs at the end of the pass, so that the
         workers wait for the slowest one once, instead of after both the forward and the backward pass.
         """
-        own = self.buffer_check.checksum(self.lockstep.steps)
-        checksums = self.lockstep.agree(Call.BACKWARD, own)
+        checksum = self.buffer_check.checksum(self.lockstep.steps)
+        checksums = self.lockstep.agree(Call.BACKWARD, checksum)
         self.buffer_check.compare(checksums)
         return not self.lockstep.skipping
 
@@ -133,13 +133,13 @@ class Reducer:
         link = self.lockstep.link
         params = self.replica.params
         self._set_headroom(1.0)
-        own = None
+        local_gradients = None
         if link.rank == source:  # copied, because a buffer must be in shared memory on all ranks or on none
-            own = dict.fromkeys(params)
+            local_gradients = dict.fromkeys(params)
             for name, p in params.items():
                 if p.grad is not None:
-                    own[name] = p.grad.clone()
-        given = broadcast_state(link, source, own)
+                    local_gradients[name] = p.grad.clone()
+        given = broadcast_state(link, source, local_gradients)
         for name, p in params.items():
             gradient = given[name]
             p.grad = None if gradient is None else gradient.to(p.device)

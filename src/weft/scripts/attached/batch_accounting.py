@@ -99,8 +99,9 @@ class BatchAccounting:
         """
         if self._reduces_batches:
             return False
+        plural = "" if examples == 1 else "s"
         self.setup.recorder.warn(
-            f"The last evaluation batch has only {examples} example{'s' * (examples != 1)}, too few to split "
+            f"The last evaluation batch has only {examples} example{plural}, too few to split "
             "across the workers, so Weft regroups the last two batches by moving examples into the last one. "
             "Totals are unchanged, but per-batch metrics differ from those of a single process. To keep the "
             "original batches, do not pass this loader to run.prepare."

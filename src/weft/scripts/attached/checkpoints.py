@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -67,8 +67,8 @@ def stateful(training: Training, prepared: Sequence[Any]) -> dict[str, Any]:
         named[f"{kind} {sum(name.startswith(f'{kind} ') for name in named)}"] = (
             GeneratorState(each) if is_generator(each) else each
         )
-    for name, found in training.optimizers.schedulers_and_scalers().items():
-        others = [each for each in found if not any(each is known for known in prepared)]
+    for name, instances in training.optimizers.schedulers_and_scalers().items():
+        others = [each for each in instances if not any(each is known for known in prepared)]
         if len(others) > 1:
             raise CheckpointError(
                 f"The script has {len(others)} instances of {name}, which a checkpoint cannot tell apart. Pass them "
@@ -92,9 +92,9 @@ def save(training: Training, prepared: Sequence[Any], values: Mapping[str, Any])
     recorder = training.recorder
     begun = time.perf_counter()
     recorder.check_may_train()
-    of_all, own = training.state.exchange_state()
+    of_all, of_worker = training.state.exchange_state()
     try:
-        part = {key: value for key, value in own.items() if key != "optimizer"}
+        part = {key: value for key, value in of_worker.items() if key != "optimizer"}
         part["values"] = tree_map(plain, dict(values))
         others = stateful(training, prepared)
         # several optimizers may step at different rates
@@ -156,10 +156,13 @@ def newest(training: Training, root: Path) -> Path | None:
 
     Raises CheckpointError if checkpoints exist but all of them are damaged.
     """
-    found, skipped = checkpoint.newest_good(root, (), checkpoint.LARGE_STATE) if training.link.rank == 0 else (None, [])
-    if found is not None and isinstance(found.path, Path) and root == training.recorder.folder.checkpoints:
-        abandon_later(root, found.path)
-    path, skipped = all_gather_object(training.link, [found and str(found.path), skipped])[0]
+    latest = None
+    skipped: Sequence[str] = []
+    if training.link.rank == 0:
+        latest, skipped = checkpoint.newest_good(root, (), checkpoint.LARGE_STATE)
+    if latest is not None and isinstance(latest.path, Path) and root == training.recorder.folder.checkpoints:
+        abandon_later(root, latest.path)
+    path, skipped = all_gather_object(training.link, [latest and str(latest.path), skipped])[0]
     if skipped and path is None:
         raise CheckpointError(f"{root} has no intact checkpoint: {'; '.join(skipped)}")
     for why in skipped:
@@ -182,7 +185,9 @@ def load(training: Training, prepared: Sequence[Any], path: Path) -> dict[str, A
     alike = manifest.world == link.world
     parts = checkpoint.load(path, only=(COMMON_PART, part_of(link.rank)) if alike and not lost else None).parts
     first = parts[COMMON_PART]
-    own = parts[part_of(link.rank if alike else 0)]
+    own_part = parts[part_of(link.rank if alike else 0)]
+
+    # Restore the script's objects.
     others = stateful(training, prepared)
     check_fits(path, first, training, others)
     weights = load_scales(training.model, first["model"])
@@ -191,34 +196,44 @@ def load(training: Training, prepared: Sequence[Any], path: Path) -> dict[str, A
         if INNER in lost:
             state = mean_state([part["optimizers"][k] for part in parts.values()])
         else:
-            state = own.get("optimizers", first["optimizers"])[k]
+            state = own_part.get("optimizers", first["optimizers"])[k]
         load_optimizer_state_by_name(optimizer, training.params, state)
     for name, each in others.items():
-        state = (first if lost else own)["others"][name]
+        state = (first if lost else own_part)["others"][name]
         is_on_cpu = type(each) is PreparedLoader  # its tensors are generator states
         each.load_state_dict(state if is_on_cpu else place_like(state, each.state_dict(), training.device))
-    accumulated = [part.get("gradients", {}) for part in ([own] if alike and not lost else parts.values())]
-    names = [name for name in training.params if any(name in each for each in accumulated)]
-    training.state.load_gradients({n: sum(each.get(n, 0) for each in accumulated) / len(accumulated) for n in names})
-    training.gradients.set_unapplied(bool(names) and len(training.optimizers) == 1)
+    _load_gradients(training, [own_part] if alike and not lost else parts.values())
+
+    # Restore the state of the pattern and of the random generators.
     training.lockstep.steps = recorder.step = manifest.step
-    kept = {
-        n: dict(part)
-        for n, part in drop_extra_state(
-            {**parts, COMMON_PART: first | {"optimizer": {}}}, lost.keys() - {INNER}
-        ).items()
-    }
-    del kept[COMMON_PART]["optimizer"]
+    kept = _exchange_parts(parts, lost.keys() - {INNER})
     training.state.load_exchange(Resume(manifest.step, manifest.world, kept, manifest.meta))
     training.state.after_checkpoint()
-    set_state(own["random"]["state"], gpu_generators(training.device))
-    training.rng.resume(own["random"]["apart"] if alike else link.rank == 0)
+    set_state(own_part["random"]["state"], gpu_generators(training.device))
+    training.rng.resume(own_part["random"]["apart"] if alike else link.rank == 0)
+
     recorder.begin()
     recorder.emit("resumed", path=str(path), step=manifest.step, pattern=before.name, world=manifest.world)
     if link.rank == 0:
         say("; ".join([f"Resuming from step {manifest.step}", *filter(None, lost.values())]) + ".")
     warn_of_unsaved(training, first.get("unsaved", ()))
-    return dict(own["values"])
+    return dict(own_part["values"])
+
+
+def _load_gradients(training: Training, parts: Iterable[Mapping[str, Any]]) -> None:
+    """Restore the gradients that were accumulated but not yet applied, as their mean over ``parts``."""
+    accumulated = [part.get("gradients", {}) for part in parts]
+    names = [name for name in training.params if any(name in each for each in accumulated)]
+    training.state.load_gradients({n: sum(each.get(n, 0) for each in accumulated) / len(accumulated) for n in names})
+    training.gradients.set_unapplied(bool(names) and len(training.optimizers) == 1)
+
+
+def _exchange_parts(parts: Mapping[str, Any], dropped: set[str]) -> dict[str, Any]:
+    """Return copies of ``parts`` for the pattern's exchange, without the kinds of state in ``dropped``."""
+    padded = {**parts, COMMON_PART: parts[COMMON_PART] | {"optimizer": {}}}  # as in the checkpoint of a task
+    kept = {name: dict(part) for name, part in drop_extra_state(padded, dropped).items()}
+    del kept[COMMON_PART]["optimizer"]
+    return kept
 
 
 def check_fits(path: Path, first: Mapping[str, Any], training: Training, others: Mapping[str, Any]) -> None:
@@ -234,8 +249,9 @@ def check_fits(path: Path, first: Mapping[str, Any], training: Training, others:
             "--run-dir."
         )
     if (saved := len(first["optimizers"])) != len(training.optimizers):
+        plural = "" if saved == 1 else "s"
         raise CheckpointError(
-            f"{path} was saved with {saved} optimizer{'s' * (saved != 1)}, but the script has "
+            f"{path} was saved with {saved} optimizer{plural}, but the script has "
             f"{len(training.optimizers)}. {LOAD_LAST}"
         )
     if first["others"].keys() != others.keys():

@@ -82,8 +82,8 @@ class PreparedLoader:
         self._training = training
         self._sampler = SamplerState(loader)
         owners = (loader, loader.sampler, loader.batch_sampler, getattr(loader.batch_sampler, "sampler", None))
-        found = (getattr(owner, "generator", None) for owner in owners)
-        self._generators = list(dict.fromkeys(each for each in found if isinstance(each, torch.Generator)))
+        candidates = (getattr(owner, "generator", None) for owner in owners)
+        self._generators = list(dict.fromkeys(each for each in candidates if isinstance(each, torch.Generator)))
         self._script_generators: list[Any] | None = None  # a dataset may use them as global variables
         self._passes = 0
         self._open: list[Progress] = []  # a script may evaluate on its training loader in the middle of an epoch
@@ -280,8 +280,8 @@ class PreparedLoader:
 
         A checkpoint cannot save the position of an iterator.
         """
-        found = search([self.original.batch_sampler], lambda value: isinstance(value, Iterator | Dataset))
-        return [f"the sampler's iterator {keys[-1]}" for keys, value in found if not isinstance(value, Dataset)]
+        matches = search([self.original.batch_sampler], lambda value: isinstance(value, Iterator | Dataset))
+        return [f"the sampler's iterator {keys[-1]}" for keys, value in matches if not isinstance(value, Dataset)]
 
     def saved_objects(self) -> list[Any]:
         """Return the samplers and random generators whose state is included in ``state_dict()``."""

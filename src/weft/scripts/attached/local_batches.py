@@ -58,8 +58,8 @@ def mark(batch: Any, share: LocalBatch) -> None:
 
 def marked_in(inputs: Any) -> LocalBatch | None:
     for _, tensor in tensors_in(inputs):
-        if found := getattr(tensor, MARK, None) or getattr(tensor._base, MARK, None):
-            return LocalBatch(*found)
+        if mark := getattr(tensor, MARK, None) or getattr(tensor._base, MARK, None):
+            return LocalBatch(*mark)
     return None
 
 

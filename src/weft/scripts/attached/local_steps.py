@@ -233,9 +233,9 @@ class LocalStrategy(Strategy):
             self.buffer_check.compare(checksums)
 
         # Some gossip rules change the gradients.
-        own = self.replica.gradients()
-        update = self.exchange.gradients(own)
-        if update is not own:
+        local_update = self.replica.gradients()
+        update = self.exchange.gradients(local_update)
+        if update is not local_update:
             assign_gradients(update, self.replica.params)
 
     def after_step(self) -> None:
@@ -252,19 +252,20 @@ class LocalStrategy(Strategy):
             return
         every = self.exchange.every
         if steps_before == 0 and isinstance(every, int) and every > steps:
+            plural = "" if steps == 1 else "s"
             self.recorder.warn(
-                f"every={every} is more than the {steps} step{'s' * (steps != 1)} of an epoch. Weft always "
+                f"every={every} is more than the {steps} step{plural} of an epoch. Weft always "
                 "averages a script's models at the end of an epoch, so they will be averaged once per epoch."
             )
         self.state.average()
 
     def reconcile(self, positions: Sequence[Position]) -> bool:
         lockstep = self.lockstep
-        own = positions[lockstep.link.rank]
+        own_position = positions[lockstep.link.rank]
         request = averaging_request(positions)
         if request is None or not all_have_reached(request, positions):
             lockstep.require_same_call(positions)
-        if own.call is Call.AVERAGE:
+        if own_position.call is Call.AVERAGE:
             return True
 
         # Catch up on the steps that this worker has skipped. A worker that calls AVERAGE is within one more step.
@@ -275,7 +276,7 @@ class LocalStrategy(Strategy):
 
         if request is Call.WHOLE:
             self.state.average()
-        return request in (None, own.call)
+        return request in (None, own_position.call)
 
 
 def averaging_request(positions: Sequence[Position]) -> Call | None:

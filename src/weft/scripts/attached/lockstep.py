@@ -106,12 +106,15 @@ class Lockstep:
         lines = all_gather_object(self.link, line_of_script(traceback.extract_stack(sys._getframe())))
         ranks_by_call: dict[str, list[int]] = {}
         for rank, (each, line) in enumerate(zip(positions, lines, strict=True)):
-            ranks_by_call.setdefault(each.call.value + f" ({line})" * bool(line), []).append(rank)
-        calls = "; ".join(
-            f"{'each of ' * (len(ranks) > 1)}{name_ranks(ranks)} {call}" for call, ranks in ranks_by_call.items()
-        )
+            location = f" ({line})" if line else ""
+            ranks_by_call.setdefault(each.call.value + location, []).append(rank)
+        clauses = []
+        for call, ranks in ranks_by_call.items():
+            prefix = "each of " if len(ranks) > 1 else ""
+            clauses.append(f"{prefix}{name_ranks(ranks)} {call}")
+        calls = "; ".join(clauses)
         steps = positions[0].steps
+        plural = "" if steps == 1 else "s"
         raise Mismatch(
-            f"The workers reached different points in the script after {steps} step{'s' * (steps != 1)}: {calls}. "
-            f"{remedy}"
+            f"The workers reached different points in the script after {steps} step{plural}: {calls}. {remedy}"
         )

@@ -186,8 +186,9 @@ class OtherOptimizers:
             return
         signed = checksum_of_samples([*gradients, *(each.real.relu() for each in gradients)])
         if not are_close(self.lockstep.agree(Call.SYNC, signed)):
+            plural = "" if len(params) == 1 else "s"
             raise Incompatible(
-                f"{name} trains {len(params)} tensor{'s' * (len(params) != 1)} that Weft does not synchronize, so "
+                f"{name} trains {len(params)} tensor{plural} that Weft does not synchronize, so "
                 "each worker would train its own copy on its local batch. The optimizer's first tensor has shape "
                 f"{tuple(params[0].shape)}. Pass all models and optimizers that train together to one call of "
                 "run.prepare, and put standalone parameters in a torch.nn.ParameterList. If the distributed training "

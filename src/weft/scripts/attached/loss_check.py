@@ -11,7 +11,9 @@ from typing import Any
 
 from torch import Tensor
 
-MEAN, SUM = 1, 2  # torch's codes for reductions
+# torch's codes for reductions
+MEAN = 1
+SUM = 2
 ARITHMETIC = ("Add", "Sub", "Mul", "Div", "Neg", "ToCopy")  # the operations that combine the terms of a loss
 #: A divisor up to this size that equals the local batch size may just as well be a number of accumulation steps.
 MAX_ACCUMULATION = 8
@@ -48,13 +50,7 @@ def loss_warning(loss: Tensor, sums: bool, is_weighed: bool, examples: int) -> s
         examples: The size of this worker's local batch.
     """
     for node, divisors in terms(loss.grad_fn):
-        reduction = getattr(node, "_saved_reduction", None)
-        if node.name() == "SumBackward0":  # several of torch's losses end in a plain sum, such as l1_loss and kl_div
-            shape = node._saved_self_sym_sizes
-            is_mean = any(math.isclose(each, size) for each in divisors for size in (examples, math.prod(shape)))
-            reduction = SUM if shape and shape[0] == examples and not is_mean and not is_penalty(node) else None
-        if reduction == SUM and examples > MAX_ACCUMULATION and any(math.isclose(each, examples) for each in divisors):
-            continue  # divided by len(x)
+        reduction = _reduction_of(node, divisors, examples)
         if reduction == SUM and not sums and not (divisors and is_weighed):
             return SCALED_SUM if divisors else SUMMED
         if reduction == MEAN and sums and not divisors:
@@ -65,6 +61,18 @@ def loss_warning(loss: Tensor, sums: bool, is_weighed: bool, examples: int) -> s
             if (node._saved_target == ignored_by(node)).any():
                 return IGNORED_TARGETS
     return ""
+
+
+def _reduction_of(node: Any, divisors: tuple[float, ...], examples: int) -> int | None:
+    """Return the code of a term's reduction over the batch, or None if it has none or averages by hand."""
+    reduction = getattr(node, "_saved_reduction", None)
+    if node.name() == "SumBackward0":  # several of torch's losses end in a plain sum, such as l1_loss and kl_div
+        shape = node._saved_self_sym_sizes
+        is_mean = any(math.isclose(each, size) for each in divisors for size in (examples, math.prod(shape)))
+        reduction = SUM if shape and shape[0] == examples and not is_mean and not is_penalty(node) else None
+    if reduction == SUM and examples > MAX_ACCUMULATION and any(math.isclose(each, examples) for each in divisors):
+        return None  # divided by len(x)
+    return reduction
 
 
 def is_penalty(node: Any) -> bool:

@@ -45,8 +45,9 @@ class PreparedOptimizers:
         known = set(map(id, self.model.parameters()))
         unknown = [p for p in parameters_of(optimizer) if id(p) not in known]
         if unknown:
+            plural = "" if len(unknown) == 1 else "s"
             raise Incompatible(
-                f"{type(optimizer).__name__} updates {len(unknown)} tensor{'s' * (len(unknown) != 1)} that no "
+                f"{type(optimizer).__name__} updates {len(unknown)} tensor{plural} that no "
                 "prepared model holds, so each worker would train its own copy. The first such tensor has shape "
                 f"{tuple(unknown[0].shape)}. Pass the module that owns it to run.prepare together with the model, and "
                 "put standalone parameters in a torch.nn.ParameterList."
@@ -93,7 +94,7 @@ class PreparedOptimizers:
         alive = [each for each in gc.get_objects() if issubclass(type(each), kinds)]
         inner = {id(child) for each in alive for child in getattr(each, "_schedulers", ())}
         optimizers = self._prepared + self.stepping
-        found: dict[str, list[Any]] = {}
+        by_name: dict[str, list[Any]] = {}
         for each in alive:
             if isinstance(each, GradScaler):
                 name = "GradScaler"
@@ -101,8 +102,8 @@ class PreparedOptimizers:
                 name = f"{type(each).__name__} of optimizer {optimizers.index(each.optimizer)}"
             else:
                 continue
-            found.setdefault(name, []).append(each)
-        return found
+            by_name.setdefault(name, []).append(each)
+        return by_name
 
 
 class GradientStatus:

@@ -86,7 +86,7 @@ def start_training(
 
 def check_same_models(model: nn.Module, link: Link) -> None:
     """Raise Incompatible if the workers' models differ in structure, or if two workers use the same GPU."""
-    own = {
+    descriptions = {
         name: (
             f"{'a trainable' if each.requires_grad else 'a non-trainable'} {each.dtype} {each.device.type} tensor of "
             f"shape {tuple(each.shape)}"
@@ -95,7 +95,7 @@ def check_same_models(model: nn.Module, link: Link) -> None:
     }
     device = next(model.parameters()).device
     gpu = str(torch.cuda.get_device_properties(device).uuid) if device.type == "cuda" else link.rank
-    models, gpus = zip(*all_gather_object(link, [own, gpu]), strict=True)
+    models, gpus = zip(*all_gather_object(link, [descriptions, gpu]), strict=True)
     for rank, theirs in enumerate(models):
         if name := next((name for name in (*models[0], *theirs) if models[0].get(name) != theirs.get(name)), ""):
             raise Incompatible(

@@ -45,7 +45,7 @@ def set_state(state: State, generators: Sequence[torch.Generator] = ()) -> None:
 
 def broadcast_random_state(link: Link, generators: Sequence[torch.Generator] = ()) -> State:
     """Return rank 0's random state on all ranks."""
-    return [link.all_gather(own if link.rank == 0 else own[:0])[0].clone() for own in get_state(generators)]
+    return [link.all_gather(state if link.rank == 0 else state[:0])[0].clone() for state in get_state(generators)]
 
 
 def seed_all(seed: int, generators: Sequence[Any] = ()) -> None:
@@ -88,14 +88,14 @@ class SharedRandomStream:
         On exit, a generator gets its previous state back if that state differed from the shared stream's. Otherwise, it
         keeps the advanced state, as it would without Weft.
         """
-        own = get_state(self.generators)
+        current = get_state(self.generators)
         before = self.state
         set_state(before, self.generators)
         try:
             yield
         finally:
             self.state = get_state(self.generators)
-            after = [new if torch.equal(mine, old) else mine for mine, old, new in zip(own, before, self.state)]
+            after = [new if torch.equal(mine, old) else mine for mine, old, new in zip(current, before, self.state)]
             set_state(after, self.generators)
 
 

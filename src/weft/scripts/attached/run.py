@@ -45,6 +45,10 @@ SCALED_SCHEDULE = (
 )
 
 
+def _can_prepare(thing: Any) -> bool:
+    return thing is None or isinstance(thing, DataLoader) or hasattr(thing, "load_state_dict") or is_generator(thing)
+
+
 class AttachedRun:
     """One worker's handle on the run of a script.
 
@@ -65,7 +69,8 @@ class AttachedRun:
         on_prepared: Callable[[], None],
         trial: EquivalenceTrial | None,
     ) -> None:
-        self.rank, self.is_main = rendezvous.rank, rendezvous.rank == 0
+        self.rank = rendezvous.rank
+        self.is_main = rendezvous.rank == 0
         self.device = rendezvous.own_device()
         self.run_dir = recorder.folder.path
         self.finished = False
@@ -126,31 +131,15 @@ class AttachedRun:
         """
         if reduction not in ("mean", "sum"):
             raise UnknownName.of("reduction", str(reduction), ("mean", "sum"))
-        if strange := [
-            o
-            for o in objects
-            if not (o is None or isinstance(o, DataLoader) or hasattr(o, "load_state_dict") or is_generator(o))
-        ]:
+        if unsupported := [each for each in objects if not _can_prepare(each)]:
             raise Incompatible(
                 "run.prepare takes models, optimizers, DataLoaders, random generators and objects with a state_dict, "
-                f"but got an object of type {type(strange[0]).__name__}. For batches that do not come from a "
+                f"but got an object of type {type(unsupported[0]).__name__}. For batches that do not come from a "
                 "DataLoader, use run.split(batch)."
             )
         self._lockstep.agree(Call.PREPARE)
         if modules := [each for each in objects if isinstance(each, nn.Module)]:
-            if self._current is not None:
-                self._current.replace()
-            self._current = training = start_training(
-                modules, self._rendezvous, self._lockstep, self._recorder, reduction == "sum", self._trial
-            )
-            self._unprepared.close()
-            batch = next((each.batch_size or 0 for each in objects if isinstance(each, DataLoader)), 0)
-            remark = (
-                f" They split each batch{f' of {batch}' * bool(batch)}, and the loss is treated as a {reduction} over "
-                "examples."
-            )
-            self._recorder.prepared(training.setup.facts, batch, training.link.transport, remark=remark)
-            self._on_prepared()
+            self._start_training(modules, objects, reduction)
         elif reduction == "sum":
             raise Incompatible("reduction='sum' must be passed in the same run.prepare call as the model.")
         is_unverified = self._rendezvous.world > 1 and not (self._current and self._current.setup.is_verified)
@@ -158,6 +147,20 @@ class AttachedRun:
             self._recorder.warn(SCALED_SCHEDULE)
         prepared = [self._prepare(each) for each in objects]
         return prepared[0] if len(prepared) == 1 else tuple(prepared)
+
+    def _start_training(self, modules: list[nn.Module], objects: tuple[Any, ...], reduction: str) -> None:
+        """Replace the prepared models with ``modules``. The first loader in ``objects`` gives the batch size."""
+        if self._current is not None:
+            self._current.replace()
+        self._current = training = start_training(
+            modules, self._rendezvous, self._lockstep, self._recorder, reduction == "sum", self._trial
+        )
+        self._unprepared.close()
+        batch = next((each.batch_size or 0 for each in objects if isinstance(each, DataLoader)), 0)
+        of_size = f" of {batch}" if batch else ""
+        remark = f" They split each batch{of_size}, and the loss is treated as a {reduction} over examples."
+        self._recorder.prepared(training.setup.facts, batch, training.link.transport, remark=remark)
+        self._on_prepared()
 
     def _prepare(self, thing: Any) -> Any:
         if issubclass(type(thing), DataLoader):  # a PreparedLoader also passes isinstance
@@ -190,11 +193,11 @@ class AttachedRun:
         training = self._training()
         training.end_batch()
         self._lockstep.agree(Call.SPLIT)
-        whole, total = broadcast_batch(batch[0] if len(batch) == 1 else batch, training.link, dim)
+        global_batch, total = broadcast_batch(batch[0] if len(batch) == 1 else batch, training.link, dim)
         share = training.batches.share_rule(total)(total)
-        if self._trial is not None and (recorded := self._trial.global_batch(whole, share)) is not None:
-            whole = recorded
-        return training.begin_batch(slice_batch(whole, share, dim), share)
+        if self._trial is not None and (recorded := self._trial.global_batch(global_batch, share)) is not None:
+            global_batch = recorded
+        return training.begin_batch(slice_batch(global_batch, share, dim), share)
 
     def weigh(self, count: float | Tensor) -> None:
         """Weight this worker's loss by a count other than its number of examples. Call this before backward.

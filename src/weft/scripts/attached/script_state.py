@@ -83,9 +83,9 @@ def script_variables(is_leaf: Callable[[Any], bool]) -> dict[str, Any]:
     for frame in script_frames():
         variables = frame.f_globals | dict(frame.f_locals) | variables
     variables = {name: value for name, value in variables.items() if type(name) is str and not name.startswith("__")}
-    found = search(SimpleNamespace(**variables), is_leaf, skip=lambda value: isinstance(value, Dataset | DataLoader))
+    matches = search(SimpleNamespace(**variables), is_leaf, skip=lambda value: isinstance(value, Dataset | DataLoader))
     named = {}
-    for keys, value in found:
+    for keys, value in matches:
         with contextlib.suppress(Exception):  # the key of a dict may be any object
             named[".".join(map(str, keys))] = value
     return named
@@ -99,11 +99,11 @@ def is_generator(value: Any) -> bool:
 
 def script_generators() -> list[Any]:
     """Return the random generators among the script's variables and the globals of its own modules."""
-    found = list(script_variables(is_generator).values())
+    candidates = list(script_variables(is_generator).values())
     for module in list(sys.modules.values()):
         if type(module) is ModuleType and is_script_file(str(vars(module).get("__file__") or "<frozen ")):
-            found += [value for value in list(vars(module).values()) if issubclass(type(value), GENERATORS)]
-    return list(dict.fromkeys(filter(is_generator, found)))
+            candidates += [value for value in list(vars(module).values()) if issubclass(type(value), GENERATORS)]
+    return list(dict.fromkeys(filter(is_generator, candidates)))
 
 
 class SamplerState:

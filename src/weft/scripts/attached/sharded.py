@@ -106,7 +106,7 @@ class ShardedState(PatternState):
         self._before_skip: dict[str, Tensor] | None = None
 
     def gradients(self) -> dict[str, Tensor]:
-        return {name: full_tensor(own).cpu() for name, own in self._shards().items()}
+        return {name: full_tensor(shard).cpu() for name, shard in self._shards().items()}
 
     def load_gradients(self, gradients: Mapping[str, Tensor]) -> None:
         for name, gradient in gradients.items():
@@ -116,11 +116,11 @@ class ShardedState(PatternState):
 
     def begin_skip(self) -> None:
         """Set the gradients aside, because the rest of a skipped step adds placeholders to them."""
-        self._before_skip = {name: own.clone() for name, own in self._shards().items()}
+        self._before_skip = {name: shard.clone() for name, shard in self._shards().items()}
 
     def end_skip(self, skipper: int) -> None:
         """Restore the gradients from before the skipped step, or clear them if rank ``skipper`` has none."""
-        has_some = any(local(own).any() for own in self._shards().values())
+        has_some = any(local(shard).any() for shard in self._shards().values())
         is_kept = all_gather_object(self.setup.link, has_some)[skipper]
         if self._before_skip is not None:
             for name, p in self.params.items():
@@ -206,9 +206,9 @@ class ShardedStrategy(SynchronousStrategy):
 
         # One all-reduce finds the range of the gather orders, any late buffers, and the parameters that were used.
         params = parameters_of(optimizer)
-        own = [log.order, -log.order, len(replica.late_buffers)]
-        own += [id(p) in log.used for p in params]
-        largest = torch.tensor(own, dtype=torch.int64)
+        summary = [log.order, -log.order, len(replica.late_buffers)]
+        summary += [id(p) in log.used for p in params]
+        largest = torch.tensor(summary, dtype=torch.int64)
         link.all_reduce([largest], "max")
         max_order, negated_min_order, late_buffers, *used = largest.tolist()
         if max_order != -negated_min_order:
@@ -260,8 +260,8 @@ class ShardedStrategy(SynchronousStrategy):
         if self.skipper is not None:
             return self.lockstep.require_same_call(positions, TOGETHER)
         first = next(each for each in positions if each.call is Call.WHOLE)
-        own = positions[self.setup.link.rank]
-        if own.call is Call.WHOLE and own.detail == first.detail:
+        own_position = positions[self.setup.link.rank]
+        if own_position.call is Call.WHOLE and own_position.detail == first.detail:
             return True
         self.state_dicts.help_gather(int(first.detail))
         return False

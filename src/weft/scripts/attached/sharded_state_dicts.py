@@ -126,9 +126,9 @@ class FullStateDicts:
         gathered: dict[int, Any] = {}
         params = parameters_of(optimizer)
         full = {}
-        for index, own in state["state"].items():
+        for index, shards in state["state"].items():
             gather = partial(self._gather, gathered, params[index])
-            full[index] = tree_map(gather, own)
+            full[index] = tree_map(gather, shards)
         state["state"] = full
 
     def _before_load(self, module: nn.Module, state: dict[str, Any], prefix: str, *unused: Any) -> None:

@@ -149,8 +149,8 @@ def check_equal_models(setup: Setup, optimizers: PreparedOptimizers) -> None:
     """Raise Mismatch if the workers' parameters differ. Nothing is checked within an optimizer's closure."""
     if optimizers.in_closure:
         return
-    own = checksum_of_samples(setup.model.parameters())
-    checksums = setup.lockstep.agree(Call.SYNC, own)
+    checksum = checksum_of_samples(setup.model.parameters())
+    checksums = setup.lockstep.agree(Call.SYNC, checksum)
     if not are_close(checksums):
         raise Mismatch(
             f"The workers' models differ after step {setup.lockstep.steps}. The script probably changes the "

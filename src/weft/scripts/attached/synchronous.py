@@ -66,14 +66,14 @@ class SynchronousStrategy(Strategy):
         link = self.lockstep.link
         stepping = self.optimizers.stepping
         by_name = self.optimizers.schedulers_and_scalers()
-        stateful = {name: found[0] for name, found in by_name.items() if len(found) == 1}
+        stateful = {name: instances[0] for name, instances in by_name.items() if len(instances) == 1}
 
         # Send the skipper's state.
-        own = {
+        local_state = {
             "options": [options_of(optimizer) for optimizer in stepping],
             "others": {name: each.state_dict() for name, each in stateful.items()},
         }
-        state = broadcast_state(link, skipper, own if link.rank == skipper else None)
+        state = broadcast_state(link, skipper, local_state if link.rank == skipper else None)
 
         # Load it on all workers.
         for optimizer, options in zip(stepping, state["options"], strict=True):
@@ -89,8 +89,8 @@ class SynchronousStrategy(Strategy):
     def before_step(self, optimizer: Optimizer) -> None:
         lockstep = self.lockstep
         options = [x for each in options_of(optimizer) for x in numeric_options(each)]
-        own = sum(abs(x) ** 0.25 for x in options)  # the fourth root keeps small values significant
-        checksums = lockstep.agree(Call.STEP, own)
+        checksum = sum(abs(x) ** 0.25 for x in options)  # the fourth root keeps small values significant
+        checksums = lockstep.agree(Call.STEP, checksum)
         if lockstep.skipping:
             for p in parameters_of(optimizer):
                 p.grad = None

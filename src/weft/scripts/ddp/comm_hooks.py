@@ -168,13 +168,13 @@ class AllReduceHook(CommHook):
                 )
         super().after_backward()
         replica = self.replica
-        own = collect_gradients(replica.params, replica.sparse, replica.no_gradients())
+        local_update = collect_gradients(replica.params, replica.sparse, replica.no_gradients())
         replica.report.losses = [float(own_flags)]
-        mean = average(self.exchange, own)
+        mean = average(self.exchange, local_update)
         self.is_used = True
         self._agree_on_next_pass([int(each) for each in replica.report.losses])
-        if mean is None:  # a gradient has overflowed, and ``own`` is filled with NaN
-            self._store(own)
+        if mean is None:  # a gradient has overflowed, and ``local_update`` is filled with NaN
+            self._store(local_update)
             return
         self._store(mean)
         replica.step += 1

@@ -164,7 +164,9 @@ class AveragingCoordinator:
             self.is_open = True
             reasons, numbers, *flags = rows.T.tolist()
             for each, stepped, loaded in zip(models, flags[::2], flags[1::2], strict=True):
-                each.has_stepped, each.has_step, each.is_loaded = False, each.has_step or any(stepped), any(loaded)
+                each.has_stepped = False
+                each.has_step = each.has_step or any(stepped)
+                each.is_loaded = any(loaded)
             wanted = {int(number) for why, number in zip(reasons, numbers) if why == Reason.USE}
             is_unanimous = len({*zip(reasons, numbers)}) == 1
             if Reason.LEAVE in reasons or not (wanted or is_unanimous):

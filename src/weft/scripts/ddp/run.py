@@ -94,12 +94,7 @@ class DDPRun:
         """Take over a new wrapper. All workers call this together, unless the wrapper is for a subgroup."""
         config = self.recorder.config
         spec = self.process.spec
-        if config.pattern in NEED_ATTACH or (spec is not None and spec.trial is not None):
-            option = f"--pattern {config.pattern}" if config.pattern in NEED_ATTACH else "--check-equivalence"
-            raise Incompatible(
-                f"{option} needs a script that calls weft.attach(), but this one uses DistributedDataParallel. Remove "
-                "the option, or convert the script (docs/attach.md)."
-            )
+        self._check_needs_no_attach()
         keeps_reducer = spec is not None and spec.keeps_ddp_reducer
         if keeps_reducer and self.has_settings:  # those of weft.patch_ddp(), which the launcher does not know
             raise Incompatible(NEEDS_THE_HOOK)
@@ -130,6 +125,17 @@ class DDPRun:
             self.rendezvous.deadline_s = timeout.total_seconds()
             self.process.send({"deadline_s": timeout.total_seconds()})
 
+    def _check_needs_no_attach(self) -> None:
+        """Raise Incompatible if an option of the run works only with ``weft.attach()``."""
+        config = self.recorder.config
+        spec = self.process.spec
+        if config.pattern in NEED_ATTACH or (spec is not None and spec.trial is not None):
+            option = f"--pattern {config.pattern}" if config.pattern in NEED_ATTACH else "--check-equivalence"
+            raise Incompatible(
+                f"{option} needs a script that calls weft.attach(), but this one uses DistributedDataParallel. Remove "
+                "the option, or convert the script (docs/attach.md)."
+            )
+
     def _retire_hooks(self, ddp: DistributedDataParallel) -> None:
         """Remove the hooks whose parameters ``ddp`` takes over, and those of wrappers that the script has dropped.
 
@@ -141,8 +147,8 @@ class DDPRun:
             return
         assert self.link is not None
         taken = {id(p) for p in reduced_parameters(ddp)}
-        own = [each.wrapper() is None or not taken.isdisjoint(each.parameters) for each in self.hooks]
-        for hook, *flags in list(zip(self.hooks, *all_gather_object(self.link, own), strict=True)):
+        are_obsolete = [each.wrapper() is None or not taken.isdisjoint(each.parameters) for each in self.hooks]
+        for hook, *flags in list(zip(self.hooks, *all_gather_object(self.link, are_obsolete), strict=True)):
             if any(flags):
                 hook.remove()
                 self.hooks.remove(hook)
@@ -313,7 +319,8 @@ class DDPRun:
         self._mark_stepped(optimizer)
         if not self._has_gradients and self.recorder.step:  # the second optimizer of one step
             return
-        self._has_gradients, report = False, self.clock.end_step()
+        report = self.clock.end_step()
+        self._has_gradients = False
         report.record_rates(optimizer)
         self._check(optimizer)
         if not self.recorder.has_plan:
@@ -327,8 +334,8 @@ class DDPRun:
         """Return True for a script that imports Weft, and may be fitting something before it attaches."""
         if self.link is not None or dist.is_initialized():
             return False
-        own = (frame for frame in self._callers() if is_script_file(frame.f_code.co_filename))
-        return any({"weft", "attach"} & frame.f_globals.keys() for frame in own)
+        script_frames = (frame for frame in self._callers() if is_script_file(frame.f_code.co_filename))
+        return any({"weft", "attach"} & frame.f_globals.keys() for frame in script_frames)
 
     def _mark_stepped(self, optimizer: Optimizer) -> None:
         for hook in self.hooks:
@@ -364,7 +371,9 @@ class DDPRun:
             if not dist.is_initialized():
                 effect = "each worker trains on its own. On CPUs, Accelerate and Trainer need cpu=True or use_cpu=True"
             self.recorder.warn(f"The script {why}, so {effect}.")
-        for hook in self.hooks if is_checked(steps) else ():
+        if not is_checked(steps):
+            return
+        for hook in self.hooks:
             if name := hook.replica.thawed():
                 self.recorder.warn(
                     f"Parameter {name!r} was unfrozen after the model was wrapped. As under torchrun, it is not "
@@ -390,9 +399,10 @@ class DDPRun:
     def before_use(self, module: nn.Module, method: str) -> None:
         """Called before the script calls ``eval``, or reads or replaces the weights of any module."""
         self.clock.pause()
-        for model in self.coordinator.models if self.coordinator is not None and not self.finished else ():
+        if self.coordinator is None or self.finished:
+            return
+        for model in self.coordinator.models:
             if id(module) in model.roots or (method != "train" and id(module) in model.modules):
-                assert self.coordinator is not None
                 self.coordinator.before_use(model)
                 model.is_loaded |= method == "load_state_dict"
 
@@ -403,12 +413,14 @@ class DDPRun:
     def _before_save(self, obj: Any, *args: Any, **kwargs: Any) -> None:
         """Average a model whose parameters the script passes to ``torch.save`` itself, as it may do for adapters."""
         assert self.coordinator is not None
-        for model in self.coordinator.models if self.process.is_main_thread else ():
+        if not self.process.is_main_thread:
+            return
+        for model in self.coordinator.models:
             if not model.differs:
                 continue
-            own = {p.data_ptr() for p in model.replica.params.values()}
+            addresses = {p.data_ptr() for p in model.replica.params.values()}
             dense = (x for x in tree_leaves(obj) if type(x) in (Tensor, nn.Parameter) and x.layout == torch.strided)
-            if any(x.data_ptr() in own for x in dense):
+            if any(x.data_ptr() in addresses for x in dense):
                 self.coordinator.before_use(model)
 
     def _before_collective(self, group: dist.ProcessGroup, /, *args: Any, **kwargs: Any) -> None:

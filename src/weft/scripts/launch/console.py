@@ -49,7 +49,8 @@ class ScriptConsole(Warnings):
         self.summary = Summary()
         self.plan: Plan | None = None
         self._is_live = os.isatty(2) and os.environ.get("TERM", "dumb") != "dumb"
-        self._rows, self._drawn_s = 0, 0.0  # the terminal's height while the status line is shown
+        self._rows = 0  # the terminal's height while the status line is shown
+        self._drawn_s = 0.0
 
     def __enter__(self) -> Self:
         return self
@@ -81,7 +82,7 @@ class ScriptConsole(Warnings):
         if rows < 3:
             return
         # Move down and up again, which frees the last row if the cursor is in it.
-        region = f"\x1bD\x1bM{SAVE}\x1b[1;{rows - 1}r{RESTORE}" * (rows != self._rows)
+        region = f"\x1bD\x1bM{SAVE}\x1b[1;{rows - 1}r{RESTORE}" if rows != self._rows else ""
         line = sanitize(self.status()).replace("\n", " ")[: columns - 1]
         self._rows = rows
         write(2, f"{region}{SAVE}\x1b[{rows};1H{ERASE}\x1b[0;7m{line}\x1b[0m{RESTORE}".encode())

@@ -39,7 +39,8 @@ RECOVERY_RESTARTS = 3  # all nodes must give up together, so they cannot decide 
 
 def launch_node(spec: ScriptSpec, options: Sequence[str]) -> None:
     """Run this node's part of a job that is described by torchrun's ``options`` and ``PET_*`` variables."""
-    args = parse_options([*options, *["--module"] * spec.is_module], spec.command)
+    module_flag = ["--module"] if spec.is_module else []
+    args = parse_options([*options, *module_flag], spec.command)
     reject_urls(log_dir=args.log_dir)
     if spec.restarts is not None:
         args.max_restarts = spec.restarts

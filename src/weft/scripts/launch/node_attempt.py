@@ -208,7 +208,9 @@ class NodeAttempt:
         ]
 
     def _kill_frozen(self) -> None:
-        for rank, pid in self.pids.items() if self.spec.restarts else ():
+        if not self.spec.restarts:
+            return
+        for rank, pid in self.pids.items():
             self._suspended[rank] = self._suspended[rank] + 1 if process_state(pid) == "T" else 0
             if self._suspended[rank] == FROZEN_POLLS:
                 self._signal(rank, signal.SIGKILL)

@@ -23,13 +23,13 @@ def find_option(flag: str) -> tuple[str, bool] | None:
     """Return the full name of the torchrun option that ``flag`` spells or abbreviates, and whether it takes a value."""
     actions = torchrun_parser()._option_string_actions
     matches = [flag] if flag in actions else [name for name in actions if name.startswith(flag)]
-    found = {
+    candidates = {
         next(name for name in actions[match].option_strings if name.startswith("--")): actions[match].nargs != 0
         for match in matches
     }
-    if len(found) > 1:
-        raise ConfigError(f"{flag} is ambiguous. Write one of: {', '.join(found)}.")
-    return next(iter(found.items()), None)
+    if len(candidates) > 1:
+        raise ConfigError(f"{flag} is ambiguous. Write one of: {', '.join(candidates)}.")
+    return next(iter(candidates.items()), None)
 
 
 def has_torchrun_variables() -> bool:

@@ -77,7 +77,9 @@ class Replay(TorchDispatchMode):
         F.batch_norm = self._fixed_batch_norm
 
     def begin_batch(self, position: tuple[int, ...], share: LocalBatch) -> None:
-        self._position, self._counts, self.is_order_known = position, Counter(), True
+        self._position = position
+        self._counts = Counter()
+        self.is_order_known = True
         self._shares = [share, *self._shares[:3]]  # the script may fetch ahead, or use several loaders
 
     def paused(self) -> AbstractContextManager[Any]:
@@ -138,14 +140,14 @@ class Replay(TorchDispatchMode):
         """
         if whole.shape == shape:
             return whole
-        if whole.dim() != len(shape) or any(own > size for own, size in zip(shape, whole.shape)):
+        if whole.dim() != len(shape) or any(local_size > size for local_size, size in zip(shape, whole.shape)):
             return None
         for share in self._shares:
-            for dim, (own, size) in enumerate(zip(shape, whole.shape)):
-                if own < size and own * share.total == size * (share.stop - share.start):
+            for dim, (local_size, size) in enumerate(zip(shape, whole.shape)):
+                if local_size < size and local_size * share.total == size * (share.stop - share.start):
                     if size != share.total or not self.is_order_known:  # then the rows are only a guess
                         self.unreplayed.add("torch, for rows in an unknown order")
-                    rows = whole.narrow(dim, size * share.start // share.total, own)
+                    rows = whole.narrow(dim, size * share.start // share.total, local_size)
                     return rows[tuple(map(slice, shape))]  # a worker's sequences may be padded to a shorter length
         return None
 
@@ -164,10 +166,10 @@ class Replay(TorchDispatchMode):
         if training:
             self.switched_off.add("BatchNorm's per-worker statistics")
             values = input.detach().to(input.dtype if weight is None else weight.dtype)
-            own = torch.var_mean(values, [0, *range(2, input.dim())], correction=0)
-            recorded = self._exchange(list(own))
-            fits = recorded is not None and getattr(recorded[0], "shape", None) == own[0].shape
-            running_var, running_mean = (each.to(input.device) for each in (recorded if fits else own))
+            statistics = torch.var_mean(values, [0, *range(2, input.dim())], correction=0)
+            recorded = self._exchange(list(statistics))
+            fits = recorded is not None and getattr(recorded[0], "shape", None) == statistics[0].shape
+            running_var, running_mean = (each.to(input.device) for each in (recorded if fits else statistics))
         return self._batch_norm(input, running_mean, running_var, weight, bias, False, momentum, eps)
 
 

@@ -74,7 +74,8 @@ class EquivalenceTrial:
     def on_prepared(self, model: nn.Module) -> None:
         if self.model is None:
             self.replay.__enter__()  # type: ignore[no-untyped-call]
-        self.model, self._models = model, self._models + 1
+        self.model = model
+        self._models += 1
         self._adopt(("model", self._models), [*model.parameters(), *model.buffers()])
 
     @torch.no_grad()
@@ -84,9 +85,9 @@ class EquivalenceTrial:
         This keeps rounding errors from accumulating over steps.
         """
         recorded = self.tape.exchange(key, tensors) or []
-        for own, theirs in zip(tensors, recorded):
-            if own is not theirs and own.shape == theirs.shape:
-                own.data.copy_(theirs)
+        for tensor, theirs in zip(tensors, recorded):
+            if tensor is not theirs and tensor.shape == theirs.shape:
+                tensor.data.copy_(theirs)
 
     # -- batches
 
@@ -199,24 +200,22 @@ class EquivalenceTrial:
                 Incompatible("--check-equivalence has nothing to compare, because the script never calls backward.")
             )
         ignored = " and ".join(sorted(self.replay.switched_off))
-        self.end(
-            f"equal to a single process within {self._largest:.1g} over {max(1, self._steps)} step(s)"
-            + f", with {ignored} switched off for the check" * bool(ignored)
-        )
+        caveat = f", with {ignored} switched off for the check" if ignored else ""
+        self.end(f"equal to a single process within {self._largest:.1g} over {max(1, self._steps)} step(s){caveat}")
 
     # -- comparison
 
     def _compare(
         self, backward: dict[str, Tensor], applied: dict[str, Tensor], options: dict[str, list[float]]
     ) -> None:
-        own: dict[str, Any] = {
+        observed: dict[str, Any] = {
             "backward": backward,
             "applied": applied,
             "options": options,
             "random": self._random_state,
         }
-        own["draws"] = self.replay.draws
-        recorded = self.tape.exchange(("update", self._updates), own)
+        observed["draws"] = self.replay.draws
+        recorded = self.tape.exchange(("update", self._updates), observed)
         self._compared += bool(backward or applied)
         if self.tape.records:
             return
@@ -234,20 +233,20 @@ class EquivalenceTrial:
                     "process. The batch size is global and a scheduler steps once per update, so do not scale rates "
                     "or schedule lengths by run.workers."
                 )
-        found = self._difference(backward, recorded["backward"], "after backward")
-        found = found or self._difference(applied, recorded["applied"], "at optimizer.step()")
+        finding = self._difference(backward, recorded["backward"], "after backward")
+        finding = finding or self._difference(applied, recorded["applied"], "at optimizer.step()")
         findings, sources = zip(
-            *all_gather_object(self.lockstep.link, [found, sorted(self.replay.unreplayed)]), strict=True
+            *all_gather_object(self.lockstep.link, [finding, sorted(self.replay.unreplayed)]), strict=True
         )
-        if not (found := next(filter(None, findings), "")):
+        if not (finding := next(filter(None, findings), "")):
             return
         if unreplayed := sorted({source for each in sources for source in each}):
             self.end(
-                f"warning: The equivalence check is inconclusive. At step {self._step} {found} That may be harmless, "
+                f"warning: The equivalence check is inconclusive. At step {self._step} {finding} That may be harmless, "
                 f"because the loop draws random numbers that Weft cannot replay (from {', '.join(unreplayed)}). To "
                 "check the rest of the script, switch that randomness off or move it into the dataset."
             )
-        self._fail(f"{found}\n{CAUSES}")
+        self._fail(f"{finding}\n{CAUSES}")
 
     def _difference(self, own: Mapping[str, Tensor], theirs: Mapping[str, Tensor], when: str) -> str:
         """Describe how the gradients differ, or return "" if they agree within the tolerance."""

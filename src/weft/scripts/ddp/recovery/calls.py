@@ -158,10 +158,11 @@ def current_place() -> Place:
         file = frame.f_code.co_filename
         if is_script_file(file) and not is_own(file):
             lines.append((frame.f_code.co_name, number))
-        for names in () if is_own(file) else _loops_around(frame):
-            digests = [_plain_digest(frame.f_locals.get(name)) for name in names]
-            loops += filter(None, digests)
-            may_repeat |= not digests or not all(digests)
+        if not is_own(file):
+            for names in _loops_around(frame):
+                digests = [_plain_digest(frame.f_locals.get(name)) for name in names]
+                loops += filter(None, digests)
+                may_repeat |= not digests or not all(digests)
         if frame.f_code.co_name == "<module>" and frame.f_globals.get("__name__") == "__main__":
             break
     return Place(short_digest(lines), loops, may_repeat)
@@ -177,7 +178,8 @@ def _loops_around(frame: FrameType) -> Iterator[list[str]]:
         if isinstance(node, ast.While):
             yield []
             continue
-        for loop in [node] if isinstance(node, ast.For) else node.generators:
+        clauses = [node] if isinstance(node, ast.For) else node.generators
+        for loop in clauses:
             names = [name.id for name in ast.walk(loop.target) if isinstance(name, ast.Name)]
             if isinstance(node, ast.For) or names[0] in frame.f_locals:  # a comprehension may have its own frame
                 yield names

@@ -88,9 +88,9 @@ class Checkpoints:
         name = f"worker-{self.link.rank}"
         tree, tensors = encode(name, state)
         slices = self._common_slices(tensors)
-        own = decode_with(tree, lambda node: slices.get(node["$tensor"], tensors[node["$tensor"]]))
+        own_part = decode_with(tree, lambda node: slices.get(node["$tensor"], tensors[node["$tensor"]]))
         known = {"step": step, "world": self.link.world, "meta": meta, "keep": self.keep}
-        parts = {name: own, SLICES: list(slices.values())}
+        parts = {name: own_part, SLICES: list(slices.values())}
         saved = save_jointly(self.folder, parts, self.link, known, self._writer, share_outcome=True)
         if saved is None:
             return []
@@ -127,18 +127,21 @@ class Checkpoints:
             random = load_file(path / f"weft-{rank if manifest.workers == self.link.world else 0}.safetensors")
             return Restored(manifest.step, manifest.workers, path, {"random": random, "batch": random["batch"].item()})
 
-        own = f"worker-{rank if checkpoint.read_manifest(path).world == self.link.world else 0}"
-        loaded = checkpoint.load(path, only={own, "worker-0"}, lazy=LAZY)
+        part_name = f"worker-{rank if checkpoint.read_manifest(path).world == self.link.world else 0}"
+        loaded = checkpoint.load(path, only={part_name, "worker-0"}, lazy=LAZY)
         lead = loaded.parts["worker-0"]
         self.clear_scratch()
-        for relative, content in lead["files"].items() if rank == 0 else ():
-            file = self.scratch / relative
-            if not file.resolve().is_relative_to(self.scratch.resolve()):
-                raise CheckpointError(f"{path} names a file outside its folder: {relative!r}. Delete the checkpoint.")
-            file.parent.mkdir(parents=True, exist_ok=True)
-            content.read().numpy().tofile(file)
+        if rank == 0:
+            for relative, content in lead["files"].items():
+                file = self.scratch / relative
+                if not file.resolve().is_relative_to(self.scratch.resolve()):
+                    raise CheckpointError(
+                        f"{path} names a file outside its folder: {relative!r}. Delete the checkpoint."
+                    )
+                file.parent.mkdir(parents=True, exist_ok=True)
+                content.read().numpy().tofile(file)
         self._wait()
-        return Restored(loaded.step, loaded.world, self.scratch, loaded.parts[own], lead, loaded.meta)
+        return Restored(loaded.step, loaded.world, self.scratch, loaded.parts[part_name], lead, loaded.meta)
 
     def clear_scratch(self) -> None:
         self._wait()  # another worker may still be reading it

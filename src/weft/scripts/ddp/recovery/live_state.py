@@ -96,7 +96,9 @@ class Survey:
         """Add the global variables that the methods of the script's classes name."""
         kinds = dict.fromkeys(kind for root in self.roots.values() for kind in type(root).__mro__)
         for method in [*(each for kind in kinds for each in vars(kind).values()), *self.roots.values()]:
-            for variables, name, _ in named_globals(method) if type(method) is FunctionType else ():
+            if type(method) is not FunctionType:
+                continue
+            for variables, name, _ in named_globals(method):
                 self.roots[f"{GLOBALS}{variables.get('__name__')}"] = variables
                 self._globals.setdefault(id(variables), set()).add(name)
 
@@ -122,6 +124,11 @@ class Survey:
             self.objects |= {f"key {number} of {node.path}": key for number, key in enumerate(value)}
         if isinstance(value, (*ATOMS, Enum)):
             return None
+        return self._inspect_object(node)
+
+    def _inspect_object(self, node: Node) -> Snapshot | Mapping[Any, Any] | None:
+        """Return the parts of an object to search, ``NOTHING`` to skip it, or None for the default treatment."""
+        value = node.value
         if (parts := self.framework.parts(value)) is not None:
             return parts
         if isinstance(value, DistributedDataParallel):
@@ -316,8 +323,8 @@ class LiveState:
             self.inspection.fail(subject, reason)
         survey = self.load_weights(saved)
         parameters = set(saved["parameters"])
-        own = {name for name, p in self.framework.model.named_parameters() if is_storable(p)}
-        if unmatched := own ^ {name for name in parameters if not name.startswith("/")}:
+        storable = {name for name, p in self.framework.model.named_parameters() if is_storable(p)}
+        if unmatched := storable ^ {name for name in parameters if not name.startswith("/")}:
             raise CheckpointError(
                 f"The model and its checkpoint do not both have {abbreviate_names(sorted(unmatched))}, so training "
                 "would not continue from the saved model. Create all parameters before training, or use --restarts "
@@ -334,7 +341,9 @@ class LiveState:
         differing = list(saved["lost"])
         self._reset_plain_values(survey)
         for name, changes in tree_map_only(str, rename, materialize(saved["attributes"])).items():
-            for key, change in changes if name in survey.roots else ():
+            if name not in survey.roots:
+                continue
+            for key, change in changes:
                 try:
                     codec.apply_to_root(survey.roots[name], key, change)
                 except Exception:  # the object no longer exists, or rejects the change
@@ -351,8 +360,8 @@ class LiveState:
         verify_weights(self.verifier, survey.tensors, saved["model"], saved["model"])
         differing += [name.lstrip("/") for name in saved["model"] if name not in survey.tensors]
         expected = dict(tree_map_only(str, rename, saved["digests"]))
-        found = self._digests(survey)
-        differing += [path for path, digest in expected.items() if found.get(path) != digest]
+        actual = self._digests(survey)
+        differing += [path for path, digest in expected.items() if actual.get(path) != digest]
         return _outermost(differing)
 
     def _reset_plain_values(self, survey: Survey) -> None:

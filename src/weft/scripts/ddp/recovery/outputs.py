@@ -85,7 +85,7 @@ class Outputs:
             if entry.size is not None:
                 with contextlib.suppress(FileNotFoundError):
                     os.truncate(entry.path, min(entry.size, os.path.getsize(entry.path)))
-            elif stamp(entry.path) != entry.stamp == stamp(backup):
+            elif stamp(entry.path) != entry.stamp and entry.stamp == stamp(backup):
                 if os.path.lexists(entry.path) and not backup.is_dir():  # a folder may have gained users' files
                     shutil.move(entry.path, self._folder / f"undone-{secrets.token_hex(4)}")
                 if entry.stamp:

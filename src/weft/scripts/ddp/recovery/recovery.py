@@ -92,17 +92,17 @@ class Recovery:
         call.files = self.files.digests()
         call.launch_id = self.spec.launch_id
         try:
-            found = match(call, earlier, length)
+            matched = match(call, earlier, length)
         except Incompatible as error:
             raise Incompatible(self._describe_changes(call, earlier.values()) + error.message) from None
         in_order = self.root / f"call-{len(self._claimed) + 1}"
-        if found.folder is not None:
-            folder = Path(found.folder)
-            before = earlier[found.folder]
+        if matched.folder is not None:
+            folder = Path(matched.folder)
+            before = earlier[matched.folder]
             if before.has_checkpoint:
                 self._check_files(call, before, folder)
             call.choices = before.choices
-            call.is_finished = before.is_finished and not found.changed
+            call.is_finished = before.is_finished and not matched.changed
             if call.is_finished and call.is_edited_since(before):
                 call.code = before.code
                 call.hints = before.hints
@@ -110,9 +110,9 @@ class Recovery:
                     f"The script has been edited since the call in {folder} finished, but that call returns its stored "
                     "result. To train it again, delete the folder."
                 )
-            if found.changed:
+            if matched.changed:
                 self.recorder.warn(
-                    f"The script's {abbreviate_names(sorted(found.changed))} changed since its checkpoint. The "
+                    f"The script's {abbreviate_names(sorted(matched.changed))} changed since its checkpoint. The "
                     "optimizer and the scheduler continue from their saved state, including the learning rate."
                 )
         elif not (in_order / CALL).exists() and in_order.name not in self._claimed:
@@ -129,7 +129,7 @@ class Recovery:
                 )
         folder.mkdir(parents=True, exist_ok=True)
         write_call(folder, call)
-        return folder.name, call, found.folder is not None
+        return folder.name, call, matched.folder is not None
 
     def _folders(self) -> list[Path]:
         return sorted(filter(_number_of, self.root.glob("call-*")), key=_number_of)

@@ -133,8 +133,9 @@ def observe(trainer: Any, call: TrainingCall, running_loss: RunningLoss) -> None
         folder = Path(trainer._get_output_dir(trial))
         if call.is_lead and not folder.is_relative_to(call.folder):
             call.outputs.before_write(folder / f"checkpoint-{trainer.state.global_step}")
-            for older in folder.glob("checkpoint-*") if trainer.args.save_total_limit else ():
-                call.outputs.before_change(older)
+            if trainer.args.save_total_limit:
+                for older in folder.glob("checkpoint-*"):
+                    call.outputs.before_change(older)
         call.recovery.agree(0)  # any worker may create the folder
 
     call.patches.around(trainer, "get_batch_samples", load_batches)

@@ -14,7 +14,7 @@ import torch
 from safetensors.torch import save_file
 from torch import Tensor
 
-from weft.engine.inspection.fingerprints import fingerprint, short_digest
+from weft.engine.inspection.fingerprints import short_digest
 from weft.errors import CheckpointError
 from weft.resilience.deletion import Incomplete, delete_checkpoint, report_deletions
 from weft.scripts.checksums import are_close, checksum
@@ -101,7 +101,7 @@ class TrainingCall:
         hints = {
             "line": place.line,
             "seed": short_digest([settings.pop(name, None) for name in SEEDS]),
-            "random state": fingerprint(torch.get_rng_state())[:8],
+            "random state": short_digest(torch.get_rng_state()),
             "folders": short_digest([paths, self.framework.output_folders()]),
             "data": data_digest(self.framework.data),
         }
