@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -218,7 +218,7 @@ def _check_no_scalars(task_name: str, model: nn.Module) -> None:
             )
 
 
-def _parameter_homes(task_name: str, model: nn.Module, blocks: Mapping[str, nn.Module]) -> dict[int, tuple[str, str]]:
+def _parameter_homes(task_name: str, model: nn.Module, blocks: dict[str, nn.Module]) -> dict[int, tuple[str, str]]:
     """Map the id of each parameter to its name and the block that gathers it, which is "" for the model itself."""
     inner = {id(m): name for name, block in reversed(blocks.items()) for m in block.modules()}
     homes: dict[int, tuple[str, str]] = {}
