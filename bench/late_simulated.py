@@ -27,6 +27,7 @@ from torch.func import functional_call, grad, vmap
 
 import weft
 from weft.config import Config, TaskRef
+from weft.engine.preflight.request import PreflightRequest
 from weft.engine.preflight.trial import preflight
 from weft.patterns.parameter_server.pattern import ParameterServer
 from weft.patterns.parameter_server.shard import compensate_delay, predicted
@@ -72,7 +73,7 @@ def train(task: weft.Task, asked: ParameterServer, seeds: int) -> tuple[list[flo
     train_set, test_set = ([as_float(t) for t in dataset.tensors] for dataset in task.data())
     per_epoch = len(train_set[0]) // batch
     total = int(task.defaults.epochs or 1) * per_epoch
-    pattern = asked.resolver.resolved(preflight(task, asked, config), config)
+    pattern = asked.resolver.resolved(preflight(PreflightRequest(task, asked, config)), config)
     stacked = Stacked(task, seeds)
     stepped = nn.Parameter(stacked.values.clone())
     optimizer = task.optimizer([stepped])

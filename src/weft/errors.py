@@ -52,6 +52,7 @@ class WeftError(Exception):
     code = 1
     already_reported = False  # True if another process of the run has already shown this error
     bad_step: dict[str, Any] | None = None
+    is_first_loss_non_finite = False  # True if that is why the preflight rejects the task
 
     def __init__(self, message: str) -> None:
         self.message = sanitize(message)

@@ -16,6 +16,7 @@ from weft import AllReduce
 from weft.config import Config, TaskRef
 from weft.data import train_test_overlap
 from weft.data.train_test_overlap import count_leaked
+from weft.engine.preflight.request import PreflightRequest
 from weft.engine.preflight.trial import preflight
 
 
@@ -59,6 +60,6 @@ class Copied(Regression):
 
 def test_preflight_reports_leaked_examples() -> None:
     config = Config(task=TaskRef("none"), pattern="allreduce", batch=24, steps=2)
-    (note,) = preflight(Copied(), AllReduce(), config).about_data
+    (note,) = preflight(PreflightRequest(Copied(), AllReduce(), config)).about_data
     assert "10 of 20" in note
-    assert not preflight(Regression(), AllReduce(), config).about_data
+    assert not preflight(PreflightRequest(Regression(), AllReduce(), config)).about_data

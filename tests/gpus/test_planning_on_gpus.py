@@ -19,6 +19,7 @@ from weft.driver.planning.memory import shortage_of
 from weft.driver.planning.prepare import prepare
 from weft.driver.request import make_config, open_cluster
 from weft.engine.model.precision import SETTINGS, full_precision
+from weft.engine.preflight.request import PreflightRequest
 from weft.engine.preflight.trial import preflight
 from weft.errors import ConfigError, NotEquivalent
 from weft.patterns import registry
@@ -130,7 +131,7 @@ def test_preflight_distinguishes_gradient_errors_from_tf32_rounding(error, own_p
         Tf32Conv, "forward", lambda self, x: seen.add((len(x), torch.backends.cudnn.allow_tf32)) or forward(self, x)
     )
     config = make_config(task := Convolution(error), "allreduce", "local", {}, {}, 46, 2, partition="shuffle", steps=2)
-    facts = preflight(task, weft.AllReduce(), config)
+    facts = preflight(PreflightRequest(task, weft.AllReduce(), config))
     assert bool(facts.warnings) == bool(error)
     assert {size for size, may_round in seen if may_round} <= {1, 2, 23}, "only the trial steps, which compare nothing"
     assert torch.backends.cudnn.allow_tf32

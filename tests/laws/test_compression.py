@@ -18,6 +18,7 @@ from torch.optim import lr_scheduler
 import weft
 from weft import AllReduce, LocalSGD
 from weft.config import Config, TaskRef
+from weft.engine.preflight.request import PreflightRequest
 from weft.engine.preflight.trial import preflight
 from weft.engine.training import compressed_buffers
 from weft.errors import ConfigError, Incompatible, MemberFailed, UnknownName
@@ -314,7 +315,7 @@ def test_plan_notes_when_there_is_nothing_to_compress(tmp_path: Path) -> None:
 def test_plan_notes_when_compression_saves_no_bytes(compress: str, saves: bool, pattern: Any) -> None:
     task, made = DigitsMLP(), pattern(compress=compress)
     config = Config(task=TaskRef("none"), pattern=made.name, workers=2, batch=24, steps=40)
-    notes = made.notes(preflight(task, made, config), config)
+    notes = made.notes(preflight(PreflightRequest(task, made, config)), config)
     assert any("Remove it, or compress more strongly" in note for note in notes) != saves
 
 

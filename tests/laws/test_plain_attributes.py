@@ -19,6 +19,7 @@ from weft import AllReduce, Gossip, LocalSGD, ParameterServer, Sharded
 from weft.config import Config, TaskRef
 from weft.engine.facts import Facts
 from weft.engine.pattern import Pattern
+from weft.engine.preflight.request import PreflightRequest
 from weft.engine.preflight.trial import preflight
 from weft.errors import WeftError
 from weft.events import read_events
@@ -215,9 +216,11 @@ class LazyAverage(Plain):
 
 def preflight_facts(task: weft.Task, pattern: Pattern) -> Facts:
     return preflight(
-        task,
-        pattern,
-        Config(task=TaskRef(type(task).__name__), pattern=pattern.name, workers=2, batch=EXAMPLES, steps=STEPS),
+        PreflightRequest(
+            task,
+            pattern,
+            Config(task=TaskRef(type(task).__name__), pattern=pattern.name, workers=2, batch=EXAMPLES, steps=STEPS),
+        )
     )
 
 

@@ -12,6 +12,7 @@ from torch import nn
 
 import weft
 from weft.driver.request import make_config
+from weft.engine.preflight.request import PreflightRequest
 from weft.engine.preflight.trial import preflight
 from weft.engine.state.model_state import load_weights
 from weft.errors import Incompatible
@@ -173,5 +174,5 @@ class SavesMore(Quantized):
 @pytest.mark.parametrize(("task", "warns"), [(SavesMore(), True), (Quantized(), False), (Quantized(8), False)])
 def test_the_preflight_finds_a_model_that_cannot_load_its_checkpoint(task, warns):
     config = make_config(task, weft.AllReduce(), "local", {}, {}, 8, 2, partition="shuffle")
-    text = " ".join(preflight(task, weft.AllReduce(), config).warnings)
+    text = " ".join(preflight(PreflightRequest(task, weft.AllReduce(), config)).warnings)
     assert ("cannot load its own checkpoints" in text) == ('"scale"' in text) == warns

@@ -25,6 +25,7 @@ from weft.comm.framing import FrameKind, Head
 from weft.comm.link import SoloLink
 from weft.config import Config, TaskRef
 from weft.engine.context import Context, ElasticContext
+from weft.engine.preflight.request import PreflightRequest
 from weft.engine.preflight.trial import preflight
 from weft.errors import CommError, DeadlineExceeded, PeerLost
 from weft.job.saving import Saving
@@ -394,7 +395,7 @@ def run(
         seed=3,
         eval_every=save_every,
     )
-    facts = preflight(task, pattern, config)
+    facts = preflight(PreflightRequest(task, pattern, config))
     size = workers + pattern.servers
     net = Network(size, key, faults)
     for name in MODULES:

@@ -20,9 +20,9 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset
 
 from weft.engine.attributes.attribute_state import Location
-from weft.engine.feed.loading.dataset_state import references_of
 from weft.engine.inspection.fingerprints import LARGE, fingerprint
 from weft.engine.inspection.object_parts import children_of, hooks_of, refill, remove_child, set_child
+from weft.engine.inspection.references import references_of
 from weft.engine.inspection.rng_state import GENERATORS, generator_state, preserve_host_rng, set_generator_state
 from weft.engine.inspection.traversal import ATOMS, MAX_ITEMS, Limits, Node, Traversal, is_opaque
 from weft.engine.model.config_changes import is_config

@@ -21,6 +21,7 @@ from weft.engine.model.devices import joiner_device, worker_device
 from weft.engine.model.task_device import explaining_device_errors
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.data_samples import require_same_data
+from weft.engine.preflight.request import PreflightRequest
 from weft.engine.preflight.sampling import adopt_sampling
 from weft.engine.preflight.trial import preflight
 from weft.engine.step.global_batch.group import checking_gathers
@@ -81,19 +82,20 @@ def inspect_task(job: Job) -> tuple[Config, Facts]:
     if config.task.target or not pattern.workload.has_private_data:  # an instance's attributes may hold examples
         given = task_options(task, config.task, config.pinned_options)
         options = Redaction({name: plain_value(value) for name, value in given.items()}).settings
+    request = PreflightRequest(
+        task,
+        pattern,
+        config,
+        known_indexes=known,
+        per_host=job.per_host,
+        saved_model=job.saved,
+        shares_gpus=job.shares_gpus,
+        is_checked=job.is_checked,
+        resume_step=job.resume_step,
+        recorded=job.probes,
+    )
     try:
-        facts = preflight(
-            task,
-            pattern,
-            config,
-            known,
-            job.per_host,
-            job.saved,
-            job.shares_gpus,
-            job.is_checked,
-            job.resume_step,
-            job.probes,
-        )
+        facts = preflight(request)
     except torch.OutOfMemoryError as error:
         raise ConfigError(
             "The GPU ran out of memory in the preflight, which runs one step of the full model on one micro-batch. "
@@ -154,32 +156,32 @@ def apply_task_defaults(config: Config, task: Task) -> tuple[Config, str]:
 
 def find_checkpoint(handle: ProcessHandle) -> None:
     """Report the newest valid checkpoint, and why newer ones were skipped."""
-    found = None
+    newest = None
     skipped = []
     for root in handle.spec.payload["roots"]:
         other, problems = checkpoint.newest_good(Path(root), (COMMON_PART,), checkpoint.LARGE_STATE, resumable_manifest)
         skipped += problems
-        if found is None or (other is not None and other.step > found.step):
-            found = other
+        if newest is None or (other is not None and other.step > newest.step):
+            newest = other
     handle.send({"skipped": skipped})
-    if found is not None:
-        check_records_pattern(found.path, found.meta)
+    if newest is not None:
+        check_records_pattern(newest.path, newest.meta)
         report: dict[str, Any] = {
-            "pattern": found.meta["pattern"],
-            "pattern_options": found.meta["pattern_options"],
-            "stand_in": found.meta.get("stand_in", {}),
+            "pattern": newest.meta["pattern"],
+            "pattern_options": newest.meta["pattern_options"],
+            "stand_in": newest.meta.get("stand_in", {}),
         }
-        report["model"] = shapes_of(found)
-        groups = found.parts[COMMON_PART].get("optimizer", {}).get("param_groups")
+        report["model"] = shapes_of(newest)
+        groups = newest.parts[COMMON_PART].get("optimizer", {}).get("param_groups")
         if groups:
             report["lr"] = plain_value(checkpoint.materialize(groups[0].get("lr")))
             report["trained_tensors"] = sum(len(group["params"]) for group in groups)
         report |= {
-            "sampler": found.meta.get("sampler"),
-            "world": found.world,
-            "revision": found.meta.get("revision", 0),
+            "sampler": newest.meta.get("sampler"),
+            "world": newest.world,
+            "revision": newest.meta.get("revision", 0),
         }
-        handle.send({"path": str(found.path), "step": found.step, **report})
+        handle.send({"path": str(newest.path), "step": newest.step, **report})
 
 
 def find_parent(handle: ProcessHandle) -> None:
@@ -189,8 +191,8 @@ def find_parent(handle: ProcessHandle) -> None:
     step = re.fullmatch(r"step-(\d+)(-\d+)?", name)
     folder = RunFolder.open(run if step else location)
     check_model_complete(folder)
-    found, skipped = pick_checkpoint(folder, int(step[1]) if step else None)
-    handle.send({"path": str(found.path), "model": shapes_of(found), "skipped": skipped})
+    parent, skipped = pick_checkpoint(folder, int(step[1]) if step else None)
+    handle.send({"path": str(parent.path), "model": shapes_of(parent), "skipped": skipped})
 
 
 def shapes_of(found: checkpoint.Checkpoint) -> dict[str, tuple[int, ...]]:
@@ -199,73 +201,113 @@ def shapes_of(found: checkpoint.Checkpoint) -> dict[str, tuple[int, ...]]:
 
 
 def work(handle: ProcessHandle) -> None:
-    """Run one worker or server: connect to the other processes, load any checkpoint, and train until the run ends."""
+    """Run one worker or server: load any checkpoint, connect to the other processes, and train until the run ends."""
     job = msgspec.convert(handle.spec.payload, Job, strict=False)
-    config = job.config
-    rank = handle.spec.member
-    assert job.facts is not None
-
-    # Load the task, and the state to start from.
-    torch.set_num_threads(config.threads)
-    pattern = pattern_of(config).resolver.resolved(job.facts, config)
-    reporter = Reporter(handle, Usage(), config.workers, pattern.leader(config.workers))
-    if config.cluster != "inprocess" and job.joins is None:
-        Heartbeat(handle, config.deadline_s, lambda: reporter.step).start()
-    if handle.spec.device == "cuda":
-        when_cuda_starts(lambda: device_of(handle.spec, job))
-    task = task_of(config)
-    device = device_of(handle.spec, job)
-    reporter.usage = Usage(device)
-    unread: dict[int, Any] = {}
-    if rank and job.facts.samples:
-        is_shared = pattern.capabilities.splits_model and pattern.workload.local_batch_of(rank, config.workers) == 0
-        require_same_data(task, job.facts, rank, is_shared, unread=unread)
-    role = next(r for r in pattern.roles(config.workers) if r.name == handle.spec.role)
-    saver = Saver(job, pattern, reporter, rank)
-    resume: Resume | None = None
-    if job.resume_from:
-        resume = load_checkpoint(job, pattern, rank)
-        reporter.step = resume.step
-    elif job.joins:
-        resume = joiner_resume(job.joins)
+    process = RoleProcess(handle, job)
+    process.load_state()
 
     with contextlib.ExitStack() as cleanup:
-        cleanup.enter_context(warning_of_own_calls(task, job.facts.hooks, reporter))
+        cleanup.enter_context(warning_of_own_calls(process.task, process.facts.hooks, process.reporter))
+        connections = process.connect(cleanup)
+        ctx = process.make_context(connections)
 
-        # Connect to the other processes.
-        connections = Connections(handle, job, pattern, reporter, device, cleanup)
-        cleanup.callback(reporter.close)  # report all completed steps, even after an error
-        if config.faults:
-            own_faults = [fault for fault in connections.faults if fault.rank == rank]
-            inject_task_faults(task, own_faults, step=connections.current_step)
-        if job.takes_faults:
+        # Run the role, which yields at every safe point. For most workers, it is ``train`` in engine/training/loop.py.
+        try:
+            with explaining_device_errors(), checking_gathers(process.facts.global_batch):
+                train = resolve(process.role.entry)
+                drive(train(ctx), process.saver, process.world_link, ctx.scoreboard, connections.spans)
+        except WeftError as error:
+            if error.bad_step and process.pattern.recovery.replays_bad_steps and job.joins is None:
+                process.reporter.send("bad_step", **error.bad_step)
+            raise
+
+
+class RoleProcess:
+    """What a worker or server process sets up before it runs its role. The constructor loads the task."""
+
+    def __init__(self, handle: ProcessHandle, job: Job) -> None:
+        assert job.facts is not None
+        config = job.config
+        self.handle = handle
+        self.job = job
+        self.facts = job.facts
+        self.rank = handle.spec.member
+        torch.set_num_threads(config.threads)
+        self.pattern = pattern_of(config).resolver.resolved(job.facts, config)
+
+        # Start the heartbeat first, because loading the task may be slow.
+        reporter = Reporter(handle, Usage(), config.workers, self.pattern.leader(config.workers))
+        self.reporter = reporter
+        if config.cluster != "inprocess" and job.joins is None:
+            Heartbeat(handle, config.deadline_s, lambda: reporter.step).start()
+
+        # Load the task, and choose the device.
+        if handle.spec.device == "cuda":
+            when_cuda_starts(lambda: device_of(handle.spec, job))
+        self.task = task_of(config)
+        self.device = device_of(handle.spec, job)
+        reporter.usage = Usage(self.device)
+        self.unread: dict[int, Any] = {}
+        if self.rank and self.facts.samples:
+            self._check_data()
+
+        self.role = next(role for role in self.pattern.roles(config.workers) if role.name == handle.spec.role)
+        self.saver = Saver(job, self.pattern, reporter, self.rank)
+        self.resume: Resume | None = None
+
+    def _check_data(self) -> None:
+        """Raise an error if this process's data differs from the preflight's."""
+        pattern = self.pattern
+        workers = self.job.config.workers
+        is_shared = pattern.capabilities.splits_model and pattern.workload.local_batch_of(self.rank, workers) == 0
+        require_same_data(self.task, self.facts, self.rank, is_shared, unread=self.unread)
+
+    def load_state(self) -> None:
+        """Load the checkpoint or snapshot to resume from, or the data position of a worker that joins the run."""
+        if self.job.resume_from:
+            self.resume = load_checkpoint(self.job, self.pattern, self.rank)
+            self.reporter.step = self.resume.step
+        elif self.job.joins:
+            self.resume = joiner_resume(self.job.joins)
+
+    def connect(self, cleanup: contextlib.ExitStack) -> Connections:
+        """Connect to the other processes, and install any simulated faults. ``cleanup`` closes the connections."""
+        connections = Connections(self.handle, self.job, self.pattern, self.reporter, self.device, cleanup)
+        cleanup.callback(self.reporter.close)  # report all completed steps, even after an error
+        if self.job.config.faults:
+            own_faults = [fault for fault in connections.faults if fault.rank == self.rank]
+            inject_task_faults(self.task, own_faults, step=connections.current_step)
+        if self.job.takes_faults:
             install_fault_handlers()
-        links = connections.links
-        saver.links = list(links.values())
-        world = links.pop(WORLD, None) or SoloLink()
+        self.saver.links = list(connections.links.values())
+        self.world_link = connections.links.pop(WORLD, None) or SoloLink()
+        return connections
 
-        # Run the role, which yields at every safe point.
-        context = Context(
-            task=task,
-            pattern=pattern,
-            config=config,
-            facts=job.facts,
-            rank=rank,
-            world=config.workers,
+    def make_context(self, connections: Connections) -> Context:
+        """Return the argument of the role's entry point."""
+        job = self.job
+        handle = self.handle
+        return Context(
+            task=self.task,
+            pattern=self.pattern,
+            config=job.config,
+            facts=self.facts,
+            rank=self.rank,
+            world=job.config.workers,
             total_steps=job.total_steps,
-            device=device,
-            link=world,
-            groups=links,
+            device=self.device,
+            link=self.world_link,
+            groups=connections.links,
             run_dir=job.run_dir,
             save_every=job.saving.every,
-            snapshot_due=saver.is_snapshot_due,
+            snapshot_due=self.saver.is_snapshot_due,
             pause_at=job.pause_at,
-            emit=reporter.send,
+            emit=self.reporter.send,
             stop_requested=handle.stop_requested,
-            resume=resume,
-            initial_weights=initial_weights(job, rank, reporter.send),
-            scoreboard=scoreboard_of(job, pattern, resume),
-            unread=unread,
+            resume=self.resume,
+            initial_weights=initial_weights(job, self.rank, self.reporter.send),
+            scoreboard=scoreboard_of(job, self.pattern, self.resume),
+            unread=self.unread,
             spans=connections.spans,
             elastic=ElasticContext(
                 endpoint=connections.endpoint,
@@ -278,13 +320,6 @@ def work(handle: ProcessHandle) -> None:
                 remembered=handle.remembered,
             ),
         )
-        try:
-            with explaining_device_errors(), checking_gathers(job.facts.global_batch):
-                drive(resolve(role.entry)(context), saver, world, context.scoreboard, connections.spans)
-        except WeftError as error:
-            if error.bad_step and pattern.recovery.replays_bad_steps and job.joins is None:
-                reporter.send("bad_step", **error.bad_step)
-            raise
 
 
 def warning_of_own_calls(task: Task, hooks: list[str], reporter: Reporter) -> contextlib.AbstractContextManager[None]:

@@ -69,6 +69,7 @@ class ProbeResults(msgspec.Struct, frozen=True, kw_only=True):
 
     key: str = ""  # a digest of what they depend on besides the code, or "" if they must not be stored
     about_loss: str = ""
+    couples_examples: bool | None = None  # None if an earlier version stored the results
     warnings: list[str] = []
     least_examples: int = 1
 

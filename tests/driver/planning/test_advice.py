@@ -16,6 +16,7 @@ from weft.driver.planning.advice import advise
 from weft.driver.planning.plan_builder import make_plan
 from weft.engine.facts import Facts, OptimizerFacts, ParamFact
 from weft.engine.preflight import step_cost
+from weft.engine.preflight.request import PreflightRequest
 from weft.engine.preflight.trial import preflight
 from weft.job.saving import Saving
 from weft.patterns import registry
@@ -117,8 +118,8 @@ def test_measured_step_cost_reaches_the_plan(light_bytes: int, monkeypatch: pyte
     task, config = Clocked(), config_of(device="cpu")
     monkeypatch.setattr(step_cost, "time", SimpleNamespace(perf_counter=lambda: task.now))
     monkeypatch.setattr(step_cost, "LIGHT_BYTES", light_bytes)
-    monkeypatch.setattr("weft.engine.preflight.trial.usable_cores", lambda: 2)
-    facts = preflight(task, AllReduce(), config)
+    monkeypatch.setattr("weft.engine.preflight.phases.training.usable_cores", lambda: 2)
+    facts = preflight(PreflightRequest(task, AllReduce(), config))
     assert facts.step_cost == pytest.approx(HALF_FIXED)
     plan = make_plan(config, facts, AllReduce(), [LinkSpec("shm", 4, 60.0)], 5000, Saving(), "auto")
     assert plan.advice.endswith("use --workers 2.")
@@ -126,6 +127,6 @@ def test_measured_step_cost_reaches_the_plan(light_bytes: int, monkeypatch: pyte
 
 def test_short_runs_and_tasks_that_refuse_a_global_batch_are_not_timed() -> None:
     task = Clocked()
-    assert preflight(task, AllReduce(), config_of(steps=49)).step_cost is None
+    assert preflight(PreflightRequest(task, AllReduce(), config_of(steps=49))).step_cost is None
     task.most = 63
-    assert preflight(task, AllReduce(), config_of()).step_cost is None
+    assert preflight(PreflightRequest(task, AllReduce(), config_of())).step_cost is None

@@ -9,6 +9,7 @@ from weft import AllReduce, LocalSGD
 from weft.config import Config, TaskRef
 from weft.cost import COLLECTIVES
 from weft.engine.pattern import Pattern
+from weft.engine.preflight.request import PreflightRequest
 from weft.engine.preflight.trial import preflight
 
 
@@ -17,7 +18,7 @@ from weft.engine.preflight.trial import preflight
 )
 def test_no_collective_is_named_before_one_is_picked(pattern: Pattern) -> None:
     config = Config(task=TaskRef("none"), pattern=pattern.name, workers=4, batch=24, steps=20)
-    facts = preflight(Regression(), pattern, config)
+    facts = preflight(PreflightRequest(Regression(), pattern, config))
     links = [
         link for transport in ("shm", "tcp") for link in pattern.costs.traffic(facts, config, lambda n, w: n, transport)
     ]
@@ -31,4 +32,4 @@ def test_preflight_module_without_learn_raises(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.delattr(f"{AllReduce.preflight}.learn")
     config = Config(task=TaskRef("none"), pattern="allreduce", workers=2, batch=24, steps=20)
     with pytest.raises(AttributeError, match="allreduce.preflight' has no attribute 'learn'"):
-        preflight(Regression(), AllReduce(), config)
+        preflight(PreflightRequest(Regression(), AllReduce(), config))

@@ -18,6 +18,7 @@ from torch import nn
 import weft
 from weft.driver.request import make_config
 from weft.engine.model.block_forward import wrap_blocks
+from weft.engine.preflight.request import PreflightRequest
 from weft.engine.preflight.trial import preflight
 from weft.errors import ConfigError
 from weft.finished_run.difference import final_parameters
@@ -174,7 +175,9 @@ def test_more_blocks_are_compiled_than_the_default_limit_allows():
 @pytest.mark.parametrize("pattern", [weft.AllReduce(recompute=True), weft.Sharded(recompute=True)], ids=str)
 def test_the_plan_counts_the_inputs_the_cache_and_one_block(pattern):
     task = Of(partial(Net, depth=8))
-    facts = preflight(task, pattern, make_config(task, pattern, "local", {}, {}, 24, 2, partition="shuffle"))
+    facts = preflight(
+        PreflightRequest(task, pattern, make_config(task, pattern, "local", {}, {}, 24, 2, partition="shuffle"))
+    )
     floats_per_example = 8 * 6 + 8 * 6 + (6 + 6 + 64)
     assert pattern.costs.worker_memory(facts, 2, "shm")["activations"] == pytest.approx(48 * floats_per_example, 0.05)
 

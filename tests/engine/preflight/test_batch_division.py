@@ -6,7 +6,8 @@ from tests.engine.preflight import test_loss as tasks
 from tests.engine.preflight.test_coupling import facts_of
 
 import weft
-from weft.engine.preflight import batch_division, trial
+from weft.engine.preflight.outcome import Failed
+from weft.engine.preflight.phases import checks, training
 
 SOURCE = """
 import os
@@ -29,7 +30,7 @@ def test_a_resume_probes_again_only_after_a_change(tmp_path, monkeypatch, change
     with pytest.warns(UserWarning, match="is a sum over the examples"):
         weft.run(f"{file}:Summed", workers=2, steps=2, cluster="inprocess", run_dir=tmp_path / "run")
 
-    monkeypatch.setattr(batch_division, "loss_weighting_warning", lambda *_: "Probed again.")
+    monkeypatch.setattr(checks, "probe_loss_weighting", lambda *_: Failed("Probed again."))
     if change == "code":
         file.write_text(SOURCE + "# edited\n")
     if change == "loss":
@@ -47,8 +48,8 @@ CORRECT = "WeightedAndTold RareClassTold DividedByExamples Augmented Noisy Dropp
 @pytest.mark.full
 @pytest.mark.parametrize("name", [*MISTAKEN.split(), *CORRECT.split()])
 def test_the_smaller_probes_of_a_slow_model_find_the_same_mistakes(monkeypatch, name):
-    monkeypatch.setattr(trial, "LIGHT_BYTES", 0)
-    monkeypatch.setattr(trial, "reuse_memory_between_steps", lambda *_: None)
+    monkeypatch.setattr(training, "LIGHT_BYTES", 0)
+    monkeypatch.setattr(training, "reuse_memory_between_steps", lambda *_: None)
     threads = torch.get_num_threads()
     facts = facts_of(getattr(tasks, name)(), weft.AllReduce())
     assert bool(facts.about_loss) == (name in MISTAKEN.split())

@@ -9,6 +9,7 @@ from torch.utils.data import Dataset
 
 import weft
 from weft.driver.request import make_config
+from weft.engine.preflight.request import PreflightRequest
 from weft.engine.preflight.trial import preflight
 from weft.finished_run.difference import final_parameters
 from weft.patterns.model_parallel.pipeline import stage_profiler
@@ -55,7 +56,7 @@ class AugmentedWithPenalty(Contrastive):
 
 def facts_of(task, pattern, workers=2, is_checked=False, **settings):
     config = make_config(task, pattern, "local", {}, {}, 24, workers, partition="shuffle", **settings)
-    return preflight(task, pattern, config, is_checked=is_checked)
+    return preflight(PreflightRequest(task, pattern, config, is_checked=is_checked))
 
 
 @pytest.fixture(autouse=True)

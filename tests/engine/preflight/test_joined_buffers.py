@@ -15,7 +15,8 @@ import weft
 from weft.engine.facts import Casting
 from weft.engine.feed.batches import BatchLoader
 from weft.engine.model.parameters import gradient_hook_warning, max_norm_warning, sync_batch_norm_warning
-from weft.engine.preflight.probes.buffer_averaging import buffer_averaging_warning
+from weft.engine.preflight.outcome import finding_of
+from weft.engine.preflight.probes.buffer_averaging import probe_buffer_averaging
 from weft.patterns.model_parallel.pipeline.data_flow import TaskCall, trace_data_flow
 
 
@@ -72,7 +73,9 @@ def test_warning_names_buffers_that_cannot_be_averaged(how: str, named: str) -> 
     before = {name: t.clone() for name, t in model.state_dict().items()}
     batches: Any = BatchLoader(train, task, torch.device("cpu"), Casting(dtype="float32"))
     running = [name for name, _ in model.named_buffers()]
-    said = buffer_averaging_warning(task, model, lambda indices: batches(np.asarray(indices)), len(train), running)
+    said = finding_of(
+        probe_buffer_averaging(task, model, lambda indices: batches(np.asarray(indices)), len(train), running)
+    )
     assert (f"writes to buffer {named!r} of" in said) if named else not said
     assert all(torch.equal(t, before[name]) for name, t in model.state_dict().items())
 

@@ -23,8 +23,9 @@ import weft
 from weft.engine.attributes.attribute_state import AttributeState
 from weft.engine.facts import Casting
 from weft.engine.feed.batches import BatchLoader
-from weft.engine.preflight.probes.gradient_averaging import gradient_averaging_warning
-from weft.engine.preflight.probes.loss import loss_weighting_warning, min_batch_size
+from weft.engine.preflight.outcome import finding_of
+from weft.engine.preflight.probes.gradient_averaging import probe_gradient_averaging
+from weft.engine.preflight.probes.loss import min_batch_size, probe_loss_weighting
 from weft.errors import Incompatible, TaskError
 from weft.events import read_events
 
@@ -230,7 +231,7 @@ def gradient_warning_of(task: weft.Task) -> str:
     batch = BatchLoader(train, task, torch.device("cpu"), Casting(dtype="float32"))
     task.loss(model, batch(np.arange(4)))
     changed, before = attributes.places(), [t.clone() for t in model.state_dict().values()]
-    said = gradient_averaging_warning(task, model, batch, len(train), changed)
+    said = finding_of(probe_gradient_averaging(task, model, batch, len(train), changed))
     assert all(map(torch.equal, model.state_dict().values(), before))
     assert all(p.requires_grad and p.grad is None for p in model.parameters())
     return said
@@ -253,7 +254,7 @@ def test_no_warning_if_gradients_can_be_averaged(task: weft.Task) -> None:
 def test_adapters_are_unmerged_after_the_gradient_check() -> None:
     task, model = Regression(), nn.Sequential(Merging(6, 12), nn.Tanh(), Merging(12, 1))
     batch = BatchLoader(task.data()[0], task, torch.device("cpu"), Casting(dtype="float32"))
-    assert gradient_averaging_warning(task, model, batch, 100, []) == ""
+    assert finding_of(probe_gradient_averaging(task, model, batch, 100, [])) == ""
     assert not any(module.merged for module in model.modules() if isinstance(module, Merging))
 
 
@@ -264,8 +265,10 @@ def told(task: weft.Task, dtype: str = "float32", examples: int | None = None) -
         train = Subset(train, range(examples))
     model = task.model().to(getattr(torch, dtype))
     before = {n: t.clone() for n, t in model.state_dict().items()}
-    said = loss_weighting_warning(
-        task, model, BatchLoader(train, task, torch.device("cpu"), Casting(dtype=dtype)), len(train), train
+    said = finding_of(
+        probe_loss_weighting(
+            task, model, BatchLoader(train, task, torch.device("cpu"), Casting(dtype=dtype)), len(train), train
+        )
     )
     assert all(torch.equal(t, before[n]) for n, t in model.state_dict().items())
     assert all(module.training for module in model.modules())
@@ -343,7 +346,7 @@ def test_randomness_in_a_bfloat16_task_is_not_mistaken_for_a_dependence_on_the_s
         torch.manual_seed(seed)
         task = Sampling()
         batch = BatchLoader(task.data()[0], task, torch.device("cpu"), Casting(dtype="float32"))
-        assert gradient_averaging_warning(task, task.model(), batch, 100, []) == ""
+        assert finding_of(probe_gradient_averaging(task, task.model(), batch, 100, [])) == ""
 
 
 def test_a_few_examples_are_enough() -> None:

@@ -15,6 +15,7 @@ import weft
 from weft.config import Config, TaskRef
 from weft.engine.facts import Casting
 from weft.engine.feed.loading.keyed_batches import PrivateBatchLoader
+from weft.engine.preflight.request import PreflightRequest
 from weft.engine.preflight.trial import preflight
 from weft.errors import Incompatible
 
@@ -125,7 +126,7 @@ class RarelyMixed(Mixed):
 
 def method_of(task, seed=0):
     config = Config(task=TaskRef(name="task"), pattern="federated", workers=1, batch=32, steps=2, seed=seed)
-    return preflight(task, PATTERN, config).federated.per_example_method
+    return preflight(PreflightRequest(task, PATTERN, config)).federated.per_example_method
 
 
 def train(task, folder):

@@ -15,11 +15,14 @@ from torch.utils.data import TensorDataset
 import weft
 from weft.driver.request import make_config
 from weft.engine.preflight import step_cost, trial_optimizer
+from weft.engine.preflight.request import PreflightRequest
 from weft.engine.preflight.trial import preflight
 
 
 def facts_of(task, pattern, batch=32):
-    return preflight(task, pattern, make_config(task, pattern, "local", {}, {}, batch, 2, partition="shuffle"))
+    return preflight(
+        PreflightRequest(task, pattern, make_config(task, pattern, "local", {}, {}, batch, 2, partition="shuffle"))
+    )
 
 
 class Blocks(Regression):

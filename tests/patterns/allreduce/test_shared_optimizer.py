@@ -25,6 +25,7 @@ from weft.config import COMMON_PART, Config, TaskRef
 from weft.cost import all_reduce_bytes
 from weft.engine.context import Context, Resume
 from weft.engine.optimizers.elementwise_optimizers import ELEMENTWISE, PER_PARAMETER, is_per_element
+from weft.engine.preflight.request import PreflightRequest
 from weft.engine.preflight.trial import preflight
 from weft.engine.training.loop import set_up, train
 from weft.errors import ConfigError, Incompatible, TaskError
@@ -165,7 +166,7 @@ def in_ranks(
     config = Config(
         task=TaskRef("none"), pattern="allreduce", workers=world, batch=batch, steps=steps, dtype=dtype, seed=3
     )
-    facts = preflight(task, pattern, config)
+    facts = preflight(PreflightRequest(task, pattern, config))
     planned = pattern.costs.traffic(facts, config, lambda n, w: all_reduce_bytes("shm", n, w), "shm")
     group = pattern.groups(facts, world)[0]
 
@@ -329,7 +330,7 @@ def test_each_rank_keeps_its_part_of_the_state_and_no_parameters() -> None:
     made: list[SharedStepAllReduce] = []
     task, pattern = Regression("adamw"), AllReduce()
     config = Config(task=TaskRef("none"), pattern="allreduce", workers=2, batch=24, steps=5)
-    facts = preflight(task, pattern, config)
+    facts = preflight(PreflightRequest(task, pattern, config))
     run = in_processes(
         connect=lambda rank, w, region, deadline_s: ShmLink(region, rank, deadline_s),
         prepare=lambda w: Region.create(w, HEAP),
@@ -456,7 +457,7 @@ class Overlapping(Regression):
 )
 def test_an_incompatible_task_disables_the_shared_step(task: weft.Task, why: str) -> None:
     config = Config(task=TaskRef("none"), pattern="allreduce", workers=2, batch=16, steps=5)
-    facts = preflight(task, AllReduce(), config)
+    facts = preflight(PreflightRequest(task, AllReduce(), config))
     assert facts.allreduce.why_not_shared_step.startswith(why)
     assert why in AllReduce().resolver.choices(facts, config, "shm")["shared_step"]
     with pytest.raises(Incompatible, match=f"shared_step=on is not supported here: {why}"):
@@ -476,7 +477,7 @@ def test_an_incompatible_task_disables_the_shared_step(task: weft.Task, why: str
 def test_unsupported_link_or_compression_is_rejected(transport: str, cluster: str, compress: str, end: str) -> None:
     """The error suggests a remedy that fits the configuration."""
     config = Config(task=TaskRef("none"), pattern="allreduce", workers=2, batch=16, steps=5, cluster=cluster)
-    facts = preflight(Regression(), AllReduce(), config)
+    facts = preflight(PreflightRequest(Regression(), AllReduce(), config))
     assert AllReduce(compress=compress).why_not_shared(facts, 2, transport)
     with pytest.raises(Incompatible, match=f"shared_step=on is not supported here: .*{end}"):
         AllReduce(compress=compress, shared_step="on").resolver.choices(facts, config, transport)
@@ -485,7 +486,7 @@ def test_unsupported_link_or_compression_is_rejected(transport: str, cluster: st
 def test_shared_step_with_one_worker_gives_a_note() -> None:
     config = Config(task=TaskRef("none"), pattern="allreduce", workers=1, batch=16, steps=5)
     pattern = AllReduce(shared_step="on")
-    facts = preflight(Regression(), pattern, config)
+    facts = preflight(PreflightRequest(Regression(), pattern, config))
     assert pattern.resolver.choices(facts, config, "none") == {}
     assert pattern.notes(facts, config) == ["shared_step=on has no effect with one worker."]
 

@@ -16,6 +16,7 @@ import weft
 from weft.config import Config
 from weft.data.seeding import key_int
 from weft.driver.request import make_config
+from weft.engine.preflight.request import PreflightRequest
 from weft.engine.preflight.trial import preflight
 from weft.finished_run.difference import final_parameters
 
@@ -72,7 +73,7 @@ def test_only_what_autocast_rounds_is_gathered_in_half(task, is_old_run, layers,
     stored = msgspec.to_builtins(make_config(task, BF16, "local", {}, {}, 24, 2, partition="shuffle"))
     if is_old_run:
         del stored["gathers_bf16"]
-    facts = preflight(task, BF16, msgspec.convert(stored, Config))
+    facts = preflight(PreflightRequest(task, BF16, msgspec.convert(stored, Config)))
     assert {name.rpartition(".")[0] for name in facts.gathered_in_half} == layers
     assert [warning in text for text in facts.warnings if "bfloat16" in text] == [True] * bool(warning)
 

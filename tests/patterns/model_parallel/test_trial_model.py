@@ -14,6 +14,7 @@ from torch.utils.checkpoint import checkpoint
 
 import weft
 from weft.driver.request import make_config
+from weft.engine.preflight.request import PreflightRequest
 from weft.engine.preflight.trial import preflight
 from weft.errors import Incompatible, MemberFailed, TaskError
 from weft.patterns.model_parallel import trial_model
@@ -111,7 +112,7 @@ def facts_of(monkeypatch):
     def run(task, pattern="sharded", whole_bytes=600_000):
         monkeypatch.setattr(trial_model, "MAX_WHOLE_BYTES", whole_bytes)
         config = make_config(Deep(), PATTERNS[pattern], "local", {}, {}, 8, 2, partition="shuffle")
-        return preflight(task, PATTERNS[pattern], config)
+        return preflight(PreflightRequest(task, PATTERNS[pattern], config))
 
     return run
 

@@ -70,19 +70,16 @@ class Data(NamedTuple):
 
 
 def load_data(task: Task, pattern: Pattern, config: Config, known: Mapping[str, Index], is_spread: bool) -> Data:
+    """Load and validate the task's datasets, and check that the run can divide them.
+
+    Args:
+        known: The shard indexes of a resumed run. The shards must still match them.
+        is_spread: Whether the workers are on several hosts.
+    """
     name = type(task).__name__
     with scanned_schemas() as read:
         pair = task.data()
-    if "total_steps" in read_fields(task):
-        raise TaskError(
-            f"{name} reads progress.total_steps before data() has returned, but the run's length depends on the data. "
-            "Keep self.progress itself, and read total_steps where you use it."
-        )
-    if not (isinstance(pair, tuple | list) and len(pair) == 2):
-        raise TaskError(
-            f"{name}.data returned {type(pair).__name__}. Return two datasets, (training, validation). "
-            "The second may also be a dict of named datasets, or None."
-        )
+    check_data_call(task, pair)
     train, test = pair
     datasets = {"training": train} | {index_key(key): dataset for key, dataset in sets_of(test).items()}
     shards = {which: dataset for which, dataset in datasets.items() if isinstance(dataset, Shards)}
@@ -116,47 +113,98 @@ def load_data(task: Task, pattern: Pattern, config: Config, known: Mapping[str, 
             f"The training set has fewer examples ({at_least}) than there are workers ({config.workers}). Use at most "
             f"--workers {at_least}, or add examples."
         )
+    data = Data(
+        train,
+        test,
+        num_train,
+        num_test,
+        first,
+        indexes,
+        notes=[],
+        owned=[],
+        clients=[],
+        evaluated_clients=0,
+        warnings=warnings,
+    )
+    data = prepare_partition(data, name, pattern, config)
+    data = assign_examples(data, task, pattern, config)
+    data.notes.extend(describe_shards(which, shards[which], index) for which, index in indexes.items())
+    data.notes.extend(validation_notes(data, sizes, name, pattern))
+    return data
+
+
+def check_data_call(task: Task, pair: Any) -> None:
+    """Raise TaskError if ``Task.data`` has read the run's length, or if its result is not a pair."""
+    name = type(task).__name__
+    if "total_steps" in read_fields(task):
+        raise TaskError(
+            f"{name} reads progress.total_steps before data() has returned, but the run's length depends on the data. "
+            "Keep self.progress itself, and read total_steps where you use it."
+        )
+    if not (isinstance(pair, tuple | list) and len(pair) == 2):
+        raise TaskError(
+            f"{name}.data returned {type(pair).__name__}. Return two datasets, (training, validation). "
+            "The second may also be a dict of named datasets, or None."
+        )
+
+
+def prepare_partition(data: Data, name: str, pattern: Pattern, config: Config) -> Data:
+    """Check that ``--partition`` and ``--balance`` suit the training set. For clients, open shards by index."""
     partitioner = parse_partitioner(config.partition)
-    streams = "a Shards dataset" if "training" in indexes else "a stream" if first is not None else ""
-    if "training" in indexes and pattern.workload.is_federated:
-        train = train.for_random_access()
-        streams = ""
-    is_divided = first is not None and config.partition == DIVIDED
+    streams = ""
+    if "training" in data.indexes and pattern.workload.is_federated:
+        data = data._replace(train=data.train.for_random_access())
+    elif "training" in data.indexes:
+        streams = "a Shards dataset"
+    elif data.first is not None:
+        streams = "a stream"
+    is_divided = data.first is not None and config.partition == DIVIDED
     if is_divided:
-        check_divisible(train, config, pattern)
+        check_divisible(data.train, config, pattern)
     elif streams and str(partitioner) != "shuffle":
         raise Incompatible(
             f"Partition {config.partition!r} assigns individual examples to workers, but the training set of {name} "
             f"is {streams}, which is read sequentially. Remove --partition. To keep related examples together, write "
             "each group to its own file."
         )
-    if config.balance == "auto" and "training" in indexes:
+    if config.balance == "auto" and "training" in data.indexes:
         raise Incompatible(
             "--balance auto gives faster workers more of each batch, but each worker reads only its own shards of "
             f"{name}'s training set. Remove --balance."
         )
-    owned: list[int] = []
-    clients: list[int] = []
-    judged = 0
+    return data
+
+
+def assign_examples(data: Data, task: Task, pattern: Pattern, config: Config) -> Data:
+    """Try assigning the examples to their owners. Add the sizes of the clients, or of the workers' shards."""
     if pattern.workload.num_clients is not None:
-        check_assignable(len(train), f"Pattern {pattern.name!r}", "Use a subset of the data, or another pattern.")
-        clients, judged = count_clients(train, test, task, config, pattern.workload.num_clients)
-    elif "training" in indexes:
-        owned = ShardSampler(indexes["training"], config.batch, 0, config.workers, config.seed).owned()
-    elif partitioner.fixed and not is_divided and not has_computed_order(len(train), partitioner):
-        check_assignable(len(train), f"Partition {config.partition!r}", "Remove --partition, or use 'random'.")
-        partitioner.owners(num_train or 0, config.workers, config.seed, *groups_of(train, task, partitioner))
-    notes = [describe_shards(which, shards[which], index) for which, index in indexes.items()]
-    if has_names(test):
+        check_assignable(len(data.train), f"Pattern {pattern.name!r}", "Use a subset of the data, or another pattern.")
+        clients, judged = count_clients(data.train, data.test, task, config, pattern.workload.num_clients)
+        return data._replace(clients=clients, evaluated_clients=judged)
+    if "training" in data.indexes:
+        owned = ShardSampler(data.indexes["training"], config.batch, 0, config.workers, config.seed).owned()
+        return data._replace(owned=owned)
+    partitioner = parse_partitioner(config.partition)
+    is_divided = data.first is not None and config.partition == DIVIDED
+    if partitioner.fixed and not is_divided and not has_computed_order(len(data.train), partitioner):
+        check_assignable(len(data.train), f"Partition {config.partition!r}", "Remove --partition, or use 'random'.")
+        partitioner.owners(data.num_train or 0, config.workers, config.seed, *groups_of(data.train, task, partitioner))
+    return data
+
+
+def validation_notes(data: Data, sizes: Mapping[str, int], name: str, pattern: Pattern) -> list[str]:
+    """Return the plan's notes on the validation sets, which have the given ``sizes``."""
+    notes = []
+    if has_names(data.test):
         listed = ", ".join(f"{key} ({size:,})" for key, size in sizes.items())
         notes.append(f"Validation sets: {listed}. The metric loss is {next(iter(sizes))}/loss.")
-    if again := sum(count_leaked(train, dataset) for dataset in sets_of(test).values()):
-        count = "Some" if pattern.workload.has_private_data else again
+    if leaked := sum(count_leaked(data.train, dataset) for dataset in sets_of(data.test).values()):
+        count = "Some" if pattern.workload.has_private_data else leaked
         notes.append(
-            f"{count} of {num_test} validation examples are also in the training set, so the metrics partly measure "
-            f"memorization. Split the data before copying examples, and drop duplicates ({name}.data)."
+            f"{count} of {data.num_test} validation examples are also in the training set, so the metrics partly "
+            f"measure memorization. Split the data before copying examples, and drop duplicates ({name}.data)."
         )
-    return Data(train, test, num_train, num_test, first, indexes, notes, owned, clients, judged, warnings)
+    return notes
 
 
 def check_assignable(num_examples: int, subject: str, remedy: str) -> None:
@@ -178,8 +226,10 @@ def count_clients(
     Clients with fewer than ``least`` training examples are excluded.
     """
     dealt = clients_of(train, task, config, number, least)
-    judged = sum(len(own) > 0 for own in validation_indices(train, first_set(test), task, config, number, dealt))
-    return [len(own) for own in dealt], judged
+    judged = sum(
+        len(indices) > 0 for indices in validation_indices(train, first_set(test), task, config, number, dealt)
+    )
+    return [len(indices) for indices in dealt], judged
 
 
 def probe_source(data: Data, batches: BatchLoader) -> tuple[Callable[[Indices], Any], int]:
@@ -209,19 +259,20 @@ def drop_small_clients(data: Data, task: Task, config: Config, pattern: Pattern,
 
 def check_stream(dataset: Any, task: Task, config: Config) -> tuple[int | None, list[Any]]:
     """Validate a stream. Return its length, or None if it has none, and the examples of its first global batch."""
-    who = f"{type(task).__name__}.data: the training stream {name_of(dataset)}"
+    subject = f"{type(task).__name__}.data: the training stream {name_of(dataset)}"
     length = length_of(dataset)
     if length is None and config.steps is None:
         raise ConfigError(
-            f"{who} has no length, so epochs={config.epochs} cannot be converted to steps. Use --steps, or give the "
-            "stream a __len__ that returns the number of examples per epoch."
+            f"{subject} has no length, so epochs={config.epochs} cannot be converted to steps. Use --steps, or give "
+            "the stream a __len__ that returns the number of examples per epoch."
         )
     first = list(islice(stream_of(dataset, 0, None, config.seed), config.batch))
     if not first:
-        raise DataError(f"{who} yields no examples. Check what its __iter__ reads.")
+        raise DataError(f"{subject} yields no examples. Check what its __iter__ reads.")
     if length is not None and len(first) < min(length, config.batch):
+        noun = "example" if len(first) == 1 else "examples"
         raise DataError(
-            f"{who} ended after {len(first)} example{'s' * (len(first) != 1)}, but its __len__ is {length}. Make "
+            f"{subject} ended after {len(first)} {noun}, but its __len__ is {length}. Make "
             "__len__ match the number of examples. If the stream shards itself by worker, remove that sharding: Weft "
             "splits the examples, so every worker must see all of them."
         )

@@ -11,14 +11,13 @@ import copy
 from collections.abc import Callable, Sequence
 from typing import Any
 
-import torch
 from torch.utils.data import IterableDataset
 
 from weft.engine.facts import Facts, LoadingFacts
 from weft.engine.feed.loading.dataset_state import DatasetState
 from weft.engine.feed.loading.lazy_handles import remember_unread
 from weft.engine.inspection.fingerprints import GOLDEN, sample_of
-from weft.engine.inspection.rng_state import preserve_host_rng
+from weft.engine.inspection.rng_state import preserve_cpu_rng
 from weft.errors import DataError
 from weft.task import Task
 from weft.utils.run_origin import DEFAULT_HASH_SEED, HASH_SEED, Sample, differing
@@ -49,7 +48,7 @@ def require_same_data(task: Task, facts: Facts, rank: int, shares_first_batch: b
     def data() -> Any:
         pair = data_of()
         train = pair[0]
-        with preserve_host_rng(), torch.random.fork_rng(devices=[]):
+        with preserve_cpu_rng():
             remember_unread(unread, train=train)
             rewind = None
             with contextlib.suppress(Exception):  # training reports it, if it ever loads that example
@@ -96,10 +95,10 @@ def rewinder(dataset: Any, loading: LoadingFacts, shares_first_batch: bool) -> C
 
 
 def _spread_samples(dataset: Any) -> list[Sample]:
-    found: list[Sample] = []
+    samples: list[Sample] = []
     places = dict.fromkeys(int(k * GOLDEN % 1 * len(dataset)) for k in range(NUM))
     for place in places:
         sample = sample_of(dataset[place])
         again = sample_of(dataset[place])
-        found.append(sample if sample.equals(again) else Sample())  # a random example cannot be compared
-    return found
+        samples.append(sample if sample.equals(again) else Sample())  # a random example cannot be compared
+    return samples

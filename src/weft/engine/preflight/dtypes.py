@@ -68,25 +68,30 @@ def choose(
     if asked != AUTO:
         return Casting(dtype=asked), ""
     numbers = {n: t for n, t in (*model.named_parameters(), *model.named_buffers()) if t.is_floating_point()}
-    sizes = Counter[torch.dtype]()
     abridgement = Abridgement.of(model)
-    for p in abridgement.full_size(model.named_parameters()).values():
-        sizes[p.dtype] += p.numel() if p.is_floating_point() else 0
-    most = sizes.most_common(1)[0][0] if sizes.total() else torch.float32
+    dtype = dominant_dtype(model)
     inputs: dict[str, Tensor] = {}
     for batch in batches(PROBE_EXAMPLES):
-        inputs |= {n: t for n, t in floats_of(batch).items() if t.dtype != most}
-    of_model = [n for n, t in numbers.items() if t.dtype != most and abridgement.count(n)]
+        inputs |= {n: t for n, t in floats_of(batch).items() if t.dtype != dtype}
+    of_model = [n for n, t in numbers.items() if t.dtype != dtype and abridgement.count(n)]
     size = max(2, min(microbatch, PROBE_EXAMPLES))  # BatchNorm needs two examples
     if inputs and not inputs.keys() <= {n for batch in batches(size) for n in floats_of(batch)}:
         size = PROBE_EXAMPLES  # a list has a tensor for each example, and each one must be tried
-    trial = CastingSearch(task, model, batches, most, size)
-    name = str(most).removeprefix("torch.")
+    trial = CastingSearch(task, model, batches, dtype, size)
+    name = str(dtype).removeprefix("torch.")
     kept = trial.largest_working_subset([*(("model", n) for n in of_model), *(("inputs", n) for n in inputs)])
     casting = casting_of(name, kept)
     cut = {f"Input {n}": t for n, t in inputs.items() if n not in casting.inputs}
     cut |= {f"Buffer or parameter {n}": numbers[n] for n in of_model if n not in casting.model}
-    return casting, precision_warning(task, cut, most)
+    return casting, precision_warning(task, cut, dtype)
+
+
+def dominant_dtype(model: nn.Module) -> torch.dtype:
+    """Return the floating-point dtype that most elements of the full model's parameters have."""
+    sizes = Counter[torch.dtype]()
+    for p in Abridgement.of(model).full_size(model.named_parameters()).values():
+        sizes[p.dtype] += p.numel() if p.is_floating_point() else 0
+    return sizes.most_common(1)[0][0] if sizes.total() else torch.float32
 
 
 def casting_of(dtype: str, kept: Collection[tuple[str, str]]) -> Casting:
@@ -105,10 +110,10 @@ def floats_of(batch: Any, name: str = "") -> dict[str, Tensor]:
     if isinstance(batch, tuple) and hasattr(batch, "_fields"):
         parts = dict(zip(batch._fields, batch, strict=True))
     elif isinstance(batch, list | tuple):
-        found: dict[str, Tensor] = {}
+        floats: dict[str, Tensor] = {}
         for k, part in enumerate(batch):
-            found |= floats_of(part, dotted_name(name, item_name(k)))
-        return found
+            floats |= floats_of(part, dotted_name(name, item_name(k)))
+        return floats
     return {n: t for key, part in parts.items() for n, t in floats_of(part, dotted_name(name, key)).items()}
 
 
@@ -124,7 +129,8 @@ class CastingSearch:
         self.dtype = dtype
         self.size = size
         self.device = next(model.parameters()).device
-        self.left, self.error = MAX_TRIALS, ""  # the remaining trials, and the latest error
+        self.trials_left = MAX_TRIALS
+        self.error = ""  # of the latest failed trial
 
     def largest_working_subset(self, names: list[tuple[str, str]]) -> list[tuple[str, str]]:
         """Return as many of the tensors in ``names`` as possible that can stay uncast without making the task fail.
@@ -133,8 +139,8 @@ class CastingSearch:
         """
         if not names or self.works(names):
             return names
-        whole = self.error
-        if not self.works([]) and self.error == whole:  # the error is unrelated to dtypes
+        uncast_error = self.error
+        if not self.works([]) and self.error == uncast_error:  # the error is unrelated to dtypes
             return []
         return self._halves(names, [])
 
@@ -147,9 +153,9 @@ class CastingSearch:
         return kept
 
     def works(self, kept: list[tuple[str, str]]) -> bool:
-        if self.left == 0:
+        if self.trials_left == 0:
             return False
-        self.left -= 1
+        self.trials_left -= 1
         casting = casting_of(str(self.dtype).removeprefix("torch."), kept)
         place = BatchPlacer(self.device, casting)
         train, *held_out = (place(batch, self.size) for batch in self.batches(self.size))

@@ -53,19 +53,19 @@ def probe_loading(task: Task, data: Data, pattern: Pattern, config: Config) -> L
     read_by_training = set(read_fields(task))
     read_fields(task).clear()
     try:
-        found = probe_batches(task, data, config, can_save=pattern.capabilities.workers_run_optimizer)
+        facts = probe_batches(task, data, config, can_save=pattern.capabilities.workers_run_optimizer)
     except Exception as error:  # the task need not accept batches that the run never produces
-        found = {"why_in_worker": f"a trial batch could not be compared: {one_line(error)}"}
+        facts = {"why_in_worker": f"a trial batch could not be compared: {one_line(error)}"}
     if read_fields(task):
-        found["why_in_worker"] = "loading reads the task's progress"
+        facts["why_in_worker"] = "loading reads the task's progress"
     read_fields(task).update(read_by_training)
     if pattern.workload.is_federated:  # clients have no loaders, and are seeded by round
-        return LoadingFacts(**{name: found[name] for name in found.keys() & {"saves_state", "counters", "unsaved"}})
+        return LoadingFacts(**{name: facts[name] for name in facts.keys() & {"saves_state", "counters", "unsaved"}})
     if data.first is not None:
-        found |= probe_stream(task, name_of(data.train), config)
+        facts |= probe_stream(task, name_of(data.train), config)
     if LOADERS.missing:
-        found["why_in_worker"] = f"torch {installed_version('torch')} does not have {LOADERS.missing[0]}"
-    return LoadingFacts(**found)
+        facts["why_in_worker"] = f"torch {installed_version('torch')} does not have {LOADERS.missing[0]}"
+    return LoadingFacts(**facts)
 
 
 def probe_batches(task: Task, data: Data, config: Config, can_save: bool) -> dict[str, Any]:
@@ -91,24 +91,29 @@ def probe_batches(task: Task, data: Data, config: Config, can_save: bool) -> dic
     saved = copy.deepcopy(state.state_dict(counters))
     following = load()
     has_state = bool(saved) or following != expected
-    found: dict[str, Any] = {}
+    facts: dict[str, Any] = {}
     if has_state:
         owner = abbreviate_names(list(saved)) or "a place that Weft cannot find"
-        found["why_in_worker"] = f"loading keeps its own state in {owner}"
-        found["saves_state"] = can_save and bool(saved) and is_savable(saved)
-        found["counters"] = tuple(counters)
+        facts["why_in_worker"] = f"loading keeps its own state in {owner}"
+        facts["saves_state"] = can_save and bool(saved) and is_savable(saved)
+        facts["counters"] = tuple(counters)
         state.load_state_dict(saved)
-        if not found["saves_state"] or load() != following:
-            found["unsaved"] = (
+        if not facts["saves_state"] or load() != following:
+            facts["unsaved"] = (
                 f"Checkpoints do not hold the state that loading keeps in {owner}, so a resumed run may see other "
                 "examples. Sample with the global generator of torch, NumPy or Python instead."
             )
     if state.rewrites is not None and can_save and not saved:
-        found["saves_state"] = 0 < state.rewrites.max_bytes * config.workers <= MAX_REWRITTEN_BYTES
+        facts["saves_state"] = 0 < state.rewrites.max_bytes * config.workers <= MAX_REWRITTEN_BYTES
+    return facts | probe_seeding(task, data, trials, has_state)
 
-    # Find where the global generators are used.
+
+def probe_seeding(
+    task: Task, data: Data, trials: list[tuple[BatchCollator, Indices]], has_state: bool
+) -> dict[str, Any]:
+    """Find where loading uses the global generators. ``trials`` holds a small batch of each map-style dataset."""
     seedings = [seeding_of(collator, indices, has_state) for collator, indices in trials]
-    found["seeding"] = min(seedings, key=get_args(Seeding).index, default="when needed")
+    seeding = min(seedings, key=get_args(Seeding).index, default="when needed")
     if data.first is not None:
         build = partial(BatchCollator(data.train, task).collate, data.first[:PROBE_EXAMPLES])
     else:
@@ -116,8 +121,7 @@ def probe_batches(task: Task, data: Data, config: Config, can_save: bool) -> dic
         build = (
             partial(collator.load, indices) if collator.whole else partial(collator.collate, collator.fetch(indices))
         )
-    found["is_batch_random"] = found["seeding"] == "batch" or is_random(build)
-    return found
+    return {"seeding": seeding, "is_batch_random": seeding == "batch" or is_random(build)}
 
 
 def spread_examples(collator: BatchCollator) -> list[Any]:
@@ -168,35 +172,35 @@ def probe_stream(task: Task, name: str, config: Config) -> dict[str, Any]:
 
     stream = new_copy()
     expected, state = read(stream, Cursor())
-    found: dict[str, Any] = {}
+    facts: dict[str, Any] = {}
     has_history = read(stream, Cursor())[0] != expected
     if has_history:
-        found["why_in_worker"] = f"each pass over {name} depends on the earlier ones"
+        facts["why_in_worker"] = f"each pass over {name} depends on the earlier ones"
 
     if is_hugging_face(stream):
         with without_prefetching():
-            found["is_stream_random"] = is_random(lambda: list(islice(stream, STREAM_CHUNKS * PROBE_EXAMPLES)))
-        found["replays_stream"] = not may_have_exact_state(stream)
+            facts["is_stream_random"] = is_random(lambda: list(islice(stream, STREAM_CHUNKS * PROBE_EXAMPLES)))
+        facts["replays_stream"] = not may_have_exact_state(stream)
 
     other = new_copy()
     if read(other, Cursor())[0] != expected:
-        found["is_unrepeatable"] = True
-        found["unsaved"] = (
+        facts["is_unrepeatable"] = True
+        facts["unsaved"] = (
             f"{name} yields other examples each time that it is created, so workers and resumed runs repeat some "
             "examples and miss others. Seed it, as in shuffle(seed=0), and sort its files."
         )
         if config.partition == DIVIDED and not indivisible_stage(stream):
-            raise DataError(found["unsaved"])
-        return found
+            raise DataError(facts["unsaved"])
+        return facts
 
     # Workers verify the state after each restore. This only spares them an attempt that is bound to fail.
-    if state is not None and not found.get("replays_stream"):
-        found["replays_stream"] = True
+    if state is not None and not facts.get("replays_stream"):
+        facts["replays_stream"] = True
         with suppress(Exception):
             restored = read(other, Cursor(offset=PROBE_EXAMPLES, state=state))[0]
-            found["replays_stream"] = not is_savable(state) or restored != expected[1:]
-    found["replays_epochs"] = has_history and (state is None or found["replays_stream"] or is_hugging_face(stream))
-    return found
+            facts["replays_stream"] = not is_savable(state) or restored != expected[1:]
+    facts["replays_epochs"] = has_history and (state is None or facts["replays_stream"] or is_hugging_face(stream))
+    return facts
 
 
 def is_savable(state: Any) -> bool:

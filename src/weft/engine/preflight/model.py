@@ -27,6 +27,7 @@ from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.data import Data
 from weft.engine.preflight.dtypes import choose
 from weft.engine.preflight.mixed_precision import autocasting
+from weft.engine.preflight.outcome import PASSED, Failed, Outcome
 from weft.engine.preflight.parent_weights import check_parent
 from weft.engine.state.model_state import load_weights
 from weft.errors import TaskError
@@ -142,9 +143,10 @@ def microbatch_size(model: nn.Module, pattern: Pattern, config: Config) -> int:
 
 
 def trainable(model: nn.Module, name: str) -> dict[str, nn.Parameter]:
-    if not (found := {n: p for n, p in model.named_parameters() if p.requires_grad}):
+    params = {n: p for n, p in model.named_parameters() if p.requires_grad}
+    if not params:
         raise TaskError(f"{name}.model has only frozen parameters. Leave requires_grad=True on the ones to train.")
-    return found
+    return params
 
 
 def eval_mode_warning(model: nn.Module, name: str) -> str:
@@ -161,17 +163,18 @@ def eval_mode_warning(model: nn.Module, name: str) -> str:
     return ""
 
 
-def loading_warnings(model: nn.Module, name: str, device: torch.device) -> Iterator[str]:
-    """Yield a warning if the model cannot load its own state. Its hooks may change it, so do not use it afterward."""
+def probe_state_loading(model: nn.Module, name: str, device: torch.device) -> Outcome:
+    """Check that the model can load its own state. Its hooks may change it, so do not use it afterward."""
     try:
         load_weights(model, dict(model.state_dict()), device, only_matching=False)
     except Exception as error:
         reason = textwrap.shorten(f"{type(error).__name__}: {error}", 300)
-        yield (
+        return Failed(
             f"{name}'s model cannot load its own checkpoints ({reason}). A resume, a restart after a failure and "
             "result.model() depend on that. Make model.load_state_dict(model.state_dict()) work, for example "
             "with register_load_state_dict_pre_hook."
         )
+    return PASSED
 
 
 def check_complex(model: nn.Module, name: str) -> None:

@@ -43,7 +43,8 @@ def check_optimizer(optimizer: Any, params: dict[str, nn.Parameter], name: str) 
             f"{type(optimizer).__name__} does not call Optimizer.__init__, so it has no hooks and no state that can "
             "be saved. Call super().__init__(params, defaults) in its __init__."
         )
-    for part in optimizer.parts if isinstance(optimizer, CombinedOptimizer) else ():
+    parts = optimizer.parts if isinstance(optimizer, CombinedOptimizer) else ()
+    for part in parts:
         has_own_state = type(part).load_state_dict is not torch.optim.Optimizer.load_state_dict
         if has_hooks(part) or has_modes(part) or has_own_state or inner_optimizers(part):
             raise TaskError(
@@ -125,10 +126,10 @@ def check_without_optimizer(task: Task, model: nn.Module, batch: Any, before: Ma
     When servers run the optimizer, workers call neither method. ``before`` holds the task's attributes from before
     those calls.
     """
-    own = vars(task)
-    made = {name: value for name, value in own.items() if name not in before}
+    attributes = vars(task)
+    made = {name: value for name, value in attributes.items() if name not in before}
     for name in made:
-        del own[name]
+        del attributes[name]
     try:
         with preserve_model_state(model):
             task.loss(model, batch)
@@ -142,7 +143,7 @@ def check_without_optimizer(task: Task, model: nn.Module, batch: Any, before: Ma
     except Exception:  # the trial step has already accepted this batch
         pass
     finally:
-        own |= made
+        attributes |= made
 
 
 def held_parameters(task: Task, has_hook: bool = False) -> dict[torch.Tensor, str]:
@@ -167,8 +168,8 @@ def find_copied_model(task: Task, model: nn.Module, before: Mapping[torch.Tensor
 
     ``before`` is the result of ``held_parameters`` before that call.
     """
-    own = set(model.parameters())
-    made = {p: path for p, path in held_parameters(task, has_hook).items() if p not in before and p not in own}
+    model_params = set(model.parameters())
+    made = {p: path for p, path in held_parameters(task, has_hook).items() if p not in before and p not in model_params}
     if not made:
         return ""
 
@@ -178,7 +179,7 @@ def find_copied_model(task: Task, model: nn.Module, before: Mapping[torch.Tensor
         sample = sampled(p.detach())
         return None if sample.min() == sample.max() else fingerprint(sample)  # constants are equal by chance
 
-    digests = set(map(digest, own)) - {None}
+    digests = set(map(digest, model_params)) - {None}
     return next((path for p, path in made.items() if digest(p) in digests), "")
 
 
@@ -203,11 +204,11 @@ def momentum_before(
         return "some gradients are sparse"
     if pattern.step_options.clips_gradients and not pattern.nests:  # a nested pattern clips only its own exchange
         return "clip_norm would clip the momentum, which is larger than the gradient"
-    found = plain_momentum(optimizer)
-    if not isinstance(found, str) and pattern.resolver.needs_momentum:
-        if (schedule := scheduler_setting_momentum(task, params, found[0] / 2, total_steps)) is not None:
+    momentum = plain_momentum(optimizer)
+    if not isinstance(momentum, str) and pattern.resolver.needs_momentum:
+        if (schedule := scheduler_setting_momentum(task, params, momentum[0] / 2, total_steps)) is not None:
             return f"{schedule} changes the momentum during the run"
-    return found
+    return momentum
 
 
 def plain_momentum(optimizer: torch.optim.Optimizer) -> tuple[float, bool] | str:
@@ -303,8 +304,8 @@ class StepSideEffects:
     def check(self, pattern: Pattern) -> None:
         """Raise Incompatible if the step wrote to something that ``pattern`` cannot keep consistent across workers."""
         in_task = (name for name in self.attributes.changed() if name.startswith("self."))
-        for where, found in (("task", in_task), ("model", self._written(False)), ("frozen", self._written(True))):
-            if where not in pattern.capabilities.step_may_write and (what := next(found, "")):
+        for where, writes in (("task", in_task), ("model", self._written(False)), ("frozen", self._written(True))):
+            if where not in pattern.capabilities.step_may_write and (what := next(writes, "")):
                 raise Incompatible(
                     f"Each step of {self.kind} also writes to {what}, for example to keep an average of the weights. "
                     f"Pattern {pattern.name!r} does not support this, because not every worker runs every optimizer "

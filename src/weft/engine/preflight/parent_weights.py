@@ -20,8 +20,8 @@ def check_parent(saved: Mapping[str, Tensor], model: nn.Module, only_matching: b
     Raises:
         CheckpointError: If no parameter matches, or if any tensor differs and ``only_matching`` is False.
     """
-    own = model.state_dict()
-    differences = describe_differences(saved, own, "the checkpoint", "the task's model")
+    state = model.state_dict()
+    differences = describe_differences(saved, state, "the checkpoint", "the task's model")
     if not differences:
         return []
     if not only_matching:
@@ -40,19 +40,19 @@ def check_parent(saved: Mapping[str, Tensor], model: nn.Module, only_matching: b
     # A tied tensor needs only one of its names.
     first = first_names(model)
     filled = {first.get(name, name) for name in loaded}
-    unfilled = [name for name in own if first.get(name, name) not in filled]
+    unfilled = [name for name in state if first.get(name, name) not in filled]
     sources = defaultdict(list)
     for name in loaded:
         sources[first.get(name, name)].append(name)
     tied = [name for names in sources.values() if len(names) > 1 for name in names]
     lists = {
-        "loads only one value for the tensors that the model ties": (own, tied),
-        "keeps the values of model() where the shapes differ": (own, [name for name in unfilled if name in saved]),
+        "loads only one value for the tensors that the model ties": (state, tied),
+        "keeps the values of model() where the shapes differ": (state, [name for name in unfilled if name in saved]),
         "keeps the values of model() that the checkpoint lacks": (
-            own,
+            state,
             [name for name in unfilled if name not in saved],
         ),
-        "skips the tensors that the model lacks": (saved, [name for name in saved if name not in own]),
+        "skips the tensors that the model lacks": (saved, [name for name in saved if name not in state]),
     }
     return [f"--init-matching {what}: {list_names(names, among)}." for what, (among, names) in lists.items() if names]
 

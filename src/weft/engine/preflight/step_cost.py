@@ -54,9 +54,9 @@ def measure_step_cost(
         or config.cluster == "inprocess"
     ):
         return None
-    local, whole = (min(n, facts.train_examples or n) for n in (-(-config.batch // shares), config.batch))
     if is_light(facts, shares):
-        sizes = [local, whole] * LIGHT_REPEATS
+        local_batch = -(-config.batch // shares)
+        sizes = [min(size, facts.train_examples or size) for size in (local_batch, config.batch)] * LIGHT_REPEATS
     elif microbatch < 2 * FEW:
         sizes = [microbatch]
     else:

@@ -11,13 +11,14 @@ from torch import Tensor, nn
 
 from weft.engine.attributes.attribute_state import AttributeState
 from weft.engine.inspection.fingerprints import checksum, sampled
-from weft.engine.inspection.rng_state import preserve_host_rng, seed_everything
+from weft.engine.inspection.rng_state import preserve_cpu_rng, seed_everything
 from weft.engine.pattern import Pattern
 from weft.errors import Incompatible
 from weft.task import Task
 from weft.utils.name_lists import abbreviate_names
 
-CALLS, LOSS = "calls", "loss"  # the step depends on the number of loss calls, or on the batch
+CALLS = "calls"  # the step depends on the number of loss calls
+LOSS = "loss"  # the step depends on the batch
 
 
 class StepInputs:
@@ -53,7 +54,7 @@ class StepInputs:
         ``CALLS`` if it depends only on whether the loss was called, and "" if no dependency is found.
         """
         try:
-            with preserve_host_rng(), torch.random.fork_rng(devices=[]):
+            with preserve_cpu_rng():
                 return self._read(batch, other)
         except Exception:  # the optimizer need not support being reset
             return ""
@@ -93,18 +94,18 @@ class StepInputs:
             p.grad = grads[name]
 
 
-def check_step_inputs(found: str, kind: str, changed: Sequence[str], pattern: Pattern, task: str) -> None:
+def check_step_inputs(dependency: str, kind: str, changed: Sequence[str], pattern: Pattern, task: str) -> None:
     """Raise Incompatible if the optimizer step depends on the loss in a way that ``pattern`` does not support.
 
     Args:
-        found: The result of ``StepInputs.read``.
+        dependency: The result of ``StepInputs.read``.
         kind: The optimizer's class name.
         changed: The attributes that the training step changes.
         task: The task's class name.
     """
-    if not found or found in pattern.capabilities.step_may_read:
+    if not dependency or dependency in pattern.capabilities.step_may_read:
         return
-    if found == LOSS:
+    if dependency == LOSS:
         why = "each worker would store a different value, computed from its own local batch"
         remedy = "--pattern allreduce with one worker"
     else:

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple, cast
 
 import numpy as np
 import torch
+from msgspec.structs import replace
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
@@ -16,6 +17,7 @@ from weft.engine.facts import SideEffects
 from weft.engine.feed.batches import check_loss, count_examples
 from weft.engine.inspection.fingerprints import LARGE, checksum
 from weft.engine.inspection.rng_state import random_state
+from weft.engine.model.activation_memory import SavedBytes
 from weft.engine.model.parameters import (
     ParameterWatcher,
     check_no_outside_parameters,
@@ -32,13 +34,13 @@ from weft.engine.preflight.optimizer import (
     check_between_steps,
     unsaved_state_warning,
 )
+from weft.engine.preflight.outcome import PASSED, Failed, Outcome
 from weft.engine.preflight.step_inputs import StepInputs, check_step_inputs
 from weft.engine.preflight.trial_optimizer import TrialOptimizer
 from weft.engine.side_effects import MAX_COPIED_BYTES, preserve_model_state
 from weft.errors import Incompatible, TaskError
 from weft.task import Task
-
-NON_FINITE_LOSS = "on the first batch, before any update"
+from weft.utils.name_lists import abbreviate_names
 
 
 class StepFindings(NamedTuple):
@@ -55,152 +57,215 @@ class StepFindings(NamedTuple):
     is_random: bool  # the optimizer step samples random numbers
 
 
-def trial_step(
-    task: Task,
-    pattern: Pattern,
-    model: nn.Module,
-    params: dict[str, nn.Parameter],
-    stepper: TrialOptimizer,
-    buffers: BufferWriteDetector,
-    batch: Any,
-    describe_nan: Callable[[Any], str],
-    other_batch: Callable[[], Any] | None = None,
-    has_declared_state: bool = False,
-) -> StepFindings:
-    """Run one update on a micro-batch, and return its activation memory and side effects.
+class UpdateFindings(NamedTuple):
+    """The findings from the optimizer's part of the step. See also ``StepFindings``."""
 
-    Raise TaskError or Incompatible if the task does something that the run does not support.
+    is_custom: bool  # the optimizer has hooks, or is not a standard elementwise one
+    is_random: bool
+    loss_writes: list[str]
+    changed_attributes: list[Location]
+    unsaved: str
+    reassigns: str  # describes a parameter whose storage the optimizer replaced, or is empty
 
-    Args:
-        describe_nan: Returns a description of where a batch contains NaN, or "".
-        other_batch: Builds a second batch, like the one that another worker would get in the same step.
-    """
-    name = type(task).__name__
-    optimizer = stepper.optimizer
-    optimizer_name = type(optimizer).__name__
 
-    # Record the state that the step may change.
-    before = snapshot(params)
-    frozen = {n: (p, p._version, p.data_ptr()) for n, p in model.named_parameters() if n not in params}
-    # Clients get a fresh optimizer in each round, so its attributes are not tracked.
-    attributes = AttributeState(task, model, None if pattern.workload.is_federated else optimizer)
-    watcher = ParameterWatcher(model, params, name)
-    options = options_of(optimizer)
-    trained = [n for n, p in params.items() if p.requires_grad]  # optimizer() may have frozen some
+class TrialStep:
+    """One update on a micro-batch. Creating it records the state that the update may change."""
 
-    # Run the forward pass, and validate the loss.
-    for p in params.values():
-        p.grad = None
-    with (
-        Abridgement.of(model).saved_bytes() as saved,
-        RejectAutogradGrad(name) if pattern.capabilities.splits_model else nullcontext(),
-        noting_outside_parameters(task, model),
-    ):
-        loss = task.loss(model, batch)
-    check_loss(loss, task)
-    examples = count_examples(task, batch)
-    if not examples > 0:
-        raise TaskError(
-            f"{name}.num_examples returned {examples:g} for each of the first batches. "
-            "It must return a positive number."
+    def __init__(
+        self,
+        task: Task,
+        pattern: Pattern,
+        model: nn.Module,
+        params: dict[str, nn.Parameter],
+        stepper: TrialOptimizer,
+        buffers: BufferWriteDetector,
+    ) -> None:
+        optimizer = stepper.optimizer
+        self.task = task
+        self.pattern = pattern
+        self.model = model
+        self.params = params
+        self.stepper = stepper
+        self.buffers = buffers
+        self.optimizer = optimizer
+        self.name = type(task).__name__
+        self.optimizer_name = type(optimizer).__name__
+
+        self.before = snapshot(params)
+        self.frozen = {n: (p, p._version, p.data_ptr()) for n, p in model.named_parameters() if n not in params}
+        # Clients get a fresh optimizer in each round, so its attributes are not tracked.
+        self.attributes = AttributeState(task, model, None if pattern.workload.is_federated else optimizer)
+        self.watcher = ParameterWatcher(model, params, self.name)
+        self.options = options_of(optimizer)
+        self.trained = [n for n, p in params.items() if p.requires_grad]  # optimizer() may have frozen some
+
+    def run(
+        self,
+        batch: Any,
+        describe_nan: Callable[[Any], str],
+        other_batch: Callable[[], Any] | None,
+        has_declared_state: bool,
+    ) -> StepFindings:
+        """Run the update, and return its activation memory and side effects.
+
+        Raise TaskError or Incompatible if the task does something that the run does not support.
+
+        Args:
+            describe_nan: Returns a description of where a batch contains NaN, or "".
+            other_batch: Builds a second batch, like the one that another worker would get in the same step.
+        """
+        loss, saved = self._forward(batch)
+        self._check_loss(loss, batch, describe_nan)
+        self._check_backward_calls(is_split=other_batch is not None)
+        check_no_outside_parameters(self.task, self.model, loss)
+        changed_option = next(differing_options(self.options, self.optimizer), "")
+
+        used = self._backward(batch, loss)
+        sparse = {n for n, p in used.items() if cast(Tensor, p.grad).is_sparse}
+        loss_effects = self._loss_side_effects(used, changed_option)
+
+        if changed_option:  # StepInputs will repeat the step with the same gradients
+            self.stepper.in_parts = False
+        update = self._update(used, has_declared_state)
+
+        # Check what the optimizer reads besides the gradients. These probes run more steps, so they come last.
+        if update.changed_attributes and other_batch is not None and (update.is_custom or changed_option):
+            inputs = StepInputs(self.task, self.model, self.optimizer, used, self.attributes)
+            dependency = inputs.read(batch, other_batch())
+            paths = [each.path for each in update.changed_attributes]
+            check_step_inputs(dependency, kind=self.optimizer_name, changed=paths, pattern=self.pattern, task=self.name)
+        check_between_steps(self.optimizer, used, self.pattern)
+        self.model.zero_grad()
+
+        return StepFindings(
+            loss=loss.item(),
+            activation_bytes=saved.total,
+            backward_dtypes=saved.dtypes,
+            sparse=sparse,
+            side_effects=replace(
+                loss_effects,
+                writes_large_attribute=describe_large_write(update.changed_attributes),
+                reassigns_parameter=update.reassigns,
+            ),
+            changed_attributes=update.changed_attributes,
+            loss_writes=update.loss_writes,
+            unsaved=update.unsaved,
+            is_random=update.is_random,
         )
-    if not torch.isfinite(loss):
-        raise TaskError(
-            f"{name}.loss is {loss.item()} {NON_FINITE_LOSS}: "
-            + (describe_nan(batch) or "check the data and the initial weights.")
-        )
-    calls_backward = any(p.grad is not None for p in params.values())
-    if calls_backward and pattern.step_options.scales_loss:
-        raise Incompatible(
-            f"{name}.loss calls backward() itself, so autocast=fp16 cannot scale those gradients. Return the sum of "
-            "all losses, and let Weft call backward()."
-        )
-    if calls_backward and "loss" not in pattern.capabilities.step_may_read:
-        if other_batch is not None or pattern.step_options.accumulates:
-            raise Incompatible(
-                f"{name}.loss calls backward() itself, so those gradients are not weighted correctly across workers "
-                "and micro-batches. Return the sum of all losses and let Weft call backward(), or use --workers 1 "
-                "--pattern allreduce."
+
+    def _forward(self, batch: Any) -> tuple[Tensor, SavedBytes]:
+        """Return the loss, and the activations that it saves."""
+        for p in self.params.values():
+            p.grad = None
+        with (
+            Abridgement.of(self.model).saved_bytes() as saved,
+            RejectAutogradGrad(self.name) if self.pattern.capabilities.splits_model else nullcontext(),
+            noting_outside_parameters(self.task, self.model),
+        ):
+            loss = self.task.loss(self.model, batch)
+        return loss, saved
+
+    def _check_loss(self, loss: Tensor, batch: Any, describe_nan: Callable[[Any], str]) -> None:
+        check_loss(loss, self.task)
+        examples = count_examples(self.task, batch)
+        if not examples > 0:
+            raise TaskError(
+                f"{self.name}.num_examples returned {examples:g} for each of the first batches. "
+                "It must return a positive number."
             )
-    check_no_outside_parameters(task, model, loss)
-    changed_option = next(differing_options(options, optimizer), "")
+        if not torch.isfinite(loss):
+            advice = describe_nan(batch) or "check the data and the initial weights."
+            raise non_finite_loss_error(self.name, loss.item(), advice)
 
-    # Run the backward pass.
-    first_backward(task, model, batch, loss)
-    watcher.check(1)
-    buffers.written()
-    used = {n: p for n, p in params.items() if p.grad is not None}
-    if not used:
-        raise TaskError(
-            f"{name}.loss does not depend on any parameter of the model it was given. Compute it with that model."
+    def _check_backward_calls(self, is_split: bool) -> None:
+        """Raise Incompatible if the loss has called ``backward()``, and the run must scale or weight its gradients."""
+        calls_backward = any(p.grad is not None for p in self.params.values())
+        if calls_backward and self.pattern.step_options.scales_loss:
+            raise Incompatible(
+                f"{self.name}.loss calls backward() itself, so autocast=fp16 cannot scale those gradients. Return "
+                "the sum of all losses, and let Weft call backward()."
+            )
+        if calls_backward and "loss" not in self.pattern.capabilities.step_may_read:
+            if is_split or self.pattern.step_options.accumulates:
+                raise Incompatible(
+                    f"{self.name}.loss calls backward() itself, so those gradients are not weighted correctly "
+                    "across workers and micro-batches. Return the sum of all losses and let Weft call backward(), or "
+                    "use --workers 1 --pattern allreduce."
+                )
+
+    def _backward(self, batch: Any, loss: Tensor) -> dict[str, nn.Parameter]:
+        """Run the backward pass, and return the parameters that have a gradient."""
+        first_backward(self.task, self.model, batch, loss)
+        self.watcher.check(1)
+        self.buffers.written()
+        used = {n: p for n, p in self.params.items() if p.grad is not None}
+        if not used:
+            raise TaskError(
+                f"{self.name}.loss does not depend on any parameter of the model it was given. "
+                "Compute it with that model."
+            )
+        return used
+
+    def _loss_side_effects(self, used: Mapping[str, nn.Parameter], changed_option: str) -> SideEffects:
+        """Describe what the loss has done to the parameters and the optimizer."""
+        newly_frozen = next((n for n in self.trained if not self.params[n].requires_grad), "")
+        current = dict(self.model.named_parameters())
+        written_params = written(self.params, self.before)
+        for n, (p, version, pointer) in self.frozen.items():
+            if current.get(n) is not p or p._version != version or p.data_ptr() != pointer:
+                written_params.append(n)
+        changed_params = [n for n in written_params if n not in used or checksum(self.params[n]) != self.before[n][1]]
+        return SideEffects(
+            writes_parameter=describe_write(self.name, self.model, written_params),
+            changes_parameter=describe_write(self.name, self.model, changed_params),
+            sets_optimizer_option=changed_option and f"{self.name}.loss sets {changed_option!r} of the optimizer",
+            freezes_parameter=newly_frozen and f"{self.name}.loss freezes parameter {newly_frozen!r} in training",
         )
-    sparse = {n for n, p in used.items() if cast(Tensor, p.grad).is_sparse}
 
-    # Find what the loss has written to.
-    newly_frozen = next((n for n in trained if not params[n].requires_grad), "")
-    current = dict(model.named_parameters())
-    written_params = written(params, before)
-    for n, (p, version, pointer) in frozen.items():
-        if current.get(n) is not p or p._version != version or p.data_ptr() != pointer:
-            written_params.append(n)
-    changed_params = [n for n in written_params if n not in used or checksum(params[n]) != before[n][1]]
+    def _update(self, used: Mapping[str, nn.Parameter], has_declared_state: bool) -> UpdateFindings:
+        """Run the optimizer step, and check what it has changed."""
+        # The standard elementwise optimizers are known to have no side effects.
+        step_watcher = None
+        if has_hooks(self.optimizer) or type(self.optimizer) not in ELEMENTWISE:
+            step_watcher = StepSideEffects(self.task, self.model, self.optimizer, used)
+        loss_writes = self.attributes.changed()
+        pointers = {n: p.data_ptr() for n, p in used.items()}
+        rng_before = random_state(used.values())
+        self._step_optimizer()
 
-    if changed_option:  # StepInputs will repeat the step with the same gradients
-        stepper.in_parts = False
+        is_random = random_state(used.values()) != rng_before
+        if step_watcher is not None:
+            step_watcher.check(self.pattern)
+        unsaved = unsaved_state_warning(self.attributes, self.pattern, saved=["self"] if has_declared_state else [])
+        if self.pattern.capabilities.splits_model:
+            check_state(self.optimizer)
+        changed_attributes = [each for each in self.attributes.places() if each.path.startswith(("self.", "model."))]
+        reassigns = describe_moved_parameter(f"Each step of {self.optimizer_name}", used, pointers)
+        return UpdateFindings(
+            is_custom=step_watcher is not None,
+            is_random=is_random,
+            loss_writes=loss_writes,
+            changed_attributes=changed_attributes,
+            unsaved=unsaved,
+            reassigns=reassigns,
+        )
 
-    # Run the optimizer step. The standard elementwise optimizers are known to have no side effects.
-    step_watcher = None
-    if has_hooks(optimizer) or type(optimizer) not in ELEMENTWISE:
-        step_watcher = StepSideEffects(task, model, optimizer, used)
-    loss_writes = attributes.changed()
-    pointers = {n: p.data_ptr() for n, p in used.items()}
-    rng_before = random_state(used.values())
-    try:
-        stepper.first_step()
-    except (TypeError, AssertionError, RuntimeError, ValueError) as error:
-        if "closure" not in str(error):
-            raise
-        raise TaskError(
-            f"{name}.optimizer returned {optimizer_name}, whose step needs a closure to reevaluate the "
-            "loss. Use an optimizer that takes one gradient per step, such as SGD or AdamW."
-        ) from error
+    def _step_optimizer(self) -> None:
+        try:
+            self.stepper.first_step()
+        except (TypeError, AssertionError, RuntimeError, ValueError) as error:
+            if "closure" not in str(error):
+                raise
+            raise TaskError(
+                f"{self.name}.optimizer returned {self.optimizer_name}, whose step needs a closure to reevaluate the "
+                "loss. Use an optimizer that takes one gradient per step, such as SGD or AdamW."
+            ) from error
 
-    # Check what the optimizer step has changed.
-    is_random = random_state(used.values()) != rng_before
-    if step_watcher is not None:
-        step_watcher.check(pattern)
-    unsaved = unsaved_state_warning(attributes, pattern, saved=["self"] if has_declared_state else [])
-    if pattern.capabilities.splits_model:
-        check_state(optimizer)
-    changed_attributes = [each for each in attributes.places() if each.path.startswith(("self.", "model."))]
-    reassigns = describe_moved_parameter(f"Each step of {optimizer_name}", used, pointers)
 
-    # Check what the optimizer reads besides the gradients. These probes run more steps, so they come last.
-    if changed_attributes and other_batch is not None and (step_watcher or changed_option):
-        dependency = StepInputs(task, model, optimizer, used, attributes).read(batch, other_batch())
-        paths = [each.path for each in changed_attributes]
-        check_step_inputs(dependency, kind=optimizer_name, changed=paths, pattern=pattern, task=name)
-    check_between_steps(optimizer, used, pattern)
-    model.zero_grad()
-
-    return StepFindings(
-        loss=loss.item(),
-        activation_bytes=saved.total,
-        backward_dtypes=saved.dtypes,
-        sparse=sparse,
-        side_effects=SideEffects(
-            writes_parameter=describe_write(name, model, written_params),
-            writes_large_attribute=describe_large_write(changed_attributes),
-            changes_parameter=describe_write(name, model, changed_params),
-            reassigns_parameter=reassigns,
-            sets_optimizer_option=changed_option and f"{name}.loss sets {changed_option!r} of the optimizer",
-            freezes_parameter=newly_frozen and f"{name}.loss freezes parameter {newly_frozen!r} in training",
-        ),
-        changed_attributes=changed_attributes,
-        loss_writes=loss_writes,
-        unsaved=unsaved,
-        is_random=is_random,
-    )
+def non_finite_loss_error(name: str, loss: float, advice: str) -> TaskError:
+    error = TaskError(f"{name}.loss is {loss} on the first batch, before any update: {advice}")
+    error.is_first_loss_non_finite = True
+    return error
 
 
 def describe_large_write(changed: list[Location]) -> str:
@@ -214,14 +279,18 @@ def is_dense_array(value: Any) -> bool:
     return isinstance(value, np.ndarray) or (isinstance(value, torch.Tensor) and value.layout is torch.strided)
 
 
-def repeated_writes(task: Task, model: nn.Module, first_writes: list[str], batch: Callable[[], Any]) -> list[str]:
-    """Return the attributes that another call of the loss changes. Those that are set only once do not count."""
-    if not first_writes:
-        return []
+def probe_repeated_writes(task: Task, model: nn.Module, batch: Callable[[], Any]) -> Outcome:
+    """Check that another call of the loss changes no attributes. Those that are set only once do not count."""
     attributes = AttributeState(task, model)
     with preserve_model_state(model):
         task.loss(model, batch())
-    return attributes.changed()
+    changed = attributes.changed()
+    if not changed:
+        return PASSED
+    return Failed(
+        f"{type(task).__name__}.loss changes {abbreviate_names(changed)} on every call, which here means once "
+        "per micro-batch and several times per step."
+    )
 
 
 def differing_options(before: list[dict[str, Any]], optimizer: torch.optim.Optimizer) -> Iterator[str]:

@@ -30,7 +30,6 @@ from weft.engine.model.parameters import check_not_compiled, hooked_parameter
 from weft.engine.model.quantized_layers import check_not_quantized
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.model import ModelBuilder, restored_on_error
-from weft.engine.preflight.trial_step import NON_FINITE_LOSS
 from weft.errors import Incompatible, WeftError
 from weft.machine.resource_limits import memory_left
 from weft.patterns.model_parallel.base import SplitPattern
@@ -141,7 +140,7 @@ class SplitModelBuilder(ModelBuilder):
     def fall_back(self, error: Exception) -> bool:
         whole_bytes = self._whole_bytes
         self._whole_bytes = 0
-        if isinstance(error, WeftError) and NON_FINITE_LOSS not in str(error):
+        if isinstance(error, WeftError) and not error.is_first_loss_non_finite:
             return False
         if self._deferred is not None:
             self.why_not_deferred = deferred_init.describe_failure(error, self._definition)

@@ -15,6 +15,7 @@ from torch.utils.checkpoint import checkpoint
 
 import weft
 from weft.driver.request import make_config
+from weft.engine.preflight.request import PreflightRequest
 from weft.engine.preflight.trial import preflight
 from weft.patterns.model_parallel.tensor.parallelize import parallelize_model, tensor_parallel_context
 from weft.patterns.model_parallel.tensor.partition_plan import learn
@@ -223,7 +224,7 @@ def test_a_weight_that_evaluation_needs_in_full_stays_replicated():
 def test_the_plan_states_the_parameter_fraction_and_warns_if_it_is_high(pattern, share):
     task = Tokens("convolution")  # 40,110 parameters, and 3,737 in the vocabulary
     config = make_config(task, pattern, "local", {}, {}, 4, 2, partition="shuffle")
-    facts = preflight(task, pattern, config)
+    facts = preflight(PreflightRequest(task, pattern, config))
     notes = " ".join(pattern.notes(facts, config))
     warnings = " ".join(pattern.resolver.warnings(facts, config))
     assert f"Each worker holds {share} of the parameters." in notes

@@ -39,12 +39,12 @@ def why_not(
     held = {id(p) for group in optimizer.param_groups for p in group["params"]}
     if not (is_settled or has_clients) or all(id(p) in held for p in params.values()):
         return ""
-    who = type(task).__name__
+    name = type(task).__name__
     names = names_in(task, "loss")
-    adds = f"{who}.loss adds parameters to the optimizer during training ({ADD})" if ADD in names else ""
-    if is_settled and not adds and (found := step_that_adds_parameters(task, params, total_steps)) is not None:
-        step, kind = found
-        adds = f"{who}'s schedule ({kind}) adds parameters to the optimizer after step {step} ({ADD})"
+    adds = f"{name}.loss adds parameters to the optimizer during training ({ADD})" if ADD in names else ""
+    if is_settled and not adds and (addition := step_that_adds_parameters(task, params, total_steps)) is not None:
+        step, kind = addition
+        adds = f"{name}'s schedule ({kind}) adds parameters to the optimizer after step {step} ({ADD})"
     if adds:
         return (
             f"{adds}, but pattern {pattern.name!r} assigns parameters to optimizers before training. Give the "
@@ -82,7 +82,7 @@ def names_in(task: Task, method: str) -> set[str]:
 
     The search follows calls to other methods of the task, except for ``optimizer`` and ``schedule``.
     """
-    found = set[str]()
+    all_names = set[str]()
     left = [method]
     done = {"optimizer", "schedule"}
     while left:
@@ -93,11 +93,11 @@ def names_in(task: Task, method: str) -> set[str]:
             if kind is Task or name not in vars(kind):
                 continue
             names = names_of(getattr(unwrap(vars(kind)[name]), "__code__", None))
-            found |= names
+            all_names |= names
             left += names
             if "super" not in names:
                 break
-    return found
+    return all_names
 
 
 def names_of(code: Any) -> set[str]:

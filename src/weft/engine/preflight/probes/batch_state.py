@@ -13,6 +13,7 @@ from weft.engine.attributes.attribute_state import Location
 from weft.engine.inspection.object_parts import set_child
 from weft.engine.inspection.rng_state import seed_everything
 from weft.engine.model.precision import full_precision
+from weft.engine.preflight.outcome import PASSED, TOO_FEW_EXAMPLES, Failed, Inconclusive, Outcome
 from weft.engine.preflight.probes.loss import LoadBatch, spread_indices
 from weft.engine.side_effects import clone_if_tensor, preserve_attributes, preserve_model_state
 from weft.task import Task
@@ -23,25 +24,27 @@ MAX_ATTRIBUTES = 20
 
 
 @full_precision()
-def batch_state_warning(
+def probe_batch_state(
     task: Task, model: nn.Module, batch: LoadBatch, examples: int, changed: Sequence[Location], microbatch: int
-) -> str:
-    """Return a warning if the task carries batch statistics between steps in a plain attribute, or "" if not.
+) -> Outcome:
+    """Check that the task carries no batch statistics between steps in a plain attribute.
 
     ``changed`` lists the plain attributes that a training step writes to.
     """
-    if not any(isinstance(each.value, Tensor | float) for each in changed) or examples < 2:
-        return ""
+    if not any(isinstance(each.value, Tensor | float) for each in changed):
+        return PASSED
+    if examples < 2:
+        return TOO_FEW_EXAMPLES
     chosen = spread_indices(examples, min(examples, 2 * max(2, min(microbatch, PROBE_EXAMPLES))))
     try:
         first, second = map(batch, np.array_split(chosen, 2))
-        found = batch_dependent_attributes(task, model, first, second, changed[:MAX_ATTRIBUTES])
-    except Exception:  # the task need not accept batches that the run never produces
-        return ""
-    if not found:
-        return ""
-    return (
-        f"{type(task).__name__} stores batch statistics in {abbreviate_names(found)}, a plain attribute. Each worker "
+        paths = batch_dependent_attributes(task, model, first, second, changed[:MAX_ATTRIBUTES])
+    except Exception as error:  # the task need not accept batches that the run never produces
+        return Inconclusive.from_error(error)
+    if not paths:
+        return PASSED
+    return Failed(
+        f"{type(task).__name__} stores batch statistics in {abbreviate_names(paths)}, a plain attribute. Each worker "
         "computes its own value from its local batches, and no state_dict contains it. Make it a model buffer "
         "(register_buffer), so that it is synchronized and saved."
     )
@@ -59,15 +62,16 @@ def batch_dependent_attributes(
             loss = task.loss(model, batch)
         return [loss.detach(), *(clone_if_tensor(place.value) for place in changed)]
 
-    with preserve_attributes(changed) as begun:
-        usual, other = after(first, begun), after(second, begun)
-        found = []
+    with preserve_attributes(changed) as initial:
+        usual = after(first, initial)
+        other = after(second, initial)
+        paths = []
         for k, place in enumerate(changed):
-            if isinstance(begun[k], Tensor | float) and not is_near(usual[k + 1], other[k + 1]):
-                moved = after(first, [*begun[:k], begun[k] + 1, *begun[k + 1 :]])
+            if isinstance(initial[k], Tensor | float) and not is_near(usual[k + 1], other[k + 1]):
+                moved = after(first, [*initial[:k], initial[k] + 1, *initial[k + 1 :]])
                 if not all(map(is_near, usual, moved)):
-                    found.append(place.path)
-        return found
+                    paths.append(place.path)
+        return paths
 
 
 def is_near(one: Any, other: Any) -> bool:

@@ -13,6 +13,7 @@ from weft.data.partition import Indices
 from weft.engine.inspection.rng_state import seed_everything
 from weft.engine.model.precision import full_precision
 from weft.engine.preflight.abridgement import Abridgement
+from weft.engine.preflight.outcome import PASSED, TOO_FEW_EXAMPLES, Failed, Inconclusive, Outcome
 from weft.engine.preflight.probes.loss import MAX_PROBE, LoadBatch, half_size, spread_indices
 from weft.engine.side_effects import preserve_model_state
 from weft.task import Task
@@ -23,56 +24,65 @@ TOLERANCE = 0.01  # the tolerance, relative to the difference between the halves
 
 
 @full_precision()
-def buffer_averaging_warning(
+def probe_buffer_averaging(
     task: Task, model: nn.Module, batch: LoadBatch, examples: int, running: Collection[str], microbatch: int = MAX_PROBE
-) -> str:
-    """Return a warning if averaging a buffer across workers would not match single-process training, or "" otherwise.
+) -> Outcome:
+    """Check that averaging a buffer across workers matches single-process training.
 
     The check compares the buffer after a full batch with its mean over the two halves of that batch (the maximum, for
     integers). A running sum or a queue fails this check. BatchNorm buffers are skipped, because the plan already
     mentions them.
     """
-    if examples < 2 * HALF or not (names := without_batch_norm(model, running)):
-        return ""
+    names = without_batch_norm(model, running)
+    if not names:
+        return PASSED
+    if examples < 2 * HALF:
+        return TOO_FEW_EXAMPLES
     chosen = spread_indices(examples, 2 * half_size(microbatch, HALF))
     after = partial(buffers_after, task, model, batch, names)
     try:
-        whole, one, other = after(chosen), after(chosen[::2]), after(chosen[1::2])
+        unsplit = after(chosen)
+        one = after(chosen[::2])
+        other = after(chosen[1::2])
         reseeded = after(chosen, seed=1)  # buffers that depend on random numbers cannot be checked
-        known = [name for name in names if torch.equal(whole[name], reseeded[name])]
-        found = [name for name in known if not matches_reduction(whole[name], one[name], other[name])]
-    except Exception:  # the task need not accept batches that the run never produces
-        return ""
-    if not found:
-        return ""
-    return (
-        f"Training writes to buffer {describe_buffers(model, found)} of {type(task).__name__}'s model. Workers "
+        known = [name for name in names if torch.equal(unsplit[name], reseeded[name])]
+        differing = [name for name in known if not matches_reduction(unsplit[name], one[name], other[name])]
+    except Exception as error:  # the task need not accept batches that the run never produces
+        return Inconclusive.from_error(error)
+    if not differing:
+        return PASSED if known == names else Inconclusive("a buffer depends on random numbers")
+    return Failed(
+        f"Training writes to buffer {describe_buffers(model, differing)} of {type(task).__name__}'s model. Workers "
         "average their copies (or take the maximum of integers), which differs from a single process here. Averaging "
         "suits a running mean, but not a sum, maximum or queue. Store a mean over the batch, or use --workers 1."
     )
 
 
 @full_precision()
-def microbatch_buffer_warning(
+def probe_microbatch_buffers(
     task: Task, model: nn.Module, batch: LoadBatch, examples: int, running: Collection[str], microbatch: int = MAX_PROBE
-) -> str:
-    """Return a warning if splitting a batch into micro-batches changes the final value of a buffer, or "".
+) -> Outcome:
+    """Check that splitting a batch into micro-batches keeps the final value of each buffer.
 
-    This affects buffers that are updated on every forward pass, such as counters and the vectors of ``spectral_norm``.
+    It fails for buffers that are updated on every forward pass, such as counters and the vectors of ``spectral_norm``.
     """
-    if examples < 2 or not (names := without_batch_norm(model, running)):
-        return ""
+    names = without_batch_norm(model, running)
+    if not names:
+        return PASSED
+    if examples < 2:
+        return TOO_FEW_EXAMPLES
     chosen = spread_indices(examples, 2 * half_size(microbatch, HALF))
     after = partial(buffers_after, task, model, batch, names)
     try:
-        whole, sequential = after(chosen), after(*np.split(chosen, 2))
-        found = [name for name in names if not matches_reduction(whole[name], sequential[name], sequential[name])]
-    except Exception:  # the task need not accept batches of this size
-        return ""
-    if not found:
-        return ""
-    return (
-        f"{type(task).__name__}'s model changes buffer {describe_buffers(model, found)} in each forward pass, "
+        unsplit = after(chosen)
+        sequential = after(*np.split(chosen, 2))
+        differing = [name for name in names if not matches_reduction(unsplit[name], sequential[name], sequential[name])]
+    except Exception as error:  # the task need not accept batches of this size
+        return Inconclusive.from_error(error)
+    if not differing:
+        return PASSED
+    return Failed(
+        f"{type(task).__name__}'s model changes buffer {describe_buffers(model, differing)} in each forward pass, "
         "which here means once per micro-batch. Without micro-batches it changes once per step, as in a single process."
     )
 
@@ -106,12 +116,12 @@ def buffers_after(
         return {n: b.detach().clone() for n, b in model.named_buffers() if n in names}
 
 
-def matches_reduction(whole: Tensor, one: Tensor, other: Tensor) -> bool:
-    if not whole.is_floating_point():
-        return whole.is_complex() or torch.equal(whole, torch.maximum(one, other))
-    whole = whole.double()
+def matches_reduction(unsplit: Tensor, one: Tensor, other: Tensor) -> bool:
+    if not unsplit.is_floating_point():
+        return unsplit.is_complex() or torch.equal(unsplit, torch.maximum(one, other))
+    unsplit = unsplit.double()
     one = one.double()
     other = other.double()
     gap = float((one - other).abs().max()) if one.numel() else 0.0
-    rounding = 1e-4 * float(whole.abs().max()) if whole.numel() else 0.0
-    return bool(((whole - (one + other) / 2).abs() <= TOLERANCE * gap + rounding).all())
+    rounding = 1e-4 * float(unsplit.abs().max()) if unsplit.numel() else 0.0
+    return bool(((unsplit - (one + other) / 2).abs() <= TOLERANCE * gap + rounding).all())

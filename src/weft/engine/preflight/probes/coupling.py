@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from contextlib import suppress
 
 import numpy as np
 from torch import nn
@@ -15,6 +14,7 @@ from weft.engine.evaluation.metrics import evaluating
 from weft.engine.feed.batches import count_examples
 from weft.engine.model.precision import without_compilation
 from weft.engine.pattern import Pattern
+from weft.engine.preflight.outcome import PASSED, Cause, Failed, Inconclusive, Outcome
 from weft.engine.preflight.probes.loss import COUPLED, LoadBatch, spread_indices
 from weft.engine.side_effects import preserve_model_state
 from weft.task import Task
@@ -22,8 +22,8 @@ from weft.task import Task
 PROBE_EXAMPLES = 3
 
 
-def single_example_warning(task: Task, model: nn.Module, batch: LoadBatch, examples: int) -> str:
-    """Return a warning if only several examples together have a loss. This probe also works if the loss is random."""
+def probe_single_examples(task: Task, model: nn.Module, batch: LoadBatch, examples: int) -> Outcome:
+    """Check that an example has a loss on its own. This probe also works if the loss is random."""
 
     def is_degenerate(indices: Indices) -> bool:
         loaded = batch(indices)
@@ -31,11 +31,18 @@ def single_example_warning(task: Task, model: nn.Module, batch: LoadBatch, examp
         return count_examples(task, loaded) > 0 and (loss == 0 or not math.isfinite(loss))
 
     chosen = spread_indices(examples, min(examples, PROBE_EXAMPLES))
-    with suppress(Exception), preserve_model_state(model), evaluating(model), without_compilation():
-        if all(map(is_degenerate, np.split(chosen, len(chosen)))) and not is_degenerate(chosen):
-            name = type(task).__name__
-            return f"{name}.loss is zero or undefined for a single example, as contrastive losses are. {COUPLED}"
-    return ""
+    try:
+        with preserve_model_state(model), evaluating(model), without_compilation():
+            if not all(map(is_degenerate, np.split(chosen, len(chosen)))):
+                return PASSED
+            if is_degenerate(chosen):
+                return Inconclusive("the loss is zero or undefined for several examples too")
+    except Exception as error:  # the task need not accept batches that the run never produces
+        return Inconclusive.from_error(error)
+    return Failed(
+        f"{type(task).__name__}.loss is zero or undefined for a single example, as contrastive losses are. {COUPLED}",
+        Cause.COUPLING,
+    )
 
 
 def coupling_warning(about_loss: str, name: str, workload: Workload[Pattern], config: Config) -> str:

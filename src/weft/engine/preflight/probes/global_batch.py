@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from contextlib import suppress
 from functools import partial
 
 import numpy as np
@@ -17,6 +16,7 @@ from weft.engine.feed.batches import count_examples
 from weft.engine.model.parameters import sync_batch_norm_warning
 from weft.engine.model.precision import full_precision, without_compilation
 from weft.engine.pattern import Pattern
+from weft.engine.preflight.outcome import PASSED, Failed, Inconclusive, Outcome
 from weft.engine.preflight.probes.loss import FEW, ROUNDING_EPS, LoadBatch, spread_indices
 from weft.engine.side_effects import undoing_side_effects
 from weft.engine.step.global_batch.batch_norm import sync_batch_norms
@@ -55,7 +55,8 @@ def why_no_global_batch(pattern: Pattern, config: Config) -> str:
     workload = pattern.workload
     if workload.is_federated:
         return "each client keeps its examples to itself"
-    if workload.num_local_batches(max(config.workers, config.max_workers * pattern.capabilities.is_elastic)) == 1:
+    may_join = config.max_workers if pattern.capabilities.is_elastic else 0
+    if workload.num_local_batches(max(config.workers, may_join)) == 1:
         return ""
     if not pattern.capabilities.is_synchronous:
         return f"the workers of pattern {pattern.name!r} compute independently"
@@ -91,8 +92,8 @@ def check_gather(task: Task, pattern: Pattern, config: Config) -> None:
 
 
 @full_precision()
-def gathered_loss_warning(task: Task, model: nn.Module, batch: LoadBatch, examples: int) -> str:
-    """Return a warning if the losses of three simulated workers do not average to the loss of their global batch."""
+def probe_gathered_loss(task: Task, model: nn.Module, batch: LoadBatch, examples: int) -> Outcome:
+    """Check that the losses of three simulated workers average to the loss of their global batch."""
     eps = max(torch.finfo(p.dtype).eps for p in model.parameters() if p.is_floating_point())
     tolerance = ROUNDING_EPS * max(eps, torch.finfo(torch.float32).eps)
     chosen = spread_indices(examples, sum(FEW))
@@ -109,21 +110,28 @@ def gathered_loss_warning(task: Task, model: nn.Module, batch: LoadBatch, exampl
         with undoing_side_effects(task, model), evaluating(model), without_compilation(), gathering(gather):
             return float(task.loss(model, loaded)), count_examples(task, loaded), calls
 
-    with suppress(Exception):  # the task need not accept batches that the run never produces
+    try:
         expected, _, rows = measure(chosen, [])
         losses, weights, calls = zip(*(measure(part, rows) for part in np.split(chosen, np.cumsum(FEW[:-1]))))
 
         # Random rows are inconclusive. Rows in another order are not, as with two views that are concatenated first.
         joined = [torch.cat(parts) for parts in zip(*calls, strict=True)]
         for ours, theirs in zip(joined, rows, strict=True):
-            torch.testing.assert_close(ours.sort(0).values, theirs.sort(0).values, rtol=tolerance, atol=tolerance)
+            try:
+                torch.testing.assert_close(ours.sort(0).values, theirs.sort(0).values, rtol=tolerance, atol=tolerance)
+            except AssertionError:
+                return Inconclusive("the gathered rows are random, or depend on their batch")
         losses, weights, _ = zip(*(measure(part, joined) for part in np.split(chosen, np.cumsum(FEW[:-1]))))
         actual = sum(loss * weight for loss, weight in zip(losses, weights, strict=True) if weight) / sum(weights)
-        if math.isfinite(expected) and not math.isclose(actual, expected, rel_tol=tolerance, abs_tol=tolerance):
-            return (
-                f"{type(task).__name__}.loss calls weft.gather, but is {actual:.6g} on three workers and "
-                f"{expected:.6g} on one. A worker's own rows are not the first ones of the result, so targets such as "
-                "arange(len(own_rows)) are wrong. Gather each view and its labels separately, and return the mean "
-                "over all rows."
-            )
-    return ""
+    except Exception as error:  # the task need not accept batches that the run never produces
+        return Inconclusive.from_error(error)
+    if not math.isfinite(expected):
+        return Inconclusive("the loss of a small batch is not finite")
+    if math.isclose(actual, expected, rel_tol=tolerance, abs_tol=tolerance):
+        return PASSED
+    return Failed(
+        f"{type(task).__name__}.loss calls weft.gather, but is {actual:.6g} on three workers and "
+        f"{expected:.6g} on one. A worker's own rows are not the first ones of the result, so targets such as "
+        "arange(len(own_rows)) are wrong. Gather each view and its labels separately, and return the mean "
+        "over all rows."
+    )

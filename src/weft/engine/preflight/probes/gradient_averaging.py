@@ -9,7 +9,6 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Collection, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -26,6 +25,7 @@ from weft.engine.inspection.rng_state import random_state
 from weft.engine.model.batch_placement import set_modes
 from weft.engine.model.precision import full_precision, without_compilation
 from weft.engine.model.rounding import rounding_tolerance
+from weft.engine.preflight.outcome import PASSED, TOO_FEW_EXAMPLES, Cause, Failed, Inconclusive, Outcome
 from weft.engine.preflight.probes.loss import COUPLED, MAX_PROBE, PARTS, LoadBatch, spread_indices
 from weft.engine.preflight.probes.routers import RouterFinder
 from weft.engine.side_effects import (
@@ -56,47 +56,52 @@ class Mismatch(NamedTuple):
 
 
 @full_precision()
-def gradient_averaging_warning(
+def probe_gradient_averaging(
     task: Task,
     model: nn.Module,
     batch: LoadBatch,
     examples: int,
     changed: Sequence[Location],
     microbatch: int = MAX_PROBE,
-    about_loss: str = "",
-) -> str:
-    """Return a warning if the gradients of two parts of a batch do not average to the gradient of the whole.
+) -> Outcome:
+    """Check that the gradients of two parts of a batch average to the gradient of the whole.
 
     Args:
         changed: The attributes that a training step writes to.
         microbatch: The largest batch to use. The test needs at least two examples.
-        about_loss: The result of ``loss_weighting_warning``. It is always part of the returned warning.
     """
     most = sum(PARTS[:2])
     if examples < most:
-        return about_loss
+        return TOO_FEW_EXAMPLES
     size = max(2, min(microbatch, most))
     chosen = np.random.default_rng(0).permutation(spread_indices(examples, most))[:size]
     first = min(PARTS[0], size // 2)
     parts = chosen[:first], chosen[first:], chosen
-    found = None
-    with suppress(Exception), preserve_model_state(model), without_compilation():  # the task need not support the probe
-        found = compare_gradients(task, model, batch, parts, changed, training=True)
-        found = found or compare_gradients(task, model, batch, parts, changed, training=False)
+    try:
+        with preserve_model_state(model), without_compilation():
+            mismatch = compare_gradients(task, model, batch, parts, changed, training=True)
+            if mismatch is None:
+                mismatch = compare_gradients(task, model, batch, parts, changed, training=False)
+    except Exception as error:  # the task need not support the probe
+        return Inconclusive.from_error(error)
+    if mismatch is None:
+        return Inconclusive("the gradient is random")
     name = type(task).__name__
-    if found and found.routers:
-        return (
-            f"The gradients of the router weights {summarize_names(found.routers)} depend on which examples are "
+    if mismatch.routers:
+        return Failed(
+            f"The gradients of the router weights {summarize_names(mismatch.routers)} depend on which examples are "
             f"together in a batch. This happens when {name}.loss includes the auxiliary load-balancing loss of a "
             f"mixture of experts. {COUPLED} Larger micro-batches reduce the difference, and turning off the auxiliary "
-            f"loss removes it. {about_loss}"
-        ).rstrip()
-    if about_loss or not (found and found.overall):
-        return about_loss
-    return (
+            "loss removes it.",
+            Cause.ROUTERS,
+        )
+    if not mismatch.overall:
+        return PASSED
+    return Failed(
         f"The gradient of {name}.loss on a full batch is not the mean of its parts' gradients. This "
         f"happens when the batch changes the weights, class centers or a factor of the loss. {COUPLED} If the loss is "
-        "a mean over tokens or pixels, define num_examples(self, batch) to return their count."
+        "a mean over tokens or pixels, define num_examples(self, batch) to return their count.",
+        Cause.COUPLING,
     )
 
 
@@ -119,11 +124,11 @@ def compare_gradients(
         one = gradient(task, model, batches[0], changed, training)
     if training and random_state(model.parameters()) != before:  # the smallest batch shows dropout soonest
         again = gradient(task, model, batch(parts[0]), changed, training)
-        size = math.hypot(*(float(one[n].norm()) for n in one))
-        if math.hypot(*(float((again[n] - one[n]).norm()) for n in one)) > ROUNDING * size:
+        if exceeds_rounding(one, again):
             return None
     other, both = (gradient(task, model, each, changed, training) for each in batches[1:])
-    weight_one, weight_other = (count_examples(task, each) for each in batches[:2])
+    weight_one = count_examples(task, batches[0])
+    weight_other = count_examples(task, batches[1])
     share = weight_one / (weight_one + weight_other)
     averaged = {n: share * one[n] + (1 - share) * other[n] for n in both}
 
@@ -155,6 +160,12 @@ def compare_gradients(
         return None
     routers = [n for n in routers if distance(both, averaged, [n]) > rounding]
     return Mismatch(overall=error > rounding, routers=routers)
+
+
+def exceeds_rounding(first: Gradient, second: Gradient) -> bool:
+    """Return True if two gradients of the same batch differ by more than float32 rounding."""
+    size = math.hypot(*(float(first[n].norm()) for n in first))
+    return math.hypot(*(float((second[n] - first[n]).norm()) for n in first)) > ROUNDING * size
 
 
 def gradient(task: Task, model: nn.Module, batch: Any, changed: Sequence[Location], training: bool) -> Gradient:

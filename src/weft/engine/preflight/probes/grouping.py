@@ -49,12 +49,12 @@ BATCH_NORMS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
 
 
 class AutogradCalls(TorchFunctionMode):
-    """A mode that sets ``found`` when it sees ``torch.autograd.grad``."""
+    """A mode that sets ``seen`` when it sees ``torch.autograd.grad``."""
 
-    found = False
+    seen = False
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        self.found |= func is torch.autograd.grad
+        self.seen |= func is torch.autograd.grad
         return func(*args, **(kwargs or {}))
 
 
@@ -196,7 +196,7 @@ class GroupingProbe:
             )
         grouping = replace(
             grouping,
-            computes_gradients=gradients.found or facts.evaluates_with_gradients,
+            computes_gradients=gradients.seen or facts.evaluates_with_gradients,
             has_dropout=generators != random_state(model.parameters()),
             dtype=max(dtypes.names.intersection(DTYPES), key=DTYPES.index, default="float32"),
         )

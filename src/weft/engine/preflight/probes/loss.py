@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import warnings
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, suppress
+from contextlib import AbstractContextManager, ExitStack
 from itertools import chain
 from typing import Any
 
@@ -24,6 +24,7 @@ from weft.engine.feed.batches import count_examples, targets_of
 from weft.engine.model.activation_memory import discarding_activations
 from weft.engine.model.precision import full_precision, without_compilation
 from weft.engine.preflight.mixed_precision import Float32Forward, is_half
+from weft.engine.preflight.outcome import PASSED, TOO_FEW_EXAMPLES, Cause, Failed, Inconclusive, Outcome, worst_outcome
 from weft.engine.side_effects import preserve_model_state
 from weft.task import Task
 
@@ -36,7 +37,8 @@ TOLERANCE = 0.01  # the tolerance, relative to the difference between two parts'
 ROUNDING_EPS = 100  # the rounding tolerance, in machine epsilons
 MAX_VALUES = 10_000_000  # the most values scanned to find rare examples
 #: Limits on the search for rare examples in a dataset without targets: batch size and total examples.
-SCAN_BATCH_SIZE, MAX_EXAMPLES = 32, 1024
+SCAN_BATCH_SIZE = 32
+MAX_EXAMPLES = 1024
 SINGLE_EXAMPLE_ERROR = "more than 1 value per channel"  # in the message of batch normalization
 #: Part of every warning about a loss that couples examples.
 COUPLED = "Each worker and micro-batch computes it on its own part of the batch, so the result depends on their number."
@@ -51,7 +53,7 @@ def spread_indices(examples: int, count: int) -> Indices:
 
 
 @full_precision()
-def loss_weighting_warning(
+def probe_loss_weighting(
     task: Task,
     model: nn.Module,
     batch: LoadBatch,
@@ -60,29 +62,35 @@ def loss_weighting_warning(
     microbatch: int = MAX_PROBE,
     autocast: bool = False,
     is_slow: bool = False,
-) -> str:
-    """Return a warning if a batch's loss is not the mean of its parts' losses, weighted by ``num_examples``.
+) -> Outcome:
+    """Check that a batch's loss is the mean of its parts' losses, weighted by ``num_examples``.
 
-    Weft averages gradients with these weights, so such a loss trains differently when the batch is split. Return "" if
-    the test passes or is inconclusive, for example because the loss is random. If ``dataset`` has targets, they are
-    used to include rare examples in the test. The probes save no activations, so they may be as large as the run's
-    validation batches. They need at least three examples. If the model ``is_slow``, only the first trial uses more.
+    Weft averages gradients with these weights, so any other loss trains differently when the batch is split. The probes
+    save no activations, so they may be as large as the run's validation batches. They need at least three examples.
+
+    Args:
+        examples: The number of examples that ``batch`` can load.
+        dataset: The training set. If it has targets, they are used to include rare examples.
+        microbatch: The size of the run's micro-batches.
+        is_slow: Whether only the first trial should use more than three examples.
     """
     if examples < sum(FEW):
-        return ""
+        return TOO_FEW_EXAMPLES
     # 16-bit rounding would hide a wrong weight. A loss that computes gradients itself needs its activations.
     attempts = [(False, False), (False, True)]
     if autocast or any(map(is_half, model.parameters())):
         attempts.insert(0, (True, False))
     for upcasts, saves in attempts:
-        # Eval mode disables dropout, and makes BatchNorm use its running statistics. The loss need not work in it.
-        with suppress(Exception), preserve_model_state(model), evaluating(model, gradients=True), without_compilation():
-            losses = LossProbe(task, model, batch, upcasts=upcasts, saves_activations=saves)
-            limit = microbatch if saves else EVAL_BATCH_FACTOR * microbatch
-            trials = trial_parts(losses, examples, dataset, limit, is_slow)
-            verdicts = (losses.verdict(*parts) for parts in trials)
-            return next(filter(None, verdicts), "")
-    return ""
+        try:
+            # Eval mode disables dropout, and makes BatchNorm use its running statistics.
+            with preserve_model_state(model), evaluating(model, gradients=True), without_compilation():
+                losses = LossProbe(task, model, batch, upcasts=upcasts, saves_activations=saves)
+                limit = microbatch if saves else EVAL_BATCH_FACTOR * microbatch
+                trials = trial_parts(losses, examples, dataset, limit, is_slow)
+                return worst_outcome(losses.verdict(*parts) for parts in trials)
+        except Exception as error:  # the loss need not work in eval mode
+            outcome = Inconclusive.from_error(error)
+    return outcome
 
 
 def trial_parts(losses: LossProbe, examples: int, dataset: Any, limit: int, is_slow: bool) -> Iterator[list[Indices]]:
@@ -134,7 +142,7 @@ def scan_weight_hints(batch: LoadBatch, examples: int, size: int) -> list[tuple[
 
     Return (tensor, example indices) pairs. See ``weight_hints``.
     """
-    found: list[list[torch.Tensor]] = []
+    hints_by_batch: list[list[torch.Tensor]] = []
     num_values = 0
     chosen = spread_indices(examples, min(examples, MAX_EXAMPLES))
     for indices in np.array_split(chosen, -(-len(chosen) // size)):
@@ -142,11 +150,11 @@ def scan_weight_hints(batch: LoadBatch, examples: int, size: int) -> list[tuple[
         of_each = [
             t for t in tensors if t.dim() and len(t) == len(indices) and t.numel() <= MAX_VALUES // SCAN_BATCH_SIZE
         ]
-        found.append([t for t in of_each if is_weight_hint(t)])
+        hints_by_batch.append([t for t in of_each if is_weight_hint(t)])
         num_values += sum(t.numel() for t in tensors)
-        if num_values > MAX_VALUES or not found[-1]:
+        if num_values > MAX_VALUES or not hints_by_batch[-1]:
             break
-    alike = [parts for parts in zip(*found) if len({part.shape[1:] for part in parts}) == 1]
+    alike = [parts for parts in zip(*hints_by_batch) if len({part.shape[1:] for part in parts}) == 1]
     return [(torch.cat(parts), chosen) for parts in alike]
 
 
@@ -160,7 +168,8 @@ def weight_hints(dataset: Any) -> list[tuple[torch.Tensor, Indices]]:
         subsets.append(dataset.indices)
         dataset = dataset.dataset
     hints = []
-    for values in dataset.tensors if type(dataset) is TensorDataset else [targets_of(dataset)]:
+    columns = dataset.tensors if type(dataset) is TensorDataset else [targets_of(dataset)]
+    for values in columns:
         if values is None or not is_weight_hint(tensor := torch.as_tensor(values)):
             continue
         count = len(subsets[0] if subsets else tensor)
@@ -258,41 +267,44 @@ class LossProbe:
         if counts.any() and not counts.all():
             yield [np.resize(indices[~counts], PARTS[0]), np.resize(indices[counts], PARTS[1])]
 
-    def verdict(self, first: Indices, second: Indices, third: Indices) -> str:
+    def verdict(self, first: Indices, second: Indices, third: Indices) -> Outcome:
+        """Compare two batches with their union. ``third`` only serves to find the cause of a difference."""
         name = type(self.task).__name__
-        (a, weight_a), (b, weight_b), (both, _) = self.measure(first), self.measure(second), self.measure(first, second)
+        a, weight_a = self.measure(first)
+        b, weight_b = self.measure(second)
+        both, _ = self.measure(first, second)
         if self.classes.used and type(self.task).num_examples is Task.num_examples:
-            return class_weight_warning(name)
+            return Failed(class_weight_warning(name))
         if not all(map(math.isfinite, (a, b, both))):  # the mean of an empty selection is NaN
-            return ""
-        if abs(both - (weight_a * a + weight_b * b) / (weight_a + weight_b)) <= max(
-            self.rounding, TOLERANCE * abs(a - b)
-        ):
-            return ""
-        if abs(self.measure(first)[0] - a) > self.rounding:  # the loss is random
-            return ""
+            return Inconclusive("the loss of a small batch is not finite")
+        expected = (weight_a * a + weight_b * b) / (weight_a + weight_b)
+        if abs(both - expected) <= max(self.rounding, TOLERANCE * abs(a - b)):
+            return PASSED
+        if abs(self.measure(first)[0] - a) > self.rounding:
+            return Inconclusive("the loss is random")
         if abs(both - a - b) <= self.rounding and min(abs(a), abs(b)) > self.rounding:
-            return (
+            return Failed(
                 f"{name}.loss is a sum over the examples, not their mean. Workers and micro-batches are averaged, so "
                 "the gradient is smaller than in a single process by a factor of their number. Return a mean "
                 "(reduction='mean'), and adjust the learning rate."
             )
         if abs(a - b) <= self.rounding / TOLERANCE:
-            return ""
+            return Inconclusive("the parts of the batch have nearly equal losses")
         share = (both - b) / (a - b)
         if abs(share - len(first) / (len(first) + len(second))) <= TOLERANCE:
-            return (
+            return Failed(
                 f"{name}.loss is the mean over examples, but its num_examples returns {weight_a:g} for {len(first)} "
                 f"examples and {weight_b:g} for {len(second)}. Workers and micro-batches are weighted by this count, "
                 "so small batches get the wrong weight. Remove num_examples."
             )
         if not 0 < share < 1 or not self._is_weighted_mean(second, third, first, b, a, share):
-            return (
+            return Failed(
                 f"{name}.loss depends on which examples are together in a batch, as contrastive losses and sums of "
                 f"several means do. {COUPLED} {SUM_OF_MEANS}. If it compares examples with each other, a larger "
-                "--batch gives each part more of them."
+                "--batch gives each part more of them.",
+                Cause.COUPLING,
             )
-        return (
+        return Failed(
             f"{name}.loss is a mean, but not over examples. A batch of {len(first)} counts {share / (1 - share):.3g} "
             f"times as much in it as another batch of {len(second)}, but num_examples gives a ratio of "
             f"{weight_a / weight_b:.3g}. Workers and micro-batches are weighted by num_examples. Define "

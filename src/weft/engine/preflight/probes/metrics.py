@@ -20,6 +20,7 @@ from weft.engine.feed.batches import BatchLoader
 from weft.engine.metric_goals import by_set, goals_of, qualified
 from weft.engine.model.precision import full_precision
 from weft.engine.pattern import Pattern
+from weft.engine.preflight.outcome import PASSED, TOO_FEW_EXAMPLES, Failed, Inconclusive, Outcome, worst_outcome
 from weft.engine.preflight.probes.loss import MAX_PROBE
 from weft.engine.preflight.trial_step import snapshot, written
 from weft.engine.side_effects import preserve_model_state
@@ -53,8 +54,8 @@ def trial_evaluation(
     sums: dict[str, tuple[Tensor, float]] = {}
     with_gradients = False
     for set_name, batch in zip(loaders, batches, strict=True):
-        own, needs_gradients = first_evaluation(task, model, batch)
-        sums |= qualified(set_name, own)
+        set_sums, needs_gradients = first_evaluation(task, model, batch)
+        sums |= qualified(set_name, set_sums)
         with_gradients |= needs_gradients
     changed = [path.split(".") for path in attributes.changed()]
     keeps = list(dict.fromkeys(f"self.{path[1]}" for path in changed if path[0] == "self"))
@@ -79,29 +80,28 @@ def check_picture(task: Task, model: nn.Module) -> None:
 
 
 @full_precision()
-def metrics_warning(
-    task: Task, model: nn.Module, loaders: Mapping[str, BatchLoader], found: EvaluationFindings, microbatch: int
-) -> str:
-    """Return a warning about a metric that cannot be combined across workers, or ""."""
-    for set_name, shapes in by_set(found.shapes).items():
-        loader = loaders[set_name]
-        has_only_loss = found.goals.keys() <= {"loss", *(f"{each}/loss" for each in loaders)}
-        if len(loader.dataset) < 2 or (has_only_loss and not found.changed_attributes):
-            continue
-        judged = np.arange(min(len(loader.dataset), MAX_PROBE, EVAL_BATCH_FACTOR * microbatch))
-        first, second, _ = parts = [loader(part) for part in (*np.array_split(judged, 2), judged)]
-        if found.changed_attributes:
-            text = stateful_metric_warning(
-                task, model, first, second, shapes, found.with_gradients, found.changed_attributes
-            )
-        else:
-            text = batch_dependent_metric_warning(task, model, parts, shapes, found.with_gradients)
-        if text:
-            return text
-    return ""
+def probe_metrics(
+    task: Task, model: nn.Module, loaders: Mapping[str, BatchLoader], evaluation: EvaluationFindings, microbatch: int
+) -> Outcome:
+    """Check that the metrics of each validation set can be combined across workers."""
+    changed = evaluation.changed_attributes
+    has_only_loss = evaluation.goals.keys() <= {"loss", *(f"{each}/loss" for each in loaders)}
+    if has_only_loss and not changed:
+        return PASSED
+
+    def probe_set(loader: BatchLoader, shapes: Mapping[str, tuple[int, ...]]) -> Outcome:
+        if len(loader.dataset) < 2:
+            return TOO_FEW_EXAMPLES
+        indices = np.arange(min(len(loader.dataset), MAX_PROBE, EVAL_BATCH_FACTOR * microbatch))
+        parts = [loader(part) for part in (*np.array_split(indices, 2), indices)]
+        if changed:
+            return probe_metric_state(task, model, parts[0], parts[1], shapes, evaluation.with_gradients, changed)
+        return probe_metric_batching(task, model, parts, shapes, evaluation.with_gradients)
+
+    return worst_outcome(probe_set(loaders[name], shapes) for name, shapes in by_set(evaluation.shapes).items())
 
 
-def stateful_metric_warning(
+def probe_metric_state(
     task: Task,
     model: nn.Module,
     first: Any,
@@ -109,8 +109,8 @@ def stateful_metric_warning(
     shapes: Mapping[str, tuple[int, ...]],
     gradients: bool,
     kept: Sequence[str],
-) -> str:
-    """Return a warning if a metric depends on state that ``evaluate`` stores in the task, or "".
+) -> Outcome:
+    """Check that no metric depends on state that ``evaluate`` stores in the task.
 
     Such a metric reflects only one worker's part of the validation set. The test evaluates the batch ``first``, then
     evaluates ``second`` without adding it to the totals, and checks whether the summary changes. ``kept`` names the
@@ -123,25 +123,25 @@ def stateful_metric_warning(
             alone = totals.summary()
             evaluate_batch(task, model, second)
             beside = totals.summary()
-    except Exception:  # the task need not support this probe
-        return ""
+    except Exception as error:  # the task need not support this probe
+        return Inconclusive.from_error(error)
     name = next((n for n in alone if not is_same(alone[n], beside.get(n, math.nan))), "")
     if not name:
-        return ""
-    return (
+        return PASSED
+    return Failed(
         f"The metric {name!r} of {type(task).__name__} depends on state that evaluate stores in "
         f"{abbreviate_names(kept)}, so it reflects only one worker's part of the validation set. Return everything "
         "that summarise needs from evaluate, as sums. A sum may be a tensor, such as a histogram of scores."
     )
 
 
-def batch_dependent_metric_warning(
+def probe_metric_batching(
     task: Task, model: nn.Module, parts: Sequence[Any], shapes: Mapping[str, tuple[int, ...]], gradients: bool
-) -> str:
-    """Return a warning if a metric depends on how the validation set is batched, or "".
+) -> Outcome:
+    """Check that no metric depends on how the validation set is batched.
 
     An F1 score that is averaged over batches is one example. ``parts`` holds two validation batches and their union.
-    The loss is checked separately, by ``loss_weighting_warning``.
+    The loss is checked separately, by ``probe_loss_weighting``.
     """
 
     def summary(*batches: Any) -> dict[str, float]:
@@ -153,16 +153,16 @@ def batch_dependent_metric_warning(
     first, second, both = parts
     try:
         with evaluating(model, gradients):
-            cut = summary(first, second)
-            whole = summary(both)
-            differing = [n for n in whole if n != "loss" and not is_near(cut.get(n, math.nan), whole[n])]
-            again = summary(both) if differing else whole  # a random metric differs anyway
-    except Exception:  # the task need not support this probe
-        return ""
-    name = next((n for n in differing if whole[n] == again[n]), "")
+            split = summary(first, second)
+            unsplit = summary(both)
+            differing = [n for n in unsplit if n != "loss" and not is_near(split.get(n, math.nan), unsplit[n])]
+            again = summary(both) if differing else unsplit  # a random metric differs anyway
+    except Exception as error:  # the task need not support this probe
+        return Inconclusive.from_error(error)
+    name = next((n for n in differing if unsplit[n] == again[n]), "")
     if not name:
-        return ""
-    return (
+        return Inconclusive("a metric is random") if differing else PASSED
+    return Failed(
         f"The metric {name!r} of {type(task).__name__} depends on how the validation set is split into batches and "
         "across workers. Return quantities that add up over examples from evaluate (for F1: true positives, false "
         "positives, false negatives), and compute the metric from their sums in summarise."

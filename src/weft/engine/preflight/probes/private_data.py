@@ -17,7 +17,7 @@ from weft.engine.checks.grouped_loss import copy_of
 from weft.engine.feed.batches import BatchLoader, count_examples
 from weft.engine.feed.loading.keyed_batches import PrivateBatchLoader
 from weft.engine.inspection.fingerprints import sample_of
-from weft.engine.inspection.rng_state import cpu_rng_state, generator_state, preserve_host_rng, seed_everything
+from weft.engine.inspection.rng_state import cpu_rng_state, generator_state, preserve_cpu_rng, seed_everything
 from weft.engine.model.batch_placement import tensors_in
 from weft.engine.model.precision import full_precision
 from weft.engine.preflight.probes.loss import ROUNDING_EPS, LoadBatch, spread_indices
@@ -73,9 +73,10 @@ def carried_data(task: Task, build: Callable[[Task], nn.Module], load: LoadBatch
         twin.loss(model, batch)
         return attributes.changed_values()
 
-    with preserve_host_rng(), torch.random.fork_rng(devices=[]):
+    with preserve_cpu_rng():
         chosen = spread_indices(examples, 2 * PART)
-        first, second = stored_after(load(chosen[::2])), stored_after(load(chosen[1::2]))
+        first = stored_after(load(chosen[::2]))
+        second = stored_after(load(chosen[1::2]))
     return next((path for path in first | second if first.get(path) != second.get(path)), "")
 
 

@@ -8,12 +8,13 @@ from typing import Any
 from torch import nn
 
 from weft.engine.inspection.rng_state import seed_everything
+from weft.engine.preflight.outcome import PASSED, Failed, Inconclusive, Outcome
 from weft.task import Task
 from weft.utils.name_lists import abbreviate_names
 
 
-def parameter_write_warning(task: Task, new_model: Callable[[], nn.Module], one: Any, other: Any) -> str:
-    """Return a warning if the loss writes batch-dependent values to a parameter, or "".
+def probe_parameter_writes(task: Task, new_model: Callable[[], nn.Module], one: Any, other: Any) -> Outcome:
+    """Check that the loss writes no batch-dependent values to a parameter.
 
     The test compares the parameters after the batches ``one`` and ``other``. Each batch runs on a new model, because
     some layers write only on their first call.
@@ -26,13 +27,17 @@ def parameter_write_warning(task: Task, new_model: Callable[[], nn.Module], one:
         return {name: float(p.detach().double().norm()) for name, p in model.named_parameters()}
 
     try:
-        first, second, again = norms_after(one), norms_after(other), norms_after(one)
-    except Exception:  # the task may work only with its first model
-        return ""
-    if not (found := [repr(name) for name in first if again[name] == first[name] != second[name]]):
-        return ""
-    return (
-        f"{type(task).__name__}.loss sets parameter {abbreviate_names(found)} from the examples in its batch. Each "
+        first = norms_after(one)
+        second = norms_after(other)
+        again = norms_after(one)
+    except Exception as error:  # the task may work only with its first model
+        return Inconclusive.from_error(error)
+    repeatable = [name for name in first if again[name] == first[name]]
+    differing = [repr(name) for name in repeatable if first[name] != second[name]]
+    if not differing:
+        return PASSED if len(repeatable) == len(first) else Inconclusive("a parameter differs between equal calls")
+    return Failed(
+        f"{type(task).__name__}.loss sets parameter {abbreviate_names(differing)} from the examples in its batch. Each "
         "worker has different examples, so their models will differ. If this initializes a layer, run a batch "
         "through it in model(). Otherwise use --workers 1."
     )

@@ -1,0 +1,66 @@
+"""The outcomes of the preflight's checks."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from enum import Enum, auto
+
+
+class Cause(Enum):
+    """The cause of a failed check, as far as the run's plan depends on it."""
+
+    COUPLING = auto()  # the loss depends on which examples are together in a batch
+    ROUTERS = auto()  # so do the gradients of the routers in a mixture of experts
+    OTHER = auto()
+
+
+@dataclass(frozen=True)
+class Passed:
+    """The outcome of a check that found nothing wrong."""
+
+
+@dataclass(frozen=True)
+class Failed:
+    """The outcome of a check that found a problem. ``finding`` is the warning for the user."""
+
+    finding: str
+    cause: Cause = Cause.OTHER
+
+
+@dataclass(frozen=True)
+class Inconclusive:
+    """The outcome of a check that could not decide. ``reason`` is a clause that can follow "because"."""
+
+    reason: str
+
+    @classmethod
+    def from_error(cls, error: Exception) -> Inconclusive:
+        return cls(f"the probe raised {type(error).__name__}")  # the message may quote private data
+
+
+Outcome = Passed | Failed | Inconclusive
+
+PASSED = Passed()
+TOO_FEW_EXAMPLES = Inconclusive("the dataset has too few examples")
+
+
+def worst_outcome(outcomes: Iterable[Outcome]) -> Outcome:
+    """Return the first failure without reading further, or else the first inconclusive outcome, or else PASSED."""
+    worst: Outcome = PASSED
+    for outcome in outcomes:
+        if isinstance(outcome, Failed):
+            return outcome
+        if isinstance(worst, Passed):
+            worst = outcome
+    return worst
+
+
+def finding_of(outcome: Outcome | None) -> str:
+    """Return the warning of a failed check, or ""."""
+    return outcome.finding if isinstance(outcome, Failed) else ""
+
+
+def shows_coupling(outcome: Outcome | None) -> bool:
+    """Return True if a check found that the result depends on which examples are together in a batch."""
+    return isinstance(outcome, Failed) and outcome.cause in (Cause.COUPLING, Cause.ROUTERS)

@@ -1,0 +1,1 @@
+"""The phases of the preflight. ``trial.collect_facts`` lists them in order."""

@@ -1,0 +1,138 @@
+"""The assembly of the Facts from the findings of the other phases."""
+
+from __future__ import annotations
+
+import torch
+from msgspec.structs import replace
+
+from weft.engine.attributes.state_warnings import iterator_warning
+from weft.engine.facts import BufferFact, Facts, FederatedFacts, OptimizerFacts, ParamFact
+from weft.engine.optimizers.elementwise_optimizers import ELEMENTWISE
+from weft.engine.preflight.optimizer import has_momentum, lr_at, momentum_before
+from weft.engine.preflight.phases.batch_division import DivisionFindings
+from weft.engine.preflight.phases.setup import ModelSetup, OptimizerSetup
+from weft.engine.preflight.phases.state import Trial
+from weft.engine.preflight.phases.training import TrainingFindings
+from weft.machine.linux import processor_name
+from weft.machine.resource_limits import memory_limits
+from weft.task import Parameters
+
+
+def assemble_facts(
+    trial: Trial,
+    model: ModelSetup,
+    optimizer: OptimizerSetup,
+    training: TrainingFindings,
+    division: DivisionFindings,
+    warnings: list[str],
+) -> Facts:
+    """Return the Facts that all patterns share, without timings. ``warnings`` precede those of ``division``."""
+    data = trial.data
+    step = trial.step
+    evaluation = trial.evaluation
+    momentum = momentum_before(
+        trial.task, Parameters(trial.params), trial.pattern, trial.optimizer, trial.total_steps, bool(step.sparse)
+    )
+    trial.abridgement.measure_time_ratio(lambda: trial.task.loss(trial.model, trial.batch))
+    unsaved = [step.unsaved, training.unsaved_by_hook, trial.loading.unsaved, iterator_warning(trial.task)]
+    facts = Facts(
+        params=param_facts(trial),
+        buffers=buffer_facts(trial),
+        train_examples=data.num_train,
+        test_examples=data.num_test,
+        indexes=data.indexes,
+        about_data=data.notes,
+        hooks=trial.hooks,
+        initial_state=optimizer.initial_state,
+        global_batch=replace(model.global_batch, gathers=trial.gathers),
+        owned=data.owned,
+        sampling=trial.config.sampling,
+        least_examples=division.min_batch,
+        probes=division.probes if division.probes.key else None,
+        samples=trial.samples,
+        initial_values=model.initial_values,
+        activation_bytes=step.activation_bytes * trial.local_batch // trial.microbatch,
+        recomputed_bytes=training.recomputed_bytes * trial.local_batch // trial.microbatch,
+        unsaved=" ".join(filter(None, unsaved)),
+        loading=trial.loading,
+        sums=evaluation.shapes,
+        metric_goals=evaluation.goals,
+        evaluates_with_state=evaluation.has_state,
+        evaluates_with_gradients=evaluation.with_gradients,
+        notes=trial.task.notes(),
+        warnings=[*warnings, *division.warnings],
+        about_loss=division.about_loss,
+        couples_examples=division.probes.couples_examples or (trial.gathers and trial.num_local_batches == 1),
+        config_changes=training.config_changes,
+        casting=trial.casting,
+        record=optimizer.record,
+        device=trial.worker_device.type,
+        why_device=trial.why_device,
+        gpus=torch.cuda.device_count() if trial.worker_device.type == "cuda" else 0,
+        first_loss=0.0 if trial.is_private else step.loss,
+        processor=torch.cuda.get_device_name() if trial.device.type == "cuda" else processor_name(),
+        cores=trial.threads.cores,
+        memory_left=trial.free_bytes,
+        limits=memory_limits(),
+        federated=FederatedFacts(
+            client_examples=data.clients,
+            evaluated_clients=data.evaluated_clients,
+            is_tensor_dataset=trial.batches.tensors is not None,
+        ),
+        optimizer=optimizer_facts(trial, optimizer, model.trainable_ratio, momentum),
+        side_effects=replace(
+            step.side_effects,
+            writes_parameter=trial.parameter_write,
+            moves_parameter=optimizer.moves_parameter,
+            carries_data=training.carries_data,
+        ),
+        sharding=model.sharding,
+    )
+    return trial.grouping.complete(facts)
+
+
+def param_facts(trial: Trial) -> list[ParamFact]:
+    sparse = set(trial.abridgement.extend(trial.step.sparse))
+    return [
+        ParamFact(n, tuple(p.shape), str(p.dtype).removeprefix("torch."), p.nbytes, n in trial.params, n in sparse)
+        for n, p in trial.abridgement.full_size(trial.model.named_parameters()).items()
+    ]
+
+
+def buffer_facts(trial: Trial) -> list[BufferFact]:
+    written = set(trial.abridgement.extend(trial.written_buffers))
+    return [
+        BufferFact(n, str(b.dtype).removeprefix("torch."), b.nbytes, n in written)
+        for n, b in trial.abridgement.full_size(trial.model.named_buffers()).items()
+    ]
+
+
+def optimizer_facts(
+    trial: Trial, setup: OptimizerSetup, trainable_ratio: float, momentum: tuple[float, bool] | str
+) -> OptimizerFacts:
+    """Describe the optimizer after its first step. ``momentum`` is the result of ``momentum_before``."""
+    optimizer = trial.optimizer
+    return OptimizerFacts(
+        name=type(optimizer).__name__,
+        copied_model=setup.copied_model,
+        state_bytes=round(trainable_ratio * trial.stepper.state_bytes),
+        is_elementwise=type(optimizer) in ELEMENTWISE,
+        has_momentum=has_momentum(optimizer),
+        momentum=None if isinstance(momentum, str) else momentum,
+        why_no_momentum=momentum if isinstance(momentum, str) else "",
+        lr_drop_step=setup.lr_drop_step,
+        has_all_params=sum(len(group["params"]) for group in optimizer.param_groups) == len(trial.params),
+        is_random=trial.step.is_random,
+    )
+
+
+def add_resumed_lr(trial: Trial, setup: OptimizerSetup, facts: Facts) -> Facts:
+    """Add the learning rate that the task would have at the step from which the run resumes."""
+    resume_step = trial.request.resume_step
+    if not resume_step:
+        return facts
+    lr = setup.lr
+    if trial.schedule is not None:
+        total_updates = trial.pattern.workload.total_updates(facts, trial.config)
+        lr = lr_at(trial.task, Parameters(trial.params), total_updates, resume_step)
+    return replace(facts, optimizer=replace(facts.optimizer, resumed_lr=lr))

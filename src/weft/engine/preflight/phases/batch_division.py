@@ -1,0 +1,95 @@
+"""The phase that checks whether dividing a batch changes a task's result. It takes most of a preflight's time."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import torch
+
+from weft.engine.inspection.fingerprints import fingerprint
+from weft.engine.preflight.outcome import finding_of, shows_coupling
+from weft.engine.preflight.phases.checks import LOSS_CHECKS, WORKER_CHECKS, CheckRunner
+from weft.engine.preflight.phases.state import Trial
+from weft.engine.preflight.probes.coupling import coupling_warning
+from weft.engine.preflight.probes.loss import min_batch_size
+from weft.utils.run_origin import ProbeResults
+from weft.version import __version__
+
+
+class DivisionFindings(NamedTuple):
+    """The results of the probes, and what they mean for this run."""
+
+    probes: ProbeResults
+    about_loss: str  # the finding about the loss, with the remedy for this run
+    min_batch: int
+    warnings: list[str]
+
+
+def check_batch_division(runner: CheckRunner) -> DivisionFindings:
+    trial = runner.trial
+    torch.set_num_threads(trial.threads.untimed)
+    probes = probe_or_reuse(runner)
+    torch.set_num_threads(trial.threads.timed)
+
+    about_loss = probes.about_loss
+    if probes.couples_examples:
+        about_loss = coupling_warning(about_loss, trial.name, trial.pattern.workload, trial.config)
+    warnings = [about_loss] if about_loss and runner.is_thorough else []
+    warnings += probes.warnings
+    min_batch = trial.min_batch or probes.least_examples
+    if min_batch > 1:
+        warnings += batch_norm_warnings(trial, min_batch)
+    return DivisionFindings(probes, about_loss, min_batch, warnings)
+
+
+def probe_or_reuse(runner: CheckRunner) -> ProbeResults:
+    """Run the checks, unless the request has complete results for the same settings, data and first loss."""
+    trial = runner.trial
+    recorded = trial.request.recorded
+    key = "" if trial.is_private else results_key(runner)
+    if key and recorded is not None and recorded.key == key and recorded.couples_examples is not None:
+        return recorded
+    runner.run(LOSS_CHECKS)
+    failure = runner.loss_failure()
+    warnings = runner.run(WORKER_CHECKS)
+    return ProbeResults(
+        key=key,
+        about_loss=finding_of(failure),
+        couples_examples=shows_coupling(failure),
+        warnings=warnings,
+        least_examples=min_batch_size(trial.task, trial.model, runner.source[0]),
+    )
+
+
+def results_key(runner: CheckRunner) -> str:
+    """Return a digest of what the results depend on, besides the task's code."""
+    trial = runner.trial
+    versions = [__version__, str(torch.__version__)]
+    task = [trial.config.task.options, trial.config.task.pickled, f"{trial.step.loss:.5g}", trial.evaluation.shapes]
+    data = [trial.data.num_train, trial.data.num_test, trial.samples]
+    layout = [trial.config.pattern, trial.num_local_batches, runner.is_split, runner.chooses_sizes, runner.limit]
+    return fingerprint(
+        repr([versions, task, data, layout, trial.pattern.step_options.autocast_dtype, runner.is_thorough])
+    )
+
+
+def batch_norm_warnings(trial: Trial, min_batch: int) -> list[str]:
+    """Return warnings about workers that may get fewer than the ``min_batch`` examples that BatchNorm needs."""
+    name = trial.name
+    pattern = trial.pattern
+    config = trial.config
+    warnings = []
+    if trial.loss_gathers and trial.num_local_batches > 1:
+        warnings.append(
+            f"{name} uses weft.gather with BatchNorm, which normalizes each local batch separately. A worker with one "
+            "example adds a second, which is gathered too. Use nn.SyncBatchNorm.convert_sync_batchnorm(model)."
+        )
+    may_join = config.max_workers if pattern.capabilities.is_elastic else 0  # a resize has its own preflight
+    max_workers = pattern.workload.num_local_batches(max(config.workers, may_join))
+    if not pattern.workload.is_federated and config.batch < min_batch * max_workers:
+        warnings.append(
+            f"batch={config.batch} leaves some of {max_workers} workers a single example, which BatchNorm cannot "
+            f"normalize. They compute it together with a second example. Use --batch {min_batch * max_workers} or more "
+            "to avoid that."
+        )
+    return warnings

@@ -1,0 +1,39 @@
+"""The arguments of a preflight."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from weft.config import Config
+from weft.data.shards import Index
+from weft.engine.facts import SavedModel
+from weft.engine.pattern import Pattern
+from weft.task import Task
+from weft.utils.run_origin import ProbeResults
+
+
+@dataclass(frozen=True)
+class PreflightRequest:
+    """A task to inspect, and the run that will train it.
+
+    Attributes:
+        known_indexes: The shard indexes of a resumed run. The shards must still match them.
+        per_host: The number of workers that will share this host.
+        saved_model: The tensor shapes in the checkpoint to start from.
+        shares_gpus: Whether all workers on this host see the same GPUs.
+        is_checked: Whether to skip the slow checks that only lead to warnings, because an earlier run has made them.
+        resume_step: The step of the checkpoint to resume from.
+        recorded: The results of an earlier preflight of the same code.
+    """
+
+    task: Task
+    pattern: Pattern
+    config: Config
+    known_indexes: Mapping[str, Index] = field(default_factory=dict)
+    per_host: int = 1
+    saved_model: SavedModel | None = None
+    shares_gpus: bool = True
+    is_checked: bool = False
+    resume_step: int = 0
+    recorded: ProbeResults | None = None
