@@ -29,7 +29,7 @@ from weft.runtime.reporter import Reporter
 from weft.verification import BatchSchedule, Check, Verifier
 
 BYTES_PER_STEP = 420_000_000_000  # a 70B model in bfloat16 is gathered twice and reduced once
-MEMORY_STEPS = 3  # as in weft.engine.training.loop, which imports torch
+MEMORY_STEPS = 3  # as in weft.engine.step.memory_meter, which imports torch
 
 
 @functools.lru_cache(maxsize=2)

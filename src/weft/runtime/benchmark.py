@@ -65,19 +65,22 @@ def measure(handle: ProcessHandle) -> None:
             say(f"worker {pair[0]} and worker {pair[1]}")
             if rank in pair:
                 with open_links(handle, config, [pair_name(pair)]) as links:
-                    found = link_benchmark.measure(links[pair_name(pair)], effort, device)
+                    measurement = link_benchmark.measure(links[pair_name(pair)], effort, device)
                 if rank == pair[0]:
-                    handle.send({"link": row(pair, found)})
+                    handle.send({"link": row(pair, measurement)})
             world.barrier()
         say(f"all {config.workers} workers at once")
         wall_s = time.perf_counter()
         cpu_s = time.process_time()
-        found = link_benchmark.measure(world, effort, device)
+        measurement = link_benchmark.measure(world, effort, device)
         cores = (time.process_time() - cpu_s) / (time.perf_counter() - wall_s)
         hidden = hidden_share(cores, config.threads) if device.type == "cpu" else 1.0
         # The size of the buckets depends on the link's speed.
         measured = Measurements(
-            world=config.workers, transport=request.transport, latency_s=found.latency_s, bytes_per_s=found.bytes_per_s
+            world=config.workers,
+            transport=request.transport,
+            latency_s=measurement.latency_s,
+            bytes_per_s=measurement.bytes_per_s,
         )
         request = replace(request, config=replace(config, measured=measured))
         ways = []
@@ -85,7 +88,7 @@ def measure(handle: ProcessHandle) -> None:
             say(compress)
             ways.append(measure_codec(compress, request, world, device, hidden))
         if rank == 0:
-            handle.send({"link": row(range(config.workers), found), "ways": msgspec.to_builtins(ways)})
+            handle.send({"link": row(range(config.workers), measurement), "ways": msgspec.to_builtins(ways)})
 
 
 def time_candidates(handle: ProcessHandle) -> None:
@@ -108,7 +111,7 @@ def time_candidates(handle: ProcessHandle) -> None:
     ]
     with contextlib.ExitStack() as at_end:
         links = at_end.enter_context(
-            open_links(handle, config, dict.fromkeys(at for own in names for at in own.values()))
+            open_links(handle, config, dict.fromkeys(at for link_names in names for at in link_names.values()))
         )
         if request.facts.device == "cuda":  # import the task before CUDA starts, as a worker does
             when_cuda_starts(lambda: worker_device(request.facts, rank))
@@ -129,9 +132,9 @@ def time_candidates(handle: ProcessHandle) -> None:
         def in_time() -> bool:
             return time.monotonic() - begun < request.seconds
 
-        for k, (facts, own) in enumerate(zip(among, names, strict=True)):
+        for k, (facts, link_names) in enumerate(zip(among, names, strict=True)):
             say({"first": k})
-            own_links = {name: links[at] for name, at in own.items()}
+            own_links = {name: links[at] for name, at in link_names.items()}
             runs.append(at_end.enter_context(first_steps(handle, own_links, config, facts, request.total_steps)))
             timings.append([])
             next(runs[-1])  # a warm-up step
@@ -141,7 +144,9 @@ def time_candidates(handle: ProcessHandle) -> None:
         remaining = list(range(len(runs)))
         while remaining:
             say({"remaining": remaining, "turn": len(timings[remaining[0]]) + 1})
-            for k in remaining if len(timings[remaining[0]]) % 2 == 0 else reversed(remaining):
+            is_even_turn = len(timings[remaining[0]]) % 2 == 0
+            order = remaining if is_even_turn else remaining[::-1]
+            for k in order:
                 turn_start = time.perf_counter()
                 for _ in range(request.steps):
                     next(runs[k])
@@ -157,9 +162,9 @@ def report_gpus(handle: ProcessHandle) -> None:
     config = msgspec.convert(handle.spec.payload["config"], Config, strict=False)
     rank = handle.spec.member
     with open_links(handle, config, [WORLD]) as links:
-        found = all_gather_object(links[WORLD], gpu_uuid(rank, handle.spec.payload["hosts"]))
+        uuids = all_gather_object(links[WORLD], gpu_uuid(rank, handle.spec.payload["hosts"]))
     if rank == 0:
-        handle.send({"gpus": found})
+        handle.send({"gpus": uuids})
 
 
 def report_default_facts(handle: ProcessHandle) -> None:

@@ -117,7 +117,9 @@ class Saver:
             meta["revision"] = len(self.job.revisions)
         if scores.step:
             meta[SCORES] = msgspec.to_builtins(scores)
-        world = config.workers if point.link is None else point.link.world if point.joint else 1
+        world = config.workers
+        if point.link is not None:
+            world = point.link.world if point.joint else 1
         spare = [best.step for best in (scores.best, also_kept) if best is not None]
         return {"step": point.version, "world": world, "meta": meta, "spare": spare}
 

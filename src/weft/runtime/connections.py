@@ -33,6 +33,9 @@ class Connections:
         is_late: Whether this process was respawned, or has joined a running job.
     """
 
+    endpoint: Endpoint | None = None
+    can_regroup = False
+
     def __init__(
         self,
         handle: ProcessHandle,
@@ -42,34 +45,21 @@ class Connections:
         device: torch.device,
         cleanup: contextlib.ExitStack,
     ) -> None:
-        assert job.facts is not None
         self.handle = handle
-        self.config = config = job.config
+        self.config = job.config
         self.reporter = reporter
         self.rank = handle.spec.member
         self.is_late = handle.spec.incarnation > 0 or job.joins is not None
-        self.faults = [Fault.from_dict(fault) for fault in config.faults]
-        self.endpoint: Endpoint | None = None
+        self.faults = [Fault.from_dict(fault) for fault in job.config.faults]
         self.spans: Spans | None = None
         self._faulty_link: FaultyLink | None = None  # the most recent one
 
-        # Connect.
-        groups = [g for g in pattern.groups(job.facts, config.workers) if self.rank in g.members or job.joins]
-        if any(group.uses_endpoint for group in groups):
-            self.endpoint = cleanup.enter_context(closing_with_reason(handle.endpoint(), self.is_late))
-        links = {
-            g.name: cleanup.enter_context(contextlib.closing(handle.link(g.name)))
-            for g in groups
-            if not g.uses_endpoint
-        }
-        self.can_regroup = self.endpoint is not None and pattern.capabilities.has_peer_collectives
-        if self.can_regroup and not self.is_late:
-            links[WORLD] = self._group_link(PeerGroup(0, tuple(range(config.workers))))
+        links = self._connect(job, pattern, cleanup)
 
         # Add the instruments.
         for name, link in links.items():
             self._record_calls(name, link)
-        if config.trace and not self.is_late:
+        if job.config.trace and not self.is_late:
             clock = measure_clock(links[WORLD], device, local_clock())
             folder = Path(job.run_dir) / SPANS
             self.spans = Spans(
@@ -79,6 +69,22 @@ class Connections:
         if self.faults and self.endpoint is not None and not self.can_regroup:
             inject_faults(self.endpoint, self.faults, step=self.current_step)
         self.links = {name: self._wrap(link, self.faults) for name, link in links.items()}
+
+    def _connect(self, job: Job, pattern: Pattern, cleanup: contextlib.ExitStack) -> dict[str, Link]:
+        """Open the endpoint if the pattern needs one, and return the unwrapped links by the names of their groups."""
+        assert job.facts is not None
+        groups = [g for g in pattern.groups(job.facts, self.config.workers) if self.rank in g.members or job.joins]
+        if any(group.uses_endpoint for group in groups):
+            self.endpoint = cleanup.enter_context(closing_with_reason(self.handle.endpoint(), self.is_late))
+        links = {
+            g.name: cleanup.enter_context(contextlib.closing(self.handle.link(g.name)))
+            for g in groups
+            if not g.uses_endpoint
+        }
+        self.can_regroup = self.endpoint is not None and pattern.capabilities.has_peer_collectives
+        if self.can_regroup and not self.is_late:
+            links[WORLD] = self._group_link(PeerGroup(0, tuple(range(self.config.workers))))
+        return links
 
     def current_step(self) -> int:
         return self.reporter.step + 1

@@ -12,7 +12,7 @@ import msgspec
 import torch
 
 from weft.clusters.base import MemberSpec, ProcessHandle, resolve
-from weft.comm.link import WORLD, SoloLink
+from weft.comm.link import WORLD, Link, SoloLink
 from weft.config import COMMON_PART, Config
 from weft.data.shards import Index
 from weft.engine.context import Context, ElasticContext, Resume
@@ -280,7 +280,8 @@ class RoleProcess:
         if self.job.takes_faults:
             install_fault_handlers()
         self.saver.links = list(connections.links.values())
-        self.world_link = connections.links.pop(WORLD, None) or SoloLink()
+        world = connections.links.pop(WORLD, None)
+        self.world_link: Link = world or SoloLink()
         return connections
 
     def make_context(self, connections: Connections) -> Context:

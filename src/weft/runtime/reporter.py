@@ -35,6 +35,18 @@ def sum_reports(reports: list[StepReport]) -> dict[str, float]:
     return {name: float(sum(getattr(report, name) for report in reports)) for name in TICK_SUMS}
 
 
+def summarize_losses(reports: list[StepReport], is_global: bool) -> dict[str, Any]:
+    """Return the mean losses of a "ticks" event, with None for those that are not finite."""
+    weights = [sum(report.weights) for report in reports]
+    losses = []
+    for report, weight in zip(reports, weights, strict=True):
+        loss = sum(report.losses) / weight if weight else math.nan
+        losses.append(loss if math.isfinite(loss) else None)
+    if is_global:
+        return {"loss": losses}
+    return {"own_loss": losses, "own_weight": weights}
+
+
 def summarize_rates(reports: list[StepReport]) -> dict[str, Any]:
     """Return the learning rates of a "ticks" event. Six significant digits keep the log small."""
     rates = [float(f"{report.learning_rates[0]:.6g}") if report.learning_rates else None for report in reports]
@@ -85,23 +97,23 @@ class Reporter:
         self.sample()
 
     def add(self, point: SafePoint) -> None:
-        r = point.report
-        has_global_loss = len(r.weights) == self.world or (self.leads and bool(r.staleness))
+        report = point.report
+        has_global_loss = len(report.weights) == self.world or (self.leads and bool(report.staleness))
         if has_global_loss != self._has_global_loss:
             self.flush()  # a tick holds either global or local losses, never both
             self._has_global_loss = has_global_loss
         # other peers have advanced the step
-        if point.link is not None and (point.version > self.step + 1 or not r.weights):
+        if point.link is not None and (point.version > self.step + 1 or not report.weights):
             self.flush()
             self._first = point.version
         self.step = max(self.step, point.version)
-        self._reports.append(r)
-        if sums := r.logged.sums():
+        self._reports.append(report)
+        if sums := report.logged.sums():
             self._logged.append((point.version, sums))
-        if r.balance is not None and self.rank == 0:
-            self.send("balance", shares=r.balance.shares, reason=r.balance.reason)
-        if r.memory is not None:
-            self.send("memory", peak_bytes=r.memory[0], held_bytes=r.memory[1])
+        if report.balance is not None and self.rank == 0:
+            self.send("balance", shares=report.balance.shares, reason=report.balance.reason)
+        if report.memory is not None:
+            self.send("memory", peak_bytes=report.memory[0], held_bytes=report.memory[1])
         # The first step after a save is reported at once, so that a restart has a loss to compare with.
         urgent_step = 1 + (self.saved_step if self._reports_losses else self._begun_step)
         if self.clock() - self._flushed_s >= tick_interval_s(self.world, self.leads) or self.step == urgent_step:
@@ -113,35 +125,32 @@ class Reporter:
         return not (self._has_global_loss and quiet_s(self.world, self.leads))
 
     def flush(self) -> None:
-        if reports := self._reports:
-            values: dict[str, Any] = {}
-            if self._reports_losses and any(r.losses for r in reports):
-                weights = [sum(r.weights) for r in reports]
-                losses = [
-                    sum(r.losses) / weight if weight else math.nan for r, weight in zip(reports, weights, strict=True)
-                ]
-                values["loss" if self._has_global_loss else "own_loss"] = [
-                    x if math.isfinite(x) else None for x in losses
-                ]
-                if not self._has_global_loss:
-                    values["own_weight"] = weights
-            if self._logged:
-                values["own_logged"] = self._logged
-            if staleness := Counter(tau for r in reports for tau in r.staleness):
-                values["staleness"] = {str(tau): count for tau, count in sorted(staleness.items())}
-            sent = Counter[str]()
-            for r in reports:
-                sent.update(r.sent)
-            if sent:
-                values["sent"] = dict(sent)
-            if self.leads:
-                values |= summarize_rates(reports)
-            values |= sum_reports(reports)
-            self.send("ticks", first=min(self._first, self.step), last=self.step, **values)
+        """Send the statistics of the steps since the last flush, and the resource usage if that is due."""
+        if self._reports:
+            self.send("ticks", first=min(self._first, self.step), last=self.step, **self._summarize(self._reports))
         self._flushed_s = self.clock()
         if self._flushed_s - self._sampled_s >= usage_interval_s(self.world, self.leads):
             self.sample()
         self._clear()
+
+    def _summarize(self, reports: list[StepReport]) -> dict[str, Any]:
+        """Return the values of a "ticks" event."""
+        values: dict[str, Any] = {}
+        if self._reports_losses and any(report.losses for report in reports):
+            values |= summarize_losses(reports, self._has_global_loss)
+        if self._logged:
+            values["own_logged"] = self._logged
+        staleness = Counter(tau for report in reports for tau in report.staleness)
+        if staleness:
+            values["staleness"] = {str(tau): count for tau, count in sorted(staleness.items())}
+        sent = Counter[str]()
+        for report in reports:
+            sent.update(report.sent)
+        if sent:
+            values["sent"] = dict(sent)
+        if self.leads:
+            values |= summarize_rates(reports)
+        return values | sum_reports(reports)
 
     def close(self) -> None:
         self.flush()

@@ -30,6 +30,8 @@ from weft.storage.bucket import BucketPath, Location
 from weft.utils.run_origin import changed_since
 from weft.utils.urls import is_url
 
+Load = Callable[..., checkpoint.Checkpoint]
+
 
 def saving_pattern(path: Location, meta: Mapping[str, Any]) -> Pattern:
     """Return the pattern that saved a checkpoint. Raise CheckpointError if the checkpoint lacks its options."""
@@ -46,7 +48,7 @@ def check_records_pattern(path: Location, meta: Mapping[str, Any]) -> None:
 
 
 @contextlib.contextmanager
-def open_saved_state(job: Job, member: int) -> Iterator[Callable[..., checkpoint.Checkpoint]]:
+def open_saved_state(job: Job, member: int) -> Iterator[Load]:
     """Yield a function like ``checkpoint.load`` for the snapshot or checkpoint that the job resumes from."""
     path = Path(job.resume_from)
     if not job.is_spread and job.resume_from != SNAPSHOT:
@@ -69,52 +71,75 @@ def load_checkpoint(job: Job, pattern: Pattern, rank: int) -> Resume:
         changed = changed_since(job.revisions, manifest.meta.get("revision", 0))
 
         # New hyperparameters may move the momentum from the exchange into the optimizer, or back.
-        if changed and pattern.resolver.needs_momentum and saved.resolver.needs_momentum and job.facts:
-            held = load(only=(COMMON_PART,), lazy=checkpoint.LARGE_STATE).parts[COMMON_PART]["exchange"].get(STATE)
-            if held and bool(held["momentum"]) != bool(job.facts.optimizer.momentum):
-                lost.append(EXCHANGE_STATE)
+        if changed and has_momentum_moved(load, job, saved, pattern):
+            lost.append(EXCHANGE_STATE)
 
         # Read the other workers' own state only if it has to be merged or divided.
-        own = pattern.recovery.writer_for(rank)
-        alike = manifest.world == workers and not lost and saved.recovery.writer_for(rank) == own
+        writer = pattern.recovery.writer_for(rank)
+        is_same_layout = manifest.world == workers and not lost and saved.recovery.writer_for(rank) == writer
         was_split = saved.capabilities.splits_model
-        only = (COMMON_PART, part_of(own)) if alike or (was_split and INNER not in lost) else None
+        only = None
+        if is_same_layout or (was_split and INNER not in lost):
+            only = (COMMON_PART, part_of(writer))
         is_lazy = pattern.capabilities.splits_model or (was_split and INNER in lost)
         lazy = checkpoint.LARGE_STATE if is_lazy else (TASK_STATE,)
-        found = load(only=only, lazy=(*lazy, HOST_RANDOM))
-        parts: Parts = {name: part for name, part in found.parts.items() if not name.startswith(PART_PREFIX)}
+        loaded = load(only=only, lazy=(*lazy, HOST_RANDOM))
+        parts = without_task_states(loaded.parts)
 
-        # A worker continues with its own task state if it has the same place in the run.
-        common = found.parts[COMMON_PART]
+        # Select this rank's entries of the common part.
+        common = loaded.parts[COMMON_PART]
         owners = common.get(OWNERS, ())
         if any(owners) and rank < workers:
-            if local_batches(saved, len(owners)) == local_batches(pattern, workers):
-                name = state_part(owners[rank])
-                common[TASK_STATE] = load(only=(name,), lazy=checkpoint.LARGE_STATE).parts[name][TASK_STATE]
-            elif common[TASK_STATE]:
-                common[TASK_STATE]["replaces_others"] = True
+            has_same_place = local_batches(saved, len(owners)) == local_batches(pattern, workers)
+            select_task_state(load, common, rank, has_same_place)
         if TASK_STATE in common and not is_lazy:
             common[TASK_STATE] = checkpoint.materialize(common[TASK_STATE])
+        read_generators(common, rank)
 
-        # The generators of the other ranks stay unread.
-        generators = common.get(HOST_RANDOM, [])
-        if rank < len(generators):
-            generators[rank] = checkpoint.materialize(generators[rank])
-
+        # Convert the state to this pattern.
         if lost:
             parts = drop_extra_state(parts, lost)
         if is_lazy and not pattern.capabilities.splits_model:
             parts = checkpoint.materialize(parts)
     return Resume(
-        found.step,
-        found.world,
+        loaded.step,
+        loaded.world,
         parts,
-        found.meta,
+        loaded.meta,
         changed,
-        is_task_changed=found.meta.get("task_version", job.task_version) != job.task_version,
+        is_task_changed=loaded.meta.get("task_version", job.task_version) != job.task_version,
         is_stored=True,
         witness=job.witness,
     )
+
+
+def has_momentum_moved(load: Load, job: Job, saved: Pattern, pattern: Pattern) -> bool:
+    """Return True if the exchange holds the momentum in either the checkpoint or this run, but not in both."""
+    if not (pattern.resolver.needs_momentum and saved.resolver.needs_momentum and job.facts):
+        return False
+    common = load(only=(COMMON_PART,), lazy=checkpoint.LARGE_STATE).parts[COMMON_PART]
+    state = common["exchange"].get(STATE)
+    return bool(state) and bool(state["momentum"]) != bool(job.facts.optimizer.momentum)
+
+
+def without_task_states(parts: Parts) -> Parts:
+    return {name: part for name, part in parts.items() if not name.startswith(PART_PREFIX)}
+
+
+def select_task_state(load: Load, common: dict[str, Any], rank: int, has_same_place: bool) -> None:
+    """Put this worker's own task state in ``common`` if it has the same place in the run. Otherwise, keep rank 0's."""
+    if has_same_place:
+        name = state_part(common[OWNERS][rank])
+        common[TASK_STATE] = load(only=(name,), lazy=checkpoint.LARGE_STATE).parts[name][TASK_STATE]
+    elif common[TASK_STATE]:
+        common[TASK_STATE]["replaces_others"] = True
+
+
+def read_generators(common: dict[str, Any], rank: int) -> None:
+    """Read the state of this rank's random generators in place. Those of the other ranks stay unread."""
+    generators = common.get(HOST_RANDOM, [])
+    if rank < len(generators):
+        generators[rank] = checkpoint.materialize(generators[rank])
 
 
 def local_batches(pattern: Pattern, workers: int) -> list[int]:
@@ -127,17 +152,17 @@ def initial_weights(job: Job, rank: int, emit: Callable[..., None]) -> Mapping[s
         return None
     try:
         if is_url(job.init_from):
-            found = checkpoint.load(BucketPath.parse(job.init_from), (COMMON_PART,), checkpoint.LARGE_STATE)
+            loaded = checkpoint.load(BucketPath.parse(job.init_from), (COMMON_PART,), checkpoint.LARGE_STATE)
         else:
             source = msgspec.structs.replace(job, resume_from=job.init_from, is_spread=job.is_spread and not job.joins)
             with open_saved_state(source, rank) as load:
-                found = load(only=(COMMON_PART,), lazy=checkpoint.LARGE_STATE)
+                loaded = load(only=(COMMON_PART,), lazy=checkpoint.LARGE_STATE)
     except (CheckpointError, BucketError):
         if not (job.resume_from or job.joins):  # otherwise, the model gets newer weights anyway
             raise
         emit("warning", text=LOST_PARENT, once=True)
         return None
-    return dict(found.parts[COMMON_PART]["model"])
+    return dict(loaded.parts[COMMON_PART]["model"])
 
 
 def joiner_resume(begun: AttemptStart) -> Resume | None:

@@ -16,7 +16,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from weft.engine.attributes.changes import ChangeCodec
 from weft.engine.attributes.snapshots import NO_STATE, Snapshot, take_snapshots
-from weft.engine.inspection.fingerprints import fingerprint, short_digest
+from weft.engine.inspection.fingerprints import class_name, fingerprint, short_digest
 from weft.engine.inspection.object_parts import children_of, hooks_of
 from weft.engine.inspection.traversal import Node, is_opaque, path_of
 from weft.engine.model.running_buffers import saved_buffers
@@ -105,10 +105,7 @@ class AttributeState:
 
     def changed_values(self) -> dict[str, str]:
         """Return a fingerprint of each changed attribute, by path. Only the class of a custom object is compared."""
-        return {
-            each.path: fingerprint(each.value, quick=True, default=lambda other: type(other).__name__)
-            for each in self.places()
-        }
+        return {each.path: fingerprint(each.value, quick=True, default=class_name) for each in self.places()}
 
     def optimizer_tensors(self) -> list[str]:
         """Return the paths of tensors in attributes of the optimizer and of hooks, whether or not they changed."""

@@ -89,7 +89,10 @@ class ChangeCodec:
             raise NotSaved(f"{path} (an integer of {value.bit_length()} bits)")
         if isinstance(value, PLAIN):
             return ["plain", value]
+        return self._encode_object(value, was, now, path)
 
+    def _encode_object(self, value: Any, was: Snapshot | None, now: Snapshot, path: str) -> list[Any]:
+        """Encode the change of a generator, a container, or another object that has parts."""
         # A resumed run can rebuild a container, but any other object must exist after construction.
         before = {}
         if was is not None and was.kind == now.kind:

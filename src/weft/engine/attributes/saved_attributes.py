@@ -27,8 +27,8 @@ class SavedAttributes:
 
     def load(self, resume: Resume) -> None:
         """Load this worker's attributes if it saved its own, and otherwise those of rank 0."""
-        own = resume.parts.get(part_of(self.ctx.pattern.recovery.writer_for(self.ctx.rank)), {})
-        saved = own.get(ATTRIBUTES, resume.parts[COMMON_PART].get(ATTRIBUTES))
+        worker_part = resume.parts.get(part_of(self.ctx.pattern.recovery.writer_for(self.ctx.rank)), {})
+        saved = worker_part.get(ATTRIBUTES, resume.parts[COMMON_PART].get(ATTRIBUTES))
         self.was_reset = saved is None
         saved = dict(saved or {})
         if "self" in saved:  # an option that training modifies starts again if the user has changed it

@@ -46,62 +46,12 @@ def take_snapshots(
         schedule: The learning rate scheduler, which is checkpointed separately.
         inspect: Returns a value's snapshot or the children to search, or None for the default treatment.
     """
-    traversal = Traversal(roots, ATTRIBUTE_LIMITS, depth_first=True)
-    traversal.seen.update((id(each), each) for each in (*roots.values(), schedule))
-    optimizers = {id(optimizer)}
-    if isinstance(optimizer, CombinedOptimizer):
-        optimizers.update(map(id, optimizer.parts))
-
-    def of_object(node: Node) -> Snapshot:
-        value = node.value
-        # The state_dicts of modules and of the run's optimizers omit plain attributes, so those are searched instead.
-        is_searched = isinstance(value, nn.Module) or (node.depth == 0 and isinstance(value, Optimizer))
-        if has_state_dict(value) and not is_searched:
-            traversal.expand(node)
-            state = type(value).__name__, value.state_dict()
-            return Snapshot(STATE_DICT, fingerprint(state, quick=True, default=repr))
-        parts = children(value)
-        if id(value) in optimizers:
-            parts = (part for part in parts if part[1] != "param_groups")
-        traversal.expand(node, parts)
-        return Snapshot(type(value), None, {})
-
-    def of_attribute(node: Node) -> Snapshot:
-        value = node.value
-        if id(value) in tensor_names:
-            return Snapshot(SAVED, tensor_names[id(value)])
-        if isinstance(value, Enum):
-            return Snapshot(type(value), value.name)
-        if isinstance(value, ATOMS):
-            return _of_atom(value)
-        if traversal.has_seen(node) or is_opaque(value):
-            return Snapshot(NO_STATE)
-        if traversal.exceeds_limits(node) or _holds_data(value):
-            return Snapshot(UNSEEN)
-        if isinstance(value, GENERATORS):
-            traversal.expand(node)
-            return Snapshot(type(value), generator_state(value))
-        if _is_vocabulary(value):  # visiting each item would give the same snapshot, but far more slowly
-            traversal.expand(node)
-            return Snapshot(type(value), None, {key: _of_word(item) for key, item in children_of(value).items()})
-        return of_object(node)
-
-    def of_node(node: Node) -> Snapshot:
-        found = inspect(node)
-        if found is None:
-            return of_attribute(node) if node.depth else of_object(node)
-        if isinstance(found, Snapshot):
-            return found
-        if node.depth and traversal.has_seen(node) and not isinstance(node.value, tuple):
-            return Snapshot(NO_STATE)
-        traversal.expand(node, ((node.value, key, part) for key, part in found.items()))
-        return Snapshot(type(node.value), None, {})
-
+    search = _Search(roots, tensor_names, optimizer, schedule)
     snapshots: dict[str, Snapshot] = {}
     siblings: dict[int, Any] = {0: snapshots}  # by depth, along the current path
-    for node in traversal:
+    for node in search.traversal:
         try:
-            snapshot = of_node(node)
+            snapshot = search.of_node(node, inspect(node))
         except Exception:  # third-party objects may raise when they are inspected
             if node.depth == 0:
                 raise
@@ -109,6 +59,65 @@ def take_snapshots(
         siblings[node.depth][node.keys[-1]] = snapshot
         siblings[node.depth + 1] = snapshot.parts
     return snapshots
+
+
+class _Search:
+    """Takes the snapshot of one node at a time, and adds the node's children to the traversal."""
+
+    def __init__(
+        self, roots: Mapping[str, Any], tensor_names: Mapping[int, str], optimizer: Optimizer | None, schedule: Any
+    ) -> None:
+        self.tensor_names = tensor_names
+        self.traversal = Traversal(roots, ATTRIBUTE_LIMITS, depth_first=True)
+        self.traversal.seen.update((id(each), each) for each in (*roots.values(), schedule))
+        self.optimizer_ids = {id(optimizer)}
+        if isinstance(optimizer, CombinedOptimizer):
+            self.optimizer_ids.update(map(id, optimizer.parts))
+
+    def of_object(self, node: Node) -> Snapshot:
+        value = node.value
+        # The state_dicts of modules and of the run's optimizers omit plain attributes, so those are searched instead.
+        is_searched = isinstance(value, nn.Module) or (node.depth == 0 and isinstance(value, Optimizer))
+        if has_state_dict(value) and not is_searched:
+            self.traversal.expand(node)
+            state = type(value).__name__, value.state_dict()
+            return Snapshot(STATE_DICT, fingerprint(state, quick=True, default=repr))
+        parts = children(value)
+        if id(value) in self.optimizer_ids:
+            parts = (part for part in parts if part[1] != "param_groups")
+        self.traversal.expand(node, parts)
+        return Snapshot(type(value), None, {})
+
+    def of_attribute(self, node: Node) -> Snapshot:
+        value = node.value
+        if id(value) in self.tensor_names:
+            return Snapshot(SAVED, self.tensor_names[id(value)])
+        if isinstance(value, Enum):
+            return Snapshot(type(value), value.name)
+        if isinstance(value, ATOMS):
+            return _of_atom(value)
+        if self.traversal.has_seen(node) or is_opaque(value):
+            return Snapshot(NO_STATE)
+        if self.traversal.exceeds_limits(node) or _holds_data(value):
+            return Snapshot(UNSEEN)
+        if isinstance(value, GENERATORS):
+            self.traversal.expand(node)
+            return Snapshot(type(value), generator_state(value))
+        if _is_vocabulary(value):  # visiting each item would give the same snapshot, but far more slowly
+            self.traversal.expand(node)
+            return Snapshot(type(value), None, {key: _of_word(item) for key, item in children_of(value).items()})
+        return self.of_object(node)
+
+    def of_node(self, node: Node, inspected: Snapshot | Mapping[Any, Any] | None) -> Snapshot:
+        """Return the snapshot of ``node``, given what the ``inspect`` callback has returned for it."""
+        if inspected is None:
+            return self.of_attribute(node) if node.depth else self.of_object(node)
+        if isinstance(inspected, Snapshot):
+            return inspected
+        if node.depth and self.traversal.has_seen(node) and not isinstance(node.value, tuple):
+            return Snapshot(NO_STATE)
+        self.traversal.expand(node, ((node.value, key, part) for key, part in inspected.items()))
+        return Snapshot(type(node.value), None, {})
 
 
 def _of_atom(value: Any) -> Snapshot:

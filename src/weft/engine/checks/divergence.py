@@ -9,7 +9,7 @@ from typing import Any
 import torch
 
 from weft.engine.optimizers.optimizer_state import options_of
-from weft.engine.training.replica import Replica
+from weft.engine.step.exchange import WorkerModel
 from weft.errors import TaskError
 
 SAMPLES = 64  # elements sampled from each parameter
@@ -23,7 +23,7 @@ class DivergenceCheck:
     The checksums are compared after 1, 2, 4, 8, ... updates.
     """
 
-    def __init__(self, replica: Replica, has_copy: bool = True) -> None:
+    def __init__(self, replica: WorkerModel, has_copy: bool = True) -> None:
         """Create the check for ``replica``.
 
         Pass ``has_copy=False`` if the workers do not each hold their own full copy of the parameters. Only the
@@ -92,6 +92,7 @@ class DivergenceCheck:
 def numeric_options(options: Mapping[str, Any]) -> Iterator[float]:
     """Yield the numeric values among an optimizer's options, such as the learning rate and betas."""
     for value in options.values():
-        for each in value if isinstance(value, tuple | list) else [value]:
+        items = value if isinstance(value, tuple | list) else [value]
+        for each in items:
             if isinstance(each, int | float) or (isinstance(each, torch.Tensor) and each.numel() == 1):
                 yield float(each)

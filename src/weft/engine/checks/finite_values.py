@@ -9,7 +9,8 @@ import torch
 from weft.comm.link import SoloLink, all_gather_object
 from weft.engine.gradients.flat_buffers import all_finite, largest_magnitude, local_tensors
 from weft.engine.optimizers.elementwise_optimizers import has_hooks
-from weft.engine.training.replica import Replica
+from weft.engine.step.exchange import WorkerModel
+from weft.engine.step.training_data import TrainingData
 from weft.errors import TaskError
 
 LOSS, GRADIENT, UPDATE = range(3)  # the phases of a step, in order
@@ -34,8 +35,9 @@ class FiniteCheck:
     before a save, so that the host does not wait for the backward pass.
     """
 
-    def __init__(self, replica: Replica) -> None:
+    def __init__(self, replica: WorkerModel, data: TrainingData) -> None:
         self.replica = replica
+        self.data = data
         self.is_local = not replica.ctx.pattern.recovery.skips_bad_steps  # the workers do not meet in every step
         self.masks = replica.non_finite_parameters()  # a parameter may contain infinity on purpose
         # A hook or a custom optimizer may clean the gradients or skip the step, so only its result is checked.
@@ -52,7 +54,7 @@ class FiniteCheck:
         losses = replica.report.losses
         self._read_total()
         self.step = replica.step + 1
-        self.indices = replica.data.indices
+        self.indices = self.data.indices
         if not math.isfinite(losses[0]) and replica.needs_finite_loss:
             self._record(LOSS, str(losses[0]))
 
@@ -78,7 +80,10 @@ class FiniteCheck:
 
         step, phase, value, _ = min(filter(None, by_rank))
         first_rank = replica.ctx.rank if self.is_local else 0
-        examples = {rank: own[3] for rank, own in enumerate(by_rank, first_rank) if own and own[:2] == [step, phase]}
+        examples = {}
+        for rank, finding in enumerate(by_rank, first_rank):
+            if finding and finding[:2] == [step, phase]:
+                examples[rank] = finding[3]
         where = f"rank {', '.join(map(str, examples))} at step {step}"
         message = MESSAGES[phase].format(value=value, where=where) + "".join(examples.values())
         raise TaskError(message).at_bad_step(step, *examples)

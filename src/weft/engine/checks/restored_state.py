@@ -34,8 +34,10 @@ def verify_optimizer(verifier: Verifier, live: Mapping[str, Any], saved: Mapping
     """Compare two results of ``optimizer_state_by_name``. The optimizer may have added entries of its own."""
     differing = []
     for name, entries in saved["state"].items():
-        own = live["state"].get(name, {})
-        differing += [f"{key} of {name}" for key, value in entries.items() if not is_restored(own.get(key), value)]
+        live_entries = live["state"].get(name, {})
+        differing += [
+            f"{key} of {name}" for key, value in entries.items() if not is_restored(live_entries.get(key), value)
+        ]
     if not differing:
         verifier.passed(Check.RESTORED_OPTIMIZER)
         return
@@ -57,6 +59,10 @@ def is_restored(live: Any, saved: Any, may_round: bool = False) -> bool:
         return isinstance(live, Mapping) and all(is_restored(live.get(key), saved[key]) for key in saved)
     if not isinstance(saved, Tensor | StoredTensor):
         return saved is None or (live is not None and not differs_as_number(live, saved))
+    return is_tensor_restored(live, saved, may_round)
+
+
+def is_tensor_restored(live: Any, saved: Tensor | StoredTensor, may_round: bool) -> bool:
     if isinstance(live, int | float):  # some optimizers convert their step count
         live = torch.tensor(live, dtype=saved.dtype)
     if not isinstance(live, Tensor | Slice) or tuple(live.shape) != tuple(saved.shape):

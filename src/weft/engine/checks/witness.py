@@ -10,21 +10,25 @@ import contextlib
 import copy
 import math
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, Protocol
 
 import msgspec
 import numpy as np
 import torch
 
+from weft.comm.link import Link
 from weft.data.partition import Indices
 from weft.data.seeding import key_int
-from weft.engine.context import Resume
+from weft.engine.context import Context, Resume
+from weft.engine.evaluation.validation import Validation
 from weft.engine.feed.batches import SPARE_BATCH_SIZE, BatchLoader
 from weft.engine.feed.data_feed import Feed, IndexedFeed
+from weft.engine.feed.loading.dataset_state import DatasetState
 from weft.engine.inspection.fingerprints import fingerprint, sample_of
 from weft.engine.inspection.rng_state import seed_cpu
+from weft.engine.step.forward_backward import ForwardBackward
+from weft.engine.step.training_data import TrainingData
 from weft.engine.tolerances import base_tolerance
-from weft.engine.training.replica import Replica
 from weft.task import Task
 from weft.task_support.progress import read_fields
 from weft.utils.run_origin import Sample
@@ -32,6 +36,20 @@ from weft.utils.tracebacks import one_line
 from weft.verification import Check, Verifier
 
 NEXT_EXAMPLES = 16
+
+
+class WitnessSource(Protocol):
+    """The members of a ``Replica`` from which a witness is computed."""
+
+    ctx: Context
+    link: Link
+    seed: int
+    step: int
+    computes_jointly: bool
+    data: TrainingData
+    datasets: DatasetState
+    passes: ForwardBackward
+    validation: Validation
 
 
 class Witness(msgspec.Struct, kw_only=True):
@@ -61,7 +79,7 @@ class Witness(msgspec.Struct, kw_only=True):
 
 
 @contextlib.contextmanager
-def recording_witness(replica: Replica, feed: Feed) -> Iterator[None]:
+def recording_witness(replica: WitnessSource, feed: Feed) -> Iterator[None]:
     """Emit the witness of the state that was just saved.
 
     The examples are loaded first, because an evaluation may advance the datasets' generators. The loss comes last, so
@@ -85,7 +103,7 @@ def recording_witness(replica: Replica, feed: Feed) -> Iterator[None]:
         ctx.emit("witness", **msgspec.to_builtins(witness))
 
 
-def verify_witness(replica: Replica, feed: Feed, resume: Resume) -> bool:
+def verify_witness(replica: WitnessSource, feed: Feed, resume: Resume) -> bool:
     """Compare the restored state's witness with the recorded one. Return False if the loss was not run."""
     ctx = replica.ctx
     before = msgspec.convert(resume.witness, Witness | None)
@@ -105,7 +123,7 @@ def verify_witness(replica: Replica, feed: Feed, resume: Resume) -> bool:
     return False
 
 
-def compare(replica: Replica, feed: Feed, before: Witness) -> bool:
+def compare(replica: WitnessSource, feed: Feed, before: Witness) -> bool:
     verifier = replica.ctx.verifier
     now, batch = load_examples(replica, feed)
 
@@ -130,7 +148,7 @@ def compare(replica: Replica, feed: Feed, before: Witness) -> bool:
     return True
 
 
-def all_agree(replica: Replica, is_ready: bool) -> bool:
+def all_agree(replica: WitnessSource, is_ready: bool) -> bool:
     """Return True if all workers that compute the loss together are ready."""
     if not replica.computes_jointly:
         return is_ready
@@ -185,7 +203,7 @@ def compare_examples(verifier: Verifier, before: Witness, now: Witness) -> None:
         )
 
 
-def load_examples(replica: Replica, feed: Feed) -> tuple[Witness, Any]:
+def load_examples(replica: WitnessSource, feed: Feed) -> tuple[Witness, Any]:
     """Return a witness without its loss, and the batch for that loss, which is None if there is none."""
     ctx = replica.ctx
     config = ctx.config
@@ -213,7 +231,7 @@ def load_examples(replica: Replica, feed: Feed) -> tuple[Witness, Any]:
     return witness, batch
 
 
-def peek(replica: Replica, feed: IndexedFeed) -> tuple[Sample, Any]:
+def peek(replica: WitnessSource, feed: IndexedFeed) -> tuple[Sample, Any]:
     """Return a fingerprint of this rank's next examples, which is empty if they are random, and a batch of them."""
     draw = feed.peek()
     indices = draw.indices[:NEXT_EXAMPLES]
@@ -225,7 +243,7 @@ def peek(replica: Replica, feed: IndexedFeed) -> tuple[Sample, Any]:
     return (first if first.equals(second) else Sample()), batch
 
 
-def batch_size(replica: Replica) -> int:
+def batch_size(replica: WitnessSource) -> int:
     """Return a size that any model accepts, and that needs no more memory than training does."""
     data = replica.data
     microbatch = math.ceil(replica.ctx.config.batch / data.num_local_batches / data.num_microbatches)
@@ -242,13 +260,13 @@ def in_epoch(batches: BatchLoader, epoch: int) -> Iterator[None]:
         batches.epoch = current
 
 
-def load(replica: Replica, batches: BatchLoader, indices: Indices) -> Any:
-    with replica.training_state.datasets.preserved(replica.ctx.facts.loading.counters):
+def load(replica: WitnessSource, batches: BatchLoader, indices: Indices) -> Any:
+    with replica.datasets.preserved(replica.ctx.facts.loading.counters):
         seed_cpu(key_int(replica.seed, "witness"))
         return batches(indices)
 
 
-def add_loss(replica: Replica, witness: Witness, batch: Any) -> bool:
+def add_loss(replica: WitnessSource, witness: Witness, batch: Any) -> bool:
     """Complete ``witness``. Return False on the workers of a split model that do not have the first batch's loss."""
     seed = key_int(replica.seed, "witness") >> 1
     first = replica.passes.trial_loss(copy.deepcopy(batch), seed)
@@ -268,9 +286,9 @@ def add_loss(replica: Replica, witness: Witness, batch: Any) -> bool:
     return True
 
 
-def least_precise_dtype(replica: Replica) -> str:
+def least_precise_dtype(replica: WitnessSource) -> str:
     ctx = replica.ctx
     dtypes = {param.dtype for param in ctx.facts.params if "float" in param.dtype}
-    if ctx.pattern.workload.uses_autocast:
-        dtypes.add(ctx.pattern.workload.autocast_dtype)
+    if ctx.pattern.step_options.uses_autocast:
+        dtypes.add(ctx.pattern.step_options.autocast_dtype)
     return max(sorted(dtypes), key=lambda dtype: base_tolerance("same layout", dtype), default="float32")

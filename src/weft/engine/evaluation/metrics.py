@@ -95,10 +95,10 @@ def validate_sums(task: Task, batch: Any, parts: Any, loss: Callable[[], Any]) -
 
     If ``parts`` has no "loss" entry, ``loss()`` is called to add one.
     """
-    who = f"{type(task).__name__}.evaluate"
+    method = f"{type(task).__name__}.evaluate"
     if not isinstance(parts, Mapping):
         raise TaskError(
-            f"{who} returned a value of type {type(parts).__name__}. Return a dict such as {{'accuracy': "
+            f"{method} returned a value of type {type(parts).__name__}. Return a dict such as {{'accuracy': "
             f"(num_correct, num_examples)}}."
         )
     if "loss" not in parts:
@@ -116,8 +116,8 @@ def validate_sums(task: Task, batch: Any, parts: Any, loss: Callable[[], Any]) -
             checked[name] = (total, float(count))
         except (TypeError, ValueError, RuntimeError) as error:
             raise TaskError(
-                f"{who} returned {pair!r} for the metric {name!r}. Return a pair (sum over the batch, count), so that "
-                "the workers' results can be added. The sum is a number or a tensor, and the count is a number."
+                f"{method} returned {pair!r} for the metric {name!r}. Return a pair (sum over the batch, count), so "
+                "that the workers' results can be added. The sum is a number or a tensor, and the count is a number."
             ) from error
     return checked
 
@@ -164,8 +164,8 @@ class MetricTotals:
         """Return the final metrics of all validation sets."""
         totals = {name: (total.clone(), float(self.counts[name])) for name, total in self.sums.items()}
         metrics: dict[str, float] = {}
-        for set_name, own in by_set(totals).items():
-            summary = self._summarize_set(own)
+        for set_name, set_totals in by_set(totals).items():
+            summary = self._summarize_set(set_totals)
             if set_name:
                 metrics.setdefault("loss", summary["loss"])
             metrics |= qualified(set_name, summary)

@@ -149,10 +149,10 @@ class Validation:
         group = self.worker.batch_group
         divide = self._divide_global_batches if self.ctx.facts.global_batch.gathers else self._divide
         for data in self.sets:
-            own = divide(data, part, num_parts)
+            local_part = divide(data, part, num_parts)
             with self.evaluation_mode(), contextlib.closing(data.loaders):
-                for number, batch in enumerate(data.load(own)):
-                    indices = own.examples(number)
+                for number, batch in enumerate(data.load(local_part)):
+                    indices = local_part.examples(number)
                     with (
                         self.precision(),
                         group.computing(len(indices) > 0) if group.gathers else contextlib.nullcontext(),

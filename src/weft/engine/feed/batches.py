@@ -83,7 +83,9 @@ class BatchLoader(BatchCollator):
             place = self.place.tensor if device.type == "cpu" else lambda t, name: t
             self.tensors = [place(t, item_name(k)) for k, t in enumerate(dataset.tensors)]
             self._sources = dataset.tensors
-            self._cast = [(t, shallow_fingerprint(t)) for t, own in zip(dataset.tensors, self.tensors) if t is not own]
+            self._cast = [
+                (t, shallow_fingerprint(t)) for t, cast in zip(dataset.tensors, self.tensors) if t is not cast
+            ]
         self.newest: Indices | None = None  # the indices of the latest batch
         self.epoch = 0  # for subclasses that key the random numbers
 
@@ -117,8 +119,8 @@ class BatchLoader(BatchCollator):
 
         ``batch`` must be the most recently loaded batch.
         """
-        found = (name for name, t in tensors_in(batch) if t.is_floating_point() and t.isnan().any())
-        if (name := next(found, None)) is None:
+        names_with_nan = (name for name, t in tensors_in(batch) if t.is_floating_point() and t.isnan().any())
+        if (name := next(names_with_nan, None)) is None:
             return ""
         if (
             isinstance(self.dataset, Reader)
@@ -175,18 +177,18 @@ def count_examples(task: Task, batch: Any) -> float:
 def check_loss(loss: Any, task: Task) -> None:
     if isinstance(loss, Tensor) and loss.requires_grad and loss.dim() == 0:
         return
-    who = f"{type(task).__name__}.loss"
+    method = f"{type(task).__name__}.loss"
     if not isinstance(loss, Tensor):
         raise TaskError(
-            f"{who} returned a value of type {type(loss).__name__}, not a tensor. Return the scalar mean loss of the "
-            "batch."
+            f"{method} returned a value of type {type(loss).__name__}, not a tensor. Return the scalar mean loss of "
+            "the batch."
         )
     if loss.dim() != 0:
-        raise TaskError(f"{who} returned a tensor of shape {tuple(loss.shape)}, not a scalar. Return its .mean().")
+        raise TaskError(f"{method} returned a tensor of shape {tuple(loss.shape)}, not a scalar. Return its .mean().")
     if not loss.is_floating_point():
-        raise TaskError(f"{who} returned a tensor of dtype {loss.dtype}. Return a floating-point scalar.")
+        raise TaskError(f"{method} returned a tensor of dtype {loss.dtype}. Return a floating-point scalar.")
     raise TaskError(
-        f"{who} returned a tensor that does not require gradients. Compute it from model(batch) without detach(), "
+        f"{method} returned a tensor that does not require gradients. Compute it from model(batch) without detach(), "
         "no_grad() or .item(), and leave at least one parameter unfrozen."
     )
 
@@ -255,10 +257,10 @@ def table_advice(dataset: Any) -> str:
 
 def check_map_style(dataset: Any, which: str, task: Task) -> int:
     """Return the length of a map-style dataset. Raise TaskError if ``dataset`` is not one, or is empty."""
-    who = f"{type(task).__name__}.data"
+    method = f"{type(task).__name__}.data"
     if isinstance(dataset, DataLoader):
         raise TaskError(
-            f"{who}: the {which} set is a DataLoader, but Weft builds the batches itself, so that it can divide and "
+            f"{method}: the {which} set is a DataLoader, but Weft builds the batches itself, so that it can divide and "
             "resume them. Return the datasets:\n"
             "  - return DataLoader(train_set, ...), DataLoader(validation_set, ...)\n"
             "  + return train_set, validation_set\n"
@@ -266,12 +268,12 @@ def check_map_style(dataset: Any, which: str, task: Task) -> int:
         )
     if not hasattr(dataset, "__len__") or not hasattr(dataset, "__getitem__"):
         raise TaskError(
-            f"{who}: the {which} set has the unsupported type {type(dataset).__name__}. Return a map-style dataset "
+            f"{method}: the {which} set has the unsupported type {type(dataset).__name__}. Return a map-style dataset "
             "(with __len__ and __getitem__), an IterableDataset or weft.data.Shards."
         )
     if advice := table_advice(getattr(dataset, "dataset", dataset)):  # unwrap a Subset
-        raise TaskError(f"{who}: the {which} set {advice}")
+        raise TaskError(f"{method}: the {which} set {advice}")
     n = len(dataset)
     if n == 0:
-        raise TaskError(f"{who}: the {which} set has no examples.")
+        raise TaskError(f"{method}: the {which} set has no examples.")
     return n

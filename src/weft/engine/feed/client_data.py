@@ -24,7 +24,7 @@ def clients_of(train: Any, task: Task, config: Config, number: int, least: int =
     The examples are partitioned among ``number`` clients. If ``number`` is 0, the task's ``client_of`` assigns them,
     and the clients are ordered by key.
     """
-    return [own for own in all_clients_of(train, task, config, number) if len(own) >= least]
+    return [indices for indices in all_clients_of(train, task, config, number) if len(indices) >= least]
 
 
 def all_clients_of(train: Any, task: Task, config: Config, number: int) -> list[Indices]:
@@ -46,17 +46,22 @@ def small_clients_warning(train: Any, task: Task, config: Config, number: int, l
 
     Raise TaskError if every client has too few examples.
     """
-    sizes = [len(own) for own in all_clients_of(train, task, config, number)]
+    sizes = [len(indices) for indices in all_clients_of(train, task, config, number)]
     small = [client for client, size in enumerate(sizes) if size < least]
     if not small:
         return ""
     names = [str(client) for client in small] if number else np.unique(keys_of(train, task))[small].tolist()
-    who = f"{len(small)} of {len(sizes)} clients ({', '.join(map(str, names[:SHOWN]))}{', ...' * (len(small) > SHOWN)})"
+    listed = ", ".join(map(str, names[:SHOWN]))
+    if len(small) > SHOWN:
+        listed += ", ..."
+    subject = f"{len(small)} of {len(sizes)} clients ({listed})"
     why = f"fewer than {least} examples, but the model's BatchNorm cannot normalize a single example"
     remedy = "Use GroupNorm or LayerNorm to include them"
     if len(small) == len(sizes):
-        raise TaskError(f"{who} have {why}. {remedy}.")
-    return f"{who} {'has' if len(small) == 1 else 'have'} {why}. Such clients are excluded from all rounds. {remedy}."
+        raise TaskError(f"{subject} have {why}. {remedy}.")
+    return (
+        f"{subject} {'has' if len(small) == 1 else 'have'} {why}. Such clients are excluded from all rounds. {remedy}."
+    )
 
 
 def validation_indices(
@@ -71,31 +76,31 @@ def validation_indices(
     if not len(test):
         return []
     owner = np.full(len(train), -1)  # -1 marks the examples of excluded clients
-    for client, own in enumerate(owned):
-        owner[own] = client
+    for client, indices in enumerate(owned):
+        owner[indices] = client
     takes_part = owner >= 0
     rule = parse_partitioner(config.partition)
     client_of_example = getattr(task, "held_out_client_of", None)
     if number and not rule.needs_keys:
         if not rule.needs_labels:
-            found = alike(owner[takes_part], config.seed, np.zeros(takes_part.sum()), np.zeros(len(test)))
+            test_owner = alike(owner[takes_part], config.seed, np.zeros(takes_part.sum()), np.zeros(len(test)))
         elif targets_of(test) is None:
             return []
         else:
-            found = alike(owner[takes_part], config.seed, labels_of(train)[takes_part], labels_of(test))
+            test_owner = alike(owner[takes_part], config.seed, labels_of(train)[takes_part], labels_of(test))
     elif client_of_example is None:
         return []
     else:
         client_of = dict(zip(keys_of(train, task).tolist(), owner.tolist(), strict=True))
         keys = np.asarray([client_of_example(k) for k in range(len(test))]).tolist()
-        found = np.asarray([client_of.get(key, -1) for key in keys])  # -1 marks a client that does not train
+        test_owner = np.asarray([client_of.get(key, -1) for key in keys])  # -1 marks a client that does not train
         for key, client in client_of.items():
-            if client >= 0 and client not in found:
+            if client >= 0 and client not in test_owner:
                 raise TaskError(
                     f"{type(task).__name__}.held_out_client_of assigns no validation example to client {key!r}, so "
                     "that client cannot be evaluated. Give every client some validation examples, or remove the "
                     "method."
                 )
-    order = np.argsort(found, kind="stable")
-    cuts = np.searchsorted(found[order], np.arange(len(owned) + 1))
+    order = np.argsort(test_owner, kind="stable")
+    cuts = np.searchsorted(test_owner[order], np.arange(len(owned) + 1))
     return [order[begin:end] for begin, end in itertools.pairwise(cuts)]

@@ -259,15 +259,15 @@ class SampledFeed(IndexedFeed):
     def draw_at(self, step: int, local_batch: int) -> Draw:
         """Return any local batch of any step. Loaders prepare only this rank's own."""
         sampler = self.sampler
-        own = sampler.rank
+        own_rank = sampler.rank
         sampler.step = step
-        if local_batch == own:
+        if local_batch == own_rank:
             return self.next()
         self._number += len(self._expected)
         self._expected = []
         sampler.rank = local_batch
         draw = self._draw()
-        sampler.rank = own
+        sampler.rank = own_rank
         return draw
 
     def peek(self) -> Draw:

@@ -132,7 +132,7 @@ def with_contents(like: Any, contents: Any) -> Any:
         parts = [with_contents(like[k % len(like)], part) for k, part in enumerate(contents)]
         return getattr(like, "_make", type(like))(parts)
     if isinstance(contents, dict) and like is not None:
-        own = placeable_fields(like)
-        parts_by_key = {key: with_contents(own.get(key), part) for key, part in contents.items()}
+        like_fields = placeable_fields(like)
+        parts_by_key = {key: with_contents(like_fields.get(key), part) for key, part in contents.items()}
         return parts_by_key if type(like) is dict else replace_fields(like, parts_by_key)
     return contents

@@ -57,16 +57,17 @@ def read_streams(validation: Any, seed: int) -> Any:
 
 def check_sets(validation: Any, train: Any, task: Task) -> dict[str, int]:
     """Return the length of each dataset. Raise TaskError if one of them or its name is invalid."""
-    who = f"{type(task).__name__}.data"
-    for name, dataset in validation.items() if has_names(validation) else ():
+    method = f"{type(task).__name__}.data"
+    named = validation if has_names(validation) else {}
+    for name, dataset in named.items():
         if not (isinstance(name, str) and NAME.fullmatch(name)):
             raise TaskError(
-                f"{who}: {name!r} cannot name a validation set, because it becomes part of its metrics' names. Use a "
-                "string of letters, digits, underscores and hyphens."
+                f"{method}: {name!r} cannot name a validation set, because it becomes part of its metrics' names. "
+                "Use a string of letters, digits, underscores and hyphens."
             )
         if isinstance(dataset, Tensor | np.ndarray) and not isinstance(train, Tensor | np.ndarray):
             raise TaskError(
-                f"{who}: the validation set is a dict of arrays keyed by name ({name!r}), but a dict must hold "
+                f"{method}: the validation set is a dict of arrays keyed by name ({name!r}), but a dict must hold "
                 "separate validation sets. If they are the columns of one set, pass a TensorDataset of them. If each "
                 "is a set, pass list(array)."
             )

@@ -145,9 +145,11 @@ class CompressionPlan:
             return [f"{name}: {TOO_SMALL}."]
         result = []
         optimizer = self.facts.optimizer
-        if (compressed := self.payload_bytes()) >= (whole := sum(self.facts.gradient_bytes.values())):
+        compressed = self.payload_bytes()
+        uncompressed = sum(self.facts.gradient_bytes.values())
+        if compressed >= uncompressed:
             result.append(
-                f"{name} sends {compressed:,} bytes, compared with {whole:,} without compression. Remove it, or "
+                f"{name} sends {compressed:,} bytes, compared with {uncompressed:,} without compression. Remove it, or "
                 "compress more strongly."
             )
         if self.collectives(workers).scattered:

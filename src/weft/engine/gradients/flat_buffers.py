@@ -72,8 +72,11 @@ class FlatBuffers:
         """Return the part of each buffer that the consecutive parameters ``names`` cover, by buffer index."""
         slices = {}
         for k, buffer in enumerate(self.buffers):
-            if own := [name for name in names if self.places[name][0] == k]:
-                slices[k] = buffer.narrow(0, self.places[own[0]][1], sum(self.views[name].numel() for name in own))
+            members = [name for name in names if self.places[name][0] == k]
+            if members:
+                start = self.places[members[0]][1]
+                length = sum(self.views[name].numel() for name in members)
+                slices[k] = buffer.narrow(0, start, length)
         return slices
 
     def hold_gradients(self, params: Mapping[str, Tensor]) -> list[RemovableHandle]:

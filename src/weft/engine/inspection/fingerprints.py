@@ -66,10 +66,20 @@ def fingerprint(value: Any, *, quick: bool = False, default: Callable[[Any], Any
     return hex_digest(repr(summarize(value)))
 
 
+def class_name(value: Any) -> str:
+    """Return the name of an object's class. As the ``default`` of ``fingerprint``, it ignores the object's contents."""
+    return type(value).__name__
+
+
+def pickled_fingerprint(value: Any) -> str:
+    """Return a fingerprint of everything that pickle would keep of ``value``."""
+    return fingerprint(value, default=pickled_parts)
+
+
 def pickled_parts(value: Any) -> Any:
     """Return what pickle would keep of an object. As the ``default`` of ``fingerprint``, it accepts any batch."""
     if isinstance(value, set | frozenset):
-        return sorted(fingerprint(item, default=pickled_parts) for item in value)
+        return sorted(pickled_fingerprint(item) for item in value)
     if hasattr(value, "__qualname__"):  # a class or function
         return str(value.__qualname__)
     if isinstance(value, bytearray):
@@ -100,7 +110,7 @@ def sampled(array: Any) -> Any:
 
 def short_digest(value: Any) -> str:
     """Return a fingerprint that is cheap to store. Of an unsupported object, it covers only the class."""
-    return fingerprint(value, default=lambda other: type(other).__name__)[:8]
+    return fingerprint(value, default=class_name)[:8]
 
 
 def initial_fingerprints(model: nn.Module) -> dict[str, str]:

@@ -35,13 +35,13 @@ def children_of(thing: Any) -> Mapping[Any, Any]:
     if isinstance(thing, FunctionType):
         defaults = {f"argument {k}": value for k, value in enumerate(thing.__defaults__ or ())}
         return dict(_closure_of(thing)) | defaults | vars(thing)
-    own = dict(getattr(thing, "__dict__", {}))
-    own |= {name: getattr(thing, name) for name in _slots_of(thing) if hasattr(thing, name)}
+    attributes = dict(getattr(thing, "__dict__", {}))
+    attributes |= {name: getattr(thing, name) for name in _slots_of(thing) if hasattr(thing, name)}
     if isinstance(thing, torch.optim.Optimizer):
-        own = {key: part for key, part in own.items() if key not in SKIPPED_OPTIMIZER_ATTRIBUTES}
+        attributes = {key: part for key, part in attributes.items() if key not in SKIPPED_OPTIMIZER_ATTRIBUTES}
     if isinstance(thing, nn.Module | torch.optim.Optimizer):  # hook IDs come from a process-wide counter
-        own = {key: part for key, part in own.items() if "_hooks" not in key}
-    return own
+        attributes = {key: part for key, part in attributes.items() if "_hooks" not in key}
+    return attributes
 
 
 def is_inspectable(value: Any) -> bool:
@@ -98,8 +98,8 @@ def assign(holder: Any, key: Any, part: Any) -> None:
 
 
 def remove_child(holder: Any, key: Any) -> None:
-    own = holder if isinstance(holder, dict) else getattr(holder, "__dict__", {})
-    own.pop(key, None)
+    entries = holder if isinstance(holder, dict) else getattr(holder, "__dict__", {})
+    entries.pop(key, None)
 
 
 def refill(container: Any, items: Iterable[Any]) -> None:

@@ -87,7 +87,7 @@ class BatchPlacer:
             return type(value)(*(self._place(p, dotted_name(name, k), tag) for k, p in zip(value._fields, value)))
         if isinstance(value, list | tuple):
             names = (dotted_name(name, item_name(k)) for k in range(len(value)))
-            return type(value)(self._place(part, own, tag) for part, own in zip(value, names))
+            return type(value)(self._place(part, part_name, tag) for part, part_name in zip(value, names))
         return self._with(
             value, {k: self._place(v, dotted_name(name, k), tag) for k, v in placeable_fields(value).items()}
         )
@@ -110,8 +110,9 @@ class BatchPlacer:
             TENSORLESS_BATCHES[key] = weakref.ref(batch, lambda _: TENSORLESS_BATCHES.pop(key, None)), examples
         except TypeError:
             TENSORLESS_BATCHES.pop(id(self._newest), None)
-            self._newest, me = batch, weakref.ref(self)
-            TENSORLESS_BATCHES[key] = (lambda: getattr(me(), "_newest", None)), examples
+            self._newest = batch
+            weak_self = weakref.ref(self)
+            TENSORLESS_BATCHES[key] = (lambda: getattr(weak_self(), "_newest", None)), examples
 
 
 def is_plain_host_tensor(tensor: Tensor) -> bool:
@@ -142,11 +143,11 @@ def tensors_in(value: Any, name: str = "") -> Iterator[tuple[str, Tensor]]:
         yield name, value
     elif isinstance(value, PackedSequence):
         yield name, value.data
+    elif isinstance(value, list | tuple):
+        for index, part in enumerate(value):
+            yield from tensors_in(part, dotted_name(name, item_name(index)))
     else:
-        is_list = isinstance(value, list | tuple)
-        for key, part in (
-            ((item_name(k), part) for k, part in enumerate(value)) if is_list else placeable_fields(value).items()
-        ):
+        for key, part in placeable_fields(value).items():
             yield from tensors_in(part, dotted_name(name, key))
 
 

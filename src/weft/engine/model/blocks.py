@@ -26,10 +26,10 @@ def find_blocks(task: Task, model: nn.Module, disjoint: bool = True) -> dict[str
             of the model is skipped, and TaskError is raised if two of the task's own blocks share one.
     """
     names = {module: name for name, module in model.named_modules() if name}
-    own = type(task).blocks is not Task.blocks
-    found = check(task, names, task.blocks(model)) if own else list(outermost(model))
-    blocks = {names[block]: block for block in found if block is not model}
-    if disjoint and not own:
+    is_overridden = type(task).blocks is not Task.blocks
+    modules = check(task, names, task.blocks(model)) if is_overridden else list(outermost(model))
+    blocks = {names[block]: block for block in modules if block is not model}
+    if disjoint and not is_overridden:
         return with_own_parameters(model, blocks)
     if disjoint and (shared := shared_parameter(blocks)):
         raise TaskError(
@@ -41,29 +41,30 @@ def find_blocks(task: Task, model: nn.Module, disjoint: bool = True) -> dict[str
 
 
 def check(task: Task, names: dict[nn.Module, str], inputs: Any) -> Sequence[nn.Module]:
-    who = f"{type(task).__name__}.blocks"
+    method = f"{type(task).__name__}.blocks"
     if isinstance(inputs, nn.ModuleList | nn.Sequential):
         inputs = list(inputs)
     if not isinstance(inputs, list | tuple) or not all(isinstance(block, nn.Module) for block in inputs):
         raise TaskError(
-            f"{who} returned {type(inputs).__name__}. Return a list of the model's submodules. For example:\n{EXAMPLE}"
+            f"{method} returned {type(inputs).__name__}. Return a list of the model's submodules. "
+            f"For example:\n{EXAMPLE}"
         )
     for block in inputs:
         if block not in names:
             raise TaskError(
-                f"{who} returned a {type(block).__name__} that is not part of the model. Return the model's own "
+                f"{method} returned a {type(block).__name__} that is not part of the model. Return the model's own "
                 f"submodules. For example:\n{EXAMPLE}"
             )
         if not any(True for _ in block.parameters()):
-            raise TaskError(f"{who} returned {names[block]!r}, which has no parameters. Remove it from the list.")
+            raise TaskError(f"{method} returned {names[block]!r}, which has no parameters. Remove it from the list.")
     for inner in inputs:
         for outer in inputs:
             if inner is not outer and names[inner].startswith(f"{names[outer]}."):
                 raise TaskError(
-                    f"{who} returned {names[inner]!r}, which is nested in {names[outer]!r}. Return only one of them."
+                    f"{method} returned {names[inner]!r}, which is nested in {names[outer]!r}. Return only one of them."
                 )
     if len({id(block) for block in inputs}) < len(inputs):
-        raise TaskError(f"{who} returned a module twice. Return each module once.")
+        raise TaskError(f"{method} returned a module twice. Return each module once.")
     return list(inputs)
 
 
@@ -72,20 +73,20 @@ def outermost(module: nn.Module) -> Sequence[nn.Module]:
 
     Entries without parameters are skipped. If this finds no blocks, return the direct children that have parameters.
     """
-    found: list[nn.Module] = []
+    blocks: list[nn.Module] = []
 
     def walk(module: nn.Module, listed: bool) -> None:
         for child in module.children():
             if isinstance(child, nn.ModuleList | nn.Sequential):
                 walk(child, True)
             elif listed:
-                if any(True for _ in child.parameters()) and child not in found:
-                    found.append(child)
+                if any(True for _ in child.parameters()) and child not in blocks:
+                    blocks.append(child)
             else:
                 walk(child, False)
 
     walk(module, isinstance(module, nn.ModuleList | nn.Sequential))
-    return found or [child for child in module.children() if any(True for _ in child.parameters())]
+    return blocks or [child for child in module.children() if any(True for _ in child.parameters())]
 
 
 def with_own_parameters(model: nn.Module, blocks: dict[str, nn.Module]) -> dict[str, nn.Module]:

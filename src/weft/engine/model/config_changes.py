@@ -46,11 +46,11 @@ class ConfigChanges:
 
     def changes(self) -> Settings:
         """Return the settings that this process has changed."""
-        found: Settings = {}
+        by_path: Settings = {}
         for path, settings in self._settings().items():
             if changed := not_in(self._baseline[path], settings):
-                found[path] = changed
-        return found
+                by_path[path] = changed
+        return by_path
 
     def meta(self) -> dict[str, Any]:
         """Return the checkpoint metadata that describes the model with all known changes."""
@@ -94,11 +94,11 @@ def merged(*changes: Settings) -> Settings:
 
 def find_configs(model: nn.Module) -> dict[str, Any]:
     """Return each configuration of the transformers models in ``model`` once, by its path."""
-    found: dict[int, tuple[str, Any]] = {}
+    configs: dict[int, tuple[str, Any]] = {}
 
     def add(path: str, config: Any) -> None:
-        if config is not None and id(config) not in found:
-            found[id(config)] = (path, config)
+        if config is not None and id(config) not in configs:
+            configs[id(config)] = (path, config)
             for name in getattr(config, "sub_configs", ()):
                 add(f"{path}.{name}", getattr(config, name, None))
 
@@ -106,7 +106,7 @@ def find_configs(model: nn.Module) -> dict[str, Any]:
         if is_transformers_model(module):
             for name in ("config", "generation_config"):
                 add(plain_key(f"{prefix}.{name}"), getattr(module, name, None))
-    return dict(found.values())
+    return dict(configs.values())
 
 
 def settings_of(config: Any) -> dict[str, Any]:

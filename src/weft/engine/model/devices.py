@@ -84,16 +84,16 @@ def _why_not_gpu(config: Config, pattern: Pattern | None, num: int, workers: int
 
 def _unused_accelerator() -> str:
     """Describe an accelerator that is present although CUDA is unavailable, or return "" if there is none."""
-    found = torch.accelerator.current_accelerator(check_available=True)
-    if found is not None and found.type != "cuda":
-        return f"the {found.type} accelerator here is unused, because Weft supports only CUDA"
+    accelerator = torch.accelerator.current_accelerator(check_available=True)
+    if accelerator is not None and accelerator.type != "cuda":
+        return f"the {accelerator.type} accelerator here is unused, because Weft supports only CUDA"
     if num := torch.cuda.device_count():
         return f"torch cannot initialize CUDA on the {_gpus(num)} here (run `weft doctor`)"
     return ""
 
 
 def _gpus(num: int) -> str:
-    return f"{num} GPU{'s' * (num != 1)}"
+    return "1 GPU" if num == 1 else f"{num} GPUs"
 
 
 def worker_device(facts: Facts, rank: int) -> torch.device:

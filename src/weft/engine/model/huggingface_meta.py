@@ -66,11 +66,11 @@ def is_peft_model(module: nn.Module) -> bool:
 
 def find_models(model: nn.Module) -> Iterator[tuple[str, nn.Module]]:
     """Yield the outermost transformers and peft models, with their state_dict prefixes."""
-    found: tuple[str, ...] = ()
+    prefixes: tuple[str, ...] = ()
     for name, module in model.named_modules():
-        if not name.startswith(found) and (is_transformers_model(module) or is_peft_model(module)):
+        if not name.startswith(prefixes) and (is_transformers_model(module) or is_peft_model(module)):
             prefix = f"{name}." if name else ""
-            found += (prefix,)
+            prefixes += (prefix,)
             yield plain_key(prefix), module
 
 

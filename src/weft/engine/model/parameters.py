@@ -59,9 +59,9 @@ def check_no_outside_parameters(task: Task, model: nn.Module, loss: Tensor) -> N
 
     Modules in eval mode are exempt, because they are taken to be fixed, like a teacher model.
     """
-    own = {id(p) for p in model.parameters()}
+    parameter_ids = {id(p) for p in model.parameters()}
     for leaf in leaves_of(loss):
-        if id(leaf) in own:
+        if id(leaf) in parameter_ids:
             continue
         if isinstance(leaf, nn.Parameter):
             module, name = find_owner(leaf)
@@ -110,7 +110,9 @@ def gradient_hook_warning(model: nn.Module, who: str, workers: int) -> str:
 
 
 def max_norm_warning(model: nn.Module, who: str, workers: int) -> str:
-    for name, module in model.named_modules() if workers > 1 else ():
+    if workers <= 1:
+        return ""
+    for name, module in model.named_modules():
         if isinstance(module, nn.Embedding | nn.EmbeddingBag) and module.max_norm is not None:
             return (
                 f"{name!r} of {who}'s model has max_norm={module.max_norm:g}. Each worker renormalizes only the rows "
@@ -169,9 +171,9 @@ def noting_outside_parameters(task: Task, model: nn.Module) -> Iterator[None]:
     try:
         yield
     except RuntimeError as error:
-        own = {id(p) for p in model.parameters()}
+        parameter_ids = {id(p) for p in model.parameters()}
         for key, value in inspectable_children(task).items():
-            if isinstance(value, nn.Module) and any(id(p) not in own for p in value.parameters()):
+            if isinstance(value, nn.Module) and any(id(p) not in parameter_ids for p in value.parameters()):
                 error.add_note(
                     f"The task has parameters of its own in self.{key}. They are not trained, and --dtype does not "
                     f"apply to them. {PUT_INTO_MODEL}"
@@ -198,8 +200,8 @@ def find_owner(parameter: Tensor) -> tuple[nn.Module | None, str]:
     """Search all live modules for ``parameter``, and return its module and its name there."""
     for thing in gc.get_objects():
         if issubclass(type(thing), nn.Module):
-            for name, own in thing.__dict__.get("_parameters", {}).items():
-                if own is parameter:
+            for name, candidate in thing.__dict__.get("_parameters", {}).items():
+                if candidate is parameter:
                     return thing, name
     return None, ""
 

@@ -19,12 +19,12 @@ BufferSlot = tuple[dict[str, Tensor | None], str]
 def buffer_slots(model: nn.Module, names: Collection[str]) -> dict[str, list[BufferSlot]]:
     """Return the locations of each named buffer. A shared buffer has one location per module that holds it."""
     of = {id(b): n for n, b in model.named_buffers() if n in names}
-    found: dict[str, list[BufferSlot]] = {n: [] for n in of.values()}
+    slots: dict[str, list[BufferSlot]] = {n: [] for n in of.values()}
     for module in model.modules():
         for key, buffer in module._buffers.items():
             if id(buffer) in of:
-                found[of[id(buffer)]].append((module._buffers, key))
-    return found
+                slots[of[id(buffer)]].append((module._buffers, key))
+    return slots
 
 
 @contextmanager
@@ -42,11 +42,11 @@ def discard_writes(buffers: Sequence[BufferSlot]) -> Iterator[None]:
 
 def saved_buffers(model: nn.Module) -> set[str]:
     """Return the names of the model's persistent buffers, which are the ones included in its state_dict."""
-    found = set()
+    names = set()
     for prefix, module in model.named_modules(remove_duplicate=False):
-        own = (key for key, buffer in module._buffers.items() if buffer is not None)
-        found |= {f"{prefix}.{key}" if prefix else key for key in own if key not in module._non_persistent_buffers_set}
-    return found
+        keys = (key for key, buffer in module._buffers.items() if buffer is not None)
+        names |= {f"{prefix}.{key}" if prefix else key for key in keys if key not in module._non_persistent_buffers_set}
+    return names
 
 
 def fill_lowest(buffer: Tensor) -> None:
@@ -140,9 +140,9 @@ class ModelBuffers:
                 )
             check_replacement(self.who, each.name, each.tensor, now[0])
             replaced.append((each, cast(Tensor, now[0])))
-        own = {id(each.tensor) for each in held}
+        held_ids = {id(each.tensor) for each in held}
         # Modules may swap their buffers, or assign a view of one to another.
-        values = [new.clone() if id(new) in own or new._base is not None else new for _, new in replaced]
+        values = [new.clone() if id(new) in held_ids or new._base is not None else new for _, new in replaced]
         for (each, _), value in zip(replaced, values, strict=True):
             each.tensor.copy_(value)
             for of, key in each.places:

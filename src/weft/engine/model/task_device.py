@@ -114,9 +114,9 @@ def _device_advice(task: Task) -> str:
     device = getattr(task, DEVICE_ATTR, torch.device("cpu"))
     on_cpu = [path for path, value in _attributes(task) if isinstance(value, Tensor) and value.is_cpu]
     left = f", but not plain tensors such as {abbreviate_names(on_cpu)}" if on_cpu else ""
-    own = f" This task sets self.device itself, to {task.device!r}." if task.device != device else ""
+    override_note = f" This task sets self.device itself, to {task.device!r}." if task.device != device else ""
     return (
         f"{type(task).__name__} uses a tensor on the wrong device. Weft moves the model, the batches and the task's "
         f"modules to {device}{left}. Create other tensors with device=self.device or move them with .to(self.device), "
-        f"in any method except __init__. Call .cpu() before .numpy().{own}"
+        f"in any method except __init__. Call .cpu() before .numpy().{override_note}"
     )

@@ -5,7 +5,8 @@ Unlike torch's numeric indices, names stay valid if a resumed run orders or spli
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import chain
 from typing import Any
 
 import torch
@@ -26,9 +27,9 @@ def optimizer_state_by_name(optimizer: torch.optim.Optimizer, params: Mapping[st
     order = [names[id(p)] for g in optimizer.param_groups for p in g["params"]]
     states = {order[i]: s for i, s in state["state"].items()}
     for k, inner in enumerate(inner_optimizers(optimizer)):
-        for p, own in inner.state.items():
-            if own and id(p) in names and own is not optimizer.state.get(p):
-                named = {f"{INNER}{k}.{key}": value for key, value in own.items()}
+        for p, entries in inner.state.items():
+            if entries and id(p) in names and entries is not optimizer.state.get(p):
+                named = {f"{INNER}{k}.{key}": value for key, value in entries.items()}
                 states[names[id(p)]] = states.get(names[id(p)], {}) | named
     groups = [
         {k: v for k, v in g.items() if k != "params"} | {"params": [order[i] for i in g["params"]]}
@@ -65,11 +66,15 @@ INNER = "inner optimizer "
 
 def inner_optimizers(optimizer: torch.optim.Optimizer) -> list[torch.optim.Optimizer]:
     """Return the optimizers that ``optimizer`` wraps, as attributes or inside a list, tuple or dict attribute."""
-    found: list[torch.optim.Optimizer] = []
+    optimizers: list[torch.optim.Optimizer] = []
     for value in inspectable_children(vars(optimizer)).values():
-        many = value.values() if type(value) is dict else value if type(value) in (list, tuple) else [value]
-        found += [each for each in many if isinstance(each, torch.optim.Optimizer)]
-    return found
+        items: Iterable[Any] = [value]
+        if type(value) is dict:
+            items = value.values()
+        elif type(value) in (list, tuple):
+            items = value
+        optimizers += [each for each in items if isinstance(each, torch.optim.Optimizer)]
+    return optimizers
 
 
 def mean_state(states: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
@@ -96,34 +101,20 @@ def load_optimizer_state_by_name(
 ) -> None:
     """Load ``state`` into ``optimizer``. The order of the parameters may have changed, but not their groups."""
     names = {id(p): n for n, p in params.items()}
-    own = [[names[id(p)] for p in group["params"]] for group in optimizer.param_groups]
-    saved = [list(group["params"]) for group in state["param_groups"]]
-    if differ := sorted({n for members in saved for n in members} ^ {n for members in own for n in members}):
-        more = f" and {len(differ) - 5} more" if len(differ) > 5 else ""
-        raise CheckpointError(
-            "The checkpoint's optimizer and the task's optimizer have different parameters. Only one of them has "
-            f"{', '.join(map(repr, differ[:5]))}{more}. Resume with the task that saved the checkpoint."
-        )
-    if [set(members) for members in saved] != [set(members) for members in own]:
-        raise CheckpointError(
-            "The task's optimizer groups its parameters differently from the checkpoint's (parameter groups: "
-            f"{len(saved)} in the checkpoint, {len(own)} in the task). Resume with the task that saved the checkpoint."
-        )
-    position = {n: k for k, n in enumerate(n for members in own for n in members)}
-    groups = [  # torch matches parameters by position
-        dict(group) | {"params": [position[n] for n in members]}
-        for group, members in zip(state["param_groups"], own, strict=True)
+    group_names = [[names[id(p)] for p in group["params"]] for group in optimizer.param_groups]
+    _check_same_groups([list(group["params"]) for group in state["param_groups"]], group_names)
+
+    # torch matches parameters by position.
+    position = {name: k for k, name in enumerate(chain.from_iterable(group_names))}
+    groups = [
+        dict(group) | {"params": [position[name] for name in members]}
+        for group, members in zip(state["param_groups"], group_names, strict=True)
     ]
     states = {name: _state_in_layout_of(each, params[name]) for name, each in state["state"].items()}
     outer = {n: {k: v for k, v in s.items() if not k.startswith(INNER)} for n, s in states.items()}
     inner = inner_optimizers(optimizer)
-    shared = [  # loading creates new group dicts, but a nested optimizer may share the old ones
-        (each, k, number)
-        for each in inner
-        for k, group in enumerate(each.param_groups)
-        for number, own_group in enumerate(optimizer.param_groups)
-        if group is own_group
-    ]
+    shared = _shared_groups(optimizer, inner)
+
     current = optimizer.state_dict()
     device = next((p.device for p in params.values()), torch.device("cpu"))
     # torch moves only the per-parameter state to the parameters' device.
@@ -133,10 +124,42 @@ def load_optimizer_state_by_name(
     )
     if not type(optimizer).__module__.startswith("torch."):
         _restore_dtypes(optimizer, params, outer)
+
+    # Loading has created new group dicts, but a nested optimizer may share the old ones.
     for each, k, number in shared:
         each.param_groups[k] = optimizer.param_groups[number]
     for k, each in enumerate(inner):
         _load_inner(each, f"{INNER}{k}.", optimizer, names, states)
+
+
+def _check_same_groups(saved: list[list[str]], current: list[list[str]]) -> None:
+    """Raise CheckpointError unless two optimizers have the same parameter names in each group."""
+    differ = sorted(set(chain.from_iterable(saved)) ^ set(chain.from_iterable(current)))
+    if differ:
+        more = f" and {len(differ) - 5} more" if len(differ) > 5 else ""
+        raise CheckpointError(
+            "The checkpoint's optimizer and the task's optimizer have different parameters. Only one of them has "
+            f"{', '.join(map(repr, differ[:5]))}{more}. Resume with the task that saved the checkpoint."
+        )
+    if [set(members) for members in saved] != [set(members) for members in current]:
+        raise CheckpointError(
+            "The task's optimizer groups its parameters differently from the checkpoint's (parameter groups: "
+            f"{len(saved)} in the checkpoint, {len(current)} in the task). "
+            "Resume with the task that saved the checkpoint."
+        )
+
+
+def _shared_groups(
+    outer: torch.optim.Optimizer, inner: list[torch.optim.Optimizer]
+) -> list[tuple[torch.optim.Optimizer, int, int]]:
+    """Return (nested optimizer, its group number, the outer group number) for each parameter group that is shared."""
+    shared = []
+    for nested in inner:
+        for nested_number, group in enumerate(nested.param_groups):
+            for outer_number, outer_group in enumerate(outer.param_groups):
+                if group is outer_group:
+                    shared.append((nested, nested_number, outer_number))
+    return shared
 
 
 def _restore_dtypes(
@@ -148,7 +171,8 @@ def _restore_dtypes(
         for key, value in entries.items():
             loaded = state.get(key)
             if isinstance(value, torch.Tensor) and isinstance(loaded, torch.Tensor):
-                if loaded.dtype == params[name].dtype != value.dtype and key != "step":
+                was_cast = loaded.dtype == params[name].dtype and loaded.dtype != value.dtype
+                if was_cast and key != "step":
                     state[key] = value.to(loaded.device, copy=True)
 
 
@@ -170,12 +194,12 @@ def _load_inner(
 ) -> None:
     """Load a nested optimizer's state. Parameters with no saved entry share the outer optimizer's state."""
     for group, p in ((g, p) for g in inner.param_groups for p in g["params"] if id(p) in names):
-        own = {k.removeprefix(prefix): v for k, v in saved.get(names[id(p)], {}).items() if k.startswith(prefix)}
-        if own:
+        entries = {k.removeprefix(prefix): v for k, v in saved.get(names[id(p)], {}).items() if k.startswith(prefix)}
+        if entries:
             on_cpu = () if group.get("fused") or group.get("capturable") else ("step",)  # as in torch's optimizers
             inner.state[p] = {
                 k: v.to("cpu" if k in on_cpu else p.device, copy=True) if isinstance(v, torch.Tensor) else v
-                for k, v in own.items()
+                for k, v in entries.items()
             }
         elif p in outer.state:
             inner.state[p] = outer.state[p]

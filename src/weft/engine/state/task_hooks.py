@@ -111,7 +111,7 @@ class TaskHooks:
             return {}
         link = self.worker.link
         common[OWNERS] = owners_of(all_gather_object(link, digest_of(common[TASK_STATE])))
-        if 0 < link.rank == common[OWNERS][link.rank]:
+        if link.rank > 0 and common[OWNERS][link.rank] == link.rank:
             return {state_part(link.rank): {TASK_STATE: common[TASK_STATE]}}
         return {}
 

@@ -55,8 +55,8 @@ class TrainingState:
             "draws": streams,
         }
         if ctx.facts.loading.saves_state:
-            own = self.datasets.state_dict(ctx.facts.loading.counters)
-            gathered = all_gather_state(link, own)
+            dataset_state = self.datasets.state_dict(ctx.facts.loading.counters)
+            gathered = all_gather_state(link, dataset_state)
             state["datasets"] = dict(zip(streams, gathered, strict=True))  # by local batch
             state["initial_datasets"] = self._initial_datasets
         return state | self.local()
@@ -95,10 +95,10 @@ class TrainingState:
         self.data.seek(resume.meta, state.get("stream"))
         if "datasets" in state:
             saved = state["datasets"]
-            own = saved[rng_streams(worker.ctx, worker.ctx.world)[worker.ctx.rank] % len(saved)]
+            dataset_state = saved[rng_streams(worker.ctx, worker.ctx.world)[worker.ctx.rank] % len(saved)]
             if resume.is_task_changed:
-                own = self._without_changed_settings(own, state.get("initial_datasets", {}))
-            self.datasets.load_state_dict(own)
+                dataset_state = self._without_changed_settings(dataset_state, state.get("initial_datasets", {}))
+            self.datasets.load_state_dict(dataset_state)
 
         self._load_attributes(resume)
         self.configs = ConfigChanges(worker.model, saved_changes(resume.meta))
@@ -114,10 +114,10 @@ class TrainingState:
         """Compare what a checkpoint would hold now with ``resume``. All ranks must call this together."""
         ctx = self.worker.ctx
         common = resume.parts[COMMON_PART]
-        own = resume.parts.get(part_of(ctx.pattern.recovery.writer_for(ctx.rank)), {})
+        worker_part = resume.parts.get(part_of(ctx.pattern.recovery.writer_for(ctx.rank)), {})
         optimizer = self.worker.optimizer_state()
         verify_weights(ctx.verifier, self.model.state_dict(), common["model"], self.model.first_names)
-        verify_optimizer(ctx.verifier, optimizer, own.get("optimizer", common["optimizer"]))
+        verify_optimizer(ctx.verifier, optimizer, worker_part.get("optimizer", common["optimizer"]))
 
     def _without_changed_settings(self, saved: Mapping[str, Any], initial: Mapping[str, str]) -> dict[str, Any]:
         """Drop the datasets' state that only the user has changed, and warn if training has changed it too."""

@@ -24,6 +24,8 @@ from weft.engine.step.training_data import TrainingData
 from weft.errors import DataError
 
 Precision = Callable[[], AbstractContextManager[Any]]
+#: A micro-batch's loss, which may still be on its way from a GPU, with its weight and its dataset indices.
+PendingLoss = tuple[Tensor, float, Indices]
 
 
 class LocalLoss(NamedTuple):
@@ -60,62 +62,90 @@ class ForwardBackward:
         self.needs_exact_weights = needs_exact_weights(worker.ctx)
 
     def run(self, indices: Indices) -> LocalLoss:
-        """Scale each micro-batch's gradients by its fraction of the step's ``divisor``."""
+        """Run forward and backward on each micro-batch, and accumulate the gradients.
+
+        They are scaled so that summing them over the ranks gives a mean.
+
+        Args:
+            indices: The dataset indices of this rank's local batch.
+        """
         worker = self.worker
         timer = worker.timer
         group = worker.batch_group
         microbatches = self.data.microbatches(indices)
-        last = max(0, sum(len(each) > 0 for each in microbatches) - 1)  # the empty ones come last
         loaded = self.load_all(microbatches) if self.needs_exact_weights else []
+        last, fraction = self._plan_last_backward(microbatches, loaded)
 
-        # Small float16 values would underflow if a pass started from a fraction of the global batch. As under DDP,
-        # the passes compute the mean of the local batch, which the last one scales down.
-        fraction = 1.0
-        weights = [weight for _, weight in loaded]
-        is_local = self.has_local_gradients and not group.communicates
-        if any(weights) and is_local and any(p.dtype == torch.float16 for p in worker.params.values()):
-            fraction = sum(weights) / worker.divisor
-            last = max(number for number, weight in enumerate(weights) if weight)
-
-        results = []
+        losses: list[PendingLoss] = []
+        batch = None
         for number, microbatch in enumerate(microbatches):
             with timer.phase("data"):
                 batch, weight = loaded[number] if loaded else self.data.load(microbatch)
             if not weight and not self.data.needs_filler:
                 continue
-
             has_rows = bool(len(microbatch) if group.communicates else weight)
 
             with timer.phase("forward"), group.computing(has_rows):
                 loss = self._forward(batch, weight, has_rows)
-                if weight or not group.communicates:
-                    results.append((timer.fetch(loss), weight, microbatch))
-                else:
-                    zero_nan_gradients(loss)
+                self._record_loss(losses, loss, weight, microbatch)
 
             with timer.phase("backward"), group.computing(has_rows):
-                if number == last and worker.before_last_backward is not None:
-                    worker.before_last_backward()
-                with scaling_gradients(worker.params.values(), fraction if number == last else 1.0):
-                    self.backward(loss, weight / (worker.divisor * fraction), is_final=number + 1 == len(microbatches))
+                scaling = self._begin_last_backward(fraction) if number == last else nullcontext()
+                with scaling:
+                    scale = weight / (worker.divisor * fraction)
+                    self.backward(loss, scale, is_final=number + 1 == len(microbatches))
 
         # A filler's zeros would make the optimizer step the parameters that no example has used.
         if self.has_local_gradients and not len(indices):
             worker.model.zero_grad()
-
-        # Read the losses only now, because that waits for a GPU.
         self.check_overflow()
-        timer.wait()
+        return self._read_losses(losses, microbatches, latest_batch=batch)
+
+    def _plan_last_backward(
+        self, microbatches: Sequence[Indices], loaded: Sequence[tuple[Any, float]]
+    ) -> tuple[int, float]:
+        """Return the number of the last micro-batch with examples, and the factor that it applies to all gradients.
+
+        The factor is 1 except in float16, where small values would underflow if a pass started from a fraction of the
+        global batch. As under DDP, the passes then compute the mean of the local batch, which the last one scales down.
+        """
+        worker = self.worker
+        weights = [weight for _, weight in loaded]
+        is_local = self.has_local_gradients and not worker.batch_group.communicates
+        if any(weights) and is_local and any(p.dtype == torch.float16 for p in worker.params.values()):
+            last = max(number for number, weight in enumerate(weights) if weight)
+            return last, sum(weights) / worker.divisor
+        num_filled = sum(len(each) > 0 for each in microbatches)  # the empty ones come last
+        return max(0, num_filled - 1), 1.0
+
+    def _begin_last_backward(self, fraction: float) -> AbstractContextManager[None]:
+        """Announce the last backward pass with examples to the exchange, and return the context for that pass."""
+        if self.worker.before_last_backward is not None:
+            self.worker.before_last_backward()
+        if fraction == 1.0:
+            return nullcontext()
+        return scaling_gradients(self.worker.params.values(), fraction)
+
+    def _record_loss(self, losses: list[PendingLoss], loss: Tensor, weight: float, microbatch: Indices) -> None:
+        """Append ``loss`` to ``losses``, unless its pass runs only to take part in the other workers' collectives."""
+        if weight or not self.worker.batch_group.communicates:
+            losses.append((self.worker.timer.fetch(loss), weight, microbatch))
+        else:
+            zero_nan_gradients(loss)
+
+    def _read_losses(self, losses: list[PendingLoss], microbatches: Sequence[Indices], latest_batch: Any) -> LocalLoss:
+        """Sum the losses, and check the inputs of any that is not finite. This waits for a GPU, so it comes last."""
+        self.worker.timer.wait()
         total = 0.0
         total_weight = 0.0
-        for fetched, weight, microbatch in results:
+        for fetched, weight, microbatch in losses:
             value = fetched.item()
             total += value * weight
             total_weight += weight
             if math.isfinite(value):
                 continue
             if microbatch is microbatches[-1]:
-                self.check_inputs(value, batch)
+                self.check_inputs(value, latest_batch)
             else:
                 reloaded, _ = self.data.load(microbatch)
                 self.check_inputs(value, reloaded)
@@ -219,7 +249,7 @@ class ForwardBackward:
 def scaling_gradients(params: Iterable[Tensor], factor: float) -> Iterator[None]:
     """Multiply the accumulated gradients by ``factor``, and also those that are computed within this context."""
     hooks = []
-    for p in params if factor != 1.0 else ():
+    for p in params:
         if p.grad is not None:
             p.grad.mul_(factor)
         if p.requires_grad:

@@ -47,8 +47,8 @@ class GroupedTrainingData(TrainingData):
     def microbatches(self, indices: Indices) -> list[Indices]:
         with self._worker.timer.phase("data"):
             groups = self.feed.groups(self.drawn, self.grouper) if len(self.drawn) else []
-        self._collated = {own[0]: batch for own, batch in groups}
-        microbatches = [np.array(own, np.int64) for own, _ in groups]
+        self._collated = {members[0]: batch for members, batch in groups}
+        microbatches = [np.array(members, np.int64) for members, _ in groups]
         empty = self.drawn[:0]
         self._dealt = np.concatenate([empty, *microbatches])
         self.indices = without_slots(self._dealt)

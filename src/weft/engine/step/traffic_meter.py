@@ -14,8 +14,8 @@ class Meter:
     Bytes are counted from the end of the previous step, so they include any evaluation or checkpoint in between.
     """
 
-    def __init__(self, links: Mapping[str, Link], aside: Collection[str] = ()) -> None:
-        self.aside = frozenset(aside)
+    def __init__(self, links: Mapping[str, Link], background_groups: Collection[str] = ()) -> None:
+        self.background_groups = frozenset(background_groups)
         self.traffics = {name: link.traffic for name, link in links.items() if link.world > 1}
         self.sent = {name: t.bytes_sent for name, t in self.traffics.items()}
         self.begin()
@@ -27,7 +27,7 @@ class Meter:
         for (name, t), (busy_s, wait_s, messages, sent_before) in zip(
             self.traffics.items(), self.at_start, strict=True
         ):
-            if name not in self.aside:
+            if name not in self.background_groups:
                 report.exchange_s += t.busy_s - busy_s
                 report.wait_s += t.wait_s - wait_s
             report.messages += t.messages - messages

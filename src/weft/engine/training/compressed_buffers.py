@@ -73,11 +73,11 @@ def take_momentum(replica: WorkerModel) -> Momentum | None:
     Return the original momentum setting. If the preflight found that this is not possible for the optimizer, leave it
     unchanged and return None.
     """
-    found = replica.ctx.facts.optimizer.momentum
-    if found is None:
+    momentum = replica.ctx.facts.optimizer.momentum
+    if momentum is None:
         return None
     set_momentum(replica.optimizer.param_groups, 0.0)
-    return Momentum(*found)
+    return Momentum(*momentum)
 
 
 def set_momentum(groups: Iterable[dict[str, Any]], factor: float) -> None:
@@ -142,9 +142,9 @@ def with_momentum(optimizer: Mapping[str, Any], saved: Mapping[str, Any], own: S
             velocity[name] = velocity[name] + share if name in velocity else share
     key = "exp_avg" if is_mean else "momentum_buffer"
     states = {name: dict(state) for name, state in optimizer["state"].items()}
-    for name, whole in velocity.items():
+    for name, full_velocity in velocity.items():
         if not is_mean or name in states:  # Adam has no state for parameters that never had a gradient
-            states.setdefault(name, {})[key] = whole
+            states.setdefault(name, {})[key] = full_velocity
     groups = [dict(group) for group in optimizer["param_groups"]]
     set_momentum(groups, factor)
     return {"state": states, "param_groups": groups}
@@ -189,10 +189,10 @@ class CompressedBuffers(FlatBuffers):
         self.num_compressed = len({p.dtype for p in large.values()})
         self.parts: list[CompressedSlice] = []
         for (bucket, names), k in product(enumerate(self.buckets), range(self.num_compressed)):
-            if own := [name for name in names if self.places[name][0] == k]:
+            if members := [name for name in names if self.places[name][0] == k]:
                 feedback = build(
                     spec,
-                    [(name, params[name].shape) for name in own],
+                    [(name, params[name].shape) for name in members],
                     self.bucket_slices[bucket][k],
                     seed=key_int(seed, "codec"),
                     momentum=momentum,
@@ -202,7 +202,7 @@ class CompressedBuffers(FlatBuffers):
                     feedback.chunked = chunked_if_smaller(
                         feedback.codec, len(self.bucket_slices[bucket][k]), link.world
                     )
-                self.parts.append(CompressedSlice(bucket, k, own, feedback))
+                self.parts.append(CompressedSlice(bucket, k, members, feedback))
         #: The uncompressed buffers. Their momentum is applied after the exchange, as the optimizer would apply it.
         self.whole = self.buffers[self.num_compressed :]
         self.moments = [RunningMomentum(momentum, flat) for flat in self.whole] if momentum is not None else []
@@ -251,15 +251,15 @@ class CompressedBuffers(FlatBuffers):
 
         The momentum of compressed tensors is summed over the ranks, so each rank gets ``1 / world`` of it.
         """
-        own = self._velocity()
+        velocities = self._velocity()
         for part in self.parts:
             if isinstance(feedback := part.feedback, MomentumCorrection):
                 feedback.momentum.steps = steps
-                own |= by_name(feedback.momentum.velocity, feedback.segments)
+                velocities |= by_name(feedback.momentum.velocity, feedback.segments)
         for moment in self.moments:
             moment.steps = steps
         for name, value in velocity.items():
-            own[name].copy_(value / self.link.world if name in self.first else value)
+            velocities[name].copy_(value / self.link.world if name in self.first else value)
 
     def own_state(self) -> dict[str, Any]:
         return merged({f"{part.buffer}": part.feedback.own_state_dict()} for part in self.parts)
@@ -272,10 +272,10 @@ class CompressedBuffers(FlatBuffers):
         if not (state := resume.parts[COMMON_PART]["exchange"].get(STATE)):
             return  # the checkpoint was saved without this codec, so there is no state to load
         if resume.world == self.link.world:
-            own = resume.parts[part_of(self.link.rank)][STATE]
+            rank_state = resume.parts[part_of(self.link.rank)][STATE]
         else:
-            own = divide_evenly([part[STATE] for part in resume.parts.values()], self.link.world)
-        self.restore(state, own)
+            rank_state = divide_evenly([part[STATE] for part in resume.parts.values()], self.link.world)
+        self.restore(state, rank_state)
 
     def restore(self, state: Mapping[str, Any], own: Mapping[str, Any]) -> None:
         """Load values that ``state`` and ``own_state`` returned."""

@@ -226,9 +226,9 @@ class GradientAllReduce(Exchange):
         return update
 
     def _join(self, update: Update) -> Update:
+        """All-reduce the gradients together with each rank's weight, loss and requests, and return their mean."""
         assert self.flat is not None
         replica = self.replica
-        rank = self.link.rank
         if self.took_momentum:
             check_momentum(replica.optimizer)
         loss_scale = replica.scaler.scale
@@ -236,24 +236,8 @@ class GradientAllReduce(Exchange):
             multiply(local_tensors(update.tensors()), 1 / loss_scale)
             loss_scale = 1.0
         self._fill_buffers(update)
-        self.tail.zero_()
-        stop = request_flags(replica.ctx)
-        is_global = self.link.world == replica.ctx.world  # islands announce new buffers in the global round instead
-        late = float(len(replica.late_buffers)) if is_global else 0.0
-        own = (
-            update.weight,
-            replica.report.losses[0],
-            stop,
-            replica.seconds,
-            late,
-            self.divergence_check.own() if self.divergence_check else 0.0,
-        )
-        self.rows[rank] = torch.tensor(own, dtype=torch.float64)
-        touched = self._touched(update)
-        if len(touched) == len(self.position):
-            self.presence.fill_(1.0)
-        elif touched:
-            self.presence[[self.position[n] for n in touched]] = 1.0
+        is_global = self.link.world == replica.ctx.world
+        self._fill_tail(update, is_global)
         if self.running.count != len(replica.running):
             self.running = self._make_running()
         staged = self.running.stage(replica.local_weight / replica.divisor)
@@ -265,9 +249,7 @@ class GradientAllReduce(Exchange):
             self.divergence_check.compare(sums)
         replica.report.losses = losses
         replica.report.weights = weights
-        replica.report.skew_s = max(seconds) - seconds[rank]
-        if self.is_on_stream or self.flat.queue is not None:  # the link does not see this time
-            replica.report.exchange_s += max(0.0, (replica.timer.exchange_s or 0.0) - replica.report.skew_s)
+        self._record_waiting(seconds)
         if is_global:
             replica.rebalance(seconds)
         self.agree(flags)
@@ -286,6 +268,36 @@ class GradientAllReduce(Exchange):
             self.flat.take_back(n for n, p in zip(self.position, present, strict=True) if not p)
         self.flat.scale_sums(correction / loss_scale)
         return self._combined(update, correction / loss_scale, present)
+
+    def _fill_tail(self, update: Update, is_global: bool) -> None:
+        """Write this rank's row of statistics, and mark the parameters for which it has gradients."""
+        replica = self.replica
+        self.tail.zero_()
+        flags = request_flags(replica.ctx)
+        # Islands announce new buffers in the global round instead.
+        late = float(len(replica.late_buffers)) if is_global else 0.0
+        row = (
+            update.weight,
+            replica.report.losses[0],
+            flags,
+            replica.seconds,
+            late,
+            self.divergence_check.own() if self.divergence_check else 0.0,
+        )
+        self.rows[self.link.rank] = torch.tensor(row, dtype=torch.float64)
+        touched = self._touched(update)
+        if len(touched) == len(self.position):
+            self.presence.fill_(1.0)
+        elif touched:
+            self.presence[[self.position[n] for n in touched]] = 1.0
+
+    def _record_waiting(self, seconds: list[float]) -> None:
+        """Report how long this rank waited for the others, given each rank's busy time."""
+        assert self.flat is not None
+        replica = self.replica
+        replica.report.skew_s = max(seconds) - seconds[self.link.rank]
+        if self.is_on_stream or self.flat.queue is not None:  # the link does not see this time
+            replica.report.exchange_s += max(0.0, (replica.timer.exchange_s or 0.0) - replica.report.skew_s)
 
     def _exchange(self, beside: list[Tensor]) -> None:
         assert self.flat is not None
@@ -375,9 +387,9 @@ class GradientAllReduce(Exchange):
     def _gather(self, name: str, rows: SparseEntry, correction: float) -> SparseEntry:
         if self.replica.has_local_means and rows.values.dtype == torch.float16:
             # Divide first. In ``rows``, this worker's duplicate indices have already been added.
-            if (own := self.replica.params[name].grad) is not None:
-                values = own._values() * (self.replica.float16_headroom / self.link.world)
-                rows = SparseEntry(own._indices()[0], values, rows.shape)
+            if (local_gradient := self.replica.params[name].grad) is not None:
+                values = local_gradient._values() * (self.replica.float16_headroom / self.link.world)
+                rows = SparseEntry(local_gradient._indices()[0], values, rows.shape)
             correction *= self.link.world
         indices: Tensor = torch.cat(self.link.all_gather(rows.indices))
         values = torch.cat(self.link.all_gather(rows.values)) * correction

@@ -21,12 +21,10 @@ from weft.engine.checks.witness import recording_witness, verify_witness
 from weft.engine.context import Context, SafePoint, StepReport
 from weft.engine.optimizers.metric_schedule import step_on_scores
 from weft.engine.step.exchange import Exchange
+from weft.engine.step.memory_meter import MemoryMeter
 from weft.engine.step.traffic_meter import Meter
 from weft.engine.training.replica import Replica
-from weft.machine.allocator import reuse_memory_between_steps
 from weft.resilience.checkpoint.writer import SLICES, slices_in
-
-MEMORY_STEPS = 3  # steps over which peak memory is measured; optimizer state exists only from the second
 
 
 def set_up(ctx: Context) -> tuple[Replica, Exchange]:
@@ -63,35 +61,79 @@ def train(ctx: Context) -> Iterator[SafePoint]:
 
 def run(ctx: Context, replica: Replica, exchange: Exchange) -> Iterator[SafePoint]:
     """Train from the replica's current step to the end, and yield a safe point after each update."""
+    if ctx.pattern.recovery.replays_bad_steps and ctx.watch is None:  # a watcher reports bad gradients itself
+        exchange.finite_check = FiniteCheck(replica, replica.data)
+    safe_points = SafePoints(ctx, replica, exchange)
+    memory = MemoryMeter(ctx, replica.memory, replica.step)
+    first_step = replica.step + 1
 
-    def checkpoint_parts() -> dict[str, Any]:
-        exchange.flush()
-        if exchange.finite_check is not None:
-            exchange.finite_check.verify()
-        common = replica.state() | {"exchange": exchange.state()}
-        result: dict[str, Any] = {SLICES: slices_in(common)} if replica.saves_slices else {}
-        result |= replica.hooks.parts(common)
-        if ctx.rank in exchange.writers:
-            result[part_of(ctx.rank)] = exchange.own_state()
-        if replica.saves_common_state:
-            result[COMMON_PART] = common | result.get(COMMON_PART, {})
-        return result
+    with contextlib.closing(exchange), contextlib.closing(replica.data.feed.loaders):
+        ended = has_ended(ctx, replica)
+        if ended or safe_points.is_due_at_start():
+            yield safe_points.make(StepReport(), ended)
 
-    def evaluate() -> dict[str, float]:
-        exchange.flush()
-        metrics = replica.validation.run()
-        exchange.check_task("evaluate")
-        return metrics
+        traffic = Meter({WORLD: ctx.link, **ctx.groups}, replica.background_groups)
+        while not ended:
+            traffic.begin()
+            report = replica.begin_report()
+            exchange.snapshot = False
+            exchange.before_step()
+            memory.begin()
 
-    def witness() -> contextlib.AbstractContextManager[None]:
-        if not computes_witness(replica):
-            return contextlib.nullcontext()
-        return recording_witness(replica, replica.data.feed)
+            if ctx.config.skip_bad_steps and replica.step + 1 in ctx.config.skipped_steps:
+                replica.skip_step()
+            else:
+                train_step(ctx, replica, exchange, report)
+            ended = has_ended(ctx, replica)
+            if ended or exchange.stop:
+                exchange.flush()
 
-    def has_ended() -> bool:
-        return replica.step == ctx.total_steps or bool(replica.why_ended)
+            traffic.end(report)
+            memory.end(report, replica.step, is_last=ended or exchange.stop)
+            if replica.step == first_step and ctx.run_dir and not ended:
+                replica.validation.check()
 
-    def safe_point(report: StepReport) -> SafePoint:
+            # The runtime may evaluate, save or stop here. See ``drive`` in runtime/safe_points.py.
+            yield safe_points.make(report, ended)
+
+
+def train_step(ctx: Context, replica: Replica, exchange: Exchange, report: StepReport) -> None:
+    """Update the parameters once."""
+    # Run forward and backward on the local batch, and exchange the gradients.
+    update = exchange.gradients(replica.gradients())
+    if ctx.watch is not None:
+        ctx.watch(replica, exchange, update)
+
+    # Step the optimizer, and exchange the parameters.
+    report.record_rates(replica.optimizer)
+    replica.apply(update)
+    del update  # free these gradients before anything else is allocated
+    exchange.after_step(replica.step)
+    replica.hooks.after_update()
+
+
+def has_ended(ctx: Context, replica: Replica) -> bool:
+    return replica.step == ctx.total_steps or bool(replica.why_ended)
+
+
+class SafePoints:
+    """Creates a worker's safe points, and provides the callbacks with which the runtime saves and evaluates there."""
+
+    def __init__(self, ctx: Context, replica: Replica, exchange: Exchange) -> None:
+        self.ctx = ctx
+        self.replica = replica
+        self.exchange = exchange
+        self.step_schedule = partial(step_on_scores, replica.schedule)
+
+    def is_due_at_start(self) -> bool:
+        """Return True if the run has resumed at a step whose evaluation or pause may not have happened yet."""
+        step = self.replica.step
+        is_pause = step > 0 and step == self.ctx.pause_at
+        return self.ctx.scoreboard.is_due(step) or is_pause
+
+    def make(self, report: StepReport, ended: bool) -> SafePoint:
+        replica = self.replica
+        exchange = self.exchange
         return SafePoint(
             version=replica.step,
             stop=exchange.stop,
@@ -99,66 +141,38 @@ def run(ctx: Context, replica: Replica, exchange: Exchange) -> Iterator[SafePoin
             ended=ended,
             why_ended=replica.why_ended,
             report=report,
-            parts=checkpoint_parts,
+            parts=self.checkpoint_parts,
             joint=replica.saves_slices or bool(exchange.writers) or replica.hooks.saves_per_worker,
             meta=replica.meta,
-            evaluate=evaluate,
-            scored=step_schedule,
-            witness=witness,
+            evaluate=self.evaluate,
+            scored=self.step_schedule,
+            witness=self.witness,
         )
 
-    if ctx.pattern.recovery.replays_bad_steps and ctx.watch is None:  # a watcher reports bad gradients itself
-        exchange.finite_check = FiniteCheck(replica)
-    step_schedule = partial(step_on_scores, replica.schedule)
-    first_step = replica.step + 1
-    memory = replica.memory
-    last_memory_step = min(ctx.total_steps, replica.step + MEMORY_STEPS)
-    # A split model has its own settings, and in-process workers share the allocator with the user's program.
-    tunes_allocator = not ctx.pattern.capabilities.splits_model and ctx.config.cluster != "inprocess"
-    with contextlib.closing(exchange), contextlib.closing(replica.data.feed.loaders):
-        ended = has_ended()
-        # The run may have resumed before this step's evaluation, pause or stop.
-        if ended or ctx.scoreboard.is_due(replica.step) or 0 < ctx.pause_at == replica.step:
-            yield safe_point(StepReport())
-        meter = Meter({WORLD: ctx.link, **ctx.groups}, replica.background_groups)
-        while not ended:
-            meter.begin()
-            report = replica.begin_report()
-            exchange.snapshot = False
-            exchange.before_step()
-            if memory is not None:
-                memory.begin()
+    def checkpoint_parts(self) -> dict[str, Any]:
+        """Return the parts of a checkpoint that this rank writes, by name. All ranks must call this together."""
+        replica = self.replica
+        exchange = self.exchange
+        exchange.flush()
+        if exchange.finite_check is not None:
+            exchange.finite_check.verify()
 
-            if ctx.config.skip_bad_steps and replica.step + 1 in ctx.config.skipped_steps:
-                replica.skip_step()
-            else:
-                # Run forward and backward on the local batch, and exchange the gradients.
-                update = exchange.gradients(replica.gradients())
-                if ctx.watch is not None:
-                    ctx.watch(replica, exchange, update)
+        common = replica.state() | {"exchange": exchange.state()}
+        parts: dict[str, Any] = {SLICES: slices_in(common)} if replica.saves_slices else {}
+        parts |= replica.hooks.parts(common)
+        if self.ctx.rank in exchange.writers:
+            parts[part_of(self.ctx.rank)] = exchange.own_state()
+        if replica.saves_common_state:
+            parts[COMMON_PART] = common | parts.get(COMMON_PART, {})
+        return parts
 
-                # Step the optimizer, and exchange the parameters.
-                report.record_rates(replica.optimizer)
-                replica.apply(update)
-                del update  # free these gradients before the next step allocates its own
-                exchange.after_step(replica.step)
-                replica.hooks.after_update()
-            ended = has_ended()
-            if ended or exchange.stop:
-                exchange.flush()
+    def evaluate(self) -> dict[str, float]:
+        self.exchange.flush()
+        metrics = self.replica.validation.run()
+        self.exchange.check_task("evaluate")
+        return metrics
 
-            # Record traffic, and peak memory during the first steps.
-            meter.end(report)
-            if memory is not None:
-                memory.end()
-                if ended or exchange.stop or replica.step == last_memory_step:
-                    report.memory = (memory.peak_bytes, memory.held_bytes)
-                    memory = None
-            if replica.step == last_memory_step and tunes_allocator:
-                reuse_memory_between_steps(ctx.device.type, ctx.config.pattern)
-
-            if replica.step == first_step and ctx.run_dir and not ended:
-                replica.validation.check()
-
-            # The runtime may evaluate, save or stop here.
-            yield safe_point(report)
+    def witness(self) -> contextlib.AbstractContextManager[None]:
+        if not computes_witness(self.replica):
+            return contextlib.nullcontext()
+        return recording_witness(self.replica, self.replica.data.feed)

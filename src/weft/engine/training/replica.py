@@ -14,7 +14,6 @@ from torch.utils._pytree import tree_leaves
 
 from weft.comm.link import Link
 from weft.data.seeding import key_int
-from weft.engine.aspects import AUTOCAST_DTYPES
 from weft.engine.attributes.attribute_state import AttributeState
 from weft.engine.attributes.saved_attributes import SavedAttributes
 from weft.engine.checks.grouped_recheck import recheck_loss
@@ -22,9 +21,7 @@ from weft.engine.checks.split_loss import SplitCheck
 from weft.engine.context import Context
 from weft.engine.evaluation.validation import Validation
 from weft.engine.feed.loading.dataset_state import DatasetState
-from weft.engine.feed.validation_sets import (
-    read_streams,
-)
+from weft.engine.feed.validation_sets import read_streams
 from weft.engine.gradients.byzantine import ByzantineWorkers
 from weft.engine.gradients.collected_gradients import assign_gradients, collect_gradients
 from weft.engine.gradients.embedding_rows import adding_rows, large_tables
@@ -49,6 +46,7 @@ from weft.engine.step.grouped_data import GroupedTrainingData
 from weft.engine.step.joint_training_data import JointTrainingData
 from weft.engine.step.step_timer import GpuStepTimer
 from weft.engine.step.training_data import TrainingData
+from weft.engine.step_options import AUTOCAST_DTYPES
 from weft.engine.update import Transform, Update, apply_all
 from weft.errors import TaskError
 from weft.machine.resource_usage import PeakMemory
@@ -64,9 +62,12 @@ class Replica(WorkerModel):
         autocast: ``"bf16"`` or ``"fp16"`` for mixed precision, or ``"none"``.
         chain: The transforms, such as clipping, that are applied to the gradients before the optimizer step.
         relabel: Returns the dataset to train on, given the task's. The default simulates label-flipping workers.
+        averaged_over: The number of local batches whose gradients are averaged in a step. The default is all of them.
+        saves_slices: Whether the ranks divide the writing of the common state, which then contains ``Slice`` objects.
 
     Attributes:
         data: Samples and loads the training examples.
+        datasets: Tracks the generators, counters and other state of the datasets.
         passes: Runs the forward and backward passes.
         validation: Computes the validation metrics.
         hooks: Calls the task's ``after_update``, ``state_dict`` and ``load_state_dict``.
@@ -75,8 +76,6 @@ class Replica(WorkerModel):
 
     #: Whether every worker must run each forward and backward pass, even if it has no examples.
     computes_jointly = False
-    #: Whether the ranks divide the writing of the common state, which then contains ``Slice`` objects.
-    saves_slices = False
     #: Why buffers that are first written after step 1 cannot be synchronized. It is empty if they can.
     why_buffers_fixed = ""
     #: Why training must end before the last step. All ranks must set it in the same step.
@@ -90,8 +89,13 @@ class Replica(WorkerModel):
         autocast: str = "none",
         chain: Sequence[Transform] = (),
         relabel: Callable[[Any], Any] | None = None,
+        averaged_over: int | None = None,
+        saves_slices: bool = False,
     ) -> None:
         super().__init__(ctx)
+        if averaged_over is not None:
+            self.averaged_over = averaged_over
+        self.saves_slices = saves_slices
         task = ctx.task
         task_name = type(task).__name__
         self.task = task
@@ -117,7 +121,7 @@ class Replica(WorkerModel):
         accumulate = ctx.facts.memory_parts(accumulate)  # checks and evaluations do not group their batches
         self.split_check = SplitCheck(ctx, (training_set, validation_set), accumulate, precision)
         model_state = self._make_model()
-        wrap_blocks(task, self.model, ctx.pattern.workload.block_options)
+        wrap_blocks(task, self.model, ctx.pattern.step_options.block_options)
         place_modules(task, self.model, ctx.device)
         self.passes = self._make_passes(precision)
         self.split_check.verify(self.passes)
@@ -149,6 +153,7 @@ class Replica(WorkerModel):
             attributes = AttributeState(task, self.model, self.optimizer, self.schedule, self.hooks.has_state)
             self.attributes = SavedAttributes(ctx, attributes)
         self.validation = self._make_validation(validation_set, precision)
+        self.datasets = DatasetState.of(task, self.data.dataset, self.validation.dataset)
         self.training_state = TrainingState(
             worker=self,
             model=model_state,
@@ -156,7 +161,7 @@ class Replica(WorkerModel):
             chain=self.chain,
             hooks=self.hooks,
             data=self.data,
-            datasets=DatasetState.of(task, self.data.dataset, self.validation.dataset),
+            datasets=self.datasets,
         )
 
         # Start from the checkpoint, or from rank 0's model.
@@ -233,7 +238,7 @@ class Replica(WorkerModel):
             parameter.grad = None
         seed_torch(self.data.seed_for(self.step))
         if isinstance(self.data, GroupedTrainingData):
-            recheck_loss(self.passes, self.data, self.training_state.datasets)
+            recheck_loss(self.passes, self.data, self.datasets)
         with adding_rows(self._tables):
             loss = self.passes.run(draw.indices)
         self.check_task_writes()
@@ -305,7 +310,7 @@ class Replica(WorkerModel):
             self.advance()
 
     def publish_progress(self) -> None:
-        has_rounds = self.ctx.pattern.workload.num_clients is not None  # clients have no common epoch
+        has_rounds = self.ctx.pattern.workload.is_federated  # clients have no common epoch
         set_progress(self.task, step=self.step, epoch=self.step if has_rounds else self.epoch)
 
     def rebalance(self, seconds: Sequence[float]) -> None:

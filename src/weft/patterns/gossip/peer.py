@@ -104,7 +104,7 @@ class Peer(PeerModel, Replica):
     has_folder = True
 
     def __init__(self, ctx: Context, **settings: Any) -> None:
-        super().__init__(ctx, **settings)
+        super().__init__(ctx, averaged_over=1, **settings)
         #: Recorded now, because training may replace modules.
         self.module_classes = {name: type(module).__name__ for name, module in self.model.named_modules()}
         if ctx.resume is not None:

@@ -80,14 +80,14 @@ def compare(handle: ProcessHandle) -> None:
             f"--check-equivalence {request.steps} has nothing to compare, because autocast=fp16 skipped those steps "
             "while it lowered the loss scale. Check more steps."
         )
-    found = Equivalence(
+    equivalence = Equivalence(
         tolerance=tolerance,
         update_tolerance=request.update_tolerance(tolerance),
         by_shares=by_shares,
         steps=steps,
         agrees_by_shares=agrees_by_shares,
     )
-    handle.send({"found": msgspec.to_builtins(found)})
+    handle.send({"found": msgspec.to_builtins(equivalence)})
 
 
 def measure_tolerance(request: EquivalenceRequest, reference: ReferenceLoop, rerun: Callable[[], object]) -> float:
@@ -163,4 +163,6 @@ def name_of_largest(errors: Mapping[str, float]) -> str:
 
 
 def ratio(a: float, b: float) -> float:
-    return a / b if b else (math.inf if a else 0.0)
+    if b:
+        return a / b
+    return math.inf if a else 0.0

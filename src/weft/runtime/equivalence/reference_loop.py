@@ -106,7 +106,8 @@ class ReferenceLoop:
         self.completed_epochs = draws[0].epoch + draws[0].last
         drawn = [draw.indices for draw in draws]
         if len(drawn) < self.world:
-            (joined,), bounds = drawn, range(self.world + 1)
+            (joined,) = drawn
+            bounds = range(self.world + 1)
             drawn = [joined[slice(*part_of(len(joined), bounds, rank))] for rank in range(self.world)]
         self.shares: list[Indices] = drawn
         self.hosts = self.next_hosts.copy()
@@ -216,20 +217,21 @@ class ReferenceLoop:
 
         Only the values are used. The gradients get the layouts that autograd chose here.
         """
-        own = self.gradients()
+        own_gradients = self.gradients()
         self._clear_gradients()
         for name, gradient in gradients:
             param = self.params[name]
-            mine = own.pop(name, param)
+            mine = own_gradients.pop(name, param)
             if mine.is_sparse:
                 param.grad = gradient.to(param).sparse_mask(mine.coalesce())
             else:
                 param.grad = torch.empty_like(mine).copy_(gradient)
         if (largest := self.loop.clip_norm) is not None:
-            found = list(self.gradients().values())
-            scale = largest / (math.sqrt(sum(squared_norm(g) for g in found)) + 1e-6)  # as in torch's clip_grad_norm_
-            for gradient in found if scale < 1 else ():
-                gradient *= scale
+            unclipped = list(self.gradients().values())
+            scale = largest / (math.sqrt(sum(squared_norm(g) for g in unclipped)) + 1e-6)  # as in clip_grad_norm_
+            if scale < 1:
+                for gradient in unclipped:
+                    gradient *= scale
         before = {name: p.detach().to("cpu", copy=True) for name, p in self.params.items()}
         with optimizer_step_rng(self.seed, self.step) if self.step_draws else nullcontext():
             self.optimizer.step()

@@ -33,7 +33,7 @@ class StepClock:
     def watch(self, models: list[Context], barriers: Link | None) -> None:
         links = {str(number): ctx.link for number, ctx in enumerate(models)}
         background = {f"{name} {id(ctx)}": link for ctx in models for name, link in ctx.groups.items()}
-        self._models = Meter(links | background, aside=background)
+        self._models = Meter(links | background, background_groups=background)
         self._barriers = Meter({} if barriers is None else {"barriers": barriers})
 
     def pause(self) -> None:

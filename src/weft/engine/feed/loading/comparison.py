@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from weft.engine.feed.loading.dataset_state import DatasetState
-from weft.engine.inspection.fingerprints import fingerprint, pickled_parts
+from weft.engine.inspection.fingerprints import pickled_fingerprint
 from weft.verification import Check, Verifier, is_due
 
 #: In a round, each loader delivers one batch. The worker needs a whole round to load a batch itself, so one comparison
@@ -51,8 +51,8 @@ class BatchComparison:
         earlier = self.unchecked - 1
         self.unchecked = 0
         try:
-            expected = _fingerprint(own)
-            is_equal = all(_fingerprint(batch) == expected for batch in batches)
+            expected = pickled_fingerprint(own)
+            is_equal = all(pickled_fingerprint(batch) == expected for batch in batches)
         except Exception as error:  # a batch may hold any object
             self.verifier.skipped(Check.LOADER_BATCHES, f"A {self.name} batch cannot be compared: {error}")
             return True
@@ -79,12 +79,8 @@ class BatchComparison:
         state = self.state
         paths = state.references()
         saved = copy.deepcopy(state.state_dict(paths))
-        again = _fingerprint(load())
-        if _fingerprint(state.state_dict(paths)) != _fingerprint(saved):
+        again = pickled_fingerprint(load())
+        if pickled_fingerprint(state.state_dict(paths)) != pickled_fingerprint(saved):
             state.load_state_dict(saved)
             return False
         return again != expected
-
-
-def _fingerprint(batch: Any) -> str:
-    return fingerprint(batch, default=pickled_parts)

@@ -8,33 +8,27 @@ from __future__ import annotations
 
 import copy
 import inspect
-import random
-import threading
 from collections.abc import Container, Hashable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from functools import cache
-from types import BuiltinMethodType, FunctionType, MethodType, NoneType
-from typing import Any, cast
+from types import MethodType, NoneType
+from typing import Any
 
 import numpy as np
 from torch import nn
-from torch.utils.data import Dataset, IterableDataset
+from torch.utils.data import IterableDataset
 
-from weft.data.shards import Reader, Shards
 from weft.engine.feed.batches import BatchCollator
 from weft.engine.feed.loading.rewrites import Rewrites
 from weft.engine.inspection.fingerprints import shallow_fingerprint
 from weft.engine.inspection.object_parts import assign, has_state_dict
-from weft.engine.inspection.reach import named_globals, names_in
+from weft.engine.inspection.references import references_of
 from weft.engine.inspection.rng_state import GENERATORS, generator_state, preserve_cpu_rng, set_generator_state
-from weft.engine.inspection.traversal import ATOMS, DATASET_LIMITS, Child, Node, Traversal, children, is_opaque
+from weft.engine.inspection.traversal import ATOMS, DATASET_LIMITS, Node, Traversal
 from weft.task import Task
-from weft.task_support.progress import Progress
 from weft.utils.tracebacks import is_library
 
 MAX_VALUES = 1000  # the search stops after this many
 MAX_TRIAL_EXAMPLES = 16
-GLOBAL_GENERATOR = cast(Any, random.random).__self__  # which Weft seeds
 REWRITTEN = "rewritten"  # the key in a saved state for the values that training has changed
 
 
@@ -59,19 +53,19 @@ class DatasetState:
 
     def references(self) -> dict[str, Node]:
         """Search breadth first, so that the limit leaves out the internals of libraries."""
-        found: dict[str, Node] = {}
+        nodes: dict[str, Node] = {}
         traversal = Traversal(self.sources, DATASET_LIMITS, identity=_identity)
         for node in traversal:
             # Several keys may give the same path. The last value keeps it, as in older checkpoints.
             path = node.path
-            if path in found and (found[path].holder is not node.holder or found[path].keys != node.keys):
-                found[f"{path}#{sum(each.startswith(f'{path}#') for each in found)}"] = found[path]
-            found[path] = node
-            if len(found) >= MAX_VALUES:
+            if path in nodes and (nodes[path].holder is not node.holder or nodes[path].keys != node.keys):
+                nodes[f"{path}#{sum(each.startswith(f'{path}#') for each in nodes)}"] = nodes[path]
+            nodes[path] = node
+            if len(nodes) >= MAX_VALUES:
                 break
             if not isinstance(node.value, (*ATOMS, *GENERATORS)):
                 traversal.enter(node, references_of(node.value))
-        return found
+        return nodes
 
     def remember(self) -> None:
         """Make the current values the baseline for ``changed``."""
@@ -187,66 +181,3 @@ def _identity(node: Node) -> Hashable:
     if isinstance(value, MethodType):
         return value.__func__, id(value.__self__)
     return id(value)
-
-
-def references_of(thing: Any) -> Iterator[Child]:
-    """Yield what ``thing`` refers to: its attributes or items, and the variables that the user's code names."""
-    if isinstance(thing, MethodType):
-        yield None, "function", thing.__func__
-        if isinstance(thing.__self__, Task) and isinstance(thing.__func__, FunctionType):
-            yield from task_attributes(thing.__self__, thing.__func__)
-        else:
-            yield None, "self", thing.__self__
-    elif isinstance(thing, type):
-        if thing.__module__ != "builtins":
-            for name in members_of(thing):
-                yield thing, name, vars(thing).get(name)
-            yield None, "base", thing.__base__
-    elif isinstance(thing, BuiltinMethodType):
-        if isinstance(thing.__self__, GENERATORS) and thing.__self__ is not GLOBAL_GENERATOR:
-            yield None, "self", thing.__self__
-    elif isinstance(thing, threading.local):
-        yield from children(thing)
-    elif isinstance(thing, Reader):
-        yield thing, "shards", thing.shards
-        yield None, "class", type(thing)
-    elif is_opaque(thing) and not isinstance(thing, Dataset | nn.Module | Shards):
-        return
-    elif isinstance(thing, FunctionType):
-        yield from function_variables(thing)
-    else:
-        yield from children(thing)
-        yield None, "class", type(thing)
-
-
-def function_variables(function: FunctionType) -> Iterator[Child]:
-    """Yield a function's closure and defaults, and the globals that it names if it is the user's."""
-    for holder, key, value in children(function):
-        if isinstance(value, Task):
-            yield from task_attributes(value, function)
-        else:
-            yield holder, key, value
-    yield from named_globals(function)
-
-
-def task_attributes(task: Task, function: FunctionType) -> Iterator[Child]:
-    """Yield only the attributes that ``function`` names, because training may change the task's other ones."""
-    for name in names_in(function.__code__):
-        member = getattr(type(task), name, None)
-        if isinstance(member, property):
-            member = member.fget
-        if isinstance(member, FunctionType):
-            yield task, name, MethodType(member, task)
-        elif hasattr(task, name) and name != "device" and not isinstance(getattr(task, name), Progress):
-            yield task, name, getattr(task, name)
-
-
-@cache
-def members_of(kind: type) -> list[str]:
-    """Return the names of the user's methods and of the generators and settings in a class."""
-    names = []
-    for name, member in vars(kind).items():
-        is_users = isinstance(member, FunctionType) and not is_library(member.__code__.co_filename)
-        if name != "__init__" and (is_users or isinstance(member, (*GENERATORS, int, float, NoneType))):
-            names.append(name)
-    return names

@@ -57,9 +57,9 @@ class Grouper:
         indices = np.concatenate(pool)
         examples = fetch(indices)
         lengths = lengths_of(self.task, examples)
-        own = deal(lengths, list(map(len, pool)))[self.ranks.index(self.part)]
+        dealt = deal(lengths, list(map(len, pool)))[self.ranks.index(self.part)]
         groups = []
-        for positions in group(lengths[own], self.limits):
-            chosen = own[positions]
+        for positions in group(lengths[dealt], self.limits):
+            chosen = dealt[positions]
             groups.append((indices[chosen].tolist(), collate([examples[k] for k in chosen], indices[chosen])))
         return groups

@@ -109,10 +109,10 @@ class PrivateBatchLoader(BatchLoader):
     def generators(self) -> list[Any]:
         """The generators that the dataset and ``collate`` keep for themselves."""
         super().load(np.arange(min(2, len(self.dataset))))  # the first batch may create them
-        found = DatasetState(dataset=self.dataset, collate=self.collate).references()
+        nodes = DatasetState(dataset=self.dataset, collate=self.collate).references()
         return [
             value
-            for _, _, value in found.values()
+            for _, _, value in nodes.values()
             if isinstance(value, GENERATORS) and not isinstance(value, secrets.SystemRandom)
         ]
 

@@ -72,11 +72,11 @@ class LazyHandles:
 
 def holds_handle(value: Any, known: Container[int]) -> bool:
     """Return True if ``value`` can be closed or is a thread, or refers to such an object that is not ``known``."""
-    found = [value]
-    for each in islice(found, MAX_OBJECTS):
+    reachable = [value]
+    for each in islice(reachable, MAX_OBJECTS):
         if id(each) in known or issubclass(type(each), type | ModuleType | FunctionType):
             continue
         if hasattr(type(each), "close") or issubclass(type(each), threading.Thread):
             return True
-        found += gc.get_referents(each)[:MAX_OBJECTS]
+        reachable += gc.get_referents(each)[:MAX_OBJECTS]
     return False

@@ -104,18 +104,18 @@ class Loaders:
         begun = time.perf_counter()
         failure = None
         try:
-            found = self._from_loader(lane, key, load, upcoming) if self.count else None
+            loaded = self._from_loader(lane, key, load, upcoming) if self.count else None
         except (LoaderFailed, OSError) as error:  # such as a full /dev/shm, where a DataLoader keeps its semaphores
-            found = None
+            loaded = None
             failure = error
-        if found is None:
+        if loaded is None:
             self.close()
-            found = timed(load)
+            loaded = timed(load)
         if failure is not None:
             self._fail(failure)
         self._is_new_step = False
 
-        item, load_s, cpu_s = found
+        item, load_s, cpu_s = loaded
         self._items += 1
         self._load_s += load_s
         self._cpu_s += cpu_s
@@ -138,32 +138,32 @@ class Loaders:
             is_compared = comparison is not None and (comparison.is_due(len(self.processes)) or self._is_last_step)
 
         # The worker loads its own batch first, because it may have to wait for the loaders anyway.
-        own = timed(load) if is_compared else None
+        reference = timed(load) if is_compared else None
         try:
             results = [self._receive(process, key) for process in processes]
         except LoaderFailed as error:
-            if own is None:
+            if reference is None:
                 raise
             self._fail(error)
-            return own
+            return reference
         if None in results:
             self.close()
-            return own
+            return reference
         self._since_setback += 1
         if comparison is None:
             return results[0]
 
         is_suspect = any(process.is_suspect for process in processes)
-        if own is None and is_suspect and comparison.is_suspect_due():
-            own = timed(load)
-        if own is None:
+        if reference is None and is_suspect and comparison.is_suspect_due():
+            reference = timed(load)
+        if reference is None:
             return results[0]
-        comparison.charge(own[1])
-        if comparison.accepts([batch for batch, _, _ in results], own[0], load, is_suspect):
+        comparison.charge(reference[1])
+        if comparison.accepts([batch for batch, _, _ in results], reference[0], load, is_suspect):
             self._remember()  # the worker's load may have filled a cache
         else:
             self.give_up()  # new loaders would miss the next change too
-        return own
+        return reference
 
     def _start(self, lane: int, key: Any, load: Callable[[], Any], upcoming: Upcoming) -> list[LoaderProcess]:
         """Fork the loaders, and return those that begin with the item ``key``.
@@ -210,11 +210,11 @@ class Loaders:
     def _receive(self, process: LoaderProcess, key: Any) -> Any:
         """Return the loader's result for ``key``, or None. Drop the items of any steps that the worker has skipped."""
         for _ in range(AHEAD + 1):
-            found_key, found, grown = process.take()
+            found_key, loaded, grown = process.take()
             if grown:
                 self._warn_of_difference(f"each loader fills its own {grown[0]}, which is safe only for a cache")
             if found_key == key:
-                return found
+                return loaded
         return None
 
     @property

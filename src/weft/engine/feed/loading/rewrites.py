@@ -65,18 +65,18 @@ class Rewrites:
 
     def _writable(self, nodes: Mapping[str, Node]) -> dict[str, Node]:
         training = Reach.of_training(self.task)
-        found = {}
+        reached = {}
         for path, node in nodes.items():
             size = size_of(node.value)
             is_assigned = (node.is_global or id(node.holder) in training.objects) and node.keys[-1] in training.assigned
             if size <= LARGE and (is_assigned or (size and id(node.value) in training.objects)):
-                found[path] = node
+                reached[path] = node
 
         # What loading assigns, such as the number of the open file, may have to agree with something that is not saved.
-        if found:
+        if reached:
             assigned = Reach(self.sources, LOADING).assigned
-            found = {path: node for path, node in found.items() if node.keys[-1] not in assigned}
-        return found
+            reached = {path: node for path, node in reached.items() if node.keys[-1] not in assigned}
+        return reached
 
     def state_dict(self, nodes: Mapping[str, Node]) -> dict[str, Any]:
         """Return each changed value, and whether it was changed in place. Skip those that a checkpoint cannot hold."""

@@ -233,7 +233,7 @@ class DividedStreamFeed(StreamFeed):
         if len(state) == self.world:
             cursors = [Cursor(*fields) for fields in state[self.rank]]
         else:  # divide the unfinished shards among the new ranks
-            unfinished = [Cursor(*fields) for own in state for fields in own]
+            unfinished = [Cursor(*fields) for rank_cursors in state for fields in rank_cursors]
             cursors = sorted(unfinished, key=lambda cursor: cursor.lane)[self.rank :: self.world]
             for lane, cursor in enumerate(cursors):
                 cursor.lane = lane

@@ -51,8 +51,8 @@ def global_statistics(x: Tensor) -> tuple[Tensor, Tensor, Tensor]:
         variance, mean = torch.var_mean(x, dims, correction=0)
     else:
         variance = mean = x.sum(dims)
-    own = torch.stack([torch.full_like(mean, x.numel() // x.shape[1]), mean, variance])
-    counts, means, variances = gather_for(BATCH_NORM, own[None]).unbind(1)  # (workers, channels)
+    statistics = torch.stack([torch.full_like(mean, x.numel() // x.shape[1]), mean, variance])
+    counts, means, variances = gather_for(BATCH_NORM, statistics[None]).unbind(1)  # (workers, channels)
 
     count = counts.detach().sum(0)
     weights = counts.detach() / count.clamp(min=1)

@@ -50,8 +50,10 @@ def gather(tensor: Tensor) -> Tensor:
             return F.cross_entropy(queries @ answers.T, torch.arange(len(queries), device=self.device))
     """
     if not isinstance(tensor, Tensor) or tensor.dim() == 0:
-        found = "a scalar" if isinstance(tensor, Tensor) else f"a value of type {type(tensor).__name__}"
-        raise TaskError(f"weft.gather got {found}, which has no rows. Pass one tensor with at least one dimension.")
+        description = "a scalar" if isinstance(tensor, Tensor) else f"a value of type {type(tensor).__name__}"
+        raise TaskError(
+            f"weft.gather got {description}, which has no rows. Pass one tensor with at least one dimension."
+        )
     return gather_for(TASK, tensor)
 
 
