@@ -574,9 +574,9 @@ def truncate_partial_line(file: FileIO) -> None:
     while start > 0:
         begin = max(0, start - (1 << 16))
         file.seek(begin)
-        found = (file.read(start - begin) or b"").rfind(b"\n")
-        if found >= 0:
-            start = begin + found + 1
+        newline = (file.read(start - begin) or b"").rfind(b"\n")
+        if newline >= 0:
+            start = begin + newline + 1
             break
         start = begin
     if start < end:

@@ -108,7 +108,7 @@ def test_exactly_once_an_epoch_over_any_stops_and_resizes(
             assert draws[0].total == min(leg.batch, n - before)
             assert draws[0].last == (len(seen[draws[0].epoch]) == n)
     current = samplers[0].epoch
-    assert samplers[0].epoch_position == current + len(seen.get(current, [])) / n
+    assert sum(drawn for _, drawn in samplers[0].state_dict()["segments"]) == len(seen.get(current, []))
     seen.setdefault(current, []).extend(i for draws in epoch_of(samplers) for i in joined(draws))
     assert sorted(seen) == list(range(current + 1))
     assert all(sorted(examples) == list(range(n)) for examples in seen.values())
@@ -264,7 +264,8 @@ def test_mutating_sampled_indices_does_not_affect_later_batches() -> None:
 def test_steps_per_epoch(n: int, batch: int, steps: int) -> None:
     (sampler,) = ranks(n, batch, 1)
     assert sampler.steps_per_epoch == steps == len(epoch_of([sampler]))
-    assert sampler.epoch_position == 1.0
+    assert sampler.epoch == 1
+    assert sampler.state_dict()["segments"] == []
 
 
 @pytest.mark.parametrize(

@@ -11,10 +11,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from scipy.integrate import solve_ivp
 from tests.support.few_examples import few_examples
+from tests.support.series import read_column
 
 import weft
 from weft.errors import ConfigError, DataError, UnknownName, WeftError
-from weft.tasks.series import DELAY, HELD_OUT, LENGTH, Series, generated, mackey_glass, rate, read_column
+from weft.tasks.series import DELAY, HELD_OUT, LENGTH, Series, generated, mackey_glass, rate
 
 # -- the generated series
 

@@ -61,11 +61,11 @@ class Terminal(RunDisplay):
         from weft.report.probe import render_probe
 
         with self.console.status("measuring") as status, status_to(status.update):  # shown only on a terminal
-            found = measure(lambda what: status.update(f"measuring: {what}"))
+            probe = measure(lambda what: status.update(f"measuring: {what}"))
         if self.as_json:
-            self.print_json({**msgspec.to_builtins(found), "advice": advice(found)})
+            self.print_json({**msgspec.to_builtins(probe), "advice": advice(probe)})
         elif not self.quiet:
-            self.console.print(render_probe(found))
+            self.console.print(render_probe(probe))
 
     def print_json(self, value: dict[str, Any]) -> None:
         """Print ``value`` if JSON output was requested and this process is the one that prints."""

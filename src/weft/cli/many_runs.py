@@ -109,7 +109,7 @@ def compare(
         t = [*t, data_option(data)]
     console = PipedConsole(stderr=json_)
     with ComparisonDisplay(console) as live:
-        found = race(
+        comparison = race(
             task,
             patterns,
             task_options=parse_assignments(t, "task"),
@@ -128,9 +128,9 @@ def compare(
             interrupts=Interrupts(lasting=True),
             **settings,
         )
-    print_comparison(found, console, verbose)
+    print_comparison(comparison, console, verbose)
     if json_:
-        print_json(found.as_json())
+        print_json(comparison.as_json())
 
 
 @takes_settings(
@@ -215,7 +215,7 @@ def tune(
     if data is not None:
         t = [*t, data_option(data)]
     with StudyDisplay(PipedConsole(stderr=json_)) as live:
-        found = search(
+        result = search(
             task,
             split_assignments(space),
             args=script_arguments(args),
@@ -235,9 +235,9 @@ def tune(
             interrupts=Interrupts(lasting=True),
             **settings,
         )
-    live.show(found, whole=show)
+    live.show(result, whole=show)
     if json_:
-        print_json(found.as_json())
+        print_json(result.as_json())
 
 
 @takes_settings(CHAOS_SETTINGS, unset={"workers": "2"})

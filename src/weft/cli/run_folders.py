@@ -36,15 +36,17 @@ def diff(
     """
     from weft.finished_run.difference import diff_runs
 
-    found = diff_runs(run_a, run_b)
+    difference = diff_runs(run_a, run_b)
     if json_:
-        print_json({"max_abs": found.max_abs, "name": found.name, "relative_to_norm": found.relative_to_norm})
-    elif not found.name:
+        print_json(
+            {"max_abs": difference.max_abs, "name": difference.name, "relative_to_norm": difference.relative_to_norm}
+        )
+    elif not difference.name:
         echo("largest difference 0: all parameters are equal")
     else:
         echo(
-            f"largest difference {found.max_abs:.3g} (in {found.name}), "
-            f"{found.relative_to_norm:.3g} of the global norm of {run_a}"
+            f"largest difference {difference.max_abs:.3g} (in {difference.name}), "
+            f"{difference.relative_to_norm:.3g} of the global norm of {run_a}"
         )
 
 
@@ -115,11 +117,11 @@ def runs(
     from weft.tools.run_list import format_runs, list_runs
 
     reject_urls(folder=folder)
-    found, subfolders = list_runs(folder)
+    listed, subfolders = list_runs(folder)
     if json_:
-        return print_json({"runs": [vars(run) for run in found], "folders": subfolders})
-    echo(format_runs(found) if found else f"no runs in {folder}")
-    for run in found:
+        return print_json({"runs": [vars(run) for run in listed], "folders": subfolders})
+    echo(format_runs(listed) if listed else f"no runs in {folder}")
+    for run in listed:
         if run.error:
             _warn(f"Cannot read {run.run_dir}: {run.error}")
     for subfolder in subfolders:

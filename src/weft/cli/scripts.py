@@ -15,6 +15,13 @@ from weft.settings.run_settings import SETTINGS
 WORKERS_PER_NODE = ("--nproc-per-node", "--nproc_per_node")
 
 
+def _split_option(word: str) -> tuple[str, str, str]:
+    """Split "--name=value" or "-nvalue" into the flag, a marker that is empty without a value, and the value."""
+    if word.startswith("--"):
+        return word.partition("=")
+    return word[:2], word[2:3], word[2:]
+
+
 class LaunchCommand(Command):
     """A command that also takes torchrun's options, and explains why those of `weft run` do not apply to scripts."""
 
@@ -37,20 +44,23 @@ class LaunchCommand(Command):
         """
         from weft.scripts.launch.torchrun_options import find_option
 
-        own = {flag: not getattr(each, "is_flag", True) for each in self.get_params(ctx) for flag in each.opts}
+        weft_flags = {flag: not getattr(each, "is_flag", True) for each in self.get_params(ctx) for flag in each.opts}
         options: list[str] = []
         rest = list(args)
         while rest and rest[0].startswith("-") and rest[0] not in ("-", "--"):
             word = with_default_steps(rest, 0)
             del rest[0]
-            flag, equals, value = word.partition("=") if word.startswith("--") else (word[:2], word[2:3], word[2:])
-            found = (flag, own[flag]) if flag in own else find_option(flag)
-            if found is None or (equals and not found[1]) or (found[1] and not (equals or rest)):
-                return [*options, word, *rest]  # the parser reports this
-            flag, takes_value = found
+            flag, equals, value = _split_option(word)
+            option = (flag, weft_flags[flag]) if flag in weft_flags else find_option(flag)
+            if option is None:
+                return [*options, word, *rest]  # the parser reports the unknown option
+            flag, takes_value = option
+            is_valid = bool(equals or rest) if takes_value else not equals
+            if not is_valid:
+                return [*options, word, *rest]  # the parser reports the missing or unexpected value
             if takes_value and not equals:
                 value = rest.pop(0)
-            if flag in own and not (flag in WORKERS_PER_NODE and not value.isdecimal()):
+            if flag in weft_flags and not (flag in WORKERS_PER_NODE and not value.isdecimal()):
                 options += [flag, value] if takes_value else [flag]
             else:
                 options.append(f"--torchrun={flag}={value}" if takes_value else f"--torchrun={flag}")
@@ -185,5 +195,9 @@ def launch(
         )
     from weft.scripts.launch.elastic import launch_node
 
-    shared = [f"--nproc-per-node={workers}"] * (workers is not None) + ["--standalone"] * standalone
+    shared = []
+    if workers is not None:
+        shared.append(f"--nproc-per-node={workers}")
+    if standalone:
+        shared.append("--standalone")
     launch_node(spec, [*shared, *(torchrun or ())])

@@ -46,9 +46,11 @@ def serve(
     from weft import driver
 
     reject_urls(roster=roster, key=key, run_dir=run_dir)
-    own = {"roster": roster.absolute(), "key": key.absolute(), "listen": listen, "quorum": quorum}
-    own |= {"timeout_s": deadline, "wait_s": wait}
-    o = [*o, *(f"sites.{name}={value}" for name, value in own.items()), *[f"compress={compress}"] * bool(compress)]
+    site_options = {"roster": roster.absolute(), "key": key.absolute(), "listen": listen, "quorum": quorum}
+    site_options |= {"timeout_s": deadline, "wait_s": wait}
+    o = [*o, *(f"sites.{name}={value}" for name, value in site_options.items())]
+    if compress:
+        o.append(f"compress={compress}")
     session, config = open_run(task, t, "federated", o, "local", settings | {"workers": 1, "partition": "shuffle"})
     with session, open_terminal(json_, quiet=False) as terminal:
         terminal.close_with(driver.start(config, session, terminal, run_dir, driver.Interrupts(lasting=True)))

@@ -40,6 +40,7 @@ from weft.data.tables.layout import TableFormat, TableOptions, lines_before, ope
 from weft.data.tables.records import MAX_LINE_BYTES, NEWLINE, RecordSpan, check_length, pieces, record_ends
 from weft.errors import ConfigError, DataError
 from weft.storage.bounded_json import TOO_DEEP, has_too_deep_line, is_too_deep
+from weft.utils.name_lists import counted
 
 
 class FileIndex(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -160,7 +161,12 @@ class Npy(Format):
         except ValueError as error:
             raise DataError(f"{path} is not a .npy file that can be streamed: {error}.") from error
         if not shape or by_column or dtype.hasobject or dtype.names:
-            what = "is a scalar" if not shape else "is in Fortran order" if by_column else f"has dtype {dtype}"
+            if not shape:
+                what = "is a scalar"
+            elif by_column:
+                what = "is in Fortran order"
+            else:
+                what = f"has dtype {dtype}"
             raise DataError(
                 f"{path} cannot be streamed because its array {what}. Save a C-contiguous numeric array with at least "
                 "one dimension, for example with np.save(path, np.ascontiguousarray(array))."
@@ -169,8 +175,8 @@ class Npy(Format):
         row = dtype.itemsize * math.prod(shape[1:])
         if begin + shape[0] * row != size:
             raise DataError(
-                f"{path} is truncated or corrupt. Its header declares {shape[0]} row{'s' * (shape[0] != 1)} of {row} "
-                f"byte{'s' * (row != 1)}. Including the header, the file should have {begin + shape[0] * row} bytes, "
+                f"{path} is truncated or corrupt. Its header declares {counted(shape[0], 'row')} of "
+                f"{counted(row, 'byte')}. Including the header, the file should have {begin + shape[0] * row} bytes, "
                 f"but it has {size}. Write the file again."
             )
         check_length(row, most, path, "a row")
@@ -528,7 +534,9 @@ class Parquet(_ColumnarFormat):
 WIDTHS = {"BOOLEAN": 1, "INT32": 4, "FLOAT": 4, "INT64": 8, "DOUBLE": 8, "INT96": 12}
 #: Encodings that store a repeated string or prefix once, so the metadata does not bound the decoded size.
 SHARED_STRINGS = {"PLAIN_DICTIONARY", "RLE_DICTIONARY", "DELTA_BYTE_ARRAY"}
-SAMPLED_ROWS, MEASURED_ROWS = 16, 1024  # initial and maximum rows per batch when measuring strings
+#: The initial and the maximum rows per batch when measuring strings.
+SAMPLED_ROWS = 16
+MEASURED_ROWS = 1024
 MEASURED_FILE_BYTES = 4 << 20  # sampling a smaller file would save little
 TEXT_ROW_BYTES = 32  # fewer stored bytes per row may be mostly references to a dictionary
 

@@ -100,13 +100,13 @@ def decide(
 
 def _reason(old: Sequence[int], new: Sequence[int], seconds: Sequence[float], now_s: float, then_s: float) -> str:
     """Return a log message that explains a rebalancing, citing the worker whose batch size changes most."""
-    who = max(range(len(old)), key=lambda r: abs(math.log(new[r] / old[r])))
+    rank = max(range(len(old)), key=lambda r: abs(math.log(new[r] / old[r])))
     pace = [1e3 * t / n for t, n in zip(seconds, old, strict=True)]
-    others = sorted(p for r, p in enumerate(pace) if r != who)
+    others = sorted(p for r, p in enumerate(pace) if r != rank)
     theirs = f"{others[0]:.3g}" + (f" to {others[-1]:.3g}" if others[-1] > 1.1 * others[0] else "")
     return (
-        f"worker {who} now gets {new[who]} of {sum(new)} examples instead of {old[who]}, because it takes "
-        f"{pace[who]:.3g} ms per example and the others take {theirs} ms (the slowest worker's step should drop from "
+        f"worker {rank} now gets {new[rank]} of {sum(new)} examples instead of {old[rank]}, because it takes "
+        f"{pace[rank]:.3g} ms per example and the others take {theirs} ms (the slowest worker's step should drop from "
         f"{1e3 * now_s:.3g} ms to {1e3 * then_s:.3g} ms)"
     )
 
@@ -186,9 +186,7 @@ class Balancer:
         if len(state["shares"]) != len(self.shares) or sum(state["shares"]) != sum(self.shares):
             return
         self.shares = tuple(state["shares"])
-        self._fixed, self._window, self._warm = (
-            list(state["fixed"]),
-            [list(row) for row in state["window"]],
-            state["warm"],
-        )
+        self._fixed = list(state["fixed"])
+        self._window = [list(row) for row in state["window"]]
+        self._warm = state["warm"]
         self._before = tuple(state["before"]) if state["before"] is not None else None

@@ -85,8 +85,8 @@ class Locations:
 
 def _matches(root: str, pattern: str) -> Iterable[str]:
     if is_url(root):
-        found = list(matching_objects(BucketPath.parse(root, is_pattern=True), pattern))
-        return [pattern] if pattern in found else found  # as on a disk, an existing name is not a glob
+        objects = list(matching_objects(BucketPath.parse(root, is_pattern=True), pattern))
+        return [pattern] if pattern in objects else objects  # as on a disk, an existing name is not a glob
     names = glob.glob(pattern, root_dir=root, recursive=True)
     return [name for name in names if os.path.isfile(os.path.join(root, name))]
 
@@ -137,6 +137,20 @@ def scan_copies(
             if len(versions) == len(copies) and len(set(versions.values())) == 1:
                 raise  # all copies are equal, so the problem is in the data or in an option
             problems[copy] = _unreadable(error) if isinstance(error, OSError) else f"is invalid: {error}".rstrip(".")
+    good = _majority_copy(copies, versions, problems)
+    size, checksums = versions[good]
+    for copy in copies:
+        # Use the same words as MirroredFile, so that the run's output shows each warning once.
+        if copy in versions and versions[copy] != versions[good]:
+            problems[copy] = _wrong_size(versions[copy][0], size) or DIFFERENT
+        if copy in problems:
+            warn(_warning(copy, problems[copy], good))
+    scanned = scans[size, checksums]
+    return good, scanned, scanned.entry(copies[0], size, 0, checksums)
+
+
+def _majority_copy(copies: Sequence[str], versions: Mapping[str, tuple[int, str]], problems: dict[str, str]) -> str:
+    """Return a copy without ``problems`` whose version has the majority, or raise an error that lists every copy."""
     valid = [copy for copy in copies if copy not in problems]
     if not valid:
         raise _no_copy_error(copies, problems)
@@ -150,15 +164,7 @@ def scan_copies(
             f"The copies of {copies[0]} differ, and there is no majority to show which is right:"
             f"{_listing(copies, problems)}\nDelete or replace the wrong copy."
         )
-    size, checksums = versions[good]
-    for copy in copies:
-        # Use the same words as MirroredFile, so that the run's output shows each warning once.
-        if copy in versions and versions[copy] != versions[good]:
-            problems[copy] = _wrong_size(versions[copy][0], size) or DIFFERENT
-        if copy in problems:
-            warn(_warning(copy, problems[copy], good))
-    scanned = scans[size, checksums]
-    return good, scanned, scanned.entry(copies[0], size, 0, checksums)
+    return good
 
 
 class MirroredFile(BlockFile):

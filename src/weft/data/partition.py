@@ -20,6 +20,7 @@ import numpy.typing as npt
 from weft.data.seeding import keyed
 from weft.errors import ConfigError, DataError, UnknownName
 from weft.settings.options import construct
+from weft.utils.name_lists import counted
 
 Indices = npt.NDArray[np.int64]
 
@@ -169,9 +170,9 @@ class ByKey(Partitioner):
         sizes = np.bincount(groups)
         if len(sizes) < shards:
             raise DataError(
-                f"Cannot split the data into {shards} shards by key, because it has only {len(sizes)} distinct "
-                f"key{'s' * (len(sizes) != 1)} and all examples with the same key go to the same shard. Use fewer "
-                "shards, or finer-grained keys."
+                f"Cannot split the data into {shards} shards by key, because it has only "
+                f"{counted(len(sizes), 'distinct key')} and all examples with the same key go to the same shard. "
+                "Use fewer shards, or finer-grained keys."
             )
         loads = [(0, shard) for shard in range(shards)]  # a heap
         shard_of_key = np.empty(len(sizes), np.int64)
@@ -280,7 +281,7 @@ class Pathological(Partitioner):
         sizes = np.bincount(groups)
         if shards * self.labels < len(sizes):
             raise DataError(
-                f"The data has {len(sizes)} distinct labels, which do not fit on {shards} shard{'s' * (shards != 1)} "
+                f"The data has {len(sizes)} distinct labels, which do not fit on {counted(shards, 'shard')} "
                 f"when labels={self.labels} limits the labels per shard. Use labels={-(-len(sizes) // shards)}, or at "
                 f"least {-(-len(sizes) // self.labels)} shards."
             )
@@ -364,10 +365,8 @@ def check_shards(n: int, shards: int, min_size: int = 1) -> None:
     if n < shards * min_size:
         each = f" of at least {min_size} examples each" if min_size > 1 else ""
         most = n // min_size
-        remedy = f"Use at most {most} shard{'s' * (most != 1)}, or add more data" if most else "Add more data"
-        raise DataError(
-            f"{n} example{'s' * (n != 1)} cannot be split into {shards} shard{'s' * (shards != 1)}{each}. {remedy}."
-        )
+        remedy = f"Use at most {counted(most, 'shard')}, or add more data" if most else "Add more data"
+        raise DataError(f"{counted(n, 'example')} cannot be split into {counted(shards, 'shard')}{each}. {remedy}.")
 
 
 def position_in_group(group: Indices) -> Indices:

@@ -108,7 +108,7 @@ class RemoteFile(BlockFile):
         return info["size"], sha256(f"{info['size']} {tag}".encode()).hexdigest()
 
     def _load(self, number: int) -> bytes:
-        is_sequential = 0 < number == self._number + 1
+        is_sequential = number > 0 and number == self._number + 1
 
         def attempt() -> bytes:
             self._pending = {

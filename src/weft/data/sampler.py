@@ -64,11 +64,6 @@ class ResumableSampler:
         """The number of global batches in an epoch at the current batch size."""
         return -(-self.num_examples // self.batch)
 
-    @property
-    def epoch_position(self) -> float:
-        """The fractional number of epochs consumed so far."""
-        return self.epoch + (sum(drawn for _, drawn in self._past) + self._drawn) / self.num_examples
-
     def state_dict(self) -> dict[str, Any]:
         """Return the sampler's position as a JSON-serializable dict, which is the same on every rank.
 
@@ -182,10 +177,10 @@ class Sampler(ResumableSampler):
             order = ComputedOrder(self.num_examples, self.seed, epoch=0, shards=self.world)
             first, second = order[start : start + 2 * self.world : self.world]
             return int(second if first == index else first)
-        own = () if self._owner is None else np.flatnonzero(self._owner == self._owner[index])
-        if len(own) < 2:
+        shard = () if self._owner is None else np.flatnonzero(self._owner == self._owner[index])
+        if len(shard) < 2:
             return opposite(index, 0, self.num_examples)
-        return int(own[opposite(int(np.searchsorted(own, index)), 0, len(own))])
+        return int(shard[opposite(int(np.searchsorted(shard, index)), 0, len(shard))])
 
     def cut(self, shares: Sequence[int]) -> None:
         """Set the local batch size of each rank, starting with the next batch.
@@ -215,8 +210,8 @@ class Sampler(ResumableSampler):
             return order[places.start + begin : places.stop : self.world]
         assert self._owner is not None
         global_batch = order[places.start : places.stop]
-        own: Indices = global_batch[self._owner[global_batch] == rank]
-        return own
+        local: Indices = global_batch[self._owner[global_batch] == rank]
+        return local
 
     def _owners(self, world: int) -> Indices | None:
         if self._is_computed or not self.partitioner.fixed:

@@ -21,6 +21,7 @@ from weft.data.seeding import keyed
 from weft.data.shards import GROUP, Index
 from weft.data.unpacked import windows
 from weft.errors import ConfigError, DataError
+from weft.utils.name_lists import counted
 
 
 class ShuffleGroup(NamedTuple):
@@ -63,7 +64,7 @@ class ShardSampler(ResumableSampler):
             self._arrange()
         drawn = min(self._drawn + self.batch, self._left)
         count = share_of(self._owned, drawn, self.rank)
-        own = self._take(count - self._own_drawn)
+        indices = self._take(count - self._own_drawn)
         total = drawn - self._drawn
         last = drawn == self._left
         epoch = self.epoch
@@ -71,7 +72,7 @@ class ShardSampler(ResumableSampler):
         self._own_drawn = count
         if last:
             self._begin(epoch + 1, [])
-        return Draw(own, total, epoch, last)
+        return Draw(indices, total, epoch, last)
 
     def companion(self, index: int) -> int:
         """Return the index of a second record, which is used to pad a batch that contains only record ``index``.
@@ -112,7 +113,9 @@ class ShardSampler(ResumableSampler):
         self._owned = np.array([sum(map(self._remaining, groups)) for groups in assignments])
         self._left = int(self._owned.sum())
         self._groups = assignments[self.rank]
-        self._next_group, self._order, self._at = 0, np.empty(0, np.int64), 0
+        self._next_group = 0
+        self._order = np.empty(0, np.int64)
+        self._at = 0
         self._own_drawn = share_of(self._owned, self._drawn, self.rank)
         self._skip(self._own_drawn)
 
@@ -221,9 +224,9 @@ def check_enough_shards(index: Index, world: int) -> None:
         return
     files = sum(bool(file.counts) for file in index.files)
     raise DataError(
-        f"{world} workers cannot share {shards} shard{'s' * (shards != 1)}, because each worker needs a shard of its "
-        f"own. The data is in {files} non-empty file{'s' * (files != 1)}, with split={index.split}. Use at most "
-        f"{shards} worker{'s' * (shards != 1)}, or create more shards with Shards(..., split={-(-world // files)}) or "
+        f"{world} workers cannot share {counted(shards, 'shard')}, because each worker needs a shard of its "
+        f"own. The data is in {counted(files, 'non-empty file')}, with split={index.split}. Use at most "
+        f"{counted(shards, 'worker')}, or create more shards with Shards(..., split={-(-world // files)}) or "
         "higher. Parquet files may also need smaller row groups."
     )
 
@@ -254,20 +257,20 @@ def apportion(sizes: Sequence[int], drawn: int) -> list[int]:
 
 def share_of(sizes: Indices, drawn: int, rank: int) -> int:
     """Return one rank's count in ``apportion``, with a few array operations at any world size."""
-    own = int(sizes[rank])
+    size = int(sizes[rank])
     total = int(sizes.sum())
-    if not own:
+    if not size:
         return 0
-    if own * int(sizes.max()) >= 1 << 61:  # the products below could overflow
+    if size * int(sizes.max()) >= 1 << 61:  # the products below could overflow
         sizes = sizes.astype(object)
 
     def position(record: int) -> int:
         """Count the records before one of this rank, if record j of m is sorted by (j + 1/2) / m."""
-        scaled = (2 * record + 1) * sizes + own
+        scaled = (2 * record + 1) * sizes + size
         scaled[rank:] -= 1  # these ranks lose a tie
-        return int((scaled // (2 * own)).sum())
+        return int((scaled // (2 * size)).sum())
 
     # Rounding moves a record by at most half a position per rank.
-    fewest = ((2 * drawn - len(sizes)) * own + total) // (2 * total)
-    most = ((2 * drawn + len(sizes)) * own + total) // (2 * total)
-    return bisect_left(range(own), drawn, max(0, fewest), min(own, most), key=position)
+    fewest = ((2 * drawn - len(sizes)) * size + total) // (2 * total)
+    most = ((2 * drawn + len(sizes)) * size + total) // (2 * total)
+    return bisect_left(range(size), drawn, max(0, fewest), min(size, most), key=position)

@@ -42,6 +42,7 @@ from weft.data.tables.layout import TableOptions
 from weft.data.unpacked import UnpackedFiles
 from weft.errors import BucketUnavailable, ConfigError, DataError
 from weft.utils.background import in_parallel
+from weft.utils.name_lists import counted
 from weft.utils.urls import is_url
 
 GROUP = 16  # number of parts that are held in memory and shuffled together
@@ -221,7 +222,7 @@ class Shards:
         Raises:
             DataError: If a glob matches no file, or if a file is listed twice.
         """
-        found: list[str] = []
+        matches: list[str] = []
         for number, path in enumerate(self.paths):
             if self.locations:
                 some = self.locations.expand(number)
@@ -234,14 +235,14 @@ class Shards:
                 also = f", nor in {' or '.join(self.locations.roots[1:])}" if self.locations else ""
                 hint = "does the bucket exist?" if is_url(path) else f"working directory: {os.getcwd()}"
                 raise DataError(f"No file matches {path!r} ({hint}){also}. Fix the glob, or create the files.")
-            found += map(absolute, some)
-        every = [copy for path in found for copy in self._copies(path)]  # a recursive glob may reach into a mirror
+            matches += map(absolute, some)
+        every = [copy for path in matches for copy in self._copies(path)]  # a recursive glob may reach into a mirror
         if len(set(every)) < len(every):
             twice = next(path for path in every if every.count(path) > 1)
             raise DataError(
                 f"{twice} is listed twice among the shards, so its records would be duplicated. List it only once."
             )
-        return found
+        return matches
 
     def scan(self, warn: Warn = warnings.warn, *, checksums: bool = False) -> Index:
         """Scan the files to count their records and validate their content, without loading them fully into memory.
@@ -383,8 +384,8 @@ class Shards:
                     opened.read(1)
             elif not os.path.exists(file.path):
                 raise DataError(
-                    f"{file.path} no longer exists. It had {file.size} bytes and {sum(file.counts)} "
-                    f"record{'s' * (sum(file.counts) != 1)} when the run started. Restore the file, or start a new "
+                    f"{file.path} no longer exists. It had {file.size} bytes and "
+                    f"{counted(sum(file.counts), 'record')} when the run started. Restore the file, or start a new "
                     "run."
                 )
         now = self.files()
@@ -399,9 +400,10 @@ class Shards:
                 f"{left[0]} was among the shards when the run started, but is no longer included. Pass the same "
                 "paths, or start a new run."
             )
-        for file in () if known.has_checksums else known.files:
-            with open_file(file.path) as opened:
-                check_unchanged(opened, file)
+        if not known.has_checksums:
+            for file in known.files:
+                with open_file(file.path) as opened:
+                    check_unchanged(opened, file)
         return known
 
     def _copies(self, path: str) -> list[str]:

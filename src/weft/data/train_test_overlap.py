@@ -25,8 +25,8 @@ def count_leaked(train: Any, test: Any) -> int:
         return 0
     trained, tested = (rows(t[:: -(-t.nbytes // MOST_BYTES)]) for t in inputs)
     held_out = [row for row in tested if row is not None]
-    found = set(held_out).intersection(trained)
-    return sum(row in found for row in held_out)
+    leaked = set(held_out).intersection(trained)
+    return sum(row in leaked for row in held_out)
 
 
 def rows(examples: Tensor) -> Iterator[bytes | None]:

@@ -23,12 +23,13 @@ def describe_checkpoints(folder: RunFolder) -> Iterator[str]:
     summary = Summary()
     best = best_of(folder)
     end = ""
-    for event in read_events(folder.events) if folder.events.is_file() else ():
-        if event.kind in ("eval", "resumed", "restarted"):
-            summary.add(event)
-            end = ""
-        elif event.kind == "ended_early":
-            end = f"ended early at step {event.step}: {event.values['reason']}"
+    if folder.events.is_file():
+        for event in read_events(folder.events):
+            if event.kind in ("eval", "resumed", "restarted"):
+                summary.add(event)
+                end = ""
+            elif event.kind == "ended_early":
+                end = f"ended early at step {event.step}: {event.values['reason']}"
     evaluated = dict(summary.evals)
     finished = finished_steps(folder.path)
     for path in checkpoint.list_checkpoints(folder.stored_checkpoints):

@@ -20,11 +20,13 @@ def final_parameters(run_dir: str | Path) -> dict[str, Tensor]:
 
 def _stored_parameters(run_dir: str | Path) -> dict[str, Tensor | StoredTensor]:
     folder = RunFolder.open(run_dir)
-    found, skipped = checkpoint.newest_good(folder.stored_checkpoints, only=(COMMON_PART,), lazy=checkpoint.LARGE_STATE)
-    if found is None:
+    newest, skipped = checkpoint.newest_good(
+        folder.stored_checkpoints, only=(COMMON_PART,), lazy=checkpoint.LARGE_STATE
+    )
+    if newest is None:
         why = "; ".join(skipped) or "none was saved"
         raise CheckpointError(f"The run {str(run_dir)!r} has no intact checkpoint: {why.removesuffix('.')}.")
-    state = found.parts[COMMON_PART]
+    state = newest.parts[COMMON_PART]
     assert isinstance(state, dict)
     model = state["model"]
     assert isinstance(model, dict)

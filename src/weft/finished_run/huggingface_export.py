@@ -70,12 +70,12 @@ class FolderWriter:
             covered: set[int] = set()
             for model in models:
                 name = model.prefix.rstrip(".") if len(models) > 1 else ""
-                own = below(model.prefix, state)
-                covered.update(map(id, own.values()))
+                model_state = below(model.prefix, state)
+                covered.update(map(id, model_state.values()))
                 if model.adapters:
-                    self._write_adapters(staging / name, model, own, base_path=self.output / name / BASE_FOLDER)
+                    self._write_adapters(staging / name, model, model_state, base_path=self.output / name / BASE_FOLDER)
                 else:
-                    self._write_model(staging / name, model, own)
+                    self._write_model(staging / name, model, model_state)
 
             others = {key: tensor for key, tensor in state.items() if id(tensor) not in covered}
             if others:

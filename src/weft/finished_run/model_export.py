@@ -87,18 +87,20 @@ def export(
     path = Path(output) if output is not None else folder.outputs / FORMATS[to]
     check_output(path, is_folder=to == "huggingface", force=force)
     check_model_complete(folder)
-    found, skipped = pick_checkpoint(folder, best_step(folder) if best else step)
-    model = stored_model(found)
+    checkpoint, skipped = pick_checkpoint(folder, best_step(folder) if best else step)
+    model = stored_model(checkpoint)
     if to != "torch":
         check_dense(model)
-    metadata = {"format": "pt", "task": folder.config().task.name, "step": str(found.step), "weft": __version__}
+    metadata = {"format": "pt", "task": folder.config().task.name, "step": str(checkpoint.step), "weft": __version__}
     with writing(path):
         if to == "huggingface":
             writer = FolderWriter(path, metadata)
-            writer.write(described_models(found), model)
-            return Exported(path, found.step, writer.num_tensors, writer.bytes, tuple(skipped), tuple(writer.warnings))
+            writer.write(described_models(checkpoint), model)
+            return Exported(
+                path, checkpoint.step, writer.num_tensors, writer.bytes, tuple(skipped), tuple(writer.warnings)
+            )
         write_file(path, to, model, metadata)
-    return Exported(path, found.step, len(model), path.stat().st_size, tuple(skipped))
+    return Exported(path, checkpoint.step, len(model), path.stat().st_size, tuple(skipped))
 
 
 def check_output(path: Path, is_folder: bool, force: bool) -> None:

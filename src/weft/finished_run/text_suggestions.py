@@ -27,9 +27,9 @@ def suggester(run_dir: str | Path) -> Callable[[str], Sequence[str]]:
             "task defines this method, such as the built-in task 'keyboard'."
         )
     check_model_complete(folder)
-    found, _ = pick_checkpoint(folder, None)
+    checkpoint, _ = pick_checkpoint(folder, None)
     model = task.model()
-    model.load_state_dict(model_of(found))
+    model.load_state_dict(model_of(checkpoint))
     model.eval()
 
     def ask(text: str) -> Sequence[str]:

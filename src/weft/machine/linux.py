@@ -121,11 +121,11 @@ def peer_descriptor_path(pid: int, fd: int) -> str:
 
 def open_descriptors() -> dict[int, os.stat_result]:
     """Return the status of each open file of this process, apart from the standard streams."""
-    found = {}
+    statuses = {}
     for fd in map(int, os.listdir(PROC / "self/fd")):
         with contextlib.suppress(OSError):
-            found[fd] = os.fstat(fd)
-    return {fd: status for fd, status in found.items() if fd > 2}
+            statuses[fd] = os.fstat(fd)
+    return {fd: status for fd, status in statuses.items() if fd > 2}
 
 
 def unshare_descriptors(inherited: dict[int, os.stat_result], dead_end: int) -> None:
@@ -139,14 +139,14 @@ def unshare_descriptors(inherited: dict[int, os.stat_result], dead_end: int) -> 
                 continue
             access = fcntl.fcntl(fd, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_APPEND)
             if stat.S_ISSOCK(status.st_mode) or stat.S_ISFIFO(status.st_mode):
-                own = os.dup(dead_end)
+                replacement = os.dup(dead_end)
             elif stat.S_ISREG(status.st_mode) and access in (os.O_RDONLY, os.O_RDWR):
-                own = os.open(descriptor_path(fd), access)
-                os.lseek(own, os.lseek(fd, 0, os.SEEK_CUR), os.SEEK_SET)
+                replacement = os.open(descriptor_path(fd), access)
+                os.lseek(replacement, os.lseek(fd, 0, os.SEEK_CUR), os.SEEK_SET)
             else:
                 continue
-            os.dup2(own, fd, inheritable=False)
-            os.close(own)
+            os.dup2(replacement, fd, inheritable=False)
+            os.close(replacement)
 
 
 def read_into(fd: int, buffer: memoryview, offset: int) -> int:

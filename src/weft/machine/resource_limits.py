@@ -63,20 +63,20 @@ def _groups(controller: str, root: Path) -> Iterator[_Group]:
         mounts = (root / "proc/self/mountinfo").read_text().splitlines()
     except OSError:  # not Linux
         return
-    own: dict[int, str] = {}
+    path_by_version: dict[int, str] = {}
     for line in memberships:
         number, controllers, path = line.split(":", 2)
         if number == "0" or controller in controllers.split(","):
-            own[2 if number == "0" else 1] = path
+            path_by_version[2 if number == "0" else 1] = path
     for line in mounts:
         place, _, kind = line.partition(" - ")
         fields = place.split()
         filesystem, *_, options = kind.split()
         version = {"cgroup": 1, "cgroup2": 2}.get(filesystem, 0)
-        if version not in own or (version == 1 and controller not in options.split(",")):
+        if version not in path_by_version or (version == 1 and controller not in options.split(",")):
             continue
         top = root / _unescaped(fields[4]).lstrip("/")
-        for part in _upwards(own[version], _unescaped(fields[3])):
+        for part in _upwards(path_by_version[version], _unescaped(fields[3])):
             yield _Group(top / part, version)
 
 

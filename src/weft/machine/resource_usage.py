@@ -118,11 +118,11 @@ class PeakMemory:
     def of(cls, device: torch.device) -> PeakMemory | None:
         """Return a started tracker, or None if the kernel does not provide the statistics."""
         try:
-            found = cls(device)
-            found.begin()
+            meter = cls(device)
+            meter.begin()
         except (OSError, KeyError, ValueError):
             return None
-        return found
+        return meter
 
 
 def _shared_memory(own: dict[str, int]) -> int:
@@ -133,7 +133,8 @@ def _shared_memory(own: dict[str, int]) -> int:
 
 TOP_BYTES = 64 << 20
 #: The largest values that glibc accepts for M_MMAP_THRESHOLD and for any parameter.
-KEPT_BYTES, NEVER = 32 << 20, (1 << 31) - 1
+KEPT_BYTES = 32 << 20
+NEVER = (1 << 31) - 1
 
 
 def release_large_blocks(alone_bytes: int) -> None:

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from weft.report.run_state import MemberTotals
+from weft.utils.name_lists import counted
 
 MIN_OVERHEAD = 0.2  # an overhead below this fraction of the time is not reported
 COMPUTE = 0.6  # compute counts as the bottleneck from this fraction of the time
@@ -93,10 +94,10 @@ def diagnose(workers: Sequence[MemberTotals], setup: RunSetup) -> Diagnosis:
 
 
 def _step_profiles(workers: Sequence[MemberTotals], setup: RunSetup) -> list[_StepProfile]:
-    own = [(w.compute_s + w.data_s) / w.steps for w in workers]
-    slowest_s = max(own)
+    busy_seconds = [(w.compute_s + w.data_s) / w.steps for w in workers]
+    slowest_s = max(busy_seconds)
     result = []
-    for rank, (w, own_s) in enumerate(zip(workers, own, strict=True)):
+    for rank, (w, own_s) in enumerate(zip(workers, busy_seconds, strict=True)):
         wait_s = w.wait_s / w.steps
         # Patterns that do not exchange every step do not report skew per step, so estimate it from the totals.
         skew_s = min(max(w.skew_s / w.steps, slowest_s - own_s), wait_s) if len(workers) > 1 else 0.0
@@ -190,9 +191,9 @@ def _cores(num_workers: int, setup: RunSetup, share: float) -> Diagnosis:
     """
     waited = f"workers spend {share:.0%} of the time waiting for one that is not scheduled"
     if setup.is_crowded(num_workers):
-        threads = f"{setup.threads} thread{'s' * (setup.threads > 1)} each"
+        threads = f"{counted(setup.threads, 'thread')} each"
         if setup.servers:
-            threads += f" and {setup.servers} server{'s' * (setup.servers > 1)}"
+            threads += f" and {counted(setup.servers, 'server')}"
         return Diagnosis(
             "waiting",
             f"waiting for a core: {num_workers} workers with {threads} share {setup.cores} cores, and {waited}. Use "

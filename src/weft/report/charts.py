@@ -19,7 +19,8 @@ from weft.report.formatting import Formatter, format_metric, format_seconds
 from weft.report.history import Mark, downsample, means
 from weft.report.html_elements import concat, html_table, markup
 
-WIDTH, HEIGHT = 1000, 260  # in SVG units
+WIDTH = 1000  # in SVG units
+HEIGHT = 260
 BUCKETS = 300
 SMOOTH_FROM = 120  # a noisy curve with more points than this also gets a smoothed line
 NUM_COLORS = 8
@@ -29,7 +30,9 @@ LOG_FROM = 50.0  # an axis may become logarithmic above this ratio of maximum to
 #: The chart widths in pixels for which flags are laid out: a wide page, and one half as wide. Narrower charts have a
 #: legend instead.
 FLAG_WIDTHS = (1000, 500)
-CHARACTER, PADDING, STRONGER = 8.6, 14.0, 1.2  # character width and padding of a flag in pixels; scale of a strong flag
+CHARACTER = 8.6  # the width of a flag's character, in pixels
+PADDING = 14.0  # of a flag, in pixels
+STRONGER = 1.2  # the scale of a strong flag
 
 #: The marker of each event kind on a time axis. The shapes differ, so they are readable without color.
 GLYPHS = {
@@ -105,14 +108,7 @@ def make_axis(
     high = max(finite, default=1.0)
     positive = min((v for v in finite if v > 1 / LIMIT), default=0.0)
     if may_log and low >= 0 and positive and high / positive > log_from:
-        low = positive
-        first = math.floor(math.log10(low))
-        last = math.ceil(math.log10(high))
-        every = max(1, (last - first) // 4)
-        axis = Axis(low, high, True, [])
-        between = (1, 2, 5) if last - first <= 3 else (1,)
-        at = [m * 10.0**k for k in range(first, last + 1, every) for m in between if low <= m * 10.0**k <= high]
-        return Axis(low, high, True, [(axis.place(v), text(v)) for v in at])
+        return _log_axis(positive, high, text)
     if from_zero:
         low = min(0.0, low)
         high = max(0.0, high)
@@ -128,11 +124,29 @@ def make_axis(
     return Axis(low, high, False, [((v - low) / (high - low), text(0.0 if abs(v) < step / 1e6 else v)) for v in at])
 
 
+def _log_axis(low: float, high: float, text: Formatter) -> Axis:
+    first = math.floor(math.log10(low))
+    last = math.ceil(math.log10(high))
+    every = max(1, (last - first) // 4)
+    axis = Axis(low, high, True, [])
+    between = (1, 2, 5) if last - first <= 3 else (1,)
+    at = [m * 10.0**k for k in range(first, last + 1, every) for m in between if low <= m * 10.0**k <= high]
+    return Axis(low, high, True, [(axis.place(v), text(v)) for v in at])
+
+
 def time_axis(seconds: float) -> Axis:
     """Return an axis from 0 to ``seconds``, with ticks at round seconds, minutes or hours."""
     rough = seconds / 6
     step = next((s for s in TIME_STEPS_S if s >= rough), 86400.0) if rough > 1 else round_step(rough)
-    unit, name = (3600.0, "h") if step >= 3600 else (60.0, "min") if step >= 60 else (1.0, "")
+    if step >= 3600:
+        unit = 3600.0
+        name = "h"
+    elif step >= 60:
+        unit = 60.0
+        name = "min"
+    else:
+        unit = 1.0
+        name = ""
     at = [k * step for k in range(int(seconds / step + 1e-9) + 1)]
     return Axis(0.0, seconds, False, [(t / seconds, f"{t / unit:g} {name}" if name else format_seconds(t)) for t in at])
 
@@ -182,65 +196,53 @@ def line_chart(
         flags: Labels that replace the legend.
         baseline: The index of the line that the others are compared with. It gets a color that no other line has.
     """
-    chart = replace(chart, lines=[_mask_diverged(line) for line in chart.lines])
-    faint = [_mask_diverged(line) for line in faint]
-    repeats = [[_mask_diverged(line) for line in lines] for lines in repeats]
-    every = [*chart.lines, *faint, *chain(*repeats)]
-    xs = [x for line in every for x in line.xs]
-    may_log = x_text is not None
-    x_text = x_text or (format_step if seconds is None else format_seconds)
-    x_axis = make_axis(xs, x_text, may_log=may_log) if seconds is None else time_axis(seconds)
+    curves = _Curves(chart.lines, faint, repeats).masked()
+    unclipped = replace(chart, lines=list(curves.lines))  # for the table and the description
+
+    # Choose the axes.
+    if seconds is None:
+        may_log = x_text is not None
+        x_text = x_text or format_step
+        x_axis = make_axis(curves.xs, x_text, may_log=may_log)
+    else:
+        x_text = x_text or format_seconds
+        x_axis = time_axis(seconds)
+        curves = curves.clipped(seconds)
+        flags = [_at_edge(flag, curves.lines[flag.line], seconds) for flag in flags]
+    ys = [*curves.ys, level[0]] if level else curves.ys
     tick_text = format_tick if y_text is format_metric else y_text
-    whole = chart  # the table also includes the clipped points
-    if seconds is not None:
-        chart = replace(chart, lines=[_clip(line, seconds) for line in chart.lines])
-        repeats = [[_clip(line, seconds) for line in lines] for lines in repeats]
-        flags = [_at_edge(flag, chart.lines[flag.line], seconds) for flag in flags]
-    every = [*chart.lines, *faint, *chain(*repeats)]
-    ys = [y for line in every for y in line.ys] + ([level[0]] if level else [])
     y_axis = make_axis(ys, tick_text, from_zero=chart.from_zero, may_log=noisy, rounded=True)
     axes = Axes(x_axis, y_axis)
-    colors = ["baseline" if n == baseline else f"c{n % NUM_COLORS}" for n in range(len(chart.lines))]
-    styles = [color if n < NUM_COLORS else f"{color} second" for n, color in enumerate(colors)]  # then dashed
-    drawn = [markup('<g class="undone">{}</g>', _path(line, axes, "")) for line in faint]
-    drawn += [_path(line, axes, f"{colors[n]} raw") for n, lines in enumerate(repeats) for line in lines]
-    bad: list[float] = []
-    strong = {flag.line for flag in flags if flag.strong}
-    for number, line in sorted(enumerate(chart.lines), key=lambda numbered: numbered[0] in strong):
-        color = styles[number] + " strong" * (number in strong)
-        if noisy:
-            bad += [x for x, y in zip(line.xs, line.ys) if not math.isfinite(y)]
-        if line.dots:
-            drawn.append(_dots(line, axes, color))
-        elif noisy and len(line.xs) > SMOOTH_FROM:
-            drawn.append(_path(line, axes, f"{color} raw"))
-            smoothed = Line(line.label, *means(line.xs, line.ys, SMOOTH_FROM // 2))
-            drawn.append(_path(smoothed, axes, color))
-        else:
-            drawn.append(_path(line, axes, color))
-    drawn += _non_finite_marks(bad, x_axis)
-    drawn += _poles(flags, colors, axes)
-    texts = {flag.line: f" {flag.text}" for flag in flags}
-    order = [flag.line for flag in flags] or range(len(chart.lines))
-    legend = [(styles[n], f"{chart.lines[n].label}{texts.get(n, '')}") for n in order]
+
+    # Draw from back to front.
+    colors, styles = _line_classes(len(chart.lines), baseline)
+    foreground, non_finite = _draw_lines(curves.lines, styles, flags, axes, noisy)
+    drawn = [
+        *_draw_background(curves, colors, axes),
+        *foreground,
+        *_non_finite_marks(non_finite, x_axis),
+        *_poles(flags, colors, axes),
+    ]
+
+    labels = [line.label for line in chart.lines]
+    legend = _legend_entries(labels, styles, flags)
     if level and flags:
         legend.append(("level", level[1]))
     if faint:
         legend.append(("undone", "rolled back by a restart"))
-    if bad:
-        legend.append(("bad", f"{len(bad)} non-finite (NaN or infinite), the first at {x_text(bad[0])}"))
-    description = _describe(whole, y_text, x_text, y_axis.log)
+    if non_finite:
+        legend.append(("bad", f"{len(non_finite)} non-finite (NaN or infinite), the first at {x_text(non_finite[0])}"))
     return _figure(
         key,
         chart.title + (" (log scale)" if y_axis.log else ""),
-        description,
+        _describe(unclipped, y_text, x_text, y_axis.log),
         axes,
         drawn,
         legend if len(legend) > 1 or legend[0][1] else [],
         chart.x_label + (" (log scale)" if x_axis.log else ""),
         marks,
-        _points_table(whole, y_text, x_text),
-        over=_flags(flags, [line.label for line in chart.lines], colors, x_axis) + _level(level, y_axis),
+        _points_table(unclipped, y_text, x_text),
+        over=_flags(flags, labels, colors, x_axis) + _level(level, y_axis),
     )
 
 
@@ -305,6 +307,84 @@ def share_legend(names: Iterable[str]) -> Markup:
 
 
 # -- helpers ---------------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class _Curves:
+    """A chart's lines, and the background lines that ``line_chart`` describes."""
+
+    lines: Sequence[Line]
+    faint: Sequence[Line]
+    repeats: Sequence[Sequence[Line]]
+
+    @property
+    def xs(self) -> list[float]:
+        return [x for line in chain(self.lines, self.faint, *self.repeats) for x in line.xs]
+
+    @property
+    def ys(self) -> list[float]:
+        return [y for line in chain(self.lines, self.faint, *self.repeats) for y in line.ys]
+
+    def masked(self) -> _Curves:
+        """Return a copy with NaN in place of the diverged values."""
+        return _Curves(
+            lines=[_mask_diverged(line) for line in self.lines],
+            faint=[_mask_diverged(line) for line in self.faint],
+            repeats=[[_mask_diverged(line) for line in lines] for lines in self.repeats],
+        )
+
+    def clipped(self, end: float) -> _Curves:
+        """Return a copy whose lines and repeats stop at x = ``end``."""
+        return _Curves(
+            lines=[_clip(line, end) for line in self.lines],
+            faint=self.faint,
+            repeats=[[_clip(line, end) for line in lines] for lines in self.repeats],
+        )
+
+
+def _line_classes(count: int, baseline: int | None) -> tuple[list[str], list[str]]:
+    """Return the CSS classes of each line's color, and of its full style, which is dashed once the colors repeat."""
+    colors = ["baseline" if n == baseline else f"c{n % NUM_COLORS}" for n in range(count)]
+    styles = [color if n < NUM_COLORS else f"{color} second" for n, color in enumerate(colors)]
+    return colors, styles
+
+
+def _draw_background(curves: _Curves, colors: Sequence[str], axes: Axes) -> list[Markup]:
+    drawn = [markup('<g class="undone">{}</g>', _path(line, axes, "")) for line in curves.faint]
+    for number, lines in enumerate(curves.repeats):
+        drawn += [_path(line, axes, f"{colors[number]} raw") for line in lines]
+    return drawn
+
+
+def _draw_lines(
+    lines: Sequence[Line], styles: Sequence[str], flags: Sequence[Flag], axes: Axes, noisy: bool
+) -> tuple[list[Markup], list[float]]:
+    """Draw the lines, with the highlighted ones on top. Also return the x of each non-finite value to mark."""
+    drawn = []
+    non_finite = []
+    strong = {flag.line for flag in flags if flag.strong}
+    for number, line in sorted(enumerate(lines), key=lambda numbered: numbered[0] in strong):
+        style = styles[number]
+        if number in strong:
+            style += " strong"
+        if noisy:
+            non_finite += [x for x, y in zip(line.xs, line.ys) if not math.isfinite(y)]
+        if line.dots:
+            drawn.append(_dots(line, axes, style))
+        elif noisy and len(line.xs) > SMOOTH_FROM:
+            drawn.append(_path(line, axes, f"{style} raw"))
+            smoothed = Line(line.label, *means(line.xs, line.ys, SMOOTH_FROM // 2))
+            drawn.append(_path(smoothed, axes, style))
+        else:
+            drawn.append(_path(line, axes, style))
+    return drawn, non_finite
+
+
+def _legend_entries(labels: Sequence[str], styles: Sequence[str], flags: Sequence[Flag]) -> list[tuple[str, str]]:
+    """Return a (CSS class, text) pair for each flagged line, or for every line if there are no flags."""
+    texts = {flag.line: f" {flag.text}" for flag in flags}
+    order = [flag.line for flag in flags] or range(len(labels))
+    return [(styles[n], f"{labels[n]}{texts.get(n, '')}") for n in order]
 
 
 def _legend(entries: Iterable[tuple[str, str]]) -> Markup:
@@ -382,12 +462,12 @@ def _flags(flags: Sequence[Flag], labels: Sequence[str], colors: Sequence[str], 
         CHARACTER * (STRONGER if flag.strong else 1) * len(f"{labels[flag.line]} {flag.text}") + PADDING
         for flag in flags
     ]
-    wide, half = (lay_out(places, [width / whole for width in widths]) for whole in FLAG_WIDTHS)
+    wide, half = (lay_out(places, [width / chart_width for width in widths]) for chart_width in FLAG_WIDTHS)
     out = [
         markup(
             '<span class="flag{}" style="left:{}%;--own:var(--{});--lane:{};--flip:{};--half-lane:{};--half-flip:{}">'
             "<span><b>{}</b> {}</span></span>",
-            " strong" * flag.strong,
+            " strong" if flag.strong else "",
             f"{100 * place:.2f}",
             colors[flag.line],
             lane,
@@ -508,7 +588,9 @@ def _figure(
 
 def _edge(at: float) -> str:
     """Return the alignment of a label. Labels near an edge are aligned inward, so they are not clipped."""
-    return "left" if at < 0.03 else "right" if at > 0.97 else "mid"
+    if at < 0.03:
+        return "left"
+    return "right" if at > 0.97 else "mid"
 
 
 def _marks(marks: Sequence[Mark], x_axis: Axis) -> tuple[Markup, Markup]:
@@ -541,7 +623,8 @@ def _describe(chart: Chart, y_text: Formatter, x_text: Formatter, log: bool) -> 
         if not finite:
             parts.append(f"{line.label}: no finite value")
             continue
-        (x0, first), (x1, last) = finite[0], finite[-1]
+        x0, first = finite[0]
+        x1, last = finite[-1]
         least = min(y for _, y in finite)
         most = max(y for _, y in finite)
         parts.append(

@@ -9,7 +9,7 @@ from typing import Any
 from weft.codecs.selection import scale_to_unit
 from weft.events import GROUP, number
 from weft.plan import Plan
-from weft.utils.name_lists import format_ranges
+from weft.utils.name_lists import counted, format_ranges
 
 Formatter = Callable[[float], str]
 
@@ -86,11 +86,7 @@ def format_resize(values: Mapping[str, Any]) -> str:
     """Describe the values of a "resized" event."""
     before = values["before"]
     workers = values["workers"]
-    what = (
-        f"resized from {before} to {workers} worker{'s' * (workers != 1)}"
-        if before != workers
-        else "moved the processes"
-    )
+    what = f"resized from {before} to {counted(workers, 'worker')}" if before != workers else "moved the processes"
     return " ".join([f"{what}: {values['reason']}.", *values["notes"]])
 
 
@@ -142,7 +138,10 @@ def plan_length(plan: Plan) -> str:
     if "sites" in plan.choices:
         return f"{format_count(plan.steps)} rounds, with batches of {plan.batch:,} examples"
     text = f"{format_count(plan.steps)} steps of {plan.batch:,} examples"
-    return text if plan.epochs is None else f"{text} = {format_count(plan.epochs)} epoch{'s' * (plan.epochs != 1)}"
+    if plan.epochs is None:
+        return text
+    unit = "epoch" if plan.epochs == 1 else "epochs"
+    return f"{text} = {format_count(plan.epochs)} {unit}"
 
 
 def plan_examples(plan: Plan) -> str:

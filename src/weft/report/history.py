@@ -135,8 +135,10 @@ class History(RunState):
         super().add(event)
         if self.started_at is None:
             self.started_at = event.time
+        self._extend_series(event)
+        self._add_mark(event)
 
-        # Extend the time series.
+    def _extend_series(self, event: Event) -> None:
         values = event.values
         sender = (event.role, event.member)
         match event.kind:
@@ -165,14 +167,15 @@ class History(RunState):
                 for name, step, mean in logged_values_of(event):
                     self.logged.setdefault(PREFIX + name, StepSeries()).put(step, mean)
 
-        # Add a row to the event table.
+    def _add_mark(self, event: Event) -> None:
+        """Add a row to the event table, if the event belongs there."""
         text = describe(event)
         if text is not None:
             mark = Mark(
                 time=self.event_s,
                 step=event.step,
                 kind=event.kind,
-                who=values["senders"] if event.role == GROUP else format_members(event.role, [event.member]),
+                who=event.values["senders"] if event.role == GROUP else format_members(event.role, [event.member]),
                 text=text,
             )
             self.marks.append(mark)
@@ -239,6 +242,21 @@ def describe(event: Event) -> str | None:
             return f"{format_bytes(values['bytes'])} in {format_seconds(values['seconds'])}: {values['path']}"
         case "equivalence":
             return f"{values['text']}: {values['detail']}"
+        case "failed":
+            return str(values["cause"])
+        case "warning" | "site" | "fault":
+            return str(values["text"])
+        case "stopped":
+            return str(values["reason"])
+        case "finished":
+            return f"after {format_seconds(values['seconds'])}"
+    return _describe_membership(event)
+
+
+def _describe_membership(event: Event) -> str | None:
+    """Return the text for an event about recovery or membership, or None for any other event."""
+    values = event.values
+    match event.kind:
         case "resumed":
             by = f", saved by {values['pattern']} with {values['world']} workers" if "pattern" in values else ""
             return " · ".join([f"from {values['path']}{by}", *values.get("changes", ())])
@@ -260,14 +278,6 @@ def describe(event: Event) -> str | None:
             return "restarted, and is receiving its state from the others"
         case "view":
             return format_view(values)
-        case "failed":
-            return str(values["cause"])
-        case "warning" | "site" | "fault":
-            return str(values["text"])
-        case "stopped":
-            return str(values["reason"])
-        case "finished":
-            return f"after {format_seconds(values['seconds'])}"
     return None
 
 

@@ -168,8 +168,8 @@ class RunPage:
             case "failed":
                 event = self.history.failure
                 assert event is not None
-                who = format_members(event.role, [event.member])
-                return f"{who} failed after step {progress}: {event.values['cause']}"
+                member = format_members(event.role, [event.member])
+                return f"{member} failed after step {progress}: {event.values['cause']}"
             case _:
                 return (
                     f"The last recorded step is {progress}. The launcher was killed, or the machine went "
@@ -188,14 +188,7 @@ class RunPage:
         workers = [member for (role, _), member in self.members.items() if role in ("worker", GROUP)]
         if training_s := max((sum(member.seconds.values()) for member in workers), default=0.0):
             rows.append(("training time", format_seconds(training_s)))
-        for name, series in h.evals.items():
-            if series.values:
-                rows.append((f"validation {name}", format_metric(series.values[-1])))
-        latest = [(name, format_metric(each.values[-1])) for name, each in h.logged.items() if each.values]
-        rows += latest[:MAX_LOGGED_FACTS]
-        late = h.loss.values[-TRAIN_LOSS_STEPS:]
-        if late:
-            rows.append(("training loss", f"{format_metric(sum(late) / len(late))} ({describe_mean(len(late))})"))
+        rows += self._metric_facts()
         if self.result.get("examples_per_s"):
             since = " since the resume" if self.result.get("resumed_at") else ""
             rows.append(("overall throughput", f"{format_count(self.result['examples_per_s'])} examples/s{since}"))
@@ -216,12 +209,26 @@ class RunPage:
             rows.append(("launches", str(h.launches)))
         return rows
 
+    def _metric_facts(self) -> list[tuple[str, str]]:
+        """Return the latest validation metrics, logged values and training loss."""
+        h = self.history
+        rows = []
+        for name, series in h.evals.items():
+            if series.values:
+                rows.append((f"validation {name}", format_metric(series.values[-1])))
+        latest = [(name, format_metric(each.values[-1])) for name, each in h.logged.items() if each.values]
+        rows += latest[:MAX_LOGGED_FACTS]
+        late = h.loss.values[-TRAIN_LOSS_STEPS:]
+        if late:
+            rows.append(("training loss", f"{format_metric(sum(late) / len(late))} ({describe_mean(len(late))})"))
+        return rows
+
     @functools.cached_property
     def parts(self) -> list[PageSection]:
         h = self.history
         timeline = Timeline(self.history)
         links = self.plan.links if self.plan else []
-        found = [
+        page_sections = [
             PageSection("curves", "Learning curves", learning_curves(h)),
             PageSection("time", "Time breakdown", time_shares(self.members, timeline)),
             PageSection("traffic", "Communication", traffic(self.members, links, timeline, h.total.bytes_sent)),
@@ -230,14 +237,14 @@ class RunPage:
             PageSection("plan", "Plan", plan_tables(self.plan, self.members)),
         ]
         if (GROUP, -1) in self.members:
-            found.insert(1, PageSection("outliers", "Outliers", outliers(h)))
+            page_sections.insert(1, PageSection("outliers", "Outliers", outliers(h)))
         if any(mark.kind == "fault" for mark in h.marks):
-            found.insert(0, PageSection("faults", "Faults", fault_timeline(self.members, timeline)))
+            page_sections.insert(0, PageSection("faults", "Faults", fault_timeline(self.members, timeline)))
         stand_in = self.folder.origin().stand_in
         for number, section in enumerate(pattern_sections(self.config, stand_in, events_of(self.folder))):
-            found.append(PageSection(f"own{number}", section.title, render_section(section, f"own{number}")))
+            page_sections.append(PageSection(f"own{number}", section.title, render_section(section, f"own{number}")))
         settings = record_table(self.folder) + format_settings(self.config)
-        return [*found, PageSection("config", "Configuration", settings)]
+        return [*page_sections, PageSection("config", "Configuration", settings)]
 
 
 def fault_timeline(members: Members, timeline: Timeline) -> Markup:

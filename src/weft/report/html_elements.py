@@ -48,5 +48,10 @@ def _cell(value: object) -> Markup:
         return markup('<td class="n">{}</td>', f"{value:,}" if isinstance(value, int) else f"{value:,.6g}")
     numeric = isinstance(value, str) and value[:1].isdigit() and len(value) < 14
     length = len(value.striptags() if isinstance(value, Markup) else str(value))
-    kind = "n" if numeric else "long" if length > LONG_TEXT else "short"
+    if numeric:
+        kind = "n"
+    elif length > LONG_TEXT:
+        kind = "long"
+    else:
+        kind = "short"
     return markup('<td class="{}">{}</td>', kind, value)

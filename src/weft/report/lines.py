@@ -11,13 +11,13 @@ class LineBuffer:
 
     def add(self, member: int, text: str) -> list[str]:
         """Buffer ``text`` that process number ``member`` has printed, and return the lines that are now complete."""
-        *whole, rest = (self._open.pop(member, "") + text).split("\n")
+        *complete, rest = (self._open.pop(member, "") + text).split("\n")
         if len(rest) > MAX_LINE_LENGTH and "\r" not in rest:
-            whole = [*whole, rest]
+            complete = [*complete, rest]
             rest = ""
         if rest := rest[rest.rstrip("\r").rfind("\r") + 1 :]:  # a carriage return overwrites the text before it
             self._open[member] = rest
-        return [shown(line) for line in whole]
+        return [shown(line) for line in complete]
 
     @property
     def unfinished(self) -> dict[int, str]:
@@ -25,9 +25,9 @@ class LineBuffer:
         return {member: text for member, line in sorted(self._open.items()) if (text := shown(line)).strip()}
 
     def finish(self) -> dict[int, str]:
-        found = self.unfinished
+        unfinished = self.unfinished
         self._open = {}
-        return found
+        return unfinished
 
 
 def shown(line: str) -> str:

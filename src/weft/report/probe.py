@@ -34,26 +34,29 @@ def _links(probe: Probe) -> Table:
     for row in probe.links:
         a = row.members[0]
         b = row.members[-1]
-        who = f"worker {a} - worker {b}" if row is not probe.links[-1] else f"all {len(row.members)} at once"
+        label = f"worker {a} - worker {b}" if row is not probe.links[-1] else f"all {len(row.members)} at once"
         rate = format_rate(row.bytes_per_s)
-        table.add_row(who, format_time(row.latency_s), _megabytes(row.bytes_per_s), rate)
+        table.add_row(label, format_time(row.latency_s), _megabytes(row.bytes_per_s), rate)
     return table
 
 
 def _codecs(probe: Probe) -> Table:
     table = _table("--compress", "encode", "decode", "size", "time", "speedup", "helps below")
-    whole = probe.ways[0]
+    uncompressed = probe.ways[0]
     for way in probe.ways:
         takes = way.seconds(probe.speed)
         style = "bold" if way.compress == probe.choice.compress else ""
         row = [way.compress, "", "", format_share(1), format_time(takes), "", ""]
-        if way is not whole:
-            below = break_even(whole, way, probe.speed.latency_s)
+        if way is not uncompressed:
+            below = break_even(uncompressed, way, probe.speed.latency_s)
             row[1] = _speed(probe.compressible, way.encode_s)
             row[2] = _speed(probe.compressible * way.arrivals, way.decode_s)
-            row[3] = f"{100 * way.bytes_sent / whole.bytes_sent:.3g} %"
-            row[5] = f"{whole.seconds(probe.speed) / takes:.3g}x"
-            row[6] = "any rate" if math.isinf(below) else format_rate(below) if below else "never"
+            row[3] = f"{100 * way.bytes_sent / uncompressed.bytes_sent:.3g} %"
+            row[5] = f"{uncompressed.seconds(probe.speed) / takes:.3g}x"
+            if math.isinf(below):
+                row[6] = "any rate"
+            else:
+                row[6] = format_rate(below) if below else "never"
         table.add_row(*row, style=style)
     return table
 

@@ -54,7 +54,8 @@ class Redaction:
 
     def _hide(self, value: Any) -> str:
         if isinstance(value, Mapping | list | tuple):
-            for each in value.values() if isinstance(value, Mapping) else value:
+            children = value.values() if isinstance(value, Mapping) else value
+            for each in children:
                 self._hide(each)
         elif isinstance(value, str) and len(value) >= SHORTEST:
             self.secrets.add(value)

@@ -25,8 +25,8 @@ class MergedLine(NamedTuple):
 
     @property
     def senders(self) -> str:
-        who = count_members("worker", self.members)
-        return who if self.is_exact else f"{who}, numbers vary"
+        workers = count_members("worker", self.members)
+        return workers if self.is_exact else f"{workers}, numbers vary"
 
 
 class RepeatedLines:

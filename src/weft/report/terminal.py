@@ -59,6 +59,7 @@ from weft.report.run_state import SHARES
 from weft.report.summary import MAX_WARNINGS, RESULT_KEYS, Summary, verified_key
 from weft.report.totals import TRAIN_LOSS_STEPS
 from weft.report.widgets import SHARE_STYLES, CurvePlot, LabeledRows, ProgressBar, share_bar
+from weft.utils.name_lists import counted
 from weft.utils.safe_text import sanitize
 from weft.utils.shell_commands import join_command, weft_command
 from weft.utils.tracebacks import is_library
@@ -132,10 +133,10 @@ def _link_facts(plan: Plan, brief: bool) -> Rows:
     groups = _group_by(plan.links, lambda link: (link.transport, link.bytes_per_step, link.what))
     rows: Rows = []
     for (transport, num_bytes, what), links in groups.items():
-        who = links[0].members
+        members = links[0].members
         if len(links) > 1:
-            who += f" … {links[-1].members} ({len(links)} links)"
-        way = f" over {transport}" if brief else f": {what} · {who}, over {transport}"
+            members += f" … {links[-1].members} ({len(links)} links)"
+        way = f" over {transport}" if brief else f": {what} · {members}, over {transport}"
         text = Text.assemble((format_bytes(num_bytes), "bold"), f" per process per step{way}")
         if num_bytes and transport not in SAME_MEMORY:
             slow, fast = (format_seconds(8 * num_bytes / bits_per_s) for bits_per_s in (100e6, 1e9))
@@ -153,9 +154,9 @@ def _memory_facts(plan: Plan, brief: bool) -> Rows:
     if plan.host_memory:
         users.append(("on the host", tuple(plan.host_memory.items())))
     rows: Rows = []
-    for who, memory in users:
+    for holder, memory in users:
         parts = "" if brief else ": " + " + ".join(f"{purpose} {format_bytes(n)}" for purpose, n in memory if n)
-        rows.append(("memory", Text.assemble((format_bytes(sum(n for _, n in memory)), "bold"), f" {who}{parts}")))
+        rows.append(("memory", Text.assemble((format_bytes(sum(n for _, n in memory)), "bold"), f" {holder}{parts}")))
     return rows
 
 
@@ -297,6 +298,25 @@ class LiveView:
                 return Text(f"step {step}: {values['reason']}")
             case "equivalence":
                 return Text(f"{values['text']}: {values['detail']}")
+            case "warning" if values["text"] not in self.summary.warnings:
+                return Text(f"warning: {values['text']}", "yellow")
+            case "failed" if not self.summary.failures:  # later failures are consequences of the first
+                cause = values["cause"].partition("\n")[0]
+                return Text(f"{format_members(event.role, [event.member])} failed: {cause}", "bold red")
+            case "best" if values["step"] == step:
+                return Text(f"step {step}: best {values['metric']} so far")
+            case "ended_early":
+                return Text(f"step {step}: ending early, {values['reason']}", "bold")
+            case "stopped":
+                return Text(f"step {step}: stopped, {values['reason']}", "yellow")
+        return self._membership_message(event)
+
+    @staticmethod
+    def _membership_message(event: Event) -> Text | None:
+        """Return the message for an event about recovery or membership, or None for any other event."""
+        values = event.values
+        step = event.step
+        match event.kind:
             case "resumed":
                 return Text(f"resumed at step {values['step']} from {values['path']}", "bold")
             case "restarted":
@@ -319,23 +339,12 @@ class LiveView:
             case "joined":
                 return Text(f"step {step}: worker {values['member']} joined from {values['host']}", "bold")
             case "left":
-                who = format_members(values.get("role", "worker"), [values["member"]])
-                return Text(f"step {step}: {who} left: {values['cause']}", "yellow")
+                member = format_members(values.get("role", "worker"), [values["member"]])
+                return Text(f"step {step}: {member} left: {values['cause']}", "yellow")
             case "back":
                 return Text(f"step {step}: {format_members(event.role, [event.member])} restarted", "bold")
             case "view":
                 return Text(f"step {step}: {format_view(values)}", "yellow")
-            case "warning" if values["text"] not in self.summary.warnings:
-                return Text(f"warning: {values['text']}", "yellow")
-            case "failed" if not self.summary.failures:  # later failures are consequences of the first
-                cause = values["cause"].partition("\n")[0]
-                return Text(f"{format_members(event.role, [event.member])} failed: {cause}", "bold red")
-            case "best" if values["step"] == step:
-                return Text(f"step {step}: best {values['metric']} so far")
-            case "ended_early":
-                return Text(f"step {step}: ending early, {values['reason']}", "bold")
-            case "stopped":
-                return Text(f"step {step}: stopped, {values['reason']}", "yellow")
         return None
 
     def _print_plain(self, line: str) -> None:
@@ -366,7 +375,7 @@ class LiveView:
 
     def _waiting(self) -> str:
         missing = self.summary.missing_workers
-        return f"waiting for {missing} more worker{'s' * (missing > 1)} to join (--min-workers)"
+        return f"waiting for {counted(missing, 'more worker')} to join (--min-workers)"
 
     def _time_left(self) -> str:
         speed = self.summary.steps_per_s
@@ -516,10 +525,38 @@ class _MemberShares:
 
 def closing_summary(result: Mapping[str, Any], summary: Summary, plan: Plan) -> RenderableType:
     """Render the summary shown when a run ends. ``result`` is the content of the run's result.json."""
+    rows = _metric_rows(result, summary, plan)
+    finished = summary.latest(FinishedPayload)
+    collapse = finished.get("collapse") if finished else ""
+    if collapse:
+        rows.append(("collapse", Text(collapse, "bold yellow")))
+    if privacy := summary.latest(PrivacyPayload):
+        rows.append(("privacy", Text.assemble((_spent(privacy), "bold"), " · validation metrics are not private")))
+    if participation := summary.latest(ParticipationPayload):
+        counts = [f"{name} {count} of {result['steps']}" for name, count in participation["updates"].items()]
+        rows.append(("updates used", sanitize(" · ".join(counts))))
+    rows += _speed(result)
+    rows += _worker_rows(summary, plan)
+    rows += _finding_rows(result)
+    rows += [
+        ("checkpoints", _checkpoints(summary)),
+        ("run folder", Text(result["run_dir"], "bold")),
+        ("next", Text(_next_commands(result, plan), "cyan")),
+    ]
+    is_done = _is_done(result, plan)
+    outcome = "done" if is_done else f"stopped at step {result['steps']} of {plan.steps}"
+    if collapse:
+        outcome += ", but training collapsed"
+    status = Text(outcome, "bold green" if is_done and not collapse else "bold yellow")
+    return Group(_title(plan, status, summary.resized_to), LabeledRows(rows))
+
+
+def _metric_rows(result: Mapping[str, Any], summary: Summary, plan: Plan) -> Rows:
+    """Return the summary rows for the validation metrics and the training loss."""
     loss = number(result["loss"])
     notes: Mapping[str, float] = result.get("notes") or {}
     metrics = {"loss": loss} | {k: v for k, v in result.items() if k not in RESULT_KEYS and isinstance(v, int | float)}
-    if privacy := summary.latest(PrivacyPayload):
+    if summary.latest(PrivacyPayload):
         metrics.pop("epsilon", None)
     if math.isnan(loss) and not (plan.test_examples or plan.metric_goals):  # the task has no validation set
         del metrics["loss"]
@@ -538,16 +575,12 @@ def closing_summary(result: Mapping[str, Any], summary: Summary, plan: Plan) -> 
     if summary.has_loss:
         meaning = describe_mean(min(result["steps"], TRAIN_LOSS_STEPS))
         rows.append(("train loss", CurvePlot(summary.curve.points, 3, number(result["train_loss"]), meaning)))
-    finished = summary.latest(FinishedPayload)
-    collapse = finished.get("collapse") if finished else ""
-    if collapse:
-        rows.append(("collapse", Text(collapse, "bold yellow")))
-    if privacy:
-        rows.append(("privacy", Text.assemble((_spent(privacy), "bold"), " · validation metrics are not private")))
-    if participation := summary.latest(ParticipationPayload):
-        counts = [f"{name} {count} of {result['steps']}" for name, count in participation["updates"].items()]
-        rows.append(("updates used", sanitize(" · ".join(counts))))
-    rows += _speed(result)
+    return rows
+
+
+def _worker_rows(summary: Summary, plan: Plan) -> Rows:
+    """Return the summary rows for what the workers measured, such as their time, traffic and memory."""
+    rows: Rows = []
     if summary.members:
         rows += [("time", _shares_text(summary.total.shares)), ("sent", _sent(summary))]
     if summary.memory:
@@ -556,22 +589,19 @@ def closing_summary(result: Mapping[str, Any], summary: Summary, plan: Plan) -> 
         rows.append(("peers", _agreement(agreed)))
     if summary.balances:
         rows.append(("local batch", _shares_of_batch(summary)))
+    return rows
+
+
+def _finding_rows(result: Mapping[str, Any]) -> Rows:
+    """Return the summary rows for the run-time checks and the bottleneck."""
+    rows: Rows = []
     if result.get("equivalence"):
         rows.append(("equivalence", result["equivalence"]))
     if verified := result.get(verified_key(result)):
         rows.append(("verified", Text(describe_verified(verified), "bold yellow" if verified["differed"] else "")))
     if result.get("bottleneck"):
         rows.append(("bottleneck", Text(result["bottleneck"], "bold")))
-    rows += [
-        ("checkpoints", _checkpoints(summary)),
-        ("run folder", Text(result["run_dir"], "bold")),
-        ("next", Text(_next_commands(result, plan), "cyan")),
-    ]
-    done = "done" if _is_done(result, plan) else f"stopped at step {result['steps']} of {plan.steps}"
-    if collapse:
-        done += ", but training collapsed"
-    status = Text(done, "bold green" if done == "done" else "bold yellow")
-    return Group(_title(plan, status, summary.resized_to), LabeledRows(rows))
+    return rows
 
 
 def _is_done(result: Mapping[str, Any], plan: Plan) -> bool:
@@ -590,8 +620,8 @@ def _speed(result: Mapping[str, Any]) -> Rows:
         speed += f" · {format_count(result['examples_per_s'])} examples/s while training"
     rows: Rows = [("throughput", speed)]
     if begun:
-        whole = f"{format_count(steps)} steps in {format_seconds(number(result['whole_seconds']))}"
-        rows = [("whole run", whole), ("resumed", f"at step {begun:,}; since then:"), *rows]
+        duration = f"{format_count(steps)} steps in {format_seconds(number(result['whole_seconds']))}"
+        rows = [("whole run", duration), ("resumed", f"at step {begun:,}; since then:"), *rows]
     return rows
 
 
@@ -611,7 +641,8 @@ def _note(name: str, value: float, loss: float) -> str:
 def _sites(sites: SitesPayload) -> str:
     connected = ", ".join(sites["connected"])
     waiting = ", ".join(sites["waiting"])
-    return f"connected: {connected or 'none'}" + f" · waiting for: {waiting}" * bool(waiting)
+    text = f"connected: {connected or 'none'}"
+    return f"{text} · waiting for: {waiting}" if waiting else text
 
 
 def _spent(values: PrivacyPayload) -> str:
@@ -633,11 +664,11 @@ def _sent(summary: Summary) -> str:
 
 def _memory(summary: Summary, plan: Plan) -> str:
     """Describe the highest peak memory of any process, next to the plan's prediction for that process."""
-    who, most = max(summary.memory.items(), key=lambda item: item[1])
-    predicted = next((sum(m.memory.values()) for m in plan.members if (m.role, m.member) == who), 0)
+    highest, most = max(summary.memory.items(), key=lambda item: item[1])
+    predicted = next((sum(m.memory.values()) for m in plan.members if (m.role, m.member) == highest), 0)
     text = f"{format_bytes(most)} peak per process during a step · {format_bytes(predicted)} predicted"
     if len(summary.memory) > MANY_WORKERS:
-        text += f" · highest on {who[0]} {who[1]}"
+        text += f" · highest on {highest[0]} {highest[1]}"
     return text
 
 
@@ -687,8 +718,8 @@ def render_error(error: WeftError) -> RenderableType:
     cause = error.message
     after = ""
     if isinstance(error, MemberFailed) and error.cause:
-        before, found, after = error.message.partition(error.cause)
-        cause = before + (found or f"\n{error.cause}")
+        before, quoted_cause, after = error.message.partition(error.cause)
+        cause = before + (quoted_cause or f"\n{error.cause}")
     first, *more = cause.splitlines() or [type(error).__name__]
     parts = [Text.assemble(("error: ", "bold red"), (first, "red")), *(Text(line) for line in more)]
     if isinstance(error, MemberFailed) and error.traceback and not error.page:
@@ -750,8 +781,10 @@ def _title(plan: Plan, right: Text, workers: int = 0) -> Text:
     counts = Counter(m.role for m in plan.members)
     if workers:
         counts["worker"] = workers
-    who = " + ".join(f"{n} {role}{'s' if n > 1 else ''}" for role, n in counts.items())
-    return Text.assemble((plan.task, "bold"), " · ", (plan.pattern, "bold"), f" · {who} · {plan.cluster} · ", right)
+    processes = " + ".join(f"{n} {role}{'s' if n > 1 else ''}" for role, n in counts.items())
+    return Text.assemble(
+        (plan.task, "bold"), " · ", (plan.pattern, "bold"), f" · {processes} · {plan.cluster} · ", right
+    )
 
 
 def _tier(tier: str) -> Text:

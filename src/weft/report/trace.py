@@ -84,7 +84,7 @@ def shifts(clocks: Iterable[Clock]) -> dict[str, float]:
     if not clocks:
         return {}
     base = clocks[0].boot
-    found = {base: 0.0}
+    offsets = {base: 0.0}
     for boot in {c.boot for c in clocks} - {base}:
         pairs = [
             (mine.error_s + its.error_s, its.offset_s - mine.offset_s)
@@ -94,8 +94,8 @@ def shifts(clocks: Iterable[Clock]) -> dict[str, float]:
             and mine.offset_s is not None
             and its.offset_s is not None
         ]
-        found[boot] = min(pairs)[1] if pairs else _wall(clocks, boot) - _wall(clocks, base)
-    return found
+        offsets[boot] = min(pairs)[1] if pairs else _wall(clocks, boot) - _wall(clocks, base)
+    return offsets
 
 
 def _wall(clocks: Iterable[Clock], boot: str) -> float:
@@ -135,8 +135,8 @@ def _joined(records: Iterable[dict[str, Any]]) -> Iterator[bytes]:
 def _records(sources: list[tuple[TraceHeader, Path]], events: Iterable[Event]) -> Iterator[dict[str, Any]]:
     shift = shifts(header.clock for header, _ in sources)
     zero = min(_first(path) + shift[header.clock.boot] for header, path in sources)
-    who = sorted({(header.role, header.member) for header, _ in sources})
-    numbers = {member: number for number, member in enumerate(who, 1)}
+    members = sorted({(header.role, header.member) for header, _ in sources})
+    numbers = {member: number for number, member in enumerate(members, 1)}
 
     yield _name("process_name", 0, "run")
     for (role, member), number in numbers.items():

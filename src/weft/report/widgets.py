@@ -76,10 +76,10 @@ def share_bar(shares: Mapping[str, float], width: int) -> Text:
 
     The bar is blank if all shares are 0.
     """
-    whole = sum(shares.values())
-    if not whole:
+    total = sum(shares.values())
+    if not total:
         return Text(" " * width)
-    exact = {name: share / whole * width for name, share in shares.items()}
+    exact = {name: share / total * width for name, share in shares.items()}
     cells = {name: int(x) for name, x in exact.items()}
     by_remainder = sorted(exact, key=lambda name: cells[name] - exact[name])
     for name in by_remainder[: width - sum(cells.values())]:

@@ -74,23 +74,12 @@ def generated() -> Tensor:
 # -- series from a file
 
 
-def read_column(
-    path: Path,
-    column: str,
-    stated: TableOptions = TableOptions(),  # noqa: B008, it cannot change
-    missing: Missing = "refuse",
-    na_values: str = AUTO,
-) -> Tensor:
-    """Read one column of a table as a float64 tensor of shape (T,).
+def read_segments(path: Path, column: str, stated: TableOptions, missing: Missing, na_values: str) -> list[Tensor]:
+    """Read one column of a table as float64 tensors of shape (T,), one for each segment between gaps in time.
 
     ``column`` is a name or a zero-based index, and may be empty if the table has one column. Raises DataError for
     invalid data and UnknownName for an unknown column.
     """
-    return torch.cat(read_segments(path, column, stated, missing, na_values))
-
-
-def read_segments(path: Path, column: str, stated: TableOptions, missing: Missing, na_values: str) -> list[Tensor]:
-    """Read a column like ``read_column``, but split it into segments at gaps in time."""
     found = read_series(str(path), stated, lambda table: _position(table, column), missing, na_values)
     return list(map(torch.from_numpy, found))
 

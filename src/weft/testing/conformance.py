@@ -179,14 +179,15 @@ class _Processes:
             for rank in pipes.values():
                 os.kill(children[rank][0], signal.SIGUSR1)
             time.sleep(1.0 if pipes else 0.0)
-        return [
-            pickle.loads(data[rank])
-            if data[rank]
-            else RankOutcome(error=TimeoutError("The rank hung."))
-            if pipe in pipes and not _is_stopped(pid)
-            else RankOutcome(died=True)
-            for rank, (pid, pipe) in children.items()
-        ]
+        outcomes = []
+        for rank, (pid, pipe) in children.items():
+            if data[rank]:
+                outcomes.append(pickle.loads(data[rank]))
+            elif pipe in pipes and not _is_stopped(pid):
+                outcomes.append(RankOutcome(error=TimeoutError("The rank hung.")))
+            else:
+                outcomes.append(RankOutcome(died=True))
+        return outcomes
 
 
 def _is_stopped(pid: int) -> bool:
@@ -340,11 +341,11 @@ def parts_are_gathered_in_place(make: Make, world: int) -> None:
     def fn(link: Link) -> None:
         for key, (numel, dtype) in enumerate(PARTS):
             for own_row in (False, True):
-                whole = torch.full((link.world, numel), 3).to(dtype)
+                gathered = torch.full((link.world, numel), 3).to(dtype)
                 mine = contribution((numel,), dtype, link.rank, key)
-                mine = whole[link.rank].copy_(mine) if own_row else mine
-                link.all_gather_into(whole, mine)
-                for rank, row in enumerate(whole):
+                mine = gathered[link.rank].copy_(mine) if own_row else mine
+                link.all_gather_into(gathered, mine)
+                for rank, row in enumerate(gathered):
                     assert torch.equal(row, contribution((numel,), dtype, rank, key)), (numel, dtype, rank)
 
     _values(make(world)(fn))
@@ -397,11 +398,11 @@ def neighbours_mix(make: Make, world: int) -> None:
         for key, (result, (shape, dtype)) in enumerate(zip(buffers, shapes, strict=True)):
             reference = sum(weight * contribution(shape, dtype, k, key).double() for k, weight in takes.items())
             torch.testing.assert_close(result.double(), reference, rtol=0, atol=_EPS.get(dtype, 0.0) * 20)
-        own = [contribution((1000,), torch.float32, link.rank)]
+        mixed = [contribution((1000,), torch.float32, link.rank)]
         link.mix(
-            own, dict.fromkeys(range(link.world), 1 / link.world), [k for k in range(link.world) if k != link.rank]
+            mixed, dict.fromkeys(range(link.world), 1 / link.world), [k for k in range(link.world) if k != link.rank]
         )
-        return _bits(own)
+        return _bits(mixed)
 
     first, *others = _values(make(world)(fn))
     assert all(bits == first for bits in others)
@@ -440,10 +441,10 @@ def many_calls_in_sequence(make: Make, world: int) -> None:
 
     def fn(link: Link) -> None:
         shared = torch.Generator().manual_seed(17)  # the same on all ranks
-        own = torch.Generator().manual_seed(link.rank)
+        rank_generator = torch.Generator().manual_seed(link.rank)
         for key in range(150):
             kind, size = (int(torch.randint(0, n, (), generator=shared)) for n in (4, 3000))
-            if int(torch.randint(0, 20, (), generator=own)) == 0:
+            if int(torch.randint(0, 20, (), generator=rank_generator)) == 0:
                 time.sleep(0.002)
             if kind == 0:
                 parts = link.all_gather(contribution((size + link.rank,), torch.float32, link.rank, key))

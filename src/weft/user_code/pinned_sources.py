@@ -74,14 +74,14 @@ def imported_names(source: bytes) -> tuple[tuple[str, int], ...]:
     """Return each module name that ``source`` may import, with the number of leading dots in its import."""
     with thread_safe_parsing():
         tree = ast.parse(source)
-    found = []
+    imports = []
     for node in ast.walk(tree):
         match node:
             case ast.alias(name) | ast.Call(args=[ast.Constant(str(name))]):  # also import_module("name")
-                found.append((name, 0))
+                imports.append((name, 0))
             case ast.ImportFrom(module, names, level):
-                found += [(f"{module}.{alias.name}" if module else alias.name, level) for alias in names]
-    return tuple(dict.fromkeys(found))
+                imports += [(f"{module}.{alias.name}" if module else alias.name, level) for alias in names]
+    return tuple(dict.fromkeys(imports))
 
 
 def pin(sources: dict[str, bytes]) -> None:

@@ -1,8 +1,13 @@
-"""Lists of names in messages."""
+"""Counts and lists of names in messages."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+
+
+def counted(number: int, noun: str) -> str:
+    """Format a count with its noun, as in "1 worker" and "2 workers"."""
+    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 
 def abbreviate_names(names: Sequence[str], most: int = 3) -> str:

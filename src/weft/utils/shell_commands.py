@@ -21,11 +21,11 @@ def join_command(address: str, key: str) -> str:
 
 def assignments(options: Mapping[str, Any], prefix: str = "") -> list[str]:
     """Return nested options in the syntax of ``-o``, as in ["outer=diloco", "outer.lr=0.5"]."""
-    found = list[str]()
+    words = list[str]()
     for name, value in options.items():
         path = f"{prefix}{name}".removesuffix(".kind")
-        found += assignments(value, f"{path}.") if isinstance(value, Mapping) else [f"{path}={value}"]
-    return found
+        words += assignments(value, f"{path}.") if isinstance(value, Mapping) else [f"{path}={value}"]
+    return words
 
 
 def as_argument(word: object) -> str:

@@ -17,16 +17,16 @@ def for_user(traceback: str) -> str:
     If the traceback passes through user code, Weft's frames are removed. Without user code, the result is "" for a Weft
     error, whose message is sufficient, and the full traceback for any other exception.
     """
-    files = [found["file"] for found in _FRAME.finditer(traceback + "\n")]
+    files = [frame["file"] for frame in _FRAME.finditer(traceback + "\n")]
     if all(is_library(file) for file in files):
         return "" if re.search(r"^weft\.errors\.", traceback, re.MULTILINE) else traceback
-    return _FRAME.sub(lambda found: "" if is_own(found["file"]) else found[0], traceback + "\n")[:-1]
+    return _FRAME.sub(lambda frame: "" if is_own(frame["file"]) else frame[0], traceback + "\n")[:-1]
 
 
 def frames_of_task(traceback: str) -> str:
     """Return the frames of a formatted traceback that are in user code, rather than in Weft or another library."""
     frames = _FRAME.finditer(traceback + "\n")
-    return "".join(found[0] for found in frames if not is_library(found["file"])).rstrip()
+    return "".join(frame[0] for frame in frames if not is_library(frame["file"])).rstrip()
 
 
 def is_own(file: str) -> bool:

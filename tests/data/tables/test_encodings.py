@@ -10,11 +10,11 @@ from typing import Any
 
 import numpy as np
 import pytest
+from tests.support.series import read_column
 
 from weft.data import Shards
 from weft.data.shards import Reader
 from weft.errors import ConfigError, DataError
-from weft.tasks.series import read_column
 from weft.tasks.wordvec import WordVec
 
 LOADS = [980 + 7.25 * k for k in range(12)]

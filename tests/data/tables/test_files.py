@@ -20,6 +20,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 import pytest
+from tests.support.series import read_column
 from tests.support.table_files import german, spreadsheet
 from tests.support.tiers import rest_full
 
@@ -28,7 +29,6 @@ from weft.data.formats import Csv
 from weft.data.shards import Reader, each
 from weft.data.tables.layout import TableOptions
 from weft.errors import ConfigError, DataError, UnknownName
-from weft.tasks.series import read_column
 from weft.tasks.text import Text
 from weft.tasks.wordvec import WordVec, words_of
 

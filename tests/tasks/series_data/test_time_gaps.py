@@ -10,11 +10,12 @@ from itertools import pairwise
 from pathlib import Path
 
 import pytest
+from tests.support.series import read_column
 from tests.support.tiers import rest_full
 
 from weft.data.tables.layout import TableOptions
 from weft.errors import DataError
-from weft.tasks.series import Series, read_column, read_segments
+from weft.tasks.series import Series, read_segments
 
 START = datetime.datetime(2022, 1, 3)
 

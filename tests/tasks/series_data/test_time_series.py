@@ -10,11 +10,12 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from tests.support.series import read_column
 from tests.support.table_files import german, spreadsheet
 from tests.support.tiers import rest_full
 
 from weft.errors import ConfigError, DataError, UnknownName
-from weft.tasks.series import Series, read_column
+from weft.tasks.series import Series
 from weft.tasks.series_data.missing_values import Missing
 
 VALUES = [None, 1.5, None, None, 4.5, 5.5, None, 8.0, None]

@@ -165,23 +165,14 @@ def detect_format(
     rows = [rows[k] for k in filled]
     cells = [cells[k] for k in filled]
     width = _width(cells)
-    lines = [row.line for row in rows]
-    first, names = find_header(cells, lines, width, options.header, path)
-    if separator == " " and (row := next((k for k in range(first) if names and cells[k][:width] == names), -1)) >= 0:
-        names = _one_word_each(cells[row], rows[row], names, options.header, path)
-    if not all(map(is_utf8, names)):
-        raise not_utf8(path, read_at(file, 0, CHUNK))
-    if first and names and names[0] == "" and len(cells[first - 1]) == width - 1:
-        _check_row_names(cells[first:], rows[first], width, path)
+    first, names = _checked_header(file, rows, cells, separator, options.header, path)
     body = [fit(c, width) for c in cells[first:] if len(trimmed(c)) <= width]
     kinds = _kinds(body, width)
-    last = max((k for k in range(width) if any(c[k] for c in body)), default=-1)  # later ones are trailing separators
-    taken = set(names)
-    numbered = [f"unnamed {k}" if str(k) in taken else str(k) for k in range(last + 1)] + [""] * (width - last - 1)
-    columns = [name or number for name, number in zip(names or numbered, numbered)]
+    columns = _column_names(names, body, width)
     doubts: dict[str, str] = {}
     if decimal == AUTO:
-        decimal, unclear = find_decimal(cells[first:], lines[first:], kinds, separator, path)
+        lines = [row.line for row in rows[first:]]
+        decimal, unclear = find_decimal(cells[first:], lines, kinds, separator, path)
         doubts = {columns[k]: why for k, why in unclear.items()}
     begin = _after_blank(file, rows[first - 1].end if first else rows[0].begin, separator)
     upper = body[: max(2, len(body) * 2 // 3)]  # in a short table, the sample includes totals and notes
@@ -189,6 +180,30 @@ def detect_format(
     return TableFormat(
         path, columns, separator, decimal, begin, end, doubts, bool(names), len(body), _is_spaced(rows, separator)
     )
+
+
+def _checked_header(
+    file: BinaryIO, rows: list[SampledRow], cells: list[list[str]], separator: str, header: str, path: str
+) -> tuple[int, list[str]]:
+    """Find and validate the header. Return the index of the first record in ``rows``, and the header's names."""
+    width = _width(cells)
+    lines = [row.line for row in rows]
+    first, names = find_header(cells, lines, width, header, path)
+    if separator == " " and (row := next((k for k in range(first) if names and cells[k][:width] == names), -1)) >= 0:
+        names = _one_word_each(cells[row], rows[row], names, header, path)
+    if not all(map(is_utf8, names)):
+        raise not_utf8(path, read_at(file, 0, CHUNK))
+    if first and names and names[0] == "" and len(cells[first - 1]) == width - 1:
+        _check_row_names(cells[first:], rows[first], width, path)
+    return first, names
+
+
+def _column_names(names: list[str], body: list[list[str]], width: int) -> list[str]:
+    """Complete the header's ``names`` by numbering the unnamed columns, up to the last one that has a value."""
+    last = max((k for k in range(width) if any(c[k] for c in body)), default=-1)  # later ones are trailing separators
+    taken = set(names)
+    numbered = [f"unnamed {k}" if str(k) in taken else str(k) for k in range(last + 1)] + [""] * (width - last - 1)
+    return [name or number for name, number in zip(names or numbered, numbered)]
 
 
 def declared_format(file: BinaryIO, path: str, options: TableOptions, names: list[str], most: int) -> TableFormat:

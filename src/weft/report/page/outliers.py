@@ -25,11 +25,13 @@ EXPLANATION = (
 def outliers(history: History) -> Markup:
     tables = Markup("")
     for measure, title, text in MEASURES:
-        found = sorted(history.outliers[measure].items(), key=lambda item: -item[1].excess)
+        ranked = sorted(history.outliers[measure].items(), key=lambda item: -item[1].excess)
         rows = []
-        for member, each in found[:MAX_OUTLIERS]:
-            who = format_members("worker", [member])
-            rows.append((who, text(each.highest), text(each.median), each.intervals, each.first_step, each.last_step))
+        for member, each in ranked[:MAX_OUTLIERS]:
+            worker = format_members("worker", [member])
+            rows.append(
+                (worker, text(each.highest), text(each.median), each.intervals, each.first_step, each.last_step)
+            )
         if rows:
             tables += html_table(COLUMNS, rows, title)
     return markup("<p>{}</p>", EXPLANATION) + (tables or note("No worker stands out."))

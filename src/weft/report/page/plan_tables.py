@@ -52,22 +52,22 @@ def _roles(plan: Plan) -> Markup:
     rows = []
     for group in _alike(plan):
         first = group[0]
-        who = count_members(first.role, [m.member for m in group])
+        label = count_members(first.role, [m.member for m in group])
         device = first.device if len(group) == 1 else first.device.partition(":")[0]
-        rows.append((who, device, first.does, first.examples_per_step or ""))
+        rows.append((label, device, first.does, first.examples_per_step or ""))
     return html_table(["process", "device", "responsibility", "examples per step"], rows, "Processes")
 
 
 def _memory(plan: Plan, members: Members) -> Markup:
-    peaks = {who: member.memory.get("peak_bytes", 0) for who, member in members.items()}
+    peaks = {key: member.memory.get("peak_bytes", 0) for key, member in members.items()}
     rows = []
     for group in _alike(plan):
         planned = max(group, key=lambda m: peaks.get((m.role, m.member), 0))
-        who = format_members(planned.role, [planned.member])
+        label = format_members(planned.role, [planned.member])
         if len(group) > 1:
-            who += f", the highest of {len(group):,}"
+            label += f", the highest of {len(group):,}"
         measured = _measured_memory(members.get((planned.role, planned.member)))
-        rows.append((who, *_predicted_memory(planned.memory), *measured))
+        rows.append((label, *_predicted_memory(planned.memory), *measured))
     if plan.host_memory:
         rows.append(("host", *_predicted_memory(plan.host_memory), *_measured_memory(None)))
     columns = ["process", "predicted", "predicted breakdown", "step peak", "between steps", "process peak"]
@@ -89,5 +89,5 @@ def _measured_memory(member: Member | None) -> tuple[str, str, str]:
     in_step, between = (
         format_bytes(member.memory[key]) if key in member.memory else "" for key in ("peak_bytes", "held_bytes")
     )
-    whole = member.peak("peak_gpu_bytes") or member.peak("peak_rss_bytes")
-    return in_step, between, format_bytes(whole) if whole else ""
+    process_peak = member.peak("peak_gpu_bytes") or member.peak("peak_rss_bytes")
+    return in_step, between, format_bytes(process_peak) if process_peak else ""

@@ -46,15 +46,15 @@ def resource_usage(members: Members, timeline: Timeline) -> Markup:
 
 def _by_process(members: Members) -> list[ProcessUsage]:
     """Group the samples by process. Workers that are threads of one process are merged."""
-    found: dict[Any, tuple[list[MemberKey], list[Sample]]] = {}
-    for who, member in members.items():
+    processes: dict[Any, tuple[list[MemberKey], list[Sample]]] = {}
+    for key, member in members.items():
         pids = frozenset(values["pid"] for _, values in member.usage)
-        threads, samples = found.setdefault(pids or who, ([], []))
-        threads.append(who)
+        threads, samples = processes.setdefault(pids or key, ([], []))
+        threads.append(key)
         samples += member.usage
     return [
         ProcessUsage(format_members(threads[0][0], [n for _, n in threads]), sorted(samples, key=lambda s: s[0]))
-        for threads, samples in found.values()
+        for threads, samples in processes.values()
         if samples
     ]
 

@@ -28,7 +28,7 @@ def time_shares(members: Members, timeline: Timeline) -> Markup:
 
     The first ``MAX_CHARTS`` processes also get a chart of how their breakdown changed over time.
     """
-    reporting = {who: member for who, member in members.items() if member.ticks}
+    reporting = {member_key: member for member_key, member in members.items() if member.ticks}
     if not reporting:
         return note("No process has reported its timings yet.")
     bars = []
@@ -52,8 +52,8 @@ def time_shares(members: Members, timeline: Timeline) -> Markup:
 def _shares(member: Member, run_seconds: float) -> dict[str, float]:
     """Return each activity's fraction of the time since the process began training. The remainder is "other"."""
     seconds = member.seconds
-    whole = max(run_seconds - member.ticks[0].begin, sum(seconds.values())) or 1.0
-    shares = {name: s / whole for name, s in seconds.items()}
+    total_s = max(run_seconds - member.ticks[0].begin, sum(seconds.values())) or 1.0
+    shares = {name: s / total_s for name, s in seconds.items()}
     return shares | {OTHER: max(0.0, 1 - sum(shares.values()))}
 
 
@@ -83,7 +83,7 @@ def _shares_over_time(member: Member, timeline: Timeline) -> dict[str, list[floa
     """Return the fraction of time that the process spent on each activity, for every interval of the timeline."""
     parts = {name: timeline.rates((t.begin, t.end, t.seconds[name]) for t in member.ticks) for name in SHARES}
     for k in range(timeline.num_intervals):  # clock differences can push the total slightly above 1
-        if (whole := sum(shares[k] for shares in parts.values())) > 1:
+        if (total := sum(shares[k] for shares in parts.values())) > 1:
             for shares in parts.values():
-                shares[k] /= whole
+                shares[k] /= total
     return parts

@@ -88,11 +88,12 @@ class MlflowRun:
         """
         if name not in self._names:
             key = valid_name(name)
-            for other in self._names.values() if self._in_files else ():
-                if key.startswith(f"{other}/"):
-                    key = f"{other}_{key[len(other) + 1 :]}"
-                elif other.startswith(f"{key}/"):
-                    key += "_"
+            if self._in_files:
+                for other in self._names.values():
+                    if key.startswith(f"{other}/"):
+                        key = f"{other}_{key[len(other) + 1 :]}"
+                    elif other.startswith(f"{key}/"):
+                        key += "_"
             self._names[name] = key
         return self._names[name]
 

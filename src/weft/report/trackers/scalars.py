@@ -54,14 +54,14 @@ class Scalars(RunState):
 
 def _values(event: Event) -> dict[str, float | None]:
     values = event.values
-    who = "other-workers" if event.role == GROUP else f"{event.role}-{event.member}"
+    sender = "other-workers" if event.role == GROUP else f"{event.role}-{event.member}"
     match event.kind:
         case "ticks":
-            seconds = {f"time/{name}/{who}": value for name, value in activity_seconds(per_worker(event)).items()}
+            seconds = {f"time/{name}/{sender}": value for name, value in activity_seconds(per_worker(event)).items()}
             rates = {f"train/lr_group_{group}": rate for group, rate in values.get("group_lrs", ())}
-            return {**seconds, **rates, f"bytes_sent/{who}": values.get("bytes_sent", 0.0)}
+            return {**seconds, **rates, f"bytes_sent/{sender}": values.get("bytes_sent", 0.0)}
         case "usage":
-            return {f"usage/{name}/{who}": value for name, value in values.items() if name != "pid"}
+            return {f"usage/{name}/{sender}": value for name, value in values.items() if name != "pid"}
         case "eval":
             return {f"eval/{name}": value for name, value in values.items()}
         case "privacy":

@@ -54,7 +54,13 @@ def _script_options(args: str) -> dict[str, Any]:
     options = dict[str, Any]()
     for word, following in zip(words, [*words[1:], "--"]):
         if option := re.fullmatch(r"--(\w[\w-]*)(=.*)?", word, re.DOTALL):
-            value = option[2][1:] if option[2] else True if following.startswith("--") else following
+            value: str | bool
+            if option[2]:
+                value = option[2][1:]
+            elif following.startswith("--"):
+                value = True
+            else:
+                value = following
             options[option[1].replace("-", "_")] = value
     return options
 

@@ -115,7 +115,8 @@ class TrackerUpload:
         while self._rows or self._read_batch():
             if self._rows:
                 self._run.log(self._rows)
-                self._rows, self._sent = [], self._read
+                self._rows = []
+                self._sent = self._read
                 self._save_bookmark()
 
     def _read_batch(self) -> bool:

@@ -25,23 +25,23 @@ class WandbRun:
         os.environ.pop("WANDB_SERVICE", None)  # it belongs to a W&B run that the user's program opened
         if before.get("mode") == "offline":
             os.environ.setdefault("WANDB_MODE", "offline")
-        own = wandb.setup().settings
+        configured = wandb.setup().settings
 
         # W&B would describe the repository of the working directory, which need not contain the user's code.
-        commit = own.git_commit or settings.get("code.git_commit")
-        options = wandb.Settings(console="off", disable_git=own.disable_git or not commit)
+        commit = configured.git_commit or settings.get("code.git_commit")
+        options = wandb.Settings(console="off", disable_git=configured.disable_git or not commit)
         if not options.disable_git:
             code = Path(settings.get("code.file", ""))
-            options.git_root = own.git_root or str(code if code.is_dir() else code.parent)
+            options.git_root = configured.git_root or str(code if code.is_dir() else code.parent)
             options.git_commit = commit
 
         self._run = run = wandb.init(
             id=before.get("id"),
             resume="allow" if before else None,
             entity=before.get("entity") or None,
-            project=before.get("project") or own.project or "weft",
-            name=own.run_name or before.get("name") or name,
-            group=own.run_group or group or None,
+            project=before.get("project") or configured.project or "weft",
+            name=configured.run_name or before.get("name") or name,
+            group=configured.run_group or group or None,
             settings=options,
         )
         run.config.update(dict(settings), allow_val_change=True)  # type: ignore[no-untyped-call]

@@ -104,10 +104,7 @@ def chaos(
     settings = {name: value for name, value in locals().items() if name in CHAOS_SETTINGS}
     reject_urls(run_dir=run_dir)
     settings["workers"] = 2 if workers is None and not hosts else workers
-    kinds = [kind.strip() for kind in faults.split(",")] if isinstance(faults, str) else list(faults)
-    for kind in kinds or [""]:
-        if not isinstance(kind, str) or kind not in KINDS:
-            raise UnknownName.of("fault", str(kind), KINDS)
+    kinds = _parse_faults(faults)
     if not isinstance(count, int) or count < 1:
         raise ConfigError(f"count={count!r} is invalid. Use an integer of 1 or more.")
     if is_script(task, args):
@@ -116,20 +113,47 @@ def chaos(
         return disturb_script(spec, kinds, count, seed, new_folder(run_dir, name), on_progress)
     if "host" in kinds and not hosts:
         raise ConfigError("The fault 'host' kills the agent of another host, but this run has none. Add --hosts.")
-    if "reset" in kinds and link != "gloo":
-        if link not in ("auto", "tcp"):
-            raise ConfigError(f"The fault 'reset' breaks TCP connections, which --link {link} avoids. Use --link tcp.")
-        settings["link"] = "tcp"
+    if "reset" in kinds:
+        settings["link"] = _link_for_resets(link)
     config = make_config(
         task, pattern, "auto" if hosts else "local", task_options or {}, pattern_options or {}, **settings
     )
+    _check_recovers(config, kinds)
+    folder = new_folder(run_dir, new_name(config, ""))
+    return _disturb_task(config, kinds, count, seed, folder, on_progress)
+
+
+def _parse_faults(faults: str | Sequence[str]) -> list[str]:
+    kinds = [kind.strip() for kind in faults.split(",")] if isinstance(faults, str) else list(faults)
+    for kind in kinds or [""]:
+        if not isinstance(kind, str) or kind not in KINDS:
+            raise UnknownName.of("fault", str(kind), KINDS)
+    return kinds
+
+
+def _link_for_resets(link: str) -> str:
+    """Resolve ``link`` to a transport that has TCP connections to reset."""
+    if link == "gloo":
+        return link
+    if link not in ("auto", "tcp"):
+        raise ConfigError(f"The fault 'reset' breaks TCP connections, which --link {link} avoids. Use --link tcp.")
+    return "tcp"
+
+
+def _check_recovers(config: Config, kinds: Sequence[str]) -> None:
+    """Reject the kinds of faults that start no recovery under the run's pattern."""
     recovery = registry.build(config.pattern, config.pattern_options).recovery
     for kind in kinds:
         if kind in recovery.absorbed_faults or (kind == "corrupt" and not recovery.replays_bad_steps):
             raise ConfigError(
                 f"The fault {kind!r} under {config.pattern_name} starts no recovery. Remove it from --faults."
             )
-    folder = new_folder(run_dir, new_name(config, ""))
+
+
+def _disturb_task(
+    config: Config, kinds: list[str], count: int, seed: int, folder: Path, on_progress: Callable[[str, float], None]
+) -> ChaosResult:
+    """Train the twin and then the disturbed run in ``folder``, and compare them. See ``chaos`` for the arguments."""
     disturbed = RunFolder(folder / DISTURBED)
     interrupts = Interrupts()
 
@@ -143,7 +167,7 @@ def chaos(
         # Decide now, because planning needs all hosts.
         guarantee, after_resize = guarantees_of(config, session)
         schedule = make_schedule(kinds, count, seed, twin.steps)
-        timeout_s = 2 * (deadline_s + twin.seconds) + HANG_MARGIN_S
+        timeout_s = 2 * (config.deadline_s + twin.seconds) + HANG_MARGIN_S
         step_s = clock.training_s / twin.steps
         say = partial(on_progress, DISTURBED)
         injector = Injector(schedule, session, disturbed.events, step_s, timeout_s, say)
@@ -158,9 +182,12 @@ def chaos(
 
     from weft.finished_run.difference import diff_runs  # it imports torch
 
-    metric = "accuracy" if "accuracy" in twin.metrics else next(filter(clock.metric_goals.get, twin.metrics), "loss")
     if not clock.metric_goals:  # the task has no validation set
         metric = "train_loss"
+    elif "accuracy" in twin.metrics:
+        metric = "accuracy"
+    else:
+        metric = next(filter(clock.metric_goals.get, twin.metrics), "loss")
     guarantee = after_resize if run and injector.is_resized else guarantee
     result = injector.result(count, twin.steps, failure, guarantee, metric, twin.as_json()[metric], twin.run_dir)
     if run is None:

@@ -64,7 +64,8 @@ class Stopwatch(ProgressObserver):
     def on_event(self, event: Event) -> None:
         super().on_event(event)
         if event.kind == "ticks":
-            self.first_at, self.last_at = self.first_at or event.time, event.time
+            self.first_at = self.first_at or event.time
+            self.last_at = event.time
 
 
 class Injector(Stopwatch):
@@ -117,7 +118,8 @@ class Injector(Stopwatch):
                 if self._sent:
                     self._on_detected(event)
             case "restarted":
-                self.step, self._reported_at = event.values["from_step"], math.inf
+                self.step = event.values["from_step"]
+                self._reported_at = math.inf
                 self.restored_step = max(self.restored_step, self.step)
                 for record in self.records[-1:]:
                     record.step = max(record.step, self.step + event.values["lost_steps"])
@@ -136,7 +138,8 @@ class Injector(Stopwatch):
 
     def _on_ticks(self, event: Event) -> None:
         if event.step >= self.step:
-            self.step, self._reported_at = event.step, event.time
+            self.step = event.step
+            self._reported_at = event.time
             self._hung_at = time.monotonic() + self.timeout_s
         started_at = self._running[event.member].time if event.member in self._running else 0.0
         for record in self.records:
@@ -174,7 +177,8 @@ class Injector(Stopwatch):
             self.session.kill_agent(started.member)
         else:
             self.session.signal(SIGNALS[fault.kind], started.member)
-        self._sent, self._reported_at = self.pending.pop(0), math.inf
+        self._sent = self.pending.pop(0)
+        self._reported_at = math.inf
         self.records.append(FaultRecord(fault.kind, started.role, started.member, self.step, now))
         values = {
             "text": f"{fault.kind} {format_members(started.role, [started.member])} (pid {started.values['pid']})"

@@ -53,8 +53,8 @@ def disturb_script(
             """Run the script, and return its last metrics and its number of steps."""
             on_progress(name, 0.0)
             file = str((folder / name / PARAMETERS).absolute())
-            own = msgspec.structs.replace(spec, save_every=save_every, parameters_file=file)
-            log = run_trial(own, folder / name, session, observer, interrupts)
+            trial_spec = msgspec.structs.replace(spec, save_every=save_every, parameters_file=file)
+            log = run_trial(trial_spec, folder / name, session, observer, interrupts)
             assert log.result is not None
             return log.logged | {"steps": log.result.steps, "seconds": log.result.seconds}
 

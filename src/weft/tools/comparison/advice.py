@@ -14,7 +14,9 @@ from weft.tools.comparison.goal import is_meaningless
 from weft.tools.comparison.results import Advice, Row, Spread
 
 MIN_NOISE = 0.05  # as a fraction of the time to the goal
-SINGLE_RUN_NOISE, NOISE_S = 0.15, 0.4  # noise assumed for a single run: a fraction of its time, plus seconds
+#: The noise assumed for a single run: a fraction of its time, plus seconds.
+SINGLE_RUN_NOISE = 0.15
+NOISE_S = 0.4
 MIN_NOTABLE_RATIO = 1.15  # a smaller ratio is not reported as a reason for winning
 NO_QUALITY = "Model quality was not compared, because the script reports no metric. Add --metric to compare it."
 NOT_VALIDATED = "Model quality was not compared, because the task has no validation set."
@@ -47,13 +49,14 @@ def contradiction(leader: Row, other: Row, goal: Goal) -> str:
     has_lasted = goal.is_reached(leader.at_end(goal.metric).middle) and not leader.seconds_to_settle(goal)
     if leader.stopped or other.stopped or (goal.asked and has_lasted):
         return ""
-    own_s, other_s = (row.spread("seconds").middle for row in (leader, other))
-    own, theirs = (row.at_end(goal.metric).middle for row in (leader, other))
-    if not (other_s < own_s and goal.sign * (theirs - own) > 0):
+    leader_s, other_s = (row.spread("seconds").middle for row in (leader, other))
+    leader_value, other_value = (row.at_end(goal.metric).middle for row in (leader, other))
+    if not (other_s < leader_s and goal.sign * (other_value - leader_value) > 0):
         return ""
     return (
-        f"finishes in {format_seconds(other_s)} with {goal.metric} {format_metric(theirs)}, and {leader.entry} in "
-        f"{format_seconds(own_s)} with {format_metric(own)}. That {leader.entry} reaches {goal} first may be noise"
+        f"finishes in {format_seconds(other_s)} with {goal.metric} {format_metric(other_value)}, and {leader.entry} in "
+        f"{format_seconds(leader_s)} with {format_metric(leader_value)}. "
+        f"That {leader.entry} reaches {goal} first may be noise"
     )
 
 
@@ -119,14 +122,16 @@ def against_baseline(
             return advice
         speedup = throughput(winner) / max(throughput(baseline), 1e-9)
         noise = SINGLE_RUN_NOISE
-        own, other = (f"trains on {format_count(throughput(row))} examples/s" for row in (baseline, winner))
-        facts = f"it {own}, and the fastest pattern, {winner.entry}, {other}"
+        baseline_rate, winner_rate = (
+            f"trains on {format_count(throughput(row))} examples/s" for row in (baseline, winner)
+        )
+        facts = f"it {baseline_rate}, and the fastest pattern, {winner.entry}, {winner_rate}"
         caveat = f" {NO_QUALITY if is_script else NOT_VALIDATED}"
     else:
         alone = contender(baseline, goal)
         caveat = ""
         if not math.isfinite(alone.seconds.high):
-            more = " One process does not reach that goal within the budget." * bool(winner)
+            more = " One process does not reach that goal within the budget." if winner else ""
             return msgspec.structs.replace(advice, text=advice.text + more)
         speedup = 0.0
         noise = alone.noise
@@ -141,7 +146,7 @@ def against_baseline(
             if speedup > 1 and (evidence := contradiction(winner, baseline, goal)):
                 return msgspec.structs.replace(advice, text=f"Use one process: it {evidence}.", use_one_process=True)
     if speedup > 1 + min(noise, SINGLE_RUN_NOISE):
-        doubt = ", which these runs are too short or too noisy to confirm" * (speedup <= 1 + noise)
+        doubt = ", which these runs are too short or too noisy to confirm" if speedup <= 1 + noise else ""
         text = f"{advice.text} The speedup over one process is {speedup:.3g}x{doubt}."
         return msgspec.structs.replace(advice, text=text)
     why = "That gain is within the noise" if speedup > 1 else "Distributing does not pay here"

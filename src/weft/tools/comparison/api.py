@@ -32,12 +32,13 @@ from weft.tools.comparison.script_trials import BUDGETS, DEFAULT_PATTERNS, Scrip
 from weft.tools.comparison.shaped_network import ShapedNetwork, trial_environment
 from weft.tools.comparison.table import ComparisonDisplay, print_comparison
 from weft.tools.comparison.task_trials import TaskTrials
-from weft.tools.comparison.trials import ComparisonRequest, Watcher
+from weft.tools.comparison.trials import ComparisonRequest, Trials, Watcher
 
 if TYPE_CHECKING:
     from weft.task import Task
 
 WORKERS = 2
+ONLY_ALL = (ALL, [ALL], (ALL,))  # the values of ``patterns`` that leave the choice to Weft
 
 
 @explains_unknown_arguments
@@ -119,12 +120,86 @@ def compare(
         >>> print(comparison.advice.text)
         >>> print([row.seconds_to(comparison.goal) for row in comparison])
     """
-    given = {name: value for name, value in locals().items() if name in COMPARISON_SETTINGS and name != "workers"}
-    settings = {name: value for name, value in given.items() if value not in (None, DEFAULTS[name])}
+    # Validate the arguments.
+    settings = _changed_settings(locals())
     settings |= length_of(seconds=seconds, examples=examples, steps=steps, epochs=epochs)
     reject_urls(task=task, run_dir=run_dir)
     trackers = parse_trackers(track or "")
     check_installed(trackers)
+    _check_run_limits(rounds, max_slowdown, seconds)
+    _check_network(network, hosts, insecure)
+    env = parse_env(env, hosts)
+    workers, slots = _count_workers(workers, hosts)
+    goal = parse_target(target) if target is not None else None
+    metrics = [metric] if isinstance(metric, str) else list(metric)
+    of_script = is_script(task, args)
+    if of_script:
+        reject_task_settings(settings | {"task_options": task_options}, ("threads", "deadline_s", *BUDGETS))
+        task_options = {"args": list(map(str, args or ())), "metrics": metrics}
+    elif metrics:
+        raise Incompatible("--metric applies only to scripts. For a task, choose the metric with --target.")
+
+    # Choose what to compare, and where.
+    entries = _choose_entries(patterns, workers, of_script, has_network=bool(network or hosts))
+    _check_has_rivals(entries, max_slowdown)
+    name = task if isinstance(task, str) else type(task).__name__
+    options = task_options if isinstance(task_options, dict) else dict(task_options or {})  # keeps CommandLineOptions
+    place = (
+        OnHosts(task, options, slots, insecure, env) if hosts else trial_environment(network, task, options, workers)
+    )
+    code = code_of(task, of_script)
+    folder = open_folder(run_dir, name, options, workers, settings, place.network, code)
+    interrupts = interrupts or Interrupts()
+    if baseline and workers > 1 and not protection_of(*entries):
+        entries.append(Entry(BASELINE, "allreduce", {}))
+    request = ComparisonRequest(
+        task=name,
+        task_options=options,
+        workers=workers,
+        entries=entries,
+        settings=settings,
+        target=goal,
+        rounds=rounds,
+        network=network or "",
+        code=code,
+        max_slowdown=max_slowdown,
+        may_add=patterns in ONLY_ALL,
+        trackers=trackers,
+    )
+
+    # Train, and report the results.
+    output = _Output(quiet, watcher)
+    runner: type[ScriptTrials | TaskTrials] = ScriptTrials if of_script else TaskTrials
+    trials = runner(request, place, folder, output.watcher, interrupts)
+    if not hosts:
+        _warn_of_shared_cores(trials, workers)
+    with output.progress, interrupts:
+        comparison = _run_and_save(trials, task, network, checks=checks and not hosts)
+    output.print_result(comparison)
+    return comparison
+
+
+class _Output:
+    """The progress display and the final table. The caller's own ``watcher`` replaces both."""
+
+    def __init__(self, quiet: bool, watcher: Watcher | None) -> None:
+        self._console = progress_console(quiet or watcher is not None)
+        display = ComparisonDisplay(self._console) if self._console else None
+        self.watcher = watcher or display or Watcher()
+        self.progress = display or contextlib.nullcontext()
+
+    def print_result(self, comparison: Comparison) -> None:
+        if self._console and not in_notebook():  # a notebook displays the returned value
+            print_comparison(comparison, self._console)
+
+
+def _changed_settings(arguments: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the run settings among ``arguments`` that differ from their defaults, except for ``workers``."""
+    given = {name: value for name, value in arguments.items() if name in COMPARISON_SETTINGS and name != "workers"}
+    return {name: value for name, value in given.items() if value not in (None, DEFAULTS[name])}
+
+
+def _check_run_limits(rounds: int, max_slowdown: float | None, seconds: float | None) -> None:
     if rounds < 0:
         raise ConfigError(
             f"rounds={rounds} is invalid. Use the number of runs per pattern (1 or more), or 0 to choose it "
@@ -137,81 +212,84 @@ def compare(
             "max_slowdown has no effect when seconds is set, because every pattern then trains for the same time. "
             "Remove one of the two options."
         )
+
+
+def _check_network(network: str | None, hosts: str | Sequence[str], insecure: bool) -> None:
     if hosts and network is not None:
         raise Incompatible("network emulates a network on this machine, but hosts uses a real one. Remove one of them.")
     if insecure and not hosts:
         raise Incompatible("insecure allows unencrypted traffic between hosts. Add hosts, or remove the option.")
-    env = parse_env(env, hosts)
-    slots = parse_hosts(hosts, workers) if hosts else {}
-    workers = sum(slots.values()) if hosts else WORKERS if workers is None else workers
+
+
+def _count_workers(workers: int | None, hosts: str | Sequence[str]) -> tuple[int, dict[str, int]]:
+    """Return the total number of workers, and the number on each of ``hosts``."""
+    slots = {}
+    if hosts:
+        slots = parse_hosts(hosts, workers)
+        workers = sum(slots.values())
+    elif workers is None:
+        workers = WORKERS
     if workers < 1:
         raise ConfigError(f"workers={workers} is invalid. Use 1 or more.")
-    race = parse_target(target) if target is not None else None
-    metrics = [metric] if isinstance(metric, str) else list(metric)
-    is_default = patterns in (ALL, [ALL], (ALL,))
-    if of_script := is_script(task, args):
-        reject_task_settings(settings | {"task_options": task_options}, ("threads", "deadline_s", *BUDGETS))
-        task_options = {"args": [str(word) for word in args or ()], "metrics": metrics}
-    elif metrics:
-        raise Incompatible("--metric applies only to scripts. For a task, choose the metric with --target.")
-    entries = parse_entries(DEFAULT_PATTERNS if of_script and is_default else patterns, workers)
-    if is_default and (network or hosts) and not of_script:
+    return workers, slots
+
+
+def _choose_entries(
+    patterns: str | Pattern | Sequence[str | Pattern], workers: int, of_script: bool, has_network: bool
+) -> list[Entry]:
+    """Return the entries that ``patterns`` lists, or the default ones for a script or a task."""
+    is_default = patterns in ONLY_ALL
+    if is_default and of_script:
+        return parse_entries(DEFAULT_PATTERNS, workers)
+    entries = parse_entries(patterns, workers)
+    if is_default and has_network:
         entries += parse_entries("localsgd:every=auto", workers)
+    return entries
+
+
+def _check_has_rivals(entries: Sequence[Entry], max_slowdown: float | None) -> None:
     if max_slowdown is not None and len(entries) == 1:
         raise ConfigError(
             "max_slowdown has no effect with a single pattern. Add more patterns, or remove max_slowdown."
         )
-    name = task if isinstance(task, str) else type(task).__name__
-    options = task_options if isinstance(task_options, dict) else dict(task_options or {})  # keeps CommandLineOptions
-    place = (
-        OnHosts(task, options, slots, insecure, env) if hosts else trial_environment(network, task, options, workers)
-    )
-    code = code_of(task, of_script)
-    folder = open_folder(run_dir, name, options, workers, settings, place.network, code)
-    interrupts = interrupts or Interrupts()
-    if baseline and workers > 1 and not protection_of(*entries):
-        entries.append(Entry(BASELINE, "allreduce", {}))
-    asked = ComparisonRequest(
-        name, options, workers, entries, settings, race, rounds, network or "", code, max_slowdown, is_default, trackers
-    )
-    console = progress_console(quiet or watcher is not None)
-    display = ComparisonDisplay(console) if console else None
-    watcher = watcher or display or Watcher()
-    trials = (ScriptTrials if of_script else TaskTrials)(asked, place, folder, watcher, interrupts)
-    if not hosts and workers > (cores := int(usable_cores())):
+
+
+def _warn_of_shared_cores(trials: Trials, workers: int) -> None:
+    cores = int(usable_cores())
+    if workers > cores:
         trials.warnings.append(
             f"{workers} workers share {cores} cores. Patterns whose workers wait for each other will be slower than "
             "on dedicated machines."
         )
         trials.watcher.on_warning(trials.warnings[-1])
-    with (
-        display or contextlib.nullcontext(),
-        interrupts,
-        trials.opened() if isinstance(trials, ScriptTrials) else place,
-    ):
+
+
+def _run_and_save(trials: ScriptTrials | TaskTrials, task: Task | str, network: str | None, checks: bool) -> Comparison:
+    """Plan and run the trials, and write the results and their page. ``checks`` allows checking the predictions."""
+    folder = trials.folder
+    workers = trials.asked.workers
+    with trials.opened() if isinstance(trials, ScriptTrials) else trials.place:
         trials.make_plans()
         make_folder(folder)
         save(trials.result(), folder)
         try:
             trials.run()
-            found = trials.result()
+            comparison = trials.result()
             if isinstance(trials, TaskTrials):
-                found = add_own_measurements(found, trials, network)
-                if checks and found.predictions and network is None and not hosts and workers > 1 and not why_not():
-                    with ShapedNetwork(task, options, workers, f"{MBIT}mbit") as slower:
-                        found = check_predictions(found, trials, slower)
+                comparison = add_own_measurements(comparison, trials, network)
+                if checks and comparison.predictions and network is None and workers > 1 and not why_not():
+                    with ShapedNetwork(task, trials.asked.task_options, workers, f"{MBIT}mbit") as slower:
+                        comparison = check_predictions(comparison, trials, slower)
         except Interrupted as error:
             raise Interrupted(
                 f"Stopped. The results so far are saved in {str(folder)!r}. To resume, repeat the command with "
                 f"--run-dir {shlex.quote(str(folder))}."
             ) from error
-        save(found, folder)
+        save(comparison, folder)
         from weft.tools.comparison.page import write_page  # imported late, because jinja2 is slow to load
 
-        write_page(found, folder)
-    if console and not in_notebook():  # a notebook displays the returned value
-        print_comparison(found, console)
-    return found
+        write_page(comparison, folder)
+    return comparison
 
 
 def length_of(**given: float | None) -> dict[str, float]:

@@ -17,8 +17,12 @@ from weft.tools.comparison.shaped_network import parse_rate
 from weft.tools.comparison.task_trials import TaskTrials
 
 MBIT = 100  # a much faster emulated link would be limited by this machine's CPUs
-MIN_CHECK_S, MIN_SYNCS = 2.0, 3  # minimum length of a check: predicted seconds, and model synchronizations
-MIN_TOTAL_S, TOTAL_FRACTION = 10.0, 0.05  # the time for all checks: at least these seconds, or this share of training
+#: The minimum length of a check, in predicted seconds and in model synchronizations.
+MIN_CHECK_S = 2.0
+MIN_SYNCS = 3
+#: The time for all checks: at least these seconds, or this fraction of training.
+MIN_TOTAL_S = 10.0
+TOTAL_FRACTION = 0.05
 
 
 def check_predictions(found: Comparison, trials: TaskTrials, place: ThisMachine) -> Comparison:

@@ -148,7 +148,7 @@ def examples_needed(rows: Sequence[Row], exact: Collection[str], goal: Goal) -> 
             noise = max(SINGLE_RUN_NOISE, contender(row, goal).noise)
             if needed[row.entry] < assumed <= needed[row.entry] * (1 + noise):
                 needed[row.entry] = assumed
-    return {} if len(needed) == 1 < len(rows) else needed
+    return {} if len(needed) == 1 and len(rows) > 1 else needed
 
 
 def forecasts(rows: Sequence[Row], prepared: Mapping[str, Prepared], goal: Goal) -> dict[str, Forecast]:

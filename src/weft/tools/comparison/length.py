@@ -11,7 +11,9 @@ from weft.events import Event
 from weft.report.exporters import SilentObserver
 from weft.report.measurement import training_seconds
 
-CALIBRATION, MAX_CALIBRATION = 0.05, 0.2  # the usual and the longest calibration run, as fractions of the budget
+#: The usual and the longest calibration run, as fractions of the budget.
+CALIBRATION = 0.05
+MAX_CALIBRATION = 0.2
 TOLERANCE = 0.15  # allowed relative deviation from a budget in seconds
 
 
@@ -42,10 +44,12 @@ class Calibration(SilentObserver):
         if event.kind != "ticks" or self.has_killed or not (examples := event.values["examples"]):
             return
         if self._reporter is None:  # the first report is warmup, and counts only if no other follows
-            self._reporter, self._began_s = (event.role, event.member), event.time
+            self._reporter = (event.role, event.member)
+            self._began_s = event.time
             self.examples_per_s = examples / max(training_seconds(event), 1e-6)
         elif self._reporter == (event.role, event.member):
-            self._examples, seconds = self._examples + examples, max(event.time - self._began_s, 1e-6)
+            self._examples += examples
+            seconds = max(event.time - self._began_s, 1e-6)
             self.examples_per_s = self._examples / seconds
             if seconds >= (CALIBRATION if event.step > self.period else MAX_CALIBRATION) * self.budget_s:
                 self.has_killed = True
@@ -55,5 +59,6 @@ class Calibration(SilentObserver):
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *exc: object) -> bool:
-        self.interrupts.count -= 2 * self.has_killed
+        if self.has_killed:
+            self.interrupts.count -= 2
         return kind is Interrupted and self.has_killed and not self.interrupts.count

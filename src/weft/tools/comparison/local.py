@@ -51,9 +51,9 @@ class ThisMachine:
         return max(threads, min(threads * self.on_one_host, int(usable_cores())))
 
     def plan(self, pattern: str, options: Mapping[str, Any], settings: Mapping[str, Any]) -> Prepared:
-        found = prepare(self._config(pattern, options, settings), self.session, SilentObserver(), None)
-        self.session.is_task_checked |= found.pattern.workload.splits_batches(found.config.workers)
-        return found
+        prepared = prepare(self._config(pattern, options, settings), self.session, SilentObserver(), None)
+        self.session.is_task_checked |= prepared.pattern.workload.splits_batches(prepared.config.workers)
+        return prepared
 
     def run(
         self,

@@ -28,6 +28,7 @@ from weft.tools.comparison.goal import is_meaningless
 from weft.tools.comparison.pictures import map_of_winners, metric_over_bytes, metric_over_seconds
 from weft.tools.comparison.results import FIGURES, Comparison, Row
 from weft.tools.comparison.table import STOPPED, format_speedup, measured_note, time_to_goal
+from weft.utils.name_lists import counted
 from weft.utils.safe_text import hide_options
 from weft.utils.shell_commands import weft_command
 
@@ -70,17 +71,17 @@ class ComparisonPage:
     @property
     def title(self) -> str:
         number = sum(bool(row.trials) for row in self.found)
-        return f"{self.found.task}: {number} pattern{'s' * (number != 1)} compared"
+        return f"{self.found.task}: {counted(number, 'pattern')} compared"
 
     @property
     def facts(self) -> list[tuple[str, str]]:
-        found = self.found
-        goal = [("goal", str(found.goal))] if found.goal else []
+        comparison = self.found
+        goal = [("goal", str(comparison.goal))] if comparison.goal else []
         return [
-            ("script" if found.is_script else "task", found.task),
-            ("workers", str(found.workers)),
-            ("budget", found.budget),
-            ("network", found.network),
+            ("script" if comparison.is_script else "task", comparison.task),
+            ("workers", str(comparison.workers)),
+            ("budget", comparison.budget),
+            ("network", comparison.network),
             *goal,
         ]
 
@@ -101,11 +102,11 @@ class ComparisonPage:
 
     @property
     def conditions(self) -> str:
-        found = self.found
+        comparison = self.found
         most = max(len(row.trials) for row in self.measured)
         runs = f" · median of {most} runs (faint lines show each run)" if most > 1 else ""
-        workers = f"{found.workers} worker{'s' * (found.workers != 1)}"
-        return f"{found.task} · {workers} · {found.budget} · {found.network}{runs}"
+        workers = counted(comparison.workers, "worker")
+        return f"{comparison.task} · {workers} · {comparison.budget} · {comparison.network}{runs}"
 
     @functools.cached_property
     def race(self) -> Markup | None:
@@ -114,26 +115,26 @@ class ComparisonPage:
 
     @functools.cached_property
     def parts(self) -> list[PageSection]:
-        found = self.found
+        comparison = self.found
         goal = self.found.goal
         parts = list[PageSection]()
         if self.measured:
-            parts.append(PageSection("table", "Results", figures_table(found) + note(measured_note(found))))
+            parts.append(PageSection("table", "Results", figures_table(comparison) + note(measured_note(comparison))))
         if self.measured and goal:
             sent = any(each.bytes for row in self.measured for trial in row.trials for each in trial.evaluations)
-            chart = metric_over_bytes(found, goal) if sent else note("No data was sent.")
+            chart = metric_over_bytes(comparison, goal) if sent else note("No data was sent.")
             parts.append(PageSection("bytes", "Communication", chart))
         if self.measured:
             parts.append(PageSection("time", "Time breakdown", time_split(self.measured)))
         entries = [row.entry for row in self.measured]
-        winners = [map_of_winners(found.predictions, entries)] if found.predictions else []
-        if predicted := [*winners, *map(note, found.prediction_notes())]:
+        winners = [map_of_winners(comparison.predictions, entries)] if comparison.predictions else []
+        if predicted := [*winners, *map(note, comparison.prediction_notes())]:
             parts.append(PageSection("map", "Predictions for other networks", concat(predicted)))
-        if fates := [(", ".join(entries), fate) for fate, entries in found.fates()]:
+        if fates := [(", ".join(entries), fate) for fate, entries in comparison.fates()]:
             parts.append(PageSection("failures", "If a process fails", html_table(["patterns", "what happens"], fates)))
-        if failures := [(row.entry, row.failure) for row in found.all_rows if row.failure]:
+        if failures := [(row.entry, row.failure) for row in comparison.all_rows if row.failure]:
             parts.append(PageSection("left-out", "Failed or skipped", html_table(["pattern", "reason"], failures)))
-        return [*parts, PageSection("settings", "Settings", settings(found))]
+        return [*parts, PageSection("settings", "Settings", settings(comparison))]
 
 
 def figures_table(found: Comparison) -> Markup:
@@ -205,16 +206,16 @@ def settings(found: Comparison) -> Markup:
     given = {"task": found.task, **{f"task: {name}": value for name, value in hide(found.task_options).items()}}
     given |= {"workers": found.workers, "network": found.network, "budget": found.budget, **found.settings}
     if found.goal:
-        better = ("or higher", "or lower")[found.goal.direction == "min"]
+        better = "or lower" if found.goal.direction == "min" else "or higher"
         source = "" if found.goal.asked else ", derived from the best pattern's results"
         given["goal"] = f"{found.goal} {better}{source}"
     given["runs per pattern"] = max((len(row.trials) for row in found), default=0)
     parts.append(html_table(["setting", "value"], [(name, _text(value)) for name, value in given.items()]))
-    own = [
+    entry_rows = [
         (row.entry, row.pattern, _text(row.options), ", ".join(t.run_dir for t in row.trials) or "-")
         for row in found.all_rows
     ]
-    parts.append(html_table(["entry", "pattern", "options", "run folders"], own))
+    parts.append(html_table(["entry", "pattern", "options", "run folders"], entry_rows))
     if configs:
         first = next(iter(configs.values()))
         first = {**first, "task": first["task"] | {"options": hide(first["task"]["options"])}}
@@ -228,7 +229,9 @@ def settings(found: Comparison) -> Markup:
 def _text(value: Any) -> str:
     if isinstance(value, Mapping):
         return ", ".join(f"{name}={_text(each)}" for name, each in value.items() if each not in ("", {})) or "-"
-    return "-" if value in (None, "", []) else f"{value:.15g}" if isinstance(value, float) else str(value)
+    if value in (None, "", []):
+        return "-"
+    return f"{value:.15g}" if isinstance(value, float) else str(value)
 
 
 def _config(row: Row) -> dict[str, Any]:

@@ -15,6 +15,7 @@ from weft.report.formatting import Formatter, format_bytes, format_metric, forma
 from weft.report.html_elements import concat, html_table, markup
 from weft.report.measurement import Evaluation, Goal, Trial
 from weft.tools.comparison.results import Comparison, Prediction, Row, Spread, by_time, format_link, relative_errors
+from weft.utils.name_lists import counted
 
 MAX_TIME_RATIO = (
     4  # the time axis ends at this multiple of the winner's time, so that the fast patterns stay distinguishable
@@ -27,10 +28,10 @@ CALCULATED = (
 
 def metric_over_seconds(found: Comparison, goal: Goal) -> Markup:
     rows = [row for row in found.all_rows if row.trials]
-    whole = max(trial.seconds for row in rows for trial in row.trials)
+    longest_s = max(trial.seconds for row in rows for trial in row.trials)
     arrivals = {row.entry: row.seconds_to(goal).middle for row in rows}
     first = min(arrivals.values())
-    end = min(whole, MAX_TIME_RATIO * first) if math.isfinite(first) else whole
+    end = min(longest_s, MAX_TIME_RATIO * first) if math.isfinite(first) else longest_s
     return _picture("seconds", found, goal, lambda e: e.seconds, arrivals, format_seconds, "training time", end)
 
 
@@ -112,9 +113,8 @@ def map_of_winners(predictions: Sequence[Prediction], entries: Sequence[str]) ->
     head = concat(markup('<th scope="col">{}</th>', format_link(mbit)) for mbit in links)
     body = concat(
         markup(
-            '<tr><th scope="row">{} worker{}</th>{}</tr>',
-            workers,
-            "s" * (workers != 1),
+            '<tr><th scope="row">{}</th>{}</tr>',
+            counted(workers, "worker"),
             concat(_cell(cells.get((workers, mbit), []), colors) for mbit in links),
         )
         for workers in counts
@@ -165,5 +165,7 @@ def accuracy_note(predictions: Iterable[Prediction]) -> str:
     if not (off := relative_errors(predictions)):
         return f"{CALCULATED} No run has checked them."
     runs = "one run" if len(off) == 1 else f"{len(off)} runs"
-    error = format_share(median(off)) + " (median)" * (len(off) > 1)
+    error = format_share(median(off))
+    if len(off) > 1:
+        error += " (median)"
     return f"{CALCULATED} In a check with {runs}, they were off by {error}."

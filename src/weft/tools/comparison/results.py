@@ -27,8 +27,8 @@ class Spread(NamedTuple):
 
     @classmethod
     def of(cls, values: Iterable[float]) -> Spread:
-        found = sorted(value for value in values if not math.isnan(value))
-        return cls(median(found), found[0], found[-1]) if found else cls(math.nan, math.nan, math.nan)
+        ordered = sorted(value for value in values if not math.isnan(value))
+        return cls(median(ordered), ordered[0], ordered[-1]) if ordered else cls(math.nan, math.nan, math.nan)
 
 
 class Row(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -114,7 +114,8 @@ class Advice(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         """The recommended entries: the winner, plus the runner-up if the two are tied. Empty if there is no winner."""
         if self.use_one_process:
             return [BASELINE]
-        return [entry for entry in (self.winner, self.runner_up * self.is_close) if entry]
+        entries = [self.winner, self.runner_up] if self.is_close else [self.winner]
+        return [entry for entry in entries if entry]
 
 
 class Prediction(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -202,8 +203,8 @@ class Comparison(PrintedResult, msgspec.Struct, frozen=True, kw_only=True, forbi
             return math.nan
         if self.goal is None:
             return row.spread("examples_per_s").middle / (self.baseline.spread("examples_per_s").middle or math.nan)
-        alone, own = (each.seconds_to(self.goal).middle for each in (self.baseline, row))
-        return alone / own if math.isfinite(alone + own) and own else math.nan
+        baseline_s, row_s = (each.seconds_to(self.goal).middle for each in (self.baseline, row))
+        return baseline_s / row_s if math.isfinite(baseline_s + row_s) and row_s else math.nan
 
     def fates(self) -> list[tuple[str, list[str]]]:
         """Group the entries by how their pattern handles a process failure. Return (description, entries) pairs."""
@@ -234,10 +235,10 @@ class Comparison(PrintedResult, msgspec.Struct, frozen=True, kw_only=True, forbi
 
     def as_json(self) -> dict[str, Any]:
         """Return the comparison as JSON-compatible data, with the summary statistics added to each row."""
-        whole: dict[str, Any] = msgspec.to_builtins(self) | {"task_options": hide_options(self.task_options)}
-        for row, plain in zip(self.all_rows, [*whole["rows"], whole["baseline"]]):
+        document: dict[str, Any] = msgspec.to_builtins(self) | {"task_options": hide_options(self.task_options)}
+        for row, plain in zip(self.all_rows, [*document["rows"], document["baseline"]]):
             plain.update(figures(row, self.goal), speedup=None if math.isnan(x := self.speedup(row)) else x)
-        return whole
+        return document
 
 
 def device_warnings(rows: Iterable[Row]) -> list[str]:
@@ -247,15 +248,17 @@ def device_warnings(rows: Iterable[Row]) -> list[str]:
         if row.device:
             entries.setdefault(row.device, []).append(row.entry)
     where = "; ".join(f"{', '.join(names)} on {device}" for device, names in entries.items())
+    if len(entries) <= 1:
+        return []
     return [
         f"The rows ran on different devices ({where}), so the ranking compares hardware as well as patterns. To "
         "compare only the patterns, run them on the same device. `weft explain` shows why each one was chosen."
-    ] * (len(entries) > 1)
+    ]
 
 
 def by_time(predictions: Iterable[Prediction]) -> list[Prediction]:
     """Sort the predictions for one network, fastest first. Plain ``allreduce`` wins a near tie, because it is exact."""
-    return sorted(predictions, key=lambda each: each.known / (1 + TIE * (each.entry == "allreduce")))
+    return sorted(predictions, key=lambda each: each.known / (1 + TIE if each.entry == "allreduce" else 1))
 
 
 def relative_errors(predictions: Iterable[Prediction]) -> list[float]:
@@ -276,8 +279,8 @@ def figures(row: Row, goal: Goal | None) -> Mapping[str, Any]:
     Each statistic has a median ("middle"), minimum ("low") and maximum ("high"). Non-finite values become None, such as
     the time to a goal that was never reached.
     """
-    found = {name: row.spread(name) for name in FIGURES}
+    spreads = {name: row.spread(name) for name in FIGURES}
     if goal is not None:
-        found |= {"seconds_to_goal": row.seconds_to(goal), goal.metric: row.at_end(goal.metric)}
-    plain = {name: {k: v if math.isfinite(v) else None for k, v in s._asdict().items()} for name, s in found.items()}
+        spreads |= {"seconds_to_goal": row.seconds_to(goal), goal.metric: row.at_end(goal.metric)}
+    plain = {name: {k: v if math.isfinite(v) else None for k, v in s._asdict().items()} for name, s in spreads.items()}
     return {"figures": plain, "time": row.time, "device": row.device}

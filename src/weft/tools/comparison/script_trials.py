@@ -71,7 +71,8 @@ class ScriptTrials(Trials):
             self.directions[self.metric] = goal_from_target(asked.target, {self.metric: known}).direction
         elif self.metric and not self.directions[self.metric]:
             raise unknown_direction("--metric", self.metric)
-        self.is_attached, self._examples = False, math.inf  # the latter of a complete run
+        self.is_attached = False
+        self._examples = math.inf  # of a complete run
 
     @contextlib.contextmanager
     def opened(self) -> Iterator[None]:
@@ -101,7 +102,10 @@ class ScriptTrials(Trials):
         return entry
 
     def more_entries(self) -> list[Entry]:
-        return super().more_entries() + [Entry("sharded", "sharded", {})] * self.is_attached
+        entries = super().more_entries()
+        if self.is_attached:
+            return [*entries, Entry("sharded", "sharded", {})]
+        return entries
 
     @property
     def metrics(self) -> dict[str, str]:
@@ -138,8 +142,9 @@ class ScriptTrials(Trials):
         self.is_attached = any(event.kind == "plan" and event.values.get("is_attached") for event in events)
         if self.metric and self.metric not in names:
             self.failures |= dict.fromkeys(self.trials, "the metric is missing")
+            when = " within the budget" if self.script.budget else ""
             raise ConfigError(
-                f"The script did not report {self.metric!r}{' within the budget' * bool(self.script.budget)}. It "
+                f"The script did not report {self.metric!r}{when}. It "
                 f"reported {', '.join(names) or 'no metrics'}. {HOW_TO_LOG} Its output is in {folder.logs}."
             )
         if not self.metric and (
@@ -153,10 +158,11 @@ class ScriptTrials(Trials):
                 )
 
     def command(self, entry: Entry) -> str:
-        own = self._spec(entry)
+        script = self._spec(entry)
         if entry.text == BASELINE:
-            return msgspec.structs.replace(own, threads=own.threads if self.script.threads else None).launch_command()
-        return own.launch_command(self.hosts)
+            threads = script.threads if self.script.threads else None
+            return msgspec.structs.replace(script, threads=threads).launch_command()
+        return script.launch_command(self.hosts)
 
     def budget(self) -> str:
         for name, limit in self.script.budget.items():

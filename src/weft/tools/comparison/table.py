@@ -29,6 +29,7 @@ from weft.tools.comparison.checks import MBIT
 from weft.tools.comparison.folder import PAGE
 from weft.tools.comparison.results import Comparison, Row, Spread, by_time, format_link, relative_errors
 from weft.tools.comparison.trials import Watcher
+from weft.utils.name_lists import counted
 
 MEASURED = (
     "Times and throughput cover training only, without startup, evaluations and checkpoints. Throughput is the total "
@@ -90,10 +91,13 @@ def render(found: Comparison) -> RenderableType:
     table = Table(box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False, padding=(0, 1, 0, 0))
     table.add_column("pattern", overflow="fold")
     rows = [(row, cells(found, row)) for row in found.ranking]
-    for name in rows[0][1] if rows else ():
-        table.add_column(name, justify="right", no_wrap=True)
+    if rows:
+        for name in rows[0][1]:
+            table.add_column(name, justify="right", no_wrap=True)
     for row, texts in rows:
-        lines = [*re.split(r":(?=[\w.]+=)", row.entry), *row.hidden_options.split(), *["(stopped)"] * row.stopped]
+        lines = [*re.split(r":(?=[\w.]+=)", row.entry), *row.hidden_options.split()]
+        if row.stopped:
+            lines.append("(stopped)")
         lines += [f"on {row.device}"] if row.device and found.mixes_devices else []
         style = "bold green" if row.entry in found.advice.leaders else ""
         table.add_row(Text("\n ".join(lines)), *texts.values(), style=style)
@@ -102,8 +106,12 @@ def render(found: Comparison) -> RenderableType:
 
 def measured_note(found: Comparison) -> str:
     basis = "time to the goal" if found.goal else "throughput"
-    speedup = f" The speedup compares the {basis} with that of one process." * (found.baseline is not None)
-    return MEASURED + speedup + MEMORY * (not found.is_script)
+    text = MEASURED
+    if found.baseline is not None:
+        text += f" The speedup compares the {basis} with that of one process."
+    if not found.is_script:
+        text += MEMORY
+    return text
 
 
 def prediction_lines(found: Comparison) -> Iterator[str]:
@@ -121,7 +129,7 @@ def prediction_lines(found: Comparison) -> Iterator[str]:
     yield from found.prediction_notes()
     if off := relative_errors(predictions):
         over = f"short runs at {MBIT} Mbit/s" if not found.asked_network else "the runs above"
-        count = f"{len(off)} prediction{'s' * (len(off) != 1)}"
+        count = counted(len(off), "prediction")
         yield f"Checked {count} against {over}: the median error was {format_share(median(off))}."
 
 
@@ -153,7 +161,9 @@ def cells(found: Comparison, row: Row) -> dict[str, str]:
 
 
 def format_speedup(speedup: float) -> str:
-    return "-" if math.isnan(speedup) else f"{speedup:.2f}x" if speedup < 10 else f"{speedup:.0f}x"
+    if math.isnan(speedup):
+        return "-"
+    return f"{speedup:.2f}x" if speedup < 10 else f"{speedup:.0f}x"
 
 
 def time_to_goal(row: Row, goal: Goal) -> str:

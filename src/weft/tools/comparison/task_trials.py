@@ -33,8 +33,12 @@ from weft.utils.shell_commands import assignments, weft_command
 
 #: Evaluations per run. The time to the goal is interpolated between them. There are fewer if they would cost more than
 #: ``MAX_EVAL_FRACTION`` of the training time.
-EVALUATIONS, MIN_EVALUATIONS, MAX_EVAL_FRACTION = 20, 3, 0.15
-MIN_THREAD_STEPS, MAX_THREAD_STEPS = 3, 30  # the length of the runs that choose the threads of the single process
+EVALUATIONS = 20
+MIN_EVALUATIONS = 3
+MAX_EVAL_FRACTION = 0.15
+#: The length of the runs that choose the threads of the single process.
+MIN_THREAD_STEPS = 3
+MAX_THREAD_STEPS = 30
 FORWARD = 1 / 3  # the cost of a forward pass, relative to a training step on the same examples
 
 
@@ -62,16 +66,20 @@ class TaskTrials(Trials):
             goal_from_target(self.asked.target, self.metrics)
 
     def plan(self, entry: Entry) -> Entry:
-        if entry.text == BASELINE and (threads := self.place.threads_alone(own := self.common.get("threads", 1))) > own:
-            entry = entry._replace(options={"threads": threads})
-        found = self._prepare(entry)
+        if entry.text == BASELINE:
+            per_worker = self.common.get("threads", 1)
+            threads = self.place.threads_alone(per_worker)
+            if threads > per_worker:
+                entry = entry._replace(options={"threads": threads})
+        prepared = self._prepare(entry)
         if "examples" in self.asked.settings and "steps" not in self.common:  # planning has fixed the batch size
-            self.common["steps"] = steps_of(self.asked.settings["examples"], found.config.batch)
-            found = self._prepare(entry)
-        if (fitting := found.plan.fitting) and not entry.options:
-            found = self._prepare(entry := entry._replace(options={name: str(x) for name, x in fitting.items()}))
-        self.prepared[entry.text] = found
-        self.warnings += [text for text in dict.fromkeys(found.facts.warnings) if text not in self.warnings]
+            self.common["steps"] = steps_of(self.asked.settings["examples"], prepared.config.batch)
+            prepared = self._prepare(entry)
+        if (fitting := prepared.plan.fitting) and not entry.options:
+            entry = entry._replace(options={name: str(x) for name, x in fitting.items()})
+            prepared = self._prepare(entry)
+        self.prepared[entry.text] = prepared
+        self.warnings += [text for text in dict.fromkeys(prepared.facts.warnings) if text not in self.warnings]
         return entry
 
     def _prepare(self, entry: Entry) -> Prepared:
@@ -159,7 +167,9 @@ class TaskTrials(Trials):
         if entry.text != BASELINE:
             words += ["--hosts", self.hosts] if self.hosts else ["--workers", str(self.asked.workers)]
             words += [f"--env={name}" for name in config.env or ()]
-            words += ["--insecure"] * config.insecure + ["--pattern", entry.pattern]
+            if config.insecure:
+                words.append("--insecure")
+            words += ["--pattern", entry.pattern]
         words += [word for each in assignments(options) for word in ("-o", each)]
         words += [word for name, x in settings.items() for word in (f"--{name.removesuffix('_s')}", str(x))]
         return weft_command("run", self.asked.task, *words)
@@ -186,10 +196,10 @@ class TaskTrials(Trials):
         ]
 
     def budget(self) -> str:
-        found = next(iter(self.prepared.values()), None)
+        prepared = next(iter(self.prepared.values()), None)
         if "seconds" in self.asked.settings:
             return f"about {format_seconds(self.asked.settings['seconds'])} of training"
-        return describe_budget(found.plan) if found else ""
+        return describe_budget(prepared.plan) if prepared else ""
 
 
 def eval_every(plan: Plan) -> int:

@@ -31,9 +31,11 @@ from weft.tools.comparison.results import Comparison, Prediction, Row, device_wa
 from weft.tools.comparison.time_limit import is_far_behind
 from weft.tools.comparison.tracking import log_run
 
-MAX_AUTO_ROUNDS, ROUNDS_S = 3, 60.0  # by default, rounds are added while the total time stays within ``ROUNDS_S``
-#: The entry that is added if allreduce spends at least this fraction of its time on the network.
-COMPRESSED, NETWORK_BOUND = "allreduce:compress=topk:0.01", 0.3
+MAX_AUTO_ROUNDS = 3
+ROUNDS_S = 60.0  # by default, rounds are added while the total time stays within ``ROUNDS_S``
+#: The entry that is added if allreduce spends at least ``NETWORK_BOUND`` of its time on the network.
+COMPRESSED = "allreduce:compress=topk:0.01"
+NETWORK_BOUND = 0.3
 
 
 class Watcher:

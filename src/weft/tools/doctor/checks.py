@@ -32,13 +32,13 @@ from weft.report.exporters import Observer
 from weft.tools.doctor.findings import (
     Driver,
     Finding,
-    count,
     judge_bfloat16,
     judge_driver,
     judge_fault,
     judge_overhead,
     judge_shared_memory,
 )
+from weft.utils.name_lists import counted
 from weft.utils.safe_text import sanitize
 
 STEPS = 3
@@ -105,11 +105,11 @@ def diagnose(
     with Interrupts():
         for host in slots:
             with contextlib.closing(examiner({host: MAX_WORKERS} if host else {})) as one:
-                if (found := one.check_machine()) is not None:
-                    gpus[host] = found
+                if (num_gpus := one.check_machine()) is not None:
+                    gpus[host] = num_gpus
                     if len(slots) == 1:
-                        one.check_patterns(partial(layout_on_one_host, gpus=found))
-                        one.check_gpu_runs([f"cuda:{index}" for index in range(found)])
+                        one.check_patterns(partial(layout_on_one_host, gpus=num_gpus))
+                        one.check_gpu_runs([f"cuda:{index}" for index in range(num_gpus)])
         usable = {host: slots[host] for host in gpus}
         if not any(usable.values()):
             findings.append(Finding("skipped", "no machine can run workers", check="patterns"))
@@ -174,15 +174,16 @@ class Examiner(Observer):
 
     def check(self, name: str, examine: Callable[[], Finding], remedy: str, device: str = "") -> bool:
         """Record the finding of ``examine``, or a failure with ``remedy``. Return True unless it failed."""
-        self.on_begin(name + f" on {self.host}" * bool(self.host))
-        self._printed, expired = {}, threading.Event()
+        self.on_begin(f"{name} on {self.host}" if self.host else name)
+        self._printed = {}
+        expired = threading.Event()
         try:
             with self._time_limit(expired):
-                found = examine()
+                finding = examine()
         except Interrupted as error:  # its message is about a run, whose folder is gone
             raise Interrupted("Stopped before all checks had run.") from error
         except OutdatedLibrary as error:
-            found = Finding("skipped", error.message)
+            finding = Finding("skipped", error.message)
         except Exception as error:
             self.close()
             why = one_line(error.message if isinstance(error, WeftError) else f"{type(error).__name__}: {error}")
@@ -190,19 +191,19 @@ class Examiner(Observer):
                 why = f"No result within {self.timeout_s:g} s."
                 remedy += " On a slow or busy machine, raise --deadline."
             printed = one_line(re.sub(f"{COMPUTES_ON}.*", "", "\n".join(self._printed.values())))
-            found = Finding("failed", why + f" Last output: {printed}" * bool(printed))
+            finding = Finding("failed", f"{why} Last output: {printed}" if printed else why)
         computed = (re.findall(f"{COMPUTES_ON}(.*)", text) for member, text in self._printed.items() if member >= 0)
         self.findings.append(
             Finding(
-                found.status,
-                shareable(found.detail),
-                found.remedy or remedy * (found.status == "failed"),
+                finding.status,
+                shareable(finding.detail),
+                finding.remedy or (remedy if finding.status == "failed" else ""),
                 name,
                 self.host,
                 ", ".join(sorted({each for devices in computed for each in devices})) or device,
             )
         )
-        return found.status != "failed"
+        return finding.status != "failed"
 
     @contextlib.contextmanager
     def _time_limit(self, expired: threading.Event) -> Iterator[None]:
@@ -303,7 +304,7 @@ class Examiner(Observer):
         if gpus:
             self.check("bfloat16", partial(judge_bfloat16, emulating), FIX_GPU, ", ".join(gpus))
         self.check("shared memory", shared_memory, "Free some memory, or train with --link tcp.", "cpu")
-        has_nccl = self.check("NCCL", nccl, FIX_NCCL, ", ".join(gpus) * (len(gpus) > 1))
+        has_nccl = self.check("NCCL", nccl, FIX_NCCL, ", ".join(gpus) if len(gpus) > 1 else "")
         # Workers take the first GPUs, so those after a broken one cannot be used.
         usable = sum(name == expected for name, expected in zip(gpus, every))
         return usable if has_nccl else min(usable, 1)
@@ -374,14 +375,14 @@ class Examiner(Observer):
         options = {"workers": len(gpus), "width": width, "depth": depth, "is_frozen": is_memory}
         steps = 1 if is_memory else TIMED_STEPS
         with self.run("workload:Workload", options, pattern, {"accumulate": 1}, steps=steps):
-            own = self._measured(len(gpus))
+            with_weft = self._measured(len(gpus))
 
         baseline = BASELINES[pattern]
         self.on_all(
             "workload:baseline", "nccl", gpus, f"in {baseline}", baseline=baseline, options=options, steps=steps
         )
-        workload = f"{count(len(gpus), 'worker')}, {depth} blocks of width {width}"
-        return judge_overhead(workload, own, baseline, self._measured(len(gpus)), is_memory)
+        workload = f"{counted(len(gpus), 'worker')}, {depth} blocks of width {width}"
+        return judge_overhead(workload, with_weft, baseline, self._measured(len(gpus)), is_memory)
 
     def _measured(self, workers: int) -> float:
         """Return the largest of the values that the workers have printed last."""
@@ -450,11 +451,11 @@ class Examiner(Observer):
             payload = {"options": options, "folder": folder, "config": {"device": "cpu"}}
             reply = call(self.session().local, self, "weft.tools.doctor.task:compare", payload, who="check's")
         difference = reply["difference"]
-        who = count(workers, "worker")
+        label = counted(workers, "worker")
         if difference <= TOLERANCES["script"][precision]:
-            return Finding("ok", f"{who}: same as one process ({difference:.0e})")
+            return Finding("ok", f"{label}: same as one process ({difference:.0e})")
         how = f"differs from one process by {difference:.1e}" if math.isfinite(difference) else "is not finite"
-        return Finding("failed", f"{who}: the result {how}")
+        return Finding("failed", f"{label}: the result {how}")
 
 
 def one_line(text: str) -> str:

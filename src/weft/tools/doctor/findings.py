@@ -15,6 +15,7 @@ from rich.text import Text
 from weft.driver.supervision.hang_report import IN_NCCL
 from weft.errors import MemberFailed
 from weft.report.formatting import format_bytes
+from weft.utils.name_lists import counted
 
 Status = Literal["ok", "warning", "failed", "skipped"]
 STYLES = {"ok": "green", "warning": "yellow", "failed": "bold red", "skipped": "dim"}
@@ -51,12 +52,13 @@ def judge_driver(found: Driver) -> Finding:
     cuda = ".".join(map(str, found.cuda or ()))
     name = " ".join(filter(None, ["NVIDIA driver", found.version, cuda and f"(CUDA {cuda})"]))
     if found.torch_gpus:
-        return Finding("ok", f"{name}; " * bool(cuda) + f"torch sees {count(found.torch_gpus, 'GPU')}")
+        visible = f"torch sees {counted(found.torch_gpus, 'GPU')}"
+        return Finding("ok", f"{name}; {visible}" if cuda else visible)
     if found.other:
         return Finding("warning", f"torch sees an accelerator of type {found.other}", "Weft trains on the CPUs here.")
     if not found.gpus and not found.cuda:
         return Finding("skipped", "no NVIDIA driver found")
-    gpus = f"{name} has {count(found.gpus, 'GPU')}"
+    gpus = f"{name} has {counted(found.gpus, 'GPU')}"
     if found.is_hidden:
         return Finding("warning", f"{gpus}, hidden by CUDA_VISIBLE_DEVICES", "Unset that variable to use GPUs.")
     if not found.gpus:
@@ -121,23 +123,26 @@ def judge_overhead(workload: str, own: float, baseline: str, plain: float, is_me
     return Finding("ok", detail)
 
 
-def count(number: int, noun: str) -> str:
-    return f"{number} {noun}{'s' * (number != 1)}"
-
-
 def render(findings: Sequence[Finding]) -> RenderableType:
     """Render a plain-text table, followed by the remedies and a summary."""
-    hosts = ["host"] * any(each.host for each in findings)
+    shows_hosts = any(finding.host for finding in findings)
+    columns = ["check", "result", "device", "detail"]
+    if shows_hosts:
+        columns.insert(0, "host")
     table = Table(box=box.MARKDOWN, show_edge=False, pad_edge=False)
-    for name in (*hosts, "check", "result", "device", "detail"):
+    for name in columns:
         table.add_column(name, overflow="fold", no_wrap=name in ("check", "result"))
     remedies: dict[str, list[str]] = {}
-    for each in findings:
-        status = Text(each.status, style=STYLES[each.status])
-        table.add_row(*[Text(each.host or "all")] * len(hosts), each.check, status, each.device, Text(each.detail))
-        if each.remedy:
-            remedies.setdefault(each.remedy, []).append(each.check + f" on {each.host}" * bool(each.host))
-    tally = Counter(each.status for each in findings)
+    for finding in findings:
+        status = Text(finding.status, style=STYLES[finding.status])
+        cells: list[RenderableType] = [finding.check, status, finding.device, Text(finding.detail)]
+        if shows_hosts:
+            cells.insert(0, Text(finding.host or "all"))
+        table.add_row(*cells)
+        if finding.remedy:
+            label = f"{finding.check} on {finding.host}" if finding.host else finding.check
+            remedies.setdefault(finding.remedy, []).append(label)
+    tally = Counter(finding.status for finding in findings)
     return Group(
         table,
         *(Text(f"\n{', '.join(checks)}: {remedy}") for remedy, checks in remedies.items()),

@@ -22,7 +22,8 @@ from weft.engine.model.precision import full_precision
 from weft.errors import CommError
 from weft.machine.resource_limits import memory_left, usable_cores
 from weft.report.formatting import format_bytes
-from weft.tools.doctor.findings import Driver, count
+from weft.tools.doctor.findings import Driver
+from weft.utils.name_lists import counted
 from weft.version import __version__
 
 #: The only environment variables that the report shows. Others may hold secrets.
@@ -62,7 +63,7 @@ def driver(handle: ProcessHandle) -> None:
     except (RuntimeError, AssertionError) as raised:
         error = str(raised)
     accelerator = torch.accelerator.current_accelerator(check_available=True)
-    found = Driver(
+    driver_facts = Driver(
         version=version.value.decode(errors="replace"),
         cuda=(cuda.value // 1000, cuda.value % 1000 // 10) if cuda.value else None,
         gpus=gpus.value,
@@ -72,14 +73,15 @@ def driver(handle: ProcessHandle) -> None:
         error=error,
         other=accelerator.type if accelerator is not None and accelerator.type != "cuda" else "",
     )
-    handle.send(msgspec.to_builtins(found))
+    handle.send(msgspec.to_builtins(driver_facts))
 
 
 @full_precision()
 def gpu(handle: ProcessHandle) -> None:
     """Compute a gradient with cuDNN and cuBLAS on one GPU, and compare it with the CPU's."""
     torch.cuda.set_device(device := torch.device("cuda", handle.spec.payload["index"]))
-    (free, total), about = torch.cuda.mem_get_info(), torch.cuda.get_device_properties(device)
+    free, total = torch.cuda.mem_get_info()
+    about = torch.cuda.get_device_properties(device)
     torch.manual_seed(0)
     images = torch.randn(8, 4, 16, 16)
     kernels = torch.randn(8, 4, 3, 3)
@@ -88,9 +90,10 @@ def gpu(handle: ProcessHandle) -> None:
         features = F.conv2d(images, kernels.requires_grad_()).flatten(1)
         return torch.autograd.grad((features @ features.T).square().mean(), kernels)[0].cpu().double()
 
-    found, expected = gradient(images.to(device), kernels.to(device)), gradient(images.double(), kernels.double())
+    actual = gradient(images.to(device), kernels.to(device))
+    expected = gradient(images.double(), kernels.double())
     text = f"{about.name} (sm_{about.major}{about.minor}), {format_bytes(free)} of {format_bytes(total)} free"
-    difference = float((found - expected).norm() / expected.norm())
+    difference = float((actual - expected).norm() / expected.norm())
     has_bf16 = torch.cuda.is_bf16_supported(including_emulation=False)
     handle.send({"text": text, "difference": difference, "has_bf16": has_bf16})
 
@@ -125,4 +128,4 @@ def collectives(handle: ProcessHandle) -> None:
             "broadcast": torch.equal(first, ramp),
         }
     if wrong := [name for name, holds in is_correct.items() if not holds]:
-        raise CommError(f"Wrong result of {' and '.join(wrong)} among {count(len(ranks), 'worker')}.")
+        raise CommError(f"Wrong result of {' and '.join(wrong)} among {counted(len(ranks), 'worker')}.")

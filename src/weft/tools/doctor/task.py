@@ -135,5 +135,5 @@ def compare(handle: ProcessHandle) -> None:
         optimizer.step()
     trained = final_parameters(handle.spec.payload["folder"])
     expected = parameters_to_vector(params.values()).detach()
-    found = parameters_to_vector(trained[name].flatten() for name in params)
-    handle.send({"difference": float((found - expected).norm() / (expected - initial).norm())})
+    actual = parameters_to_vector(trained[name].flatten() for name in params)
+    handle.send({"difference": float((actual - expected).norm() / (expected - initial).norm())})

@@ -8,9 +8,10 @@ import hashlib
 import os
 import secrets
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 import optuna
@@ -37,7 +38,7 @@ from weft.tools.tuning.results import Study
 from weft.tools.tuning.runner import Runner
 from weft.tools.tuning.script_search import check_takes_seed, define_script
 from weft.tools.tuning.search import Search, common_failure
-from weft.tools.tuning.space import check_none_accepted, parse_dimension
+from weft.tools.tuning.space import Dimension, check_none_accepted, parse_dimension
 from weft.tools.tuning.storage import JOURNAL, LOCKS, Storage, is_url
 from weft.tools.tuning.terminal import ApiStudyDisplay
 from weft.tools.tuning.watcher import SearchWatcher
@@ -123,40 +124,34 @@ def tune(
         >>> print(study.best.params, study.best.metrics["accuracy"])
         >>> print(study.command(study.best))
     """
-    settings = {name: value for name, value in locals().items() if name in COMPARISON_SETTINGS and value is not None}
+    settings = _given_settings(locals())
     reject_urls(task=task, run_dir=run_dir)
     console = progress_console(quiet or show or watcher is not None)
     display = ApiStudyDisplay(console) if console else None
     watcher = watcher or display or SearchWatcher()
+
+    # Validate the arguments, and convert them to a form that a study can store.
     changes: dict[str, Any] = _checked_counts(trials, seeds, parallel, show)
     if track is not None:
-        if show:
-            raise ConfigError("--track has no effect with --show, which does not train. Remove one of them.")
-        changes["track"] = ",".join(parse_trackers(track))
-    if isinstance(pattern, Pattern):
-        pattern = as_built_in(pattern, ONLY_BUILT_IN)
-        pattern, pattern_options = pattern.name, {**arguments_of(pattern), **(pattern_options or {})}
+        changes["track"] = _checked_trackers(track, show)
+    pattern, pattern_options = _name_pattern(pattern, pattern_options or {})
     metrics = [metric] if isinstance(metric, str) else list(metric)
-    if of_script := is_script(task, args) if task is not None else False:
-        name = os.path.abspath(str(task))
-        options = flat_options(task_options or {}) or None
-        task_class = None
-    elif metrics and task is not None:
-        raise ConfigError("--metric applies only to scripts. For a task, choose the metric with --goal.")
-    else:
-        name, options, task_class = name_task(task, task_options or {})
-    dimensions = [parse_dimension(*each) for each in (space or {}).items()]
+    program = _name_program(task, task_options or {}, args, metrics)
+    space = space or {}
+    dimensions = [parse_dimension(name, values) for name, values in space.items()]
     request = StudyRequest(
-        task=name,
-        task_options=options,
-        pattern_options=flat_options(pattern_options or {}),
+        task=program.name,
+        task_options=program.options,
+        pattern_options=flat_options(pattern_options),
         settings=settings | ({"pattern": pattern} if pattern else {}),
         space={each.name: str(each) for each in dimensions},
-        goal=[each.strip() for each in (goal.split(",") if isinstance(goal, str) else goal)],
+        goal=_goal_names(goal),
         halving=halving,
-        arguments=[str(word) for word in args or ()] if of_script else None,
+        arguments=program.arguments,
         metrics=metrics,
     )
+
+    # Open the study, and run its remaining trials.
     with (
         display or contextlib.nullcontext(),
         _quiet_optuna(),
@@ -164,40 +159,95 @@ def tune(
         _runners() as runners,
     ):
         storage, definition = _open(request, str(study or ""), run_dir, show, watcher, signals)
-        is_new = definition is None
         if not show:
-            trackers = changes.get("track", definition.track if definition else "")
-            check_installed(parse_trackers(trackers))
-        if changes.get("seeds", 1) > 1:
-            check_takes_seed(definition.request if definition else request, "--seeds")
-        if definition is None and of_script:
-            definition = define_script(request, dimensions, watcher, signals)
-        elif definition is None:
-            definition = runners[0].submit(partial(define, request, dimensions, task_class)).result()
-            check_none_accepted(definition.space, space or {})
-        if not show:
-            check_protection(definition)
-            if is_new and storage.url and (saved := storage.reserve(definition)):
-                _find_trials(storage, saved, run_dir)
+            launcher = _Launcher(request, program.task_class, storage, runners, watcher, signals)
+            _check_changes(changes, request, definition)
+            if definition is None:
+                definition = launcher.create(dimensions, space, run_dir)
+            else:
+                check_protection(definition)
             definition = _join(storage, definition, request, changes)
-            with contextlib.chdir(definition.cwd if os.path.isdir(definition.cwd) else "."):
-                gpus = gpu_names(runners[0].submit(count_gpus).result())
-                resources = Resources(max(1, int(usable_cores())), gpus, parallel)
-                _work(Search(storage, task_class, resources, runners, watcher), signals)
-        found = Study(definition, storage.trials(), {}, storage.folder)
-        if found.best is None and not show:
-            raise common_failure(found.trials, storage.shown, definition.trials)
-        found.importance.update(importance(definition.space, found.ranking))
-    from weft.tools.tuning.page import write_page  # imported late, because jinja2 is slow to load
+            launcher.run_trials(definition, parallel)
+        assert definition is not None  # only an existing study can be shown
+        result = _load_study(storage, definition, needs_best=not show)
+    _report(result, storage, watcher, display)
+    return result
 
-    try:
-        with storage.locked():  # several launchers may finish at the same time
-            write_page(found)
-    except RunFolderError as error:  # still return the result
-        watcher.on_warning(error.message)
-    if display and not in_notebook():  # a notebook displays the returned value
-        display.show(found, whole=False)
-    return found
+
+class _Program(NamedTuple):
+    """The task or script of a study. The first three fields are those that ``name_task`` returns."""
+
+    name: str
+    options: dict[str, str] | None
+    task_class: type | None = None
+    arguments: list[str] | None = None  # None for a task
+
+
+@dataclass
+class _Launcher:
+    """This process's part in a study, which other processes may work on too."""
+
+    request: StudyRequest
+    task_class: type | None
+    storage: Storage
+    runners: list[Runner]
+    watcher: SearchWatcher
+    signals: Interrupts
+
+    def create(self, dimensions: list[Dimension], space: Mapping[str, Any], run_dir: str | Path | None) -> Definition:
+        """Check the task or script, and define a new study. ``dimensions`` is the parsed ``space``."""
+        if self.request.arguments is not None:
+            definition = define_script(self.request, dimensions, self.watcher, self.signals)
+        else:
+            definition = self.runners[0].submit(partial(define, self.request, dimensions, self.task_class)).result()
+            check_none_accepted(definition.space, space)
+        check_protection(definition)
+        if self.storage.url and (saved := self.storage.reserve(definition)):
+            _find_trials(self.storage, saved, run_dir)
+        return definition
+
+    def run_trials(self, definition: Definition, parallel: int) -> None:
+        with contextlib.chdir(definition.cwd if os.path.isdir(definition.cwd) else "."):
+            gpus = gpu_names(self.runners[0].submit(count_gpus).result())
+            resources = Resources(max(1, int(usable_cores())), gpus, parallel)
+            _work(Search(self.storage, self.task_class, resources, self.runners, self.watcher), self.signals)
+
+
+def _given_settings(arguments: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in arguments.items() if name in COMPARISON_SETTINGS and value is not None}
+
+
+def _name_pattern(pattern: Pattern | str | None, options: Mapping[str, Any]) -> tuple[str | None, Mapping[str, Any]]:
+    """Return the pattern's name and options. ``options`` overrides the arguments of an instance."""
+    if not isinstance(pattern, Pattern):
+        return pattern, options
+    pattern = as_built_in(pattern, ONLY_BUILT_IN)
+    return pattern.name, {**arguments_of(pattern), **options}
+
+
+def _name_program(
+    task: Task | type[Task] | str | None, options: Mapping[str, Any], args: Sequence[str] | None, metrics: list[str]
+) -> _Program:
+    if task is not None and is_script(task, args):
+        return _Program(
+            name=os.path.abspath(str(task)),
+            options=flat_options(options) or None,
+            arguments=[str(word) for word in args or ()],
+        )
+    if metrics and task is not None:
+        raise ConfigError("--metric applies only to scripts. For a task, choose the metric with --goal.")
+    return _Program(*name_task(task, options))
+
+
+def _goal_names(goal: str | Sequence[str]) -> list[str]:
+    names = goal.split(",") if isinstance(goal, str) else goal
+    return [name.strip() for name in names]
+
+
+def _checked_trackers(track: str | Sequence[str], show: bool) -> str:
+    if show:
+        raise ConfigError("--track has no effect with --show, which does not train. Remove one of them.")
+    return ",".join(parse_trackers(track))
 
 
 def _checked_counts(trials: int | None, seeds: int | None, parallel: int, show: bool) -> dict[str, int]:
@@ -211,6 +261,14 @@ def _checked_counts(trials: int | None, seeds: int | None, parallel: int, show: 
     return counts
 
 
+def _check_changes(changes: Mapping[str, Any], request: StudyRequest, saved: Definition | None) -> None:
+    """Check that the study's trackers are installed, and that it can train with the requested number of seeds."""
+    trackers = changes.get("track", saved.track if saved else "")
+    check_installed(parse_trackers(trackers))
+    if changes.get("seeds", 1) > 1:
+        check_takes_seed(saved.request if saved else request, "--seeds")
+
+
 def _open(
     request: StudyRequest,
     study: str,
@@ -222,8 +280,8 @@ def _open(
     """Return the study's storage and its saved definition, which is None for a new study."""
     if is_url(study):
         url = DatabaseURL(study)  # hash the URL without its password, or the folder name would let others test guesses
-        own = Path("runs") / f"tune-{hashlib.blake2b((url.shown + url.name).encode(), digest_size=4).hexdigest()}"
-        storage = Storage(Path(run_dir or own).absolute(), study, watcher.on_warning, signals)
+        default = Path("runs") / f"tune-{hashlib.blake2b((url.shown + url.name).encode(), digest_size=4).hexdigest()}"
+        storage = Storage(Path(run_dir or default).absolute(), study, watcher.on_warning, signals)
     elif study and run_dir:
         raise ConfigError(
             f"--run-dir applies only to a study in a database. --study {study} already sets the folder for the "
@@ -287,6 +345,28 @@ def _work(search: Search, interrupts: Interrupts) -> None:
         search.run(interrupts)
     except (Interrupted, RunFolderError, ConfigError, DeadlineExceeded) as error:
         raise type(error)(f"{error.message.rstrip('.')}. Resume with: {command}") from error
+
+
+def _load_study(storage: Storage, definition: Definition, needs_best: bool) -> Study:
+    """Read the results. If ``needs_best`` is set and there is no best trial, raise the trials' common failure."""
+    study = Study(definition, storage.trials(), {}, storage.folder)
+    if study.best is None and needs_best:
+        raise common_failure(study.trials, storage.shown, definition.trials)
+    study.importance.update(importance(definition.space, study.ranking))
+    return study
+
+
+def _report(study: Study, storage: Storage, watcher: SearchWatcher, display: ApiStudyDisplay | None) -> None:
+    """Write the study's page, and print its table."""
+    from weft.tools.tuning.page import write_page  # imported late, because jinja2 is slow to load
+
+    try:
+        with storage.locked():  # several launchers may finish at the same time
+            write_page(study)
+    except RunFolderError as error:  # still return the result
+        watcher.on_warning(error.message)
+    if display and not in_notebook():  # a notebook displays the returned value
+        display.show(study, whole=False)
 
 
 @contextlib.contextmanager

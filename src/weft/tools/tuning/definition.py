@@ -173,8 +173,8 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
             return {d.option: params[d.name] for d in self.space if d.owner == owner and d.name in params}
 
         settings = request.settings | drawn("run") | ({"seed": self.seed + repeat} if repeat else {})
-        own = option_types(PATTERNS[settings.get("pattern", DEFAULT_PATTERN)])
-        fixed = {name: value for name, value in request.pattern_options.items() if name in own}
+        accepted = option_types(PATTERNS[settings.get("pattern", DEFAULT_PATTERN)])
+        fixed = {name: value for name, value in request.pattern_options.items() if name in accepted}
         return RunArguments(
             request.task,
             _assignments((request.task_options or {}) | drawn("task")),

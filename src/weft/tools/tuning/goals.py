@@ -11,7 +11,8 @@ from weft.errors import ConfigError, UnknownName
 from weft.report.measurement import Direction
 
 #: Goals in addition to the task's metrics, measured as in `weft compare`: training time, and bytes sent per worker.
-SECONDS, BYTES = "seconds", "bytes"
+SECONDS = "seconds"
+BYTES = "bytes"
 
 Metrics = Mapping[str, float]
 
@@ -62,9 +63,9 @@ def pareto_front(results: Mapping[int, Metrics], goals: Sequence[Objective]) -> 
     """
     front: dict[int, tuple[float, ...]] = {}
     for key in ranked(results, goals):
-        own = costs(results[key], goals)
-        if not any(all(a <= b for a, b in zip(other, own)) for other in front.values()):
-            front[key] = own
+        candidate = costs(results[key], goals)
+        if not any(all(a <= b for a, b in zip(other, candidate)) for other in front.values()):
+            front[key] = candidate
     return list(front)
 
 

@@ -55,7 +55,7 @@ def _groups(dimension: Dimension, ranking: Sequence[Trial]) -> list[list[int]]:
         numbers = np.array(list(values.values()))
         edges = np.quantile(numbers, np.linspace(0, 1, math.isqrt(len(numbers)) + 1)[1:-1])
         values = dict(zip(values, np.searchsorted(edges, numbers).tolist()))
-    return [[rank for rank, own in values.items() if own == value] for value in set(values.values())]
+    return [[rank for rank, chosen in values.items() if chosen == value] for value in set(values.values())]
 
 
 def _explained(groups: Sequence[Sequence[int]]) -> float:

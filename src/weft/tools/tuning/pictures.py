@@ -19,7 +19,13 @@ from weft.tools.tuning.results import Study, Trial
 from weft.tools.tuning.space import Dimension, shown_value
 from weft.tools.tuning.table import format_goal, format_params
 
-WIDTH, HEIGHT, LEFT, RIGHT, TOP, BOTTOM = 1000, 340, 110, 60, 40, 30  # of the parallel coordinates plot
+#: The size and margins of the parallel coordinates plot.
+WIDTH = 1000
+HEIGHT = 340
+LEFT = 110
+RIGHT = 60
+TOP = 40
+BOTTOM = 30
 UNSET = -0.08  # the position below an axis for a trial that has no value on it
 
 

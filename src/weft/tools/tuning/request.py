@@ -38,11 +38,13 @@ def name_task(task: Any, options: Mapping[str, Any]) -> tuple[str, dict[str, str
             "name or class."
         )
     cls = type(task)
-    own = flat_options(arguments_of(task))
+    arguments = flat_options(arguments_of(task))
     with contextlib.suppress(WeftError):
-        again = construct(cls, parse_assignments([f"{name}={value}" for name, value in own.items()], "task"), "task")
+        again = construct(
+            cls, parse_assignments([f"{name}={value}" for name, value in arguments.items()], "task"), "task"
+        )
         if _is_same(again, task):
-            return _target_of(cls), own, cls
+            return _target_of(cls), arguments, cls
     raise ConfigError(
         f"Each trial builds its own {cls.__name__}, but this instance cannot be rebuilt from its attributes. Pass the "
         f"class instead: weft.tune({cls.__name__}, task_options={{...}}, ...)."
@@ -64,8 +66,8 @@ def _target_of(cls: type) -> str:
 def arguments_of(built: Any) -> dict[str, Any]:
     """Recover an object's constructor arguments from its attributes, leaving out those that have default values."""
     defaults = {name: each.default for name, each in signature(type(built)).parameters.items()}
-    own = {name: getattr(built, name, default) for name, default in defaults.items()}
-    return {name: value for name, value in own.items() if repr(value) != repr(defaults[name])}
+    values = {name: getattr(built, name, default) for name, default in defaults.items()}
+    return {name: value for name, value in values.items() if repr(value) != repr(defaults[name])}
 
 
 def flat_options(options: Mapping[str, Any]) -> dict[str, str]:

@@ -59,13 +59,15 @@ def propose(definition: Definition, searched: Sequence[Trial]) -> Params:
     seed = key_int(definition.seed, "propose", len(searched)) % 2**32
     sampler = optuna.samplers.TPESampler(seed=seed, n_startup_trials=BRACKET // 2)
     study = optuna.create_study(sampler=sampler, directions=directions(definition.goals))
-    for trial in searched if len(searched) >= BRACKET else ():  # the first bracket is sampled at random
-        if trial.state == "finished":
-            values = [trial.metrics[goal.metric] for goal in definition.goals]
-            study.add_trial(frozen(trial, definition, TrialState.COMPLETE, values))
-        else:  # Report failed trials as pruned. TPE ignores failed ones and would keep proposing values that diverge.
-            is_known = trial.ended or trial.results
-            study.add_trial(frozen(trial, definition, TrialState.PRUNED if is_known else TrialState.RUNNING))
+    if len(searched) >= BRACKET:  # the first bracket is sampled at random
+        for trial in searched:
+            if trial.state == "finished":
+                values = [trial.metrics[goal.metric] for goal in definition.goals]
+                study.add_trial(frozen(trial, definition, TrialState.COMPLETE, values))
+            else:
+                # Report failed trials as pruned. TPE ignores failed ones and would keep proposing values that diverge.
+                is_known = trial.ended or trial.results
+                study.add_trial(frozen(trial, definition, TrialState.PRUNED if is_known else TrialState.RUNNING))
     for redraw in range(REDRAWS):
         asked = study.ask()
         point = dict[str, Value]()

@@ -130,7 +130,8 @@ class Search:
             self._start_more()
             self._report_ended()
         for each in self.running.values():
-            each.interrupts.once, each.interrupts.count = not signals, int(self.error is not None)
+            each.interrupts.once = not signals
+            each.interrupts.count = int(self.error is not None)
         self.watcher.on_turn(
             self.trials, self.total, {n: self.progress.get(n, 0.0) for n in self.running}, self.warnings
         )
@@ -165,9 +166,11 @@ class Search:
             self._record_error(trial, error)
         else:
             if missing := [g.metric for g in self.definition.goals if g.metric not in outcome.result.metrics]:
-                trial.state, trial.failure = "failed", f"validation {missing[0]} is NaN or infinite"
+                trial.state = "failed"
+                trial.failure = f"validation {missing[0]} is NaN or infinite"
             else:
-                trial.results, trial.curve = [*trial.results, outcome.result], outcome.curve
+                trial.results = [*trial.results, outcome.result]
+                trial.curve = outcome.curve
                 trial.state = "finished" if outcome.finished else "waiting"
         self._save(trial)
         if trial.failure and trial.results:
@@ -190,7 +193,8 @@ class Search:
             is_elsewhere = trial.state == "running" and trial.number not in self.running
             if is_elsewhere and (lock := self.storage.claim(trial.number)) is not None:
                 lock.close()
-                trial.state, trial.killed = "waiting", trial.killed + 1
+                trial.state = "waiting"
+                trial.killed += 1
                 self._save(trial)
                 self.watcher.on_killed(trial, f"its launcher ({trial.launcher}) has exited")
 
@@ -283,7 +287,8 @@ class Search:
         allocation = self.resources.allocate(config, taken)
         if allocation is None or (lock := self.storage.claim(trial.number)) is None:
             return False
-        trial.state, trial.launcher = "running", f"process {os.getpid()} on {platform.node()}"
+        trial.state = "running"
+        trial.launcher = f"process {os.getpid()} on {platform.node()}"
         self._save(trial)
         interrupts = Interrupts(pause_at=halving.next_pause(trial) if self.definition.request.halving else None)
         observer = ProgressObserver(partial(self.progress.__setitem__, trial.number), self.warnings)

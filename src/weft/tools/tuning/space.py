@@ -145,9 +145,10 @@ def _parse_range(name: str, text: str) -> Dimension:
 def option_types(cls: type) -> dict[str, str]:
     """Return the type name of each option of a task or pattern, including nested options such as ``outer.lr``."""
     types = {option.name: option.type for option in describe(cls)}
-    for field in dataclasses.fields(cls) if dataclasses.is_dataclass(cls) else ():
-        if dataclasses.is_dataclass(field.default):
-            types |= {f"{field.name}.{name}": kind for name, kind in option_types(type(field.default)).items()}
+    if dataclasses.is_dataclass(cls):
+        for field in dataclasses.fields(cls):
+            if dataclasses.is_dataclass(field.default):
+                types |= {f"{field.name}.{name}": kind for name, kind in option_types(type(field.default)).items()}
     return types
 
 

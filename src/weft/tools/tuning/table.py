@@ -14,9 +14,11 @@ from weft.tools.tuning.space import shown_value
 
 
 def format_goal(metric: str, value: float) -> str:
-    return (
-        format_seconds(value) if metric == SECONDS else format_bytes(value) if metric == BYTES else format_metric(value)
-    )
+    if metric == SECONDS:
+        return format_seconds(value)
+    if metric == BYTES:
+        return format_bytes(value)
+    return format_metric(value)
 
 
 def format_params(trial: Trial) -> str:
@@ -38,14 +40,19 @@ def rows(study: Study) -> list[list[str]]:
     """Return the table rows in the order of ``study.ranking``."""
     front = {trial.number for trial in study.front}
     goals = study.definition.goals
+    best = "front" if len(goals) > 1 else "best"
+
+    def status(trial: Trial) -> str:
+        state = best if trial.number in front else trial.state
+        return f"{state}, resumed" if trial.killed else state
+
     return [
         [
             str(trial.number),
             *(shown_value(each.name, trial.params.get(each.name, "-")) for each in study.definition.space),
             *(_with_spread(study, trial, goal.metric) for goal in goals),
             str(trial.steps) if trial.results else "",
-            (("front" if len(goals) > 1 else "best") if trial.number in front else trial.state)
-            + ", resumed" * bool(trial.killed),
+            status(trial),
         ]
         for trial in study.ranking
     ]

@@ -33,11 +33,11 @@ class StudyDisplay(StatusDisplay, SearchWatcher):
 
     def on_turn(self, trials: Sequence[Trial], total: int, running: Mapping[int, float], warned: Sequence[str]) -> None:
         super().on_turn(trials, total, running, warned)
-        own = ", ".join(f"trial {number} at {format_share(part)}" for number, part in running.items())
+        progress = ", ".join(f"trial {number} at {format_share(part)}" for number, part in running.items())
         ended = sum(trial.ended for trial in trials)
         total = max(total, len(trials))
         idle = "finishing" if ended == total else "waiting for other launchers"
-        self.set_status(f"{ended} of {total} ended · {own or idle}")
+        self.set_status(f"{ended} of {total} ended · {progress or idle}")
 
     def on_end(self, trial: Trial) -> None:
         what = table.format_params(trial) if trial.repeat_of is None else f"trial {trial.repeat_of} with another seed"
@@ -55,13 +55,18 @@ class StudyDisplay(StatusDisplay, SearchWatcher):
     def show(self, study: Study, whole: bool) -> None:
         """Print the results. The last line is the command that reproduces a winning trial."""
         has_curves = any(trial.curve for trial in study.trials)
-        heads = [Column(Text(name), no_wrap=True) for name in (*table.columns(study), *["train loss"] * has_curves)]
+        names = list(table.columns(study))
+        if has_curves:
+            names.append("train loss")
+        heads = [Column(Text(name), no_wrap=True) for name in names]
         shown = Table(*heads, box=box.SIMPLE_HEAD, pad_edge=False, padding=(0, 1, 0, 0))
         rows = list(zip(study.ranking, table.rows(study)))
         front = study.front
-        for trial, row in rows if whole else rows[: max(MAX_ROWS, len(front))]:
+        listed = rows if whole else rows[: max(MAX_ROWS, len(front))]
+        for trial, row in listed:
             curve = braille_curve(trial.curve, CURVE_WIDTH, 1)[0] if trial.curve else ""
-            shown.add_row(*map(Text, [*row, *[curve] * has_curves]), style="bold green" if trial in front else "")
+            cells = [*row, curve] if has_curves else row
+            shown.add_row(*map(Text, cells), style="bold green" if trial in front else "")
         shown.width = self.console.measure(shown, options=self.console.options.update_width(1000)).maximum
         self.console.print(Text(f"\n{table.title(study)}", "bold"), shown, crop=False)  # never truncate a number
         if len(rows) > shown.row_count:
