@@ -58,7 +58,8 @@ from weft.user_code.library_imports import ImportReport
 from weft.user_code.pinned_sources import PINNED, pin
 from weft.utils.python_versions import default_to_fork
 
-FROZEN_S, FROZEN_POLL_S = 1.5, 0.1  # how long a child may be suspended, and how often that is checked
+FROZEN_S = 1.5  # how long a child may be suspended
+FROZEN_POLL_S = 0.1
 FILES_PER_CHILD = 4  # for its messages, output, stacks and listening socket
 BARE = "bare"
 PARENT_DIED = signal.SIGPWR  # unlike SIGKILL, it leaves time to kill the processes that a task has started
@@ -146,38 +147,40 @@ class ForkServer:
         for command in self.launcher.read():
             if "sources" in command:
                 pin(command["sources"])
-            if self._passes_to_copy(command):
-                continue
-            match command:
-                case {"do": "start", "members": members, "links": links}:
-                    for previous, member in itertools.pairwise(members):
-                        if member["payload"] is None:
-                            member["payload"] = previous["payload"]
-                    self._start(msgspec.convert(members, list[MemberSpec]), msgspec.convert(links, list[LinkSpec]))
-                case {"do": "respawn", "members": [member]}:
-                    self._respawn(msgspec.convert(member, MemberSpec))
-                case {"do": "path"}:
-                    sys.path[:] = command["path"] or sys.path
-                    importlib.invalidate_caches()
-                    self.preload = command["preload"]
-                    with contextlib.suppress(OSError):  # if the folder was removed, stay in the current one
-                        os.chdir(command["folder"])
-                case {"do": "namespaces"}:
-                    self.namespaces = msgspec.convert(command["namespaces"], list[NetworkNamespace])
-                case {"do": "signal"}:
-                    self.signal(command["signal"], command["member"])
-                case {"do": "terminal"}:
-                    self.terminal = command["fds"]
-                    for fd in self.terminal:
-                        os.set_inheritable(fd, False)
-                case {"do": "tell"}:
-                    self._tell(command["member"], command["text"])
-                case {"do": "dump stacks"}:
-                    self._dump_stacks()
-                case {"do": "reset"}:
-                    self.close_transports()
-                    self.namespaces = []
-                    self.launcher.send({"event": "reset", "members": len(self.children)})
+            if not self._passes_to_copy(command):
+                self._run_command(command)
+
+    def _run_command(self, command: dict[str, Any]) -> None:
+        match command:
+            case {"do": "start", "members": members, "links": links}:
+                for previous, member in itertools.pairwise(members):
+                    if member["payload"] is None:
+                        member["payload"] = previous["payload"]
+                self._start(msgspec.convert(members, list[MemberSpec]), msgspec.convert(links, list[LinkSpec]))
+            case {"do": "respawn", "members": [member]}:
+                self._respawn(msgspec.convert(member, MemberSpec))
+            case {"do": "path"}:
+                sys.path[:] = command["path"] or sys.path
+                importlib.invalidate_caches()
+                self.preload = command["preload"]
+                with contextlib.suppress(OSError):  # if the folder was removed, stay in the current one
+                    os.chdir(command["folder"])
+            case {"do": "namespaces"}:
+                self.namespaces = msgspec.convert(command["namespaces"], list[NetworkNamespace])
+            case {"do": "signal"}:
+                self.signal(command["signal"], command["member"])
+            case {"do": "terminal"}:
+                self.terminal = command["fds"]
+                for fd in self.terminal:
+                    os.set_inheritable(fd, False)
+            case {"do": "tell"}:
+                self._tell(command["member"], command["text"])
+            case {"do": "dump stacks"}:
+                self._dump_stacks()
+            case {"do": "reset"}:
+                self.close_transports()
+                self.namespaces = []
+                self.launcher.send({"event": "reset", "members": len(self.children)})
 
     def _passes_to_copy(self, command: dict[str, Any]) -> bool:
         """Send ``command`` to the warm copy if that is in charge. Return True if there is nothing else to do."""

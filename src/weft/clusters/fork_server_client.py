@@ -51,19 +51,19 @@ class ForkServerClient:
         self.hash_seed = hash_seed
         ours, theirs = socket.socketpair()
         # BLAS and OpenMP create threads when they are loaded, and the fork server must stay single-threaded.
-        own = dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"), "1")
+        thread_variables = dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"), "1")
         if "OMP_WAIT_POLICY" not in os.environ:
             # By default, an idle OpenMP thread spins for 3 ms on a core that another worker needs.
-            own["GOMP_SPINCOUNT"] = os.environ.get("GOMP_SPINCOUNT", "1000")
+            thread_variables["GOMP_SPINCOUNT"] = os.environ.get("GOMP_SPINCOUNT", "1000")
         command = [sys.executable, "-m", "weft.clusters.fork_server", str(theirs.fileno()), str(os.getpid())]
         if self._preload is None:
             command = [sys.executable, "-u", *command[1:], BARE]
-            own = {}
+            thread_variables = {}
         with terminal_descriptors(output=1 if self._preload is None else 2) as terminal:  # a task's stdout may be JSON
             self._process = subprocess.Popen(
                 command,
                 pass_fds=[theirs.fileno(), *terminal],
-                env={**os.environ, **self._env, **own, HASH_SEED: str(hash_seed)},
+                env={**os.environ, **self._env, **thread_variables, HASH_SEED: str(hash_seed)},
                 start_new_session=True,
                 stdin=None if self._shares_stdin else subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,  # worker output arrives as events

@@ -22,15 +22,15 @@ def parse_hosts(hosts: str | Sequence[str], workers: int | None = None) -> dict[
     text = _read(Path(text[1:]).expanduser()) if text.startswith("@") else text
     given: dict[str, int | None] = {}
     for entry in filter(None, map(str.strip, re.split(r"[,\r\n]", text))):
-        if (found := ENTRY.fullmatch(entry)) is None:
+        if (match := ENTRY.fullmatch(entry)) is None:
             raise ConfigError(
                 f"The host {entry[:80]!r} is invalid. Write NAME or NAME:WORKERS. A name consists of letters, digits "
                 "and the characters _ . - @, and cannot start with a dash. Set ports and IPv6 addresses in "
                 "~/.ssh/config."
             )
-        if found["name"].lower() in map(str.lower, given):
-            raise ConfigError(f"The host {found['name']} is listed twice. For two workers, write {found['name']}:2.")
-        given[found["name"]] = int(found["slots"]) if found["slots"] else None
+        if match["name"].lower() in map(str.lower, given):
+            raise ConfigError(f"The host {match['name']} is listed twice. For two workers, write {match['name']}:2.")
+        given[match["name"]] = int(match["slots"]) if match["slots"] else None
     return _share(given, workers)
 
 
@@ -58,8 +58,9 @@ def _share(given: Mapping[str, int | None], workers: int | None) -> dict[str, in
         raise ConfigError("--hosts lists no host with a worker. Write, for example, --hosts a,b:4.")
     left = len(rest) if workers is None else workers - fixed
     if left < len(rest) or (left and not rest):
+        at_least = "at least " if rest else ""
         raise ConfigError(
-            f"workers={workers} conflicts with --hosts, which asks for {'at least ' * bool(rest)}{fixed + len(rest)}. "
+            f"workers={workers} conflicts with --hosts, which asks for {at_least}{fixed + len(rest)}. "
             "Omit --workers, or change the numbers in --hosts."
         )
     shares = {name: (left + len(rest) - 1 - k) // len(rest) for k, name in enumerate(rest)}

@@ -191,10 +191,15 @@ class InProcessSession(Session):
         self.calls.clear()
         self._members.clear()
         for spec in members:
-            own = {link.group: ends[rank] for link, ends in made if (rank := link.rank_of(spec.member)) is not None}
-            self._links.append(own)
+            member_links = {
+                link.group: ends[rank] for link, ends in made if (rank := link.rank_of(spec.member)) is not None
+            }
+            self._links.append(member_links)
             thread = threading.Thread(
-                target=self._run_thread, args=(spec, own, baton), name=f"{spec.role} {spec.member}", daemon=True
+                target=self._run_thread,
+                args=(spec, member_links, baton),
+                name=f"{spec.role} {spec.member}",
+                daemon=True,
             )
             self._threads.append(thread)
             self._members[spec.member] = thread
@@ -241,8 +246,8 @@ class InProcessSession(Session):
 
         A thread that has not exited after GIVE_UP_S is abandoned.
         """
-        for own in self._links:
-            for link in own.values():
+        for member_links in self._links:
+            for link in member_links.values():
                 if isinstance(link, Endpoint):
                     link.interrupt(CommError("This worker was told to stop."))
                 link.close()
@@ -252,12 +257,12 @@ class InProcessSession(Session):
         if time.monotonic() > self._give_up_at:
             self._abandon_threads()
         try:
-            found = [self.events.get(timeout=timeout_s)]
+            events = [self.events.get(timeout=timeout_s)]
         except queue.Empty:
             return []
         while not self.events.empty():
-            found.append(self.events.get_nowait())
-        return found
+            events.append(self.events.get_nowait())
+        return events
 
     def _abandon_threads(self) -> None:
         self._give_up_at = math.inf

@@ -168,20 +168,20 @@ def expand_nodes(names: str) -> list[str]:
     """Expand a Slurm node list, such as "n[07-08,12],big" to n07, n08, n12 and big."""
     nodes = []
     for name in re.findall(r"(?:[^,\[]|\[[^\]]*\])+", names):
-        found = re.search(r"\[([\d,-]+)\]", name)
-        if found is None:
+        match = re.search(r"\[([\d,-]+)\]", name)
+        if match is None:
             nodes.append(name)
             continue
-        for first, last in re.findall(r"(\d+)(?:-(\d+))?", found[1]):
+        for first, last in re.findall(r"(\d+)(?:-(\d+))?", match[1]):
             for number in range(int(first), int(last or first) + 1):
-                nodes += expand_nodes(name.replace(found[0], str(number).zfill(len(first)), 1))
+                nodes += expand_nodes(name.replace(match[0], str(number).zfill(len(first)), 1))
     return nodes
 
 
 def _tasks_per_host(text: str) -> list[int]:
     """Expand Slurm's tasks-per-node notation, such as "2(x3),1" to [2, 2, 2, 1]."""
-    found = re.findall(r"(\d+)(?:\(x(\d+)\))?", text)
-    return [int(tasks) for tasks, times in found for _ in range(int(times or 1))]
+    groups = re.findall(r"(\d+)(?:\(x(\d+)\))?", text)
+    return [int(tasks) for tasks, times in groups for _ in range(int(times or 1))]
 
 
 def batch_job(environ: Mapping[str, str]) -> str:

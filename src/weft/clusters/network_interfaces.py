@@ -25,8 +25,8 @@ def address_of(wanted: str) -> str:
     """
     have = addresses()
     outward = default_routes()
-    if found := matching(wanted, sorted(have, key=lambda name: name not in outward)):
-        return have[found[0]]
+    if matches := matching(wanted, sorted(have, key=lambda name: name not in outward)):
+        return have[matches[0]]
     raise ConfigError(
         f"GLOO_SOCKET_IFNAME={wanted!r} matches no interface with an IPv4 address. Use one of: "
         f"{', '.join(sorted(have))}."
@@ -76,12 +76,12 @@ def default_routes() -> list[str]:
 def addresses() -> Mapping[str, str]:
     """Return the first IPv4 address of each interface that is up."""
     up = {name for name, state in psutil.net_if_stats().items() if state.isup}
-    found = {
+    by_interface = {
         name: next((a.address for a in of if a.family == socket.AF_INET), "")
         for name, of in psutil.net_if_addrs().items()
         if name in up
     }
-    return {name: address for name, address in found.items() if address}
+    return {name: address for name, address in by_interface.items() if address}
 
 
 def is_loopback(host: str) -> bool:

@@ -191,7 +191,8 @@ class SshSession(AgentSession):
             return True
         hosts = parse_hosts(config.hosts)
         key = Path(config.key).read_bytes() if config.key else new_key()
-        self._versions, self._silence_s = versions(), silence_for(config.deadline_s)
+        self._versions = versions()
+        self._silence_s = silence_for(config.deadline_s)
         names = [*filter(FORWARDED.match, os.environ), *(config.env or ())]
         self._setup = {
             "key": key,
@@ -207,31 +208,20 @@ class SshSession(AgentSession):
         require_open_files(FILES_PER_HOST * len(hosts), f"Connecting to {len(hosts)} hosts")
         pool = ThreadPoolExecutor(AT_ONCE, "ssh")
         self.cleanup.callback(pool.shutdown, cancel_futures=True)
-        seen: dict[tuple[str, ...], str] = {}
-        own = None
-        targets = []
-        for node, (target, is_here) in zip(nodes, pool.map(resolve, hosts), strict=True):
-            if seen.setdefault(target, node.name) != node.name:
-                raise ConfigError(f"The hosts {seen[target]} and {node.name} are the same machine. List it only once.")
-            if is_here:
-                own = node
-            else:
-                targets.append(target[0])
+        local_node, targets = _resolve_nodes(nodes, pool)
 
         # A host that does not answer is usually a typo, so wait for it only if the user expects late hosts.
         if expects_late_hosts(config):
             self.startup = Startup(config)
-        started = {node: pool.submit(self._connect, node) for node in nodes if node is not own}
+        started = {node: pool.submit(self._connect, node) for node in nodes if node is not local_node}
         failed = {node: error for node, each in started.items() if (error := each.exception())}
         self.nodes = [node for node in started if node.channel is not None]  # so that they are closed in any case
-        if not all(self.startup and isinstance(error, HostDown) for error in failed.values()):
-            problems = [f"  {node.name}: {error}" for node, error in failed.items()]
-            raise ConfigError("\n".join([f"Cannot use {len(problems)} of {len(nodes)} hosts:", *problems]))
+        self._check_can_wait_for(failed, len(nodes))
 
-        if own is not None:
+        if local_node is not None:
             address = address_toward([started[node].result() for node in self.nodes] or targets)
             self._env = network_interfaces.nccl_variables(address)
-            self.add_own_agent(own, address, self.cleanup.enter_context(key_in_memory(key)))
+            self.add_own_agent(local_node, address, self.cleanup.enter_context(key_in_memory(key)))
         for node, error in failed.items():
             self._errors[node.name] = error
             self.on_lost(node)
@@ -239,6 +229,12 @@ class SshSession(AgentSession):
             self.wait_for_hosts(config.min_workers)
         self.restore_environment(ProcessEnvironment())
         return True
+
+    def _check_can_wait_for(self, failed: Mapping[Node, BaseException], num_hosts: int) -> None:
+        """Raise ConfigError unless all hosts that failed to connect are only late."""
+        if not all(self.startup and isinstance(error, HostDown) for error in failed.values()):
+            problems = [f"  {node.name}: {error}" for node, error in failed.items()]
+            raise ConfigError("\n".join([f"Cannot use {len(problems)} of {num_hosts} hosts:", *problems]))
 
     def describe_missing(self) -> str:
         connected = {node.name for node in self.nodes}
@@ -254,9 +250,9 @@ class SshSession(AgentSession):
         try:
             theirs = client.greeting()
             if wrong := [
-                f"{name} {theirs.get(name)} (here: {own})"
-                for name, own in self._versions.items()
-                if theirs.get(name) != own
+                f"{name} {theirs.get(name)} (here: {version})"
+                for name, version in self._versions.items()
+                if theirs.get(name) != version
             ]:
                 raise ConfigError(
                     f"It has {escape_controls('; '.join(wrong))}. Install the same versions on all hosts."
@@ -302,3 +298,19 @@ class Hosts(Cluster):
 
     def open(self, preload: Sequence[str]) -> SshSession:
         return SshSession(preload)
+
+
+def _resolve_nodes(nodes: Sequence[Node], pool: ThreadPoolExecutor) -> tuple[Node | None, list[str]]:
+    """Return the node that is this machine, if any, and the addresses of the others. Reject duplicate hosts."""
+    names = [node.name for node in nodes]
+    seen: dict[tuple[str, ...], str] = {}
+    local_node = None
+    targets = []
+    for node, (target, is_here) in zip(nodes, pool.map(resolve, names), strict=True):
+        if seen.setdefault(target, node.name) != node.name:
+            raise ConfigError(f"The hosts {seen[target]} and {node.name} are the same machine. List it only once.")
+        if is_here:
+            local_node = node
+        else:
+            targets.append(target[0])
+    return local_node, targets

@@ -146,7 +146,8 @@ class Leader(AgentSession):
     def join(self, request: Mapping[str, str], config: Config) -> bool:
         place = self.launched.place
         address = self.launched.address
-        self._request, self._slots = request, config.workers // place.world
+        self._request = request
+        self._slots = config.workers // place.world
         self.launched.check_network(config)
         self.add_own_agent(self._node(0, place.group, address), address, config.key and os.path.abspath(config.key))
         if place.world > 1:
@@ -320,16 +321,16 @@ def differences(mine: Mapping[str, str], theirs: Mapping[int, Mapping[str, str]]
     Returns:
         An error message that lists the differences, or "" if there are none.
     """
-    found: dict[str, list[int]] = {}
+    ranks_by_difference: dict[str, list[int]] = {}
     for rank, request in sorted(theirs.items()):
         for name in sorted(mine.keys() | request.keys() if "task" in request else request):
             here = mine.get(name, "nothing")
             there = request.get(name, "nothing")
             if here != there:
-                found.setdefault(f"{name}: {there} (rank 0: {here})", []).append(rank)
-    if not found:
+                ranks_by_difference.setdefault(f"{name}: {there} (rank 0: {here})", []).append(rank)
+    if not ranks_by_difference:
         return ""
-    values = "; ".join(f"rank {format_ranges(ranks)} has {what}" for what, ranks in found.items())
+    values = "; ".join(f"rank {format_ranges(ranks)} has {what}" for what, ranks in ranks_by_difference.items())
     return (
         f"The processes were started with different settings: {values}. Start all of them with the same command and "
         "the same code, or use --cluster local to train in each independently."

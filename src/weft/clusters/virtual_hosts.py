@@ -31,7 +31,8 @@ from weft.machine.linux import die_with_parent, start_time
 UNITS = {"bit": 1.0, "kbit": 1e3, "mbit": 1e6, "gbit": 1e9}  # the units of ``tc``
 #: The burst size of a rate-limited link, in seconds at that rate, and its minimum in bytes. A large burst would make
 #: short messages free, and one below a few packets would keep the kernel from reaching the rate.
-BURST_S, LEAST_BURST = 1e-4, 3200
+BURST_S = 1e-4
+LEAST_BURST = 3200
 NETWORK = ipaddress.ip_network("10.213.0.0/24")  # not visible outside the namespaces
 MARK = "WEFT_TESTING_HOSTS"  # set in every process on a virtual host, and identifies the host's creator
 END_S = 5.0
@@ -50,8 +51,8 @@ def why_not() -> str:
 
 def bits_per_s(rate: str) -> float:
     """Parse a rate such as "100mbit" or "2.5gbit" into bits per second."""
-    found = re.fullmatch(r"([0-9]+(?:\.[0-9]+)?)([kmg]?bit)", rate)
-    if found is None or (bits := float(found[1]) * UNITS[found[2]]) < 1000:
+    match = re.fullmatch(r"([0-9]+(?:\.[0-9]+)?)([kmg]?bit)", rate)
+    if match is None or (bits := float(match[1]) * UNITS[match[2]]) < 1000:
         raise ConfigError(
             f"rate={rate!r} is invalid. Use a number followed by bit, kbit, mbit or gbit, such as 100mbit. The "
             "minimum is 1kbit."
@@ -263,12 +264,12 @@ def _in_namespace_of(pid: int) -> list[psutil.Process]:
         wanted = os.readlink(f"/proc/{pid}/ns/net")
     except OSError:
         return []
-    found = []
+    processes = []
     for process in psutil.process_iter():
         with contextlib.suppress(OSError):
             if process.pid != pid and os.readlink(f"/proc/{process.pid}/ns/net") == wanted:
-                found.append(process)
-    return found
+                processes.append(process)
+    return processes
 
 
 def _end(processes: list[psutil.Process]) -> None:

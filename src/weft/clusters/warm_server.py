@@ -122,21 +122,21 @@ def repeat_imports(original: Pipe) -> None:
 
 def process_resources() -> set[str]:
     """Describe what a fork would lose or wrongly share: threads, children, open files, sockets and a CUDA context."""
-    found = {f"the process {child.pid} running" for child in psutil.Process().children()}
+    resources = {f"the process {child.pid} running" for child in psutil.Process().children()}
     for thread in Path("/proc/self/task").iterdir():
         with contextlib.suppress(OSError):
             name = (thread / "comm").read_text().strip()
             if name not in FORK_SAFE_THREADS:
-                found.add(f"the thread {thread.name} ({name}) running")
+                resources.add(f"the thread {thread.name} ({name}) running")
     for descriptor in Path("/proc/self/fd").iterdir():
         with contextlib.suppress(OSError):
             target = os.readlink(descriptor)
             # Counting GPUs opens their devices, which is harmless. Only CUDA itself opens nvidia-uvm.
             if not descriptor.is_char_device() or "nvidia-uvm" in target:
-                found.add(f"{target} open")
+                resources.add(f"{target} open")
     if sys.modules["torch"].cuda.is_initialized():
-        found.add("CUDA initialized")
-    return found
+        resources.add("CUDA initialized")
+    return resources
 
 
 def generator_states(is_seeded: bool) -> list[Any]:
@@ -178,15 +178,15 @@ def reseeding_in_forks() -> Iterator[None]:
 @contextlib.contextmanager
 def borrowed_environment(environ: Mapping[bytes, bytes]) -> Iterator[None]:
     """Use other environment variables within the block. Those that the block itself sets are kept."""
-    own = dict(os.environb)
+    original = dict(os.environb)
     os.environb.clear()
     os.environb.update(environ)
     try:
         yield
     finally:
-        own.update(os.environb.items() - environ.items())
+        original.update(os.environb.items() - environ.items())
         os.environb.clear()
-        os.environb.update(own)
+        os.environb.update(original)
 
 
 @contextlib.contextmanager

@@ -55,7 +55,9 @@ class OutputDecoder:
     def end(self) -> str:
         """Return the remaining text after the process has exited, with a newline if the last line is unfinished."""
         text = self._decode(b"", final=True)
-        return text + "\n" * bool((self._open + text).strip())
+        if (self._open + text).strip():
+            text += "\n"
+        return text
 
 
 class TextCapture:

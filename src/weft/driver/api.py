@@ -304,9 +304,11 @@ def resume(
 
 def follow_resume(task: Task | None, settings: Mapping[str, Any], interrupts: Interrupts | None) -> RunResult:
     """Act as an agent of a resumed run, on a host that does not have its folder."""
-    own = {name: settings[name] for name in ("deadline_s", "start_timeout_s", "insecure", "key") if name in settings}
+    connection_settings = {
+        name: settings[name] for name in ("deadline_s", "start_timeout_s", "insecure", "key") if name in settings
+    }
     ref = TaskRef(name="") if task is None else make_task_ref(task, {})
-    config = Config(task=ref, pattern="", cluster="torchrun", **own)
+    config = Config(task=ref, pattern="", cluster="torchrun", **connection_settings)
     this_launch()  # keeps this program's runs numbered as on the first host
     with open_cluster(config) as session:
         return lead_or_follow(config, session, versions(), NotImplemented, RunResult, interrupts)

@@ -47,9 +47,10 @@ def connected(folder: RunFolder, config: Config) -> Iterator[None]:
         try:
             yield
         except WeftError:  # the bucket gets the last events and logs, but must not delay the error
-            for claim in folder.claims if folder.began else []:
-                with contextlib.suppress(WeftError, OSError):
-                    in_background(partial(BucketFiles(claim).copy_files, folder.path)).result(MIN_LEASE_S)
+            if folder.began:
+                for claim in folder.claims:
+                    with contextlib.suppress(WeftError, OSError):
+                        in_background(partial(BucketFiles(claim).copy_files, folder.path)).result(MIN_LEASE_S)
             raise
         for claim in folder.claims:
             BucketFiles(claim).copy_files(folder.path)
@@ -60,9 +61,9 @@ def connected(folder: RunFolder, config: Config) -> Iterator[None]:
 
 
 def _connect(folder: RunFolder, urls: list[BucketPath], config: Config, stack: contextlib.ExitStack) -> None:
-    if folder.path.resolve() in [
-        Path(str(url).partition("://")[2]).resolve() for url in urls if "file" in url.fs.protocol
-    ]:
+    """Claim the buckets at ``urls`` until ``stack`` closes, and synchronize the local folder with them."""
+    local_paths = [Path(str(url).partition("://")[2]).resolve() for url in urls if "file" in url.fs.protocol]
+    if folder.path.resolve() in local_paths:
         raise RunFolderError("--checkpoint-copy is the run folder itself. Choose another place.")
     stored = [url for url in urls if holds_run(url)]
     folder.make()
@@ -73,18 +74,10 @@ def _connect(folder: RunFolder, urls: list[BucketPath], config: Config, stack: c
     claims = [Claim(url, token.read_text(), config.deadline_s) for url in urls]
     current = [claim.url for claim in claims if claim.is_own_folder or _has_all_events(folder, claim.url)]
 
-    # The local folder is outdated if the run has continued elsewhere, was deleted from its bucket, or saved nothing.
-    is_resumable = bool(list_checkpoints(folder.checkpoints)) and not folder.result()
-    if folder.url and not (folder.url in current and (folder.url in stored or is_resumable)):
+    if _is_outdated(folder, stored, current):
         _clear(folder, config.keep)
     has_run = RunFolder.holds_run(folder.path)
-    copies = [RunFolder.open(str(url)) for url in stored if not (has_run and url == folder.url)]
-    if len({each.origin().id for each in [folder, *copies] if RunFolder.holds_run(each.path)}) > 1:
-        raise RunFolderError(f"{stored[-1]} already contains another run. Choose another --checkpoint-copy.")
-    for url in stored:
-        if has_run and url not in current:
-            command = weft_command("resume", url)
-            raise RunFolderError(f"The run was already resumed from its copy. Continue with `{command}`.")
+    _check_same_run(folder, stored, current, has_run)
 
     folder.claims = [stack.enter_context(claim) for claim in claims]
     if stored and not has_run:
@@ -95,6 +88,32 @@ def _connect(folder: RunFolder, urls: list[BucketPath], config: Config, stack: c
     for claim in claims:
         if claim.url in stored:
             _upload_unsent(folder, claim, config.keep)
+
+
+def _is_outdated(folder: RunFolder, stored: list[BucketPath], current: list[BucketPath]) -> bool:
+    """Return True if the local folder's run has continued elsewhere, was deleted from its bucket, or saved nothing.
+
+    Args:
+        stored: The buckets that hold a run.
+        current: The buckets to which no other machine has added.
+    """
+    is_resumable = bool(list_checkpoints(folder.checkpoints)) and not folder.result()
+    if not folder.url:
+        return False
+    if folder.url not in current:
+        return True
+    return folder.url not in stored and not is_resumable
+
+
+def _check_same_run(folder: RunFolder, stored: list[BucketPath], current: list[BucketPath], has_run: bool) -> None:
+    """Raise RunFolderError if a bucket holds another run, or a later state of the local one."""
+    copies = [RunFolder.open(str(url)) for url in stored if not (has_run and url == folder.url)]
+    if len({each.origin().id for each in [folder, *copies] if RunFolder.holds_run(each.path)}) > 1:
+        raise RunFolderError(f"{stored[-1]} already contains another run. Choose another --checkpoint-copy.")
+    for url in stored:
+        if has_run and url not in current:
+            command = weft_command("resume", url)
+            raise RunFolderError(f"The run was already resumed from its copy. Continue with `{command}`.")
 
 
 def _has_all_events(folder: RunFolder, url: BucketPath) -> bool:

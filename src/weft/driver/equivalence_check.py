@@ -62,7 +62,8 @@ def check(prepared: Prepared, folder: RunFolder, session: Session, observer: Obs
                 silence_s=math.inf,  # no timeout: the model may be slow, and the user can interrupt
             )
         except MemberFailed as error:
-            lost, kept = error, len(list(place.glob(f"{GRADIENTS}-*.json")))
+            lost = error
+            kept = len(list(place.glob(f"{GRADIENTS}-*.json")))
             if not kept:
                 raise
             request = msgspec.structs.replace(request, steps=kept)
@@ -79,12 +80,12 @@ def check(prepared: Prepared, folder: RunFolder, session: Session, observer: Obs
         raise
     finally:
         shutil.rmtree(place, ignore_errors=True)
-    found = msgspec.convert(reply["found"], Equivalence, strict=False)
-    if not found.holds:
-        raise NotEquivalent(failure_message(found, facts), parameter=found.parameter) from lost
+    equivalence = msgspec.convert(reply["found"], Equivalence, strict=False)
+    if not equivalence.holds:
+        raise NotEquivalent(failure_message(equivalence, facts), parameter=equivalence.parameter) from lost
     if lost is not None:
         raise lost
-    return found
+    return equivalence
 
 
 def make_room(place: Path, nbytes: int) -> None:

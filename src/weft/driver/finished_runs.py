@@ -26,7 +26,8 @@ def check_extension(folder: RunFolder, settings: Mapping[str, Any], has_pattern_
         )
     if result is None:
         return
-    if result.get("ended_early") and settings.get("stop_early", config.stop_early) == config.stop_early != "":
+    keeps_criterion = settings.get("stop_early", config.stop_early) == config.stop_early
+    if result.get("ended_early") and keeps_criterion and config.stop_early != "":
         raise RunFolderError(
             f"The run in {str(folder.location)!r} has finished early: {result['ended_early']}. To continue it, pass "
             "--stop-early with more patience, or --stop-early '' to turn it off."

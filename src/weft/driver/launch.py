@@ -30,8 +30,8 @@ from weft.driver.bucket_connection import connected
 from weft.driver.finished_runs import reopen
 from weft.driver.launch_consistency import fingerprint
 from weft.driver.newest_checkpoint import find_checkpoint
-from weft.driver.parent_run import find_parent, find_retained, retain
-from weft.driver.planning.prepare import prepare
+from weft.driver.parent_run import ParentCheckpoint, find_parent, find_retained, retain
+from weft.driver.planning.prepare import Prepared, prepare
 from weft.driver.restarted_jobs import MACHINES, check_same_command, command_of, find_bucket_run, find_run_folder
 from weft.driver.run_changes import review_changes
 from weft.driver.supervision.folder_copy import check_copy
@@ -111,12 +111,13 @@ def continue_restarted_job(
     folder: RunFolder, origin: Origin, config: Config, session: Session, observer: Observer, interrupts: Interrupts
 ) -> RunResult:
     """Resume the run that this job started before it was restarted, or return its result if it has finished."""
-    if (found := folder.result()) is not None:
+    stored = folder.result()
+    if stored is not None:
         # A finished run uploads no checkpoints, so an emptied bucket would get only the result.
         folder.claims = [claim for claim in folder.claims if holds_run(claim.url)]
         if folder.claims:
-            found["run_dir"] = str(folder.claims[0].url)
-        result = RunResult.from_json(found)
+            stored["run_dir"] = str(folder.claims[0].url)
+        result = RunResult.from_json(stored)
         figures = ", ".join(f"{name} {value:.4g}" for name, value in {"loss": result.loss, **result.metrics}.items())
         text = (
             f"The run in {str(folder.location)!r} had already finished when its job was restarted. Its result was: "
@@ -127,7 +128,7 @@ def continue_restarted_job(
     before = folder.config()
     machines = {name: getattr(config, name) for name in MACHINES} if folder.claims else {}
     config = msgspec.structs.replace(before, task=config.task, workers=config.workers, faults=[], **machines)
-    if config.workers == 1 < before.workers:  # a single worker cannot use the communication settings
+    if config.workers == 1 and before.workers > 1:  # a single worker cannot use the communication settings
         config = msgspec.structs.replace(config, link="auto", port=0, collective=cost.AUTO, balance="none")
     validation.check(config)
     return continue_run(config, folder, session, observer, interrupts, origin, origin.surroundings, is_restart=True)
@@ -245,42 +246,39 @@ def train(
 ) -> RunResult:
     """Prepare and supervise a run in a locked folder.
 
-    If ``resumes`` is True, training starts from the latest checkpoint. ``notes`` are added to the plan. If a
-    scheduler or torchrun repeated the command (``is_restart``), the hyperparameters stay as they are.
+    Args:
+        origin: What is known about the run's history. It is updated and stored in the folder.
+        resumes: Whether training starts from the latest checkpoint.
+        notes: Extra notes for the plan.
+        is_restart: Whether a scheduler or torchrun repeated the command. The hyperparameters then stay as they are.
     """
+    # Read the user's code once, so that every process and every restart runs the same version.
     session.sources = read_sources(config.task, origin.surroundings.folder) | read_pattern_sources(config.pattern)
     digests = {path: hex_digest(source) for path, source in session.sources.items()}
-    changed = sorted(path for path, digest in digests.items() if origin.sources.get(path, digest) != digest)
-    if changed:
-        notes = [*notes, f"The run continues with code that has changed since it last started: {', '.join(changed)}"]
-        if is_restart:
-            notes.append("A restarted job keeps its hyperparameters. To apply edited ones, use `weft resume`.")
+    notes = [*notes, *_changed_code_notes(origin, digests, is_restart)]
     probes = origin.probes if origin.sources == digests else None
     origin = msgspec.structs.replace(origin, sources=digests)
+
     with (
         contextlib.ExitStack() as after_trackers,
         exported(config, folder, observer) as observers,
     ):
+        # Find the state to start from: a checkpoint, the weights of --init-from, or nothing.
         if config.copy_folder:
             check_copy(config, folder, resumes)
-        found = find_checkpoint(session.local, folder, config, observers) if resumes else None
+        checkpoint = find_checkpoint(session.local, folder, config, observers) if resumes else None
         parent = None
-        init_from = ""
-        if config.init_from and not found:
+        if config.init_from and not checkpoint:
             parent = find_parent(origin.record.parent or config.init_from, session, observers)
-        if parent is not None:
-            init_from = retain(parent, folder)
-        elif config.init_from:
-            init_from = find_retained(folder, origin.record.parent)
-            if not init_from:
-                notes = [*notes, LOST_PARENT]
+        init_from, parent_notes = _retain_initial_weights(config, folder, origin, parent)
+        notes = [*notes, *parent_notes]
 
         # Plan the run, and compare it with its record.
         known = RunRecord(
             code=version_of(config.task, session.sources), parent=parent.path if parent else origin.record.parent
         )
-        review = partial(review_changes, folder, config, known, found, is_restart)
-        prepared = prepare(config, session, observers, folder, found, notes, parent, review, probes)
+        review = partial(review_changes, folder, config, known, checkpoint, is_restart)
+        prepared = prepare(config, session, observers, folder, checkpoint, notes, parent, review, probes)
         assert prepared.changes is not None
         origin = prepared.changes.applied_to(origin)
         if prepared.config.check_equivalence and not resumes:
@@ -292,22 +290,54 @@ def train(
         prepared.pattern.recovery.prepare_folder(folder.path, prepared.facts, prepared.config, saved)
 
         # Store the settings. Until here, an error leaves a resumed run as it was.
-        reopen(folder, config, found.step if found else 0)
-        samples = [] if prepared.pattern.workload.has_private_data else origin.samples or prepared.facts.samples
-        origin = msgspec.structs.replace(
-            origin,
-            samples=samples,
-            probes=prepared.facts.probes,
-            initial_values=prepared.facts.initial_values,
-            id=origin.id or secrets.token_hex(8),
-            stand_in=registry.stand_in_for(registry.build(config.pattern, prepared.config.pattern_options)),
+        reopen(folder, config, checkpoint.step if checkpoint else 0)
+        _store_settings(folder, prepared, origin, config.pattern)
+
+        return supervise(
+            prepared, folder, session, observers, interrupts, checkpoint, previous, init_from, after_trackers
         )
-        folder.write(ORIGIN, origin)
-        folder.write_config(prepared.config)
-        folder.write(PLAN, prepared.plan)
-        if prepared.facts.indexes and not prepared.pattern.workload.has_private_data:
-            folder.write(DATA, prepared.facts.indexes)
-        return supervise(prepared, folder, session, observers, interrupts, found, previous, init_from, after_trackers)
+
+
+def _changed_code_notes(origin: Origin, digests: Mapping[str, str], is_restart: bool) -> list[str]:
+    """Return the plan's notes on the source files that were edited since the run last started."""
+    changed = sorted(path for path, digest in digests.items() if origin.sources.get(path, digest) != digest)
+    if not changed:
+        return []
+    notes = [f"The run continues with code that has changed since it last started: {', '.join(changed)}"]
+    if is_restart:
+        notes.append("A restarted job keeps its hyperparameters. To apply edited ones, use `weft resume`.")
+    return notes
+
+
+def _retain_initial_weights(
+    config: Config, folder: RunFolder, origin: Origin, parent: ParentCheckpoint | None
+) -> tuple[str, list[str]]:
+    """Retain the weights of --init-from, or find those retained earlier. Return their path and notes for the plan."""
+    if parent is not None:
+        return retain(parent, folder), []
+    if not config.init_from:
+        return "", []
+    path = find_retained(folder, origin.record.parent)
+    notes = [] if path else [LOST_PARENT]
+    return path, notes
+
+
+def _store_settings(folder: RunFolder, prepared: Prepared, origin: Origin, pattern_name: str) -> None:
+    """Write the run's origin, config, plan and data indexes to its folder."""
+    samples = [] if prepared.pattern.workload.has_private_data else origin.samples or prepared.facts.samples
+    origin = msgspec.structs.replace(
+        origin,
+        samples=samples,
+        probes=prepared.facts.probes,
+        initial_values=prepared.facts.initial_values,
+        id=origin.id or secrets.token_hex(8),
+        stand_in=registry.stand_in_for(registry.build(pattern_name, prepared.config.pattern_options)),
+    )
+    folder.write(ORIGIN, origin)
+    folder.write_config(prepared.config)
+    folder.write(PLAN, prepared.plan)
+    if prepared.facts.indexes and not prepared.pattern.workload.has_private_data:
+        folder.write(DATA, prepared.facts.indexes)
 
 
 def new_name(config: Config, launch: str) -> str:

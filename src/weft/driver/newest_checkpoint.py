@@ -20,6 +20,7 @@ from weft.resilience.bucket_checkpoints import download_checkpoints
 from weft.resilience.inventory import abandon_later
 from weft.storage.bucket import Location
 from weft.storage.run_folder import CHECKPOINTS, RunFolder
+from weft.utils.plurals import counted
 from weft.utils.run_origin import HASH_SEED, Sample, differing
 from weft.utils.status import report_status
 
@@ -104,7 +105,7 @@ def resume_notes(checkpoint: NewestCheckpoint, config: Config) -> list[str]:
     lost = [kept.otherwise for kept in dropped_state(saved, checkpoint.world, now, config.workers) if kept.otherwise]
     if not lost and (checkpoint.pattern, checkpoint.world) == (config.pattern, config.workers):
         return []
-    of = f"step {checkpoint.step} of {short_name(checkpoint.pattern)} with {checkpoint.world} worker{'s' * (checkpoint.world != 1)}"
+    of = f"step {checkpoint.step} of {short_name(checkpoint.pattern)} with {counted(checkpoint.world, 'worker')}"
     return ["; ".join([f"Resuming from {of}", *lost]) + "."]
 
 

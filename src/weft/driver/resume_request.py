@@ -41,10 +41,10 @@ def cluster_to_resume_on(config: Config, cluster: str | None, hosts: object = No
 def resumed_layout(config: Config, place: Cluster, settings: Mapping[str, Any]) -> dict[str, Any]:
     """Return the result of ``layout`` for resuming on ``place``. A run that has shrunk grows again."""
     saved = {"hosts": config.hosts, "env": config.env} if place.name == HOSTS else {}
-    found = layout(place, settings.get("workers"), {**saved, **settings})
+    new_layout = layout(place, settings.get("workers"), {**saved, **settings})
     if place.name not in WITH_AGENTS and "workers" not in settings:
-        del found["workers"]
-    return found
+        del new_layout["workers"]
+    return new_layout
 
 
 def resumed_config(

@@ -67,20 +67,20 @@ def review_changes(
     folder: RunFolder,
     config: Config,
     known: RunRecord,
-    found: NewestCheckpoint | None,
+    checkpoint: NewestCheckpoint | None,
     is_restart: bool,
     facts: Facts,
     total_steps: int,
 ) -> Changes:
     """Complete the record of a run that is about to start, and compare it with the stored one.
 
-    ``known`` holds the code version and the parent, and ``found`` is the checkpoint to resume from.
+    ``known`` holds the code version and the parent, and ``checkpoint`` is the one to resume from.
     """
     check_longer(folder, total_steps)
     new = msgspec.structs.replace(facts.record, code=known.code, parent=known.parent, steps=total_steps)
-    if found is None:
+    if checkpoint is None:
         return Changes(new)
-    check_resumable(found, facts)
+    check_resumable(checkpoint, facts)
     origin = folder.origin()
     old = origin.record
     previous = folder.config()
@@ -92,9 +92,9 @@ def review_changes(
         changes = Changes(msgspec.structs.replace(old, code=new.code))
     else:
         changes = find_changes(old, new, facts, has_options=config.task.options != previous.task.options)
-    adopted = changed_since(changes.applied_to(origin).revisions, found.revision)
-    changes.notes += schedule_notes(adopted, new, facts, found)
-    if "state_dict" in facts.hooks and found.world != config.workers:
+    adopted = changed_since(changes.applied_to(origin).revisions, checkpoint.revision)
+    changes.notes += schedule_notes(adopted, new, facts, checkpoint)
+    if "state_dict" in facts.hooks and checkpoint.world != config.workers:
         changes.notes.append("All workers continue with the task state of worker 0.")
     if origin.record.task_version != new.task_version:
         add_overridden_values(changes, origin.initial_values, facts)
@@ -162,12 +162,12 @@ def differences(old: Mapping[str, Any], new: Mapping[str, Any]) -> dict[str, str
     }
 
 
-def check_resumable(found: NewestCheckpoint, facts: Facts) -> None:
+def check_resumable(checkpoint: NewestCheckpoint, facts: Facts) -> None:
     """Reject a checkpoint that the workers could not load, while the run is still untouched."""
     trained = sum(param.trainable for param in facts.params)
-    if facts.optimizer.has_all_params and found.trained_tensors not in (0, trained):
-        raise changed_optimizer_error(f"trained tensors {found.trained_tensors} -> {trained}")
-    position = found.sampler or {}
+    if facts.optimizer.has_all_params and checkpoint.trained_tensors not in (0, trained):
+        raise changed_optimizer_error(f"trained tensors {checkpoint.trained_tensors} -> {trained}")
+    position = checkpoint.sampler or {}
     had_sampler = position.get("partition") == TASK_SAMPLER
     if position and had_sampler != (facts.sampling is not None):
         raise Incompatible(
@@ -201,7 +201,7 @@ def changed_optimizer_error(change: str) -> Incompatible:
     )
 
 
-def schedule_notes(adopted: frozenset[str], record: RunRecord, facts: Facts, found: NewestCheckpoint) -> list[str]:
+def schedule_notes(adopted: frozenset[str], record: RunRecord, facts: Facts, checkpoint: NewestCheckpoint) -> list[str]:
     """Describe what happens to the learning rate of the first parameter group."""
     is_adopted = "lr" in adopted or SCHEDULER in adopted
     if facts.schedule_metric:
@@ -210,13 +210,13 @@ def schedule_notes(adopted: frozenset[str], record: RunRecord, facts: Facts, fou
 
     lr = facts.optimizer.resumed_lr
     rate = ""
-    if lr is not None and found.lr is not None and not math.isclose(lr, found.lr, rel_tol=1e-6):
+    if lr is not None and checkpoint.lr is not None and not math.isclose(lr, checkpoint.lr, rel_tol=1e-6):
         if not is_adopted:
-            return [f"The checkpoint's learning rate, {found.lr:.4g}, overrides the task's {lr:.4g}."]
-        rate = f" The learning rate changes from {found.lr:.4g} to {lr:.4g}."
+            return [f"The checkpoint's learning rate, {checkpoint.lr:.4g}, overrides the task's {lr:.4g}."]
+        rate = f" The learning rate changes from {checkpoint.lr:.4g} to {lr:.4g}."
     if SCHEDULER not in adopted:
         return []
     if not record.scheduler:
         return [f"The task no longer has a scheduler.{rate}"]
     name = record.scheduler.split()[0]
-    return [f"{name} is rebuilt for {record.steps:,} steps, and continues at step {found.step:,}.{rate}"]
+    return [f"{name} is rebuilt for {record.steps:,} steps, and continues at step {checkpoint.step:,}.{rate}"]

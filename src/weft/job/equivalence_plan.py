@@ -11,8 +11,11 @@ from weft.engine.facts import Facts
 from weft.engine.pattern import Pattern
 from weft.engine.tolerances import base_tolerance
 from weft.errors import ConfigError, Incompatible
+from weft.utils.plurals import counted
 
-GRADIENTS, PARAMETERS = "gradients", "parameters"  # the prefixes of the files that the workers record
+# The prefixes of the files that the workers record.
+GRADIENTS = "gradients"
+PARAMETERS = "parameters"
 
 
 class LoopOptions(msgspec.Struct, frozen=True):
@@ -83,7 +86,7 @@ def describe_check(config: Config, facts: Facts, pattern: Pattern, total_steps: 
         return {}
     if steps > total_steps:
         raise ConfigError(
-            f"check_equivalence={steps} is more than the {total_steps} step{'s' * (total_steps != 1)} of the run. Use "
+            f"check_equivalence={steps} is more than the {counted(total_steps, 'step')} of the run. Use "
             f"at most {total_steps}."
         )
     if why := pattern.why_not_equivalent(facts, steps):

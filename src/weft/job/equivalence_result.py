@@ -71,7 +71,8 @@ class Equivalence(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def text(self) -> str:
-        count = f"{len(self.steps)} step{'s' * (len(self.steps) > 1)}"
+        noun = "steps" if len(self.steps) > 1 else "step"
+        count = f"{len(self.steps)} {noun}"
         how = ", using each worker's random state for its local batch" if self.by_shares else ""
         return f"equal to a single process within {format_upper_bound(self.worst.difference)} over {count}{how}"
 
@@ -89,27 +90,27 @@ def format_upper_bound(value: float) -> str:
     return f"{math.ceil(value / unit - 1e-9) * unit:.2g}"
 
 
-def describe_worst_step(found: Equivalence) -> str:
+def describe_worst_step(equivalence: Equivalence) -> str:
     """Describe the step with the largest difference."""
-    step = found.worst
+    step = equivalence.worst
     shape = "x".join(map(str, step.shape)) or "scalar"
-    own = (
+    relative = (
         f"{format_upper_bound(step.own)} of its own norm"
         if math.isfinite(step.own)
         else "no gradient in a single process"
     )
     return (
         f"step {step.step}: {format_upper_bound(step.difference)} of the gradient norm; largest in {step.name} "
-        f"({shape}), {format_upper_bound(step.worst)} ({own}); loss {step.loss:.6g}, off by "
+        f"({shape}), {format_upper_bound(step.worst)} ({relative}); loss {step.loss:.6g}, off by "
         f"{format_upper_bound(step.loss_difference)}"
     )
 
 
-def failure_message(found: Equivalence, facts: Facts) -> str:
-    if found.updates_agree:
-        finding = f"{found.tolerance:.2g} at {describe_worst_step(found)}. {cause(found, facts)}"
+def failure_message(equivalence: Equivalence, facts: Facts) -> str:
+    if equivalence.updates_agree:
+        finding = f"{equivalence.tolerance:.2g} at {describe_worst_step(equivalence)}. {cause(equivalence, facts)}"
     else:
-        finding = f"{found.update_tolerance:.2g} at {describe_wrong_update(found.steps[-1], facts)}"
+        finding = f"{equivalence.update_tolerance:.2g} at {describe_wrong_update(equivalence.steps[-1], facts)}"
     return (
         f"Not equal to a single process: the difference exceeds {finding} Nothing was "
         "trained. To train anyway, remove --check-equivalence. To allow a larger difference, set --tolerance."
@@ -141,28 +142,28 @@ def sharded_optimizer_cause(facts: Facts) -> str:
     )
 
 
-def cause(found: Equivalence, facts: Facts) -> str:
+def cause(equivalence: Equivalence, facts: Facts) -> str:
     """Return the likely cause of a failed equivalence check and its remedy, for the error message."""
-    worst = found.worst
+    worst = equivalence.worst
     if not math.isfinite(worst.difference):
         return "A gradient is NaN or infinite. Lower the learning rate, or check the loss."
     running = [b.name for b in facts.running]
     rounding = ""
-    if found.tolerance >= base_tolerance("cpu", "float16"):
+    if equivalence.tolerance >= base_tolerance("cpu", "float16"):
         rounding = " To rule out 16-bit rounding, repeat the check with --dtype float32 and without autocast."
-    if found.agrees_by_shares and running:
+    if equivalence.agrees_by_shares and running:
         piece = "micro-batch" if facts.pipeline else "local batch"
         return (
             "A single process matches the workers if it computes the local batches one by one, and the model has "
             f"running statistics ({running[0]}). BatchNorm normalizes each {piece} separately. Use a per-example norm "
             "(GroupNorm, LayerNorm)."
         )
-    if found.by_shares and facts.pipeline and facts.pipeline.chunks:
+    if equivalence.by_shares and facts.pipeline and facts.pipeline.chunks:
         return (
             "The task uses random numbers (dropout), and each pipeline stage draws its own for every time chunk, "
             "which a single process cannot reproduce. Compare without randomness, or with chunks=1."
         )
-    if found.agrees_by_shares:
+    if equivalence.agrees_by_shares:
         about_loss = facts.about_loss or (
             "The loss of a batch is not the mean of its local batches' losses, weighted by num_examples. If it is a "
             "sum, return a mean. If it is a mean over something other than examples (unpadded tokens, or targets "
@@ -173,7 +174,7 @@ def cause(found: Equivalence, facts: Facts) -> str:
             "A single process matches the workers if it computes the local batches one by one. "
             f"{about_loss.removesuffix('.')}.{rounding}"
         )
-    if len(found.steps) > 1 and sharded_optimizer_cause(facts):
+    if len(equivalence.steps) > 1 and sharded_optimizer_cause(facts):
         return f"Step 1 was equal, so the gradients are correct. {sharded_optimizer_cause(facts)}{rounding}"
     shares = "even if a single process computes each local batch with that worker's random state"
     return (

@@ -102,8 +102,8 @@ class RunResult:
         from weft.job.trained_model import result_checkpoint, trained_model  # it imports torch
 
         folder = RunFolder.open(self._location)
-        found = result_checkpoint(folder, self.steps, self.best_step if best else None)
-        return trained_model(folder, vars(self).get("_task") if task is None else task, found)
+        checkpoint = result_checkpoint(folder, self.steps, self.best_step if best else None)
+        return trained_model(folder, vars(self).get("_task") if task is None else task, checkpoint)
 
     def history(self) -> list[dict[str, float]]:
         """Return one dict per step, with its training loss and any validation metrics. See ``weft.history``."""
@@ -141,10 +141,10 @@ class RunResult:
 
     def as_json(self) -> dict[str, Any]:
         """Return the result as a flat dict, with the task's metrics as top-level keys."""
-        own = {"loss": self.loss, "train_loss": self.train_loss}
+        losses = {"loss": self.loss, "train_loss": self.train_loss}
         private = {"epsilon": self.epsilon, "privacy": self.privacy} if self.privacy else {}
         sites = {"participation": self.participation} if self.participation else {}
-        result = own | self.metrics | {k: getattr(self, k) for k in RESULT_KEYS if k not in own} | private | sites
+        result = losses | self.metrics | {k: getattr(self, k) for k in RESULT_KEYS if k not in losses} | private | sites
         if self.verified:
             result[next(key for key in VERIFIED_KEYS if key not in result)] = self.verified
         return result
@@ -157,13 +157,13 @@ class RunResult:
         """
         values: dict[str, Any] = none_to_nan(saved)
         private = ("epsilon", "privacy") if isinstance(values.get("privacy"), str) else ()  # or else they are metrics
-        own = {name: values.pop(name) for name in (*RESULT_KEYS, *private) if name in values}
+        attributes = {name: values.pop(name) for name in (*RESULT_KEYS, *private) if name in values}
         if isinstance(values.get("participation"), dict):
-            own["participation"] = values.pop("participation")
+            attributes["participation"] = values.pop("participation")
         if key := verified_key(values):
-            own["verified"] = values.pop(key)
-        own["best_metrics"] = none_to_nan(own.get("best_metrics", {}))
-        return cls(metrics=values, **own)
+            attributes["verified"] = values.pop(key)
+        attributes["best_metrics"] = none_to_nan(attributes.get("best_metrics", {}))
+        return cls(metrics=values, **attributes)
 
 
 def history(run_dir: str | Path) -> list[dict[str, float]]:

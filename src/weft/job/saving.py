@@ -46,7 +46,9 @@ class Saving:
 
     def describe(self, total_steps: int, keep: int) -> str:
         """Return the intervals and the most work that can be lost, for the plan."""
-        fixed = f"every {f'{self.every} steps' if self.every > 1 else 'step'} and " * (0 < self.every < total_steps)
+        fixed = ""
+        if 0 < self.every < total_steps:
+            fixed = f"every {self.every} steps and " if self.every > 1 else "every step and "
         text = f"{fixed}at the end, the last {keep} are kept"
         if not self.is_adaptive:
             return text

@@ -63,15 +63,15 @@ def load_class(target: str) -> type:
         module = TASK_IMPORTER.import_file(place, f"weft_task_{Path(place).stem}")
     else:
         module = TASK_IMPORTER.import_module(place)
-    found = getattr(module, name, None)
-    if not isinstance(found, type):
+    task_class = getattr(module, name, None)
+    if not isinstance(task_class, type):
         classes = {k: v for k, v in vars(module).items() if isinstance(v, type) and v.__module__ == module.__name__}
         tasks = [k for k, v in classes.items() if issubclass(v, Task)]
         hint = "" if classes else f"The module defines no classes. Add class {name or 'Mine'}(weft.Task)."
         raise UnknownName.of(f"task class in {place}:", name, tasks or classes, hint)
-    if not issubclass(found, Task):  # the name may come from a run folder, and a constructor can do anything
-        raise _not_a_task(found)
-    return found
+    if not issubclass(task_class, Task):  # the name may come from a run folder, and a constructor can do anything
+        raise _not_a_task(task_class)
+    return task_class
 
 
 def find_class(task: str) -> str:
@@ -113,7 +113,7 @@ def check_task(task: Any) -> None:
         raise TaskError(
             f"{type(task).__name__} is not a task, because it does not define "
             f"{', '.join(f'{name}()' for name in missing)}. Subclass weft.Task and implement the missing "
-            f"method{'s' * (len(missing) > 1)}."
+            f"{'methods' if len(missing) > 1 else 'method'}."
         )
     if not isinstance(task, Task):
         raise _not_a_task(type(task))

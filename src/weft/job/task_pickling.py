@@ -21,13 +21,14 @@ def pickled(task: Task) -> bytes:
         made: bytes = cloudpickle.dumps(task)
         return made
     except Exception as error:
-        who = type(task).__name__
-        found = dict(unpicklable_parts(task, who, set()))
-        what = " and ".join(f"{name} ({kind_of(value)})" for name, value in list(found.items())[:SHOWN]) or str(error)
+        task_name = type(task).__name__
+        culprits = dict(unpicklable_parts(task, task_name, set()))
+        shown = list(culprits.items())[:SHOWN]
+        what = " and ".join(f"{name} ({kind_of(value)})" for name, value in shown) or str(error)
     raise TaskError(
-        f"{who} cannot be sent to the workers, because {what} cannot be pickled. Create such objects in the task's "
-        "data() or model(), or on first use, so that each worker has its own. Alternatively, pass the task by name, "
-        f"as in weft.run('path/to/file.py:{who}'), so that each worker builds the task from the file."
+        f"{task_name} cannot be sent to the workers, because {what} cannot be pickled. Create such objects in the "
+        "task's data() or model(), or on first use, so that each worker has its own. Alternatively, pass the task by "
+        f"name, as in weft.run('path/to/file.py:{task_name}'), so that each worker builds the task from the file."
     )
 
 

@@ -33,22 +33,27 @@ def task_names(source: str | bytes, file: str = "") -> list[str]:
     module = _Module(source, file)
     possible = []
     tasks = []
-    whole = []
+    complete = []
     for name in module.classes:
         line = list(_ancestors(name, module))
         methods = {method for each in line if isinstance(each, ast.ClassDef) for method in _methods(each)}
         outside = [each for each in line if isinstance(each, str)]
-        inherits = any(each.endswith("Task") or each.startswith(SHIPPED) for each in outside)
-        inherits |= bool(methods.intersection(REQUIRED)) and any(not is_unrelated_base(each) for each in outside)
-        if inherits or methods.issuperset(REQUIRED):
+        if _inherits_task(outside, methods) or methods.issuperset(REQUIRED):
             tasks.append(name)
             # an external base may define all required methods
-            comes_whole = any(not each.endswith(ABSTRACT) for each in outside)
-            if not name.startswith("_") and (comes_whole or methods.issuperset(REQUIRED)):
-                whole.append(name)
+            has_concrete_base = any(not each.endswith(ABSTRACT) for each in outside)
+            if not name.startswith("_") and (has_concrete_base or methods.issuperset(REQUIRED)):
+                complete.append(name)
         elif any("." in each and not is_unrelated_base(each) and module.find(each) is None for each in outside):
             possible.append(name)
-    return whole or tasks or possible
+    return complete or tasks or possible
+
+
+def _inherits_task(external_bases: list[str], methods: set[str]) -> bool:
+    """Return True if the names of a class's external bases and of its methods suggest that a base is a task."""
+    if any(base.endswith("Task") or base.startswith(SHIPPED) for base in external_bases):
+        return True
+    return bool(methods.intersection(REQUIRED)) and any(not is_unrelated_base(base) for base in external_bases)
 
 
 def source_of(module: str, folders: Sequence[str] | None = None) -> Path | None:
@@ -161,9 +166,9 @@ def _ancestors(
     if (module, name) in seen:
         return
     seen |= {(module, name)}
-    if own := module.classes.get(name):
-        yield own
-        for base in _bases(own):
+    if definition := module.classes.get(name):
+        yield definition
+        for base in _bases(definition):
             yield from _ancestors(base, module, seen)
         return
     origin = module.origin(name)

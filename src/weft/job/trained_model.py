@@ -34,28 +34,28 @@ def result_checkpoint(folder: RunFolder, steps: int, best: int | None) -> Checkp
     check_model_complete(folder)
     paths = checkpoint.list_checkpoints(folder.stored_checkpoints)
     step = steps if best is None else best
-    own = [path for path in paths if checkpoint.step_of(path) == step]
+    at_step = [path for path in paths if checkpoint.step_of(path) == step]
     is_latest = (folder.result() or {}).get("steps") == steps
-    if not is_latest and (not own or (folder.path / FINISHED).exists()):
-        if not own or step not in finished_steps(folder.path):
+    if not is_latest and (not at_step or (folder.path / FINISHED).exists()):
+        if not at_step or step not in finished_steps(folder.path):
             raise CheckpointError(
                 f"The run {str(folder.location)!r} has changed since it finished at step {steps}, and no longer has "
                 f"this result's {'last' if best is None else 'best'} checkpoint. `weft ckpt list` shows what it has."
             )
-        return checkpoint.load(own[0], only=(COMMON_PART,), lazy=checkpoint.LARGE_STATE)
-    if own:
+        return checkpoint.load(at_step[0], only=(COMMON_PART,), lazy=checkpoint.LARGE_STATE)
+    if at_step:
         return pick_checkpoint(folder, step)[0]
-    found, skipped = pick_checkpoint(folder, None if best is None else best_step(folder))
+    loaded, skipped = pick_checkpoint(folder, None if best is None else best_step(folder))
     if skipped:  # an older checkpoint would not match the result
         raise CheckpointError(skipped[0])
-    return found
+    return loaded
 
 
-def trained_model(folder: RunFolder, task: Task | TaskRef | None, found: Checkpoint) -> nn.Module:
+def trained_model(folder: RunFolder, task: Task | TaskRef | None, loaded: Checkpoint) -> nn.Module:
     """Load the model from one of a run's checkpoints. If ``task`` is None, the run's own task builds it."""
     config = folder.config()
-    state = model_of(found)
-    model = new_model(folder, config.task if task is None else task, config.seed, found).cpu()
+    state = model_of(loaded)
+    model = new_model(folder, config.task if task is None else task, config.seed, loaded).cpu()
     if config.dtype != "auto":  # also casts buffers that are not in the checkpoint
         place_model(model, None, Casting(dtype=config.dtype))
     enter_training(model)  # the mode in which it was saved
@@ -69,7 +69,7 @@ def trained_model(folder: RunFolder, task: Task | TaskRef | None, found: Checkpo
     return model
 
 
-def new_model(folder: RunFolder, task: Task | TaskRef, seed: int, found: Checkpoint) -> nn.Module:
+def new_model(folder: RunFolder, task: Task | TaskRef, seed: int, loaded: Checkpoint) -> nn.Module:
     """Build the model as a worker does, and leave the caller's random state unchanged.
 
     ``data()`` is called first, because ``model()`` may depend on it.
@@ -88,7 +88,7 @@ def new_model(folder: RunFolder, task: Task | TaskRef, seed: int, found: Checkpo
             task = load_task(task)
         if earlier_pattern(folder).workload.has_private_data:
             mark_private(task)
-        set_progress(task, is_training=False, step=0, epoch=0, total_steps=folder.origin().record.steps or found.step)
+        set_progress(task, is_training=False, step=0, epoch=0, total_steps=folder.origin().record.steps or loaded.step)
         seed_everything(key_int(seed, "data"))
         task.data()
         seed_everything(key_int(seed, "init"))
@@ -96,8 +96,8 @@ def new_model(folder: RunFolder, task: Task | TaskRef, seed: int, found: Checkpo
 
     # The model may keep the progress, which the task's next model must not change.
     has_rounds = earlier_pattern(folder).workload.is_federated
-    epoch = found.step if has_rounds else found.meta.get("sampler", {}).get("epoch", 0)
-    set_progress(task, is_training=False, step=found.step, epoch=epoch)
+    epoch = loaded.step if has_rounds else loaded.meta.get("sampler", {}).get("epoch", 0)
+    set_progress(task, is_training=False, step=loaded.step, epoch=epoch)
     del vars(task)[PROGRESS_ATTR]
     return model
 
@@ -152,17 +152,19 @@ def pick_checkpoint(folder: RunFolder, step: int | None) -> tuple[Checkpoint, li
                 f"The run {str(folder.location)!r} has no checkpoint for step {step}. Available steps: {have}."
             )
         return checkpoint.load(steps[step], only=(COMMON_PART,), lazy=checkpoint.LARGE_STATE), []
-    found, skipped = checkpoint.newest_good(folder.stored_checkpoints, only=(COMMON_PART,), lazy=checkpoint.LARGE_STATE)
-    if found is None:
+    loaded, skipped = checkpoint.newest_good(
+        folder.stored_checkpoints, only=(COMMON_PART,), lazy=checkpoint.LARGE_STATE
+    )
+    if loaded is None:
         raise CheckpointError(f"{str(folder.location)!r} has no intact checkpoint: {'; '.join(skipped)}")
-    return found, skipped
+    return loaded, skipped
 
 
-def model_of(found: Checkpoint) -> dict[str, Any]:
+def model_of(loaded: Checkpoint) -> dict[str, Any]:
     """Read the model's state dict into memory."""
-    return dict(checkpoint.materialize(stored_model(found)))
+    return dict(checkpoint.materialize(stored_model(loaded)))
 
 
-def stored_model(found: Checkpoint) -> dict[str, Any]:
-    state: Any = found.parts[COMMON_PART]
+def stored_model(loaded: Checkpoint) -> dict[str, Any]:
+    state: Any = loaded.parts[COMMON_PART]
     return dict(state["model"])

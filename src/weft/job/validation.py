@@ -129,7 +129,6 @@ def _check_timeouts(config: Config) -> None:
         _check_start_timeout(config.start_timeout_s, config.cluster)
 
 
-
 def _check_skip_bad_steps(config: Config, pattern: Pattern) -> None:
     if config.skip_bad_steps and (config.restarts == 0 or not pattern.recovery.skips_bad_steps):
         raise Incompatible(
@@ -171,7 +170,6 @@ def _check_batch(config: Config, pattern: Pattern) -> None:
         )
 
 
-
 def _check_port(config: Config) -> None:
     if not config.port:
         return
@@ -202,7 +200,6 @@ def _check_link_device(config: Config, pattern: Pattern) -> None:
     is_cpu_link = config.link in ("shm", "tcp", "inproc", HIERARCHICAL)
     if config.device == "cuda" and is_cpu_link and not pattern.capabilities.sends_from_host:
         raise Incompatible(f"--link {config.link} supports only CPU tensors, but the device is cuda. Use --link nccl.")
-
 
 
 def _check_host_security(config: Config) -> None:

@@ -120,10 +120,10 @@ def upload_checkpoints(paths: list[Path], claim: Claim, keep: int) -> None:
 
 def download_checkpoints(claim: Claim, root: Path) -> list[str]:
     """Download the newest intact checkpoint and the best one, unless ``root`` has them. Describe the damaged ones."""
-    own = list_checkpoints(root)
+    local_paths = list_checkpoints(root)
     skipped = []
     newest = None
-    paths: list[Location] = [*list_checkpoints(claim.url / CHECKPOINTS), *own]
+    paths: list[Location] = [*list_checkpoints(claim.url / CHECKPOINTS), *local_paths]
     for path in sorted(paths, key=step_of)[::-1]:
         if newest is not None and step_of(path) != newest.best_step:
             continue
@@ -133,7 +133,7 @@ def download_checkpoints(claim: Claim, root: Path) -> list[str]:
             else:
                 manifest = read_encoded_manifest(path)
                 logger.warning("Downloading %s (%.1f MB).", path, manifest.bytes / 1e6)
-                saved = copy_checkpoint(path, root, keep=len(own) + 2, spare=())
+                saved = copy_checkpoint(path, root, keep=len(local_paths) + 2, spare=())
                 claim.synced[saved.path.name] = saved.path.stat().st_mtime_ns
         except DamagedCheckpoint as error:
             skipped.append(error.message)

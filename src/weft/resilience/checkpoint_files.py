@@ -195,7 +195,7 @@ def problems_of(path: Location, manifest: Manifest) -> list[str]:
     if problems:
         return problems
     by_file = in_parallel(lambda part: PartReader(folder_store(path), part, path).problems(), manifest.parts, THREADS)
-    return [problem for found in by_file for problem in found]
+    return [problem for file_problems in by_file for problem in file_problems]
 
 
 def verified_manifest(path: Location) -> Manifest:

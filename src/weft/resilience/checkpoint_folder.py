@@ -133,7 +133,7 @@ def encode_manifest(manifest: Manifest) -> bytes:
 
 def free_name(root: L, step: int, lowest: int = 1, digits: int = 8) -> L:
     """Return an unused path for a checkpoint of ``step``, because overwriting an existing one would not be atomic."""
-    times = max([lowest - 1, *(times for found, times, _ in _named(root) if found == step)])
+    times = max([lowest - 1, *(times for named_step, times, _ in _named(root) if named_step == step)])
     return root / (f"step-{step:0{digits}d}-{times + 1}" if times else f"step-{step:0{digits}d}")
 
 
@@ -200,18 +200,18 @@ def wrong_files(path: Location, manifest: Manifest) -> list[str]:
     expected = {part.file: part.bytes for part in manifest.parts}
     if isinstance(path, BucketPath):
         stored = path.entries() | (path.parent / FROZEN).entries()
-        found = {name: stored[name] for name in expected if name in stored}
+        sizes = {name: stored[name] for name in expected if name in stored}
     else:
-        found = {}
+        sizes = {}
         for name in expected:
             with contextlib.suppress(OSError):
-                found[name] = path_of(path, name).lstat().st_size
+                sizes[name] = path_of(path, name).lstat().st_size
     problems = []
     for name, size in expected.items():
-        if name not in found:
+        if name not in sizes:
             problems.append(f"{name} is missing")
-        elif found[name] != size:
-            problems.append(f"{name} is {found[name]} bytes long, but {size} were saved")
+        elif sizes[name] != size:
+            problems.append(f"{name} is {sizes[name]} bytes long, but {size} were saved")
     return problems
 
 

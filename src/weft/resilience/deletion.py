@@ -74,7 +74,7 @@ class Superseded:
             return ""
         newer = set[int]()
         for each in filter(counts, reversed(others[len(twins) :])):
-            if not newer and 0 < step == best_step_of(each):
+            if not newer and step > 0 and step == best_step_of(each):
                 return "--keep-best keeps it"
             newer.add(step_of(each))
             if len(newer) >= self.keep:
@@ -165,10 +165,10 @@ def delete_checkpoint(path: Location, reason: Reason) -> str:
 
 def _delete_objects(path: BucketPath) -> None:
     """Delete the manifest first, so that a partial deletion does not look like damage."""
-    own = own_files(path)
+    checkpoint_files = own_files(path)
     (path / MANIFEST).unlink()
     names = path.entries()
-    doomed = [name for name in names if name in own or LITTER.fullmatch(name)]
+    doomed = [name for name in names if name in checkpoint_files or LITTER.fullmatch(name)]
     in_parallel(lambda name: (path / name).unlink(), doomed)
     if len(doomed) == len(names) and not path.fs.async_impl:  # a store with real folders
         path.call("rmdir")

@@ -46,6 +46,16 @@ class Failure:
     is_shared: bool = False  # all workers stalled in the same way, so this one is not to blame
 
     @property
+    def process_name(self) -> str:
+        return f"{self.role} {self.member}" if self.member >= 0 else self.role
+
+    @property
+    def is_deterministic(self) -> bool:
+        """Whether Weft raised an error that is unrelated to communication, so that a restart would raise it again."""
+        kind = getattr(errors, self.kind, None)
+        return isinstance(kind, type) and issubclass(kind, WeftError) and not issubclass(kind, CommError)
+
+    @property
     def is_device_fault(self) -> bool:
         return bool(DEVICE_FAULT.search(self.message)) and not hasattr(errors, self.kind)
 
@@ -90,7 +100,8 @@ class Failure:
     @property
     def cause(self) -> str:
         if self.kind:
-            return f"{self.kind}: {self.message or ('out of memory' * self.is_out_of_memory)}"
+            fallback = "out of memory" if self.is_out_of_memory else ""
+            return f"{self.kind}: {self.message or fallback}"
         if self.lost:
             return f"its host {self.host} was lost ({self.lost})"
         if self.is_frozen:
@@ -221,23 +232,38 @@ def decide(
         set_aside: The failure in ``stalled`` after which a GPU or a host was set aside, if any.
         is_stopping: Whether the user has asked the run to stop.
     """
-    who = f"{failure.role} {failure.member}" if failure.member >= 0 else failure.role
-    kind = getattr(errors, failure.kind, None)
-    if isinstance(kind, type) and issubclass(kind, WeftError) and not issubclass(kind, CommError):
+    if failure.is_deterministic:
         return Decision("end", f"{failure.kind} would occur again" if restarts else "")
-    if is_stopping or not (is_automatic and failure.is_infrastructure if restarts is None else restarted < restarts):
-        return Decision("end", "")
-    if restarts is None and len(stalled) >= GIVE_UP_AFTER:
+    end = Decision("end", "")
+    restart = Decision("restart", f"{failure.process_name}: {failure.cause}")
+    if is_stopping:
+        return end
+    if restarts is not None:
+        return restart if restarted < restarts else end
+
+    # Without a limit from the user, restart after infrastructure faults while the run makes progress.
+    if not (is_automatic and failure.is_infrastructure):
+        return end
+    if len(stalled) >= GIVE_UP_AFTER:
         return Decision("end", f"the run failed {len(stalled)} times without making progress")
-    restart = Decision("restart", f"{who}: {failure.cause}")
-    if restarts is not None or failure.lost or failure.is_shared:
+    if failure.lost or failure.is_shared:
         return restart
 
-    if set_aside and (set_aside.kind, set_aside.signal) == (failure.kind, failure.signal):
-        if not failure.host or failure.host != set_aside.host:
-            return Decision("end", "the fault recurred on other hardware, so the task or its data probably causes it")
+    # Look for faulty hardware.
+    if set_aside and _has_recurred_elsewhere(failure, set_aside):
+        return Decision("end", "the fault recurred on other hardware, so the task or its data probably causes it")
+    return _decide_shrink(failure, stalled, crashes, can_spare) or restart
 
-    # Set aside the smallest unit that explains the repeated failures.
+
+def _has_recurred_elsewhere(failure: Failure, set_aside: Failure) -> bool:
+    is_same_fault = (set_aside.kind, set_aside.signal) == (failure.kind, failure.signal)
+    return is_same_fault and (not failure.host or failure.host != set_aside.host)
+
+
+def _decide_shrink(
+    failure: Failure, stalled: Sequence[Failure], crashes: Sequence[Failure], can_spare: Collection[Unit]
+) -> Decision | None:
+    """Decide to set aside the smallest unit that explains the repeated failures, if there is one."""
     on_host = [each for each in stalled if each.host == failure.host and not (each.lost or each.is_shared)]
     own_crashes = [each for each in crashes if each.place == failure.place]
     if len(own_crashes) >= SHRINK_AFTER:
@@ -245,9 +271,9 @@ def decide(
     suspects: list[tuple[Unit, str, int]] = [
         ("gpu", f"GPU {failure.gpu}{failure.where}", sum(each.gpu == failure.gpu for each in on_host)),
         ("host", f"host {failure.host}", len(on_host)),
-        ("worker", who, sum(each.member == failure.member for each in stalled if each.signal)),
+        ("worker", failure.process_name, sum(each.member == failure.member for each in stalled if each.signal)),
     ]
     for unit, name, count in suspects:
         if unit in can_spare and count >= SHRINK_AFTER:
             return Decision("shrink", f"{name} failed {count} times, and is set aside", unit)
-    return restart
+    return None

@@ -17,7 +17,8 @@ MIN_DISK_S = 5.0
 FIRST_SAVE_S = 60.0
 ASSUMED_MTBF_S = 3600.0  # the mean time between failures, before any has been observed
 #: The (fixed seconds, bytes per second) that are assumed until the first save has been measured.
-MEMORY_SPEED, DISK_SPEED = (0.003, 2e9), (0.01, 3e8)
+MEMORY_SPEED = (0.003, 2e9)
+DISK_SPEED = (0.01, 3e8)
 
 
 def estimated_cost_s(nbytes: int, in_memory: bool) -> float:

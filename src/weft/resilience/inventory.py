@@ -48,10 +48,10 @@ class FrameworkFiles(msgspec.Struct, frozen=True, kw_only=True):
 def own_files(path: Location) -> set[str]:
     """Return the relative paths of a checkpoint's files, without its manifest. All other files are the user's."""
     if isinstance(path, Path) and os.path.exists(path / FRAMEWORK_MANIFEST):
-        found = {str(file.relative_to(path)): file.lstat() for file in path.rglob("*") if not file.is_dir()}
-        committed_at = found.pop(FRAMEWORK_MANIFEST).st_mtime_ns
-        older = {name for name, status in found.items() if status.st_mtime_ns <= committed_at}
-        return found.keys() & (_framework_files(path) or older)
+        statuses = {str(file.relative_to(path)): file.lstat() for file in path.rglob("*") if not file.is_dir()}
+        committed_at = statuses.pop(FRAMEWORK_MANIFEST).st_mtime_ns
+        older = {name for name, status in statuses.items() if status.st_mtime_ns <= committed_at}
+        return statuses.keys() & (_framework_files(path) or older)
     try:
         return {part.file for part in read_encoded_manifest(path).parts}
     except CheckpointError:
@@ -148,16 +148,16 @@ def abandon_later(root: Location, resumed: Path) -> None:
 
 def leftovers(root: L) -> list[L]:
     """Return the folders of interrupted saves and deletions, and those with nothing but litter."""
-    found = []
+    paths = []
     for name in sorted(names_in(root)):
         if name.startswith(".removing-") or (name.startswith(".saving-") and not _is_being_written(name)):
-            found.append(root / name)
+            paths.append(root / name)
         elif NAME.fullmatch(name):
             names = names_in(root / name)
             is_partial = isinstance(root, BucketPath) and any(map(PART_FILE.fullmatch, names))
             if MANIFEST not in names and (is_partial or is_only_litter(names)):
-                found.append(root / name)
-    return found
+                paths.append(root / name)
+    return paths
 
 
 def _is_being_written(staging: str) -> bool:

@@ -104,7 +104,7 @@ def outdated(newest: Location, keep: int, spare: Collection[int]) -> list[Locati
     with contextlib.suppress(RunFolderError):  # the deletion reports it
         finished = finished_steps(newest.parent.parent)
     kept = {step_of(newest): newest}
-    found = []
+    outdated_paths = []
     for path in reversed(list_checkpoints(newest.parent)):
         step = step_of(path)
         if number_of(path) >= number_of(newest) or is_users(path):
@@ -113,7 +113,7 @@ def outdated(newest: Location, keep: int, spare: Collection[int]) -> list[Locati
             if counts(path):
                 kept.setdefault(step, path)
         elif step in kept or (len(kept) >= keep and step not in spare):
-            found.append(path)
+            outdated_paths.append(path)
         elif counts(path):
             kept[step] = path
-    return found
+    return outdated_paths

@@ -14,6 +14,7 @@ import msgspec
 
 from weft.config import Config
 from weft.errors import ConfigError
+from weft.utils.plurals import counted
 
 KEEP_BEST = "--keep-best"
 STOP_EARLY = "--stop-early"
@@ -113,10 +114,10 @@ def parse_criterion(flag: str, text: str) -> Criterion | None:
             options |= {"direction": part} if part in ("min", "max") else {name: kinds[name](value)}
         except (KeyError, ValueError):
             raise wrong from None
-    found = Criterion(metric, **options)
-    if not metric or len(options) < len(parts) or found.patience < 1 or not 0 <= found.min_delta < math.inf:
+    criterion = Criterion(metric, **options)
+    if not metric or len(options) < len(parts) or criterion.patience < 1 or not 0 <= criterion.min_delta < math.inf:
         raise wrong
-    return found
+    return criterion
 
 
 def criteria_of(config: Config, goals: Mapping[str, str]) -> tuple[Criterion | None, Criterion | None]:
@@ -204,7 +205,7 @@ class Scoreboard:
         if self.stop is None or scores.waited < self.stop.patience or scores.step >= self.total_steps:
             return ""
         metric = self.stop.metric
-        times = f"{scores.waited} evaluation{'s' * (scores.waited != 1)}"
+        times = counted(scores.waited, "evaluation")
         if scores.to_beat is None:
             return f"{metric} was not a finite number in {times}"
         by = f" by more than {self.stop.min_delta:g}" if self.stop.min_delta else ""

@@ -41,9 +41,9 @@ def broadcast_state(link: Link, root: int, state: dict[str, Any] | None) -> dict
     link.broadcast([byte_view(tensor) for tensor in flat.values()], root)
     if state is not None:
         return state
-    if (found := checksum([tree, kinds], flat)) != sent:
+    if (actual := checksum([tree, kinds], flat)) != sent:
         raise DamagedCheckpoint(
-            f"The state that this peer received is damaged: its checksum is {found:08x}, but was {sent:08x} when it "
+            f"The state that this peer received is damaged: its checksum is {actual:08x}, but was {sent:08x} when it "
             "was sent. Join again. If that fails too, check this machine's memory and network."
         )
     return cast(dict[str, Any], decode(tree, flat))

@@ -51,12 +51,14 @@ def _slow(task: Task, factor: float, is_due: Callable[[], bool]) -> None:
             if is_due():
                 _sleep((factor - 1) * (uncontended_time() - begun[0]))
 
-        for each in made if isinstance(made, Sequence) else [made]:
+        optimizers = made if isinstance(made, Sequence) else [made]
+        for each in optimizers:
             each.register_step_pre_hook(before)
             each.register_step_post_hook(after)
         return made
 
-    task.loss, task.optimizer = loss, optimizer  # type: ignore[method-assign]
+    task.loss = loss  # type: ignore[method-assign]
+    task.optimizer = optimizer  # type: ignore[method-assign]
 
 
 def _sleep(seconds: float) -> None:

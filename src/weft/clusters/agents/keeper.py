@@ -219,13 +219,13 @@ class Keeper:
 
     def mirror(self, parts: bytes, routes: bytes) -> None:
         """Copy files from another host."""
-        found = msgspec.json.decode(routes, type=dict[str, Route])
+        route_of = msgspec.json.decode(routes, type=dict[str, Route])
 
         def copy(part: Part) -> None:
             file = _new_file("")
             pieces = (piece for _, piece in PartReader(store_of(part), part, SNAPSHOT).pieces())
             FileStore(str).put(descriptor_path(file.fileno()), pieces)
-            name = found[part.file].name
+            name = route_of[part.file].name
             if name in self._files and not is_frozen(name):  # ``retain`` kept it for a worker that has moved away
                 self._files.pop(name).close()
             self._files.setdefault(name, file)
@@ -273,10 +273,10 @@ class Keeper:
     @contextlib.contextmanager
     def _stores(self, routes: bytes, own: dict[str, str]) -> Iterator[Callable[[Part], Store]]:
         """Yield a function that returns the store with a file."""
-        found = msgspec.json.decode(routes, type=dict[str, Route])
+        route_of = msgspec.json.decode(routes, type=dict[str, Route])
 
         def store_of(part: Part) -> Store:
-            return self._store_for(own[part.file]) if part.file in own else fetcher.store_for(found[part.file])
+            return self._store_for(own[part.file]) if part.file in own else fetcher.store_for(route_of[part.file])
 
         with contextlib.closing(Fetcher(self._launcher, self._key)) as fetcher:
             yield store_of

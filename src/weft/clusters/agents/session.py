@@ -236,14 +236,16 @@ class AgentSession(Session):
     def copy_holder(self) -> Node | None:
         """Return an agent on another host that can keep a copy of the run, preferably not on the first one listed."""
         nodes = self.nodes if self.keeps_copy else []
-        own = {node.host for node in nodes if node.channel is None}
-        return min((node for node in nodes if node.host not in own), key=lambda n: n.host == 0, default=None)
+        launcher_hosts = {node.host for node in nodes if node.channel is None}
+        return min((node for node in nodes if node.host not in launcher_hosts), key=lambda n: n.host == 0, default=None)
 
     def place(self, workers: int, servers: int = 0, replicas: int = 1) -> tuple[list[str], list[str]]:
         if workers > self.capacity:
             raise MemberFailed(f"The hosts have room for {self.capacity} of {workers} workers, because {self.change}.")
         self.change = ""
         nodes = [node for node in self.nodes if node.state == "ready"]
+
+        # Place the workers, and give each a GPU.
         self._placement = [
             nodes[agent] for agent in placement.place_workers([node.capacity for node in nodes], workers)
         ]
@@ -251,15 +253,13 @@ class AgentSession(Session):
         self.hosts = tuple(tuple(members) for _, members in by_host)
         free = {node: self._gpus_of(node) for node in nodes}
         self.gpus = tuple(next(free[node]) for node in self._placement)
+
+        # Place the servers on the first agent of their hosts.
         firsts = list({node.host: node for node in reversed(nodes)}.values())[::-1]
         chosen = placement.place_servers([node.slots > 0 for node in firsts], servers, replicas)
         self._placement += [firsts[host] for host in chosen]
         logger.debug("Placing the processes on agents %s", [node.rank for node in self._placement])
-        warnings = [
-            f"Host {node.name} is not used, because it has no workers and the run has no server for it."
-            for node in nodes
-            if not node.slots and node not in self._placement
-        ]
+        warnings = self._unused_host_warnings(nodes)
         if len(firsts) > 1 and placement.shares_hosts(chosen, replicas):
             warnings.append(
                 f"Some replicas of a shard are on the same host, because {servers} servers with replicas={replicas} "
@@ -268,6 +268,13 @@ class AgentSession(Session):
             )
         is_plain = len(firsts) == 1 and firsts[0].channel is None
         return [] if is_plain else [node.name for node in self._placement], warnings
+
+    def _unused_host_warnings(self, nodes: list[Node]) -> list[str]:
+        return [
+            f"Host {node.name} is not used, because it has no workers and the run has no server for it."
+            for node in nodes
+            if not node.slots and node not in self._placement
+        ]
 
     def _gpus_of(self, node: Node) -> Iterator[int]:
         first = sum(each.slots for each in self.nodes if each.host == node.host and each.rank < node.rank)
@@ -335,8 +342,8 @@ class AgentSession(Session):
             encoded = msgspec.to_builtins(link)
             for node in set(map(self.node_of, link.member_ids)) & by_node.keys():
                 groups[node].append(dict(encoded))
-        for node, own in by_node.items():
-            self._start_on(node, "start", own, groups[node])
+        for node, node_members in by_node.items():
+            self._start_on(node, "start", node_members, groups[node])
 
     def respawn_process(self, member: MemberSpec) -> bool:
         self._start_on(self.node_of(member.member), "respawn", [member], [])
@@ -445,9 +452,9 @@ class AgentSession(Session):
         wait_ready(
             [self.inbox.fileno(), *([self.fork_server.fileno()] if self._agent else ())], 0 if self._lost else timeout_s
         )
-        own = [(None, message) for message in self.fork_server.messages()] if self._agent else []
+        local_messages = [(None, message) for message in self.fork_server.messages()] if self._agent else []
         events: list[SessionEvent] = []
-        for sender, message in [*own, *self.inbox.take()]:
+        for sender, message in [*local_messages, *self.inbox.take()]:
             if isinstance(sender, Node):
                 sender.is_on_probation = self._storage is not None or bool(self.started_without)
                 sender.state = "new" if sender.is_on_probation else "ready"

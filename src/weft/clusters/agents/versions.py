@@ -32,10 +32,10 @@ def versions() -> dict[str, str]:
 
 
 def digest_of(paths: Sequence[Path]) -> str:
-    found = hashlib.sha256()
+    digest = hashlib.sha256()
     for path in paths:
         try:
-            found.update(path.name.encode() + b"\0" + path.read_bytes() + b"\0")
+            digest.update(path.name.encode() + b"\0" + path.read_bytes() + b"\0")
         except OSError:
             return "cannot be read"
-    return found.hexdigest()[:12] if paths else "not found"
+    return digest.hexdigest()[:12] if paths else "not found"

@@ -75,7 +75,10 @@ def cause(facts: Facts, config: Config) -> str:
 
 def flags(other: Alternative, pattern: Pattern, config: Config) -> str:
     """Describe the command-line options that would switch the run to the alternative setup ``other``."""
-    words = [f"--pattern {other.pattern}"] * (other.pattern != pattern.name) + [f"--workers {other.workers}"]
+    words = []
+    if other.pattern != pattern.name:
+        words.append(f"--pattern {other.pattern}")
+    words.append(f"--workers {other.workers}")
     words += [f"-o {option}" for option in other.options]
     dropped = dropped_options(pattern, config) if other.pattern != pattern.name or other.workers == 1 else []
     if other.workers == 1:

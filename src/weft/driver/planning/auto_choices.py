@@ -34,6 +34,7 @@ from weft.report.exporters import Observer
 from weft.utils.status import report_status
 
 ALL_PAIRS = 8  # with more workers than this, or in shared memory, only ring neighbors are measured
+WHY_KEPT = "chosen when the run started, and kept together with its state"
 
 
 @dataclass
@@ -158,76 +159,124 @@ def resolve(
     if same_link and not neighbours:
         saved = replace(saved, pipeline=None, neighbours={})  # the neighbors were those of another layout
         return _apply_measured(config, facts, link, saved, "as recorded")
-    auto_codec = config.pattern_options.get("compress") == AUTO or saved.compress != ""
-    auto_codec &= not pattern.resolver.needs_speed  # it chooses the codec together with its other options
-    kept_codec = saved.compress if saved.compress != NONE else ""
-    why_kept = "chosen when the run started, and kept together with its state"
 
-    # Skip the measurement if nothing depends on it. Within one host, the default estimate is good enough.
-    speed_matters = (
-        auto_codec
-        or pattern.resolver.needs_speed
-        or (len(link.hosts) > 1 and config.collective == AUTO)  # to choose the all-reduce algorithm
-        or (pattern.capabilities.splits_model and facts.between_hosts)  # to predict the step time
-        or saved.bytes_per_s > 0
-    )
-    if not neighbours and (link.world == 1 or link.transport in SAME_MEMORY or not speed_matters):
-        if not auto_codec:
-            return _apply_measured(config, facts, link, None)
-        if kept_codec:
-            why = why_kept
-        elif link.world == 1:
-            why = "a single worker does not communicate"
-        else:
-            why = "compression does not help on one host"
-        return _apply_measured(config, facts, link, replace(fresh, compress=kept_codec or NONE, why=why))
+    # Skip the measurement if nothing depends on it.
+    benchmark = _Benchmark(config, facts, pattern, link, saved, neighbours)
+    if not benchmark.is_needed():
+        return _apply_measured(config, facts, link, benchmark.skip())
 
-    # Measure the links between hosts and between pipeline stages, and time the codecs.
-    candidates, exclusions = candidates_of(pattern, facts) if auto_codec else ([], [])
-    leaders = [ranks[0] for ranks in link.hosts] if link.transport == HIERARCHICAL else []
-    leader_pairs = list(itertools.pairwise(leaders))
-    proxies = representative_pairs(neighbours, session.hosts)
-    pair_transport = background_transport(link.transport, config.link)
-    pairs = set(leader_pairs)
-    if link.world > 2 or pair_transport != link.transport:
-        pairs.update(proxies.values())
-    request = MeasureRequest(
-        config=with_compress(config, kept_codec or NONE) if auto_codec else config,
-        facts=facts,
-        transport=link.transport,
-        codecs=[NONE, *candidates] if auto_codec and not kept_codec else [],
-        pairs=sorted(pairs),
-        hosts=[len(ranks) for ranks in link.hosts],
-    )
-    timed_link = link
-    if pattern.resolver.needs_speed and link.transport == "gloo":  # it has more latency than the background link
-        timed_link = dataclasses.replace(link, transport=pair_transport)
-    results = measure(request, timed_link, session, observer, lambda _: None, pair_transport)
-    speed = results.among(leader_pairs)
-
-    # Choose the codec, and record everything for a later resume.
-    interval_s = facts.step_s / pattern.costs.exchanges_per_step(facts, config)
-    if kept_codec:
-        choice = CodecChoice(kept_codec, why_kept)
-    elif not auto_codec:
-        choice = CodecChoice("", "")
-    else:
-        choice = choose(results.ways[0], results.ways[1:], speed, sum(facts.gradient_bytes.values()), interval_s)
-    measured = replace(
-        fresh,
-        latency_s=speed.latency_s,
-        bytes_per_s=speed.bytes_per_s,
-        compress=choice.compress,
-        why="; ".join([choice.why, *exclusions]),
-        neighbours={name: results.among([proxies[pair] for pair in pairs]) for name, pairs in neighbours.items()},
-    )
+    # Measure, and record everything for a later resume.
+    measured, codec_timings = benchmark.run(session, observer)
     how = ""
     if config.measured:
         how = f"measured again for {link.world} workers over {link.transport}"
     resolved = _apply_measured(config, facts, link, measured, how)
     new_measurements = msgspec.to_builtins(resolved.config.measured)
-    new_measurements["ways"] = msgspec.to_builtins(results.ways)
+    new_measurements["ways"] = msgspec.to_builtins(codec_timings)
     return dataclasses.replace(resolved, new_measurements=new_measurements)
+
+
+@dataclass(frozen=True)
+class _Benchmark:
+    """The measurement of a run's links and codecs, and the choice of codec that follows from it."""
+
+    config: Config
+    facts: Facts
+    pattern: Pattern
+    link: LinkSpec
+    saved: Measurements  # empty for a new run
+    neighbours: Mapping[str, Sequence[tuple[int, int]]]  # the pairs of ranks whose speed the pattern needs
+
+    @property
+    def is_codec_auto(self) -> bool:
+        if self.pattern.resolver.needs_speed:  # it chooses the codec together with its other options
+            return False
+        return self.config.pattern_options.get("compress") == AUTO or self.saved.compress != ""
+
+    @property
+    def kept_codec(self) -> str:
+        """The codec that a resumed run has to keep, or an empty string."""
+        return self.saved.compress if self.saved.compress != NONE else ""
+
+    def is_needed(self) -> bool:
+        if self.neighbours:
+            return True
+        if self.link.world == 1 or self.link.transport in SAME_MEMORY:  # the default estimate is good enough
+            return False
+        return (
+            self.is_codec_auto
+            or self.pattern.resolver.needs_speed
+            or (len(self.link.hosts) > 1 and self.config.collective == AUTO)  # to choose the all-reduce algorithm
+            or (self.pattern.capabilities.splits_model and self.facts.between_hosts)  # to predict the step time
+            or self.saved.bytes_per_s > 0
+        )
+
+    def skip(self) -> Measurements | None:
+        """Choose the codec without measuring. Return None if there is no codec to choose."""
+        if not self.is_codec_auto:
+            return None
+        link = self.link
+        if self.kept_codec:
+            why = WHY_KEPT
+        elif link.world == 1:
+            why = "a single worker does not communicate"
+        else:
+            why = "compression does not help on one host"
+        return Measurements(world=link.world, transport=link.transport, compress=self.kept_codec or NONE, why=why)
+
+    def run(self, session: Session, observer: Observer) -> tuple[Measurements, list[ExchangeOption]]:
+        """Measure in temporary workers. Return the link speeds with the chosen codec, and the codecs' timings."""
+        link = self.link
+        candidates, exclusions = candidates_of(self.pattern, self.facts) if self.is_codec_auto else ([], [])
+
+        # Select the links between hosts and between pipeline stages.
+        leaders = [ranks[0] for ranks in link.hosts] if link.transport == HIERARCHICAL else []
+        leader_pairs = list(itertools.pairwise(leaders))
+        proxies = representative_pairs(self.neighbours, session.hosts)
+        pair_transport = background_transport(link.transport, self.config.link)
+        pairs = set(leader_pairs)
+        if link.world > 2 or pair_transport != link.transport:
+            pairs.update(proxies.values())
+
+        # Measure them, and time the codecs.
+        request = self._request(candidates, sorted(pairs))
+        timed_link = link
+        if self.pattern.resolver.needs_speed and link.transport == "gloo":  # the background link has less latency
+            timed_link = dataclasses.replace(link, transport=pair_transport)
+        results = measure(request, timed_link, session, observer, lambda _: None, pair_transport)
+
+        speed = results.among(leader_pairs)
+        choice = self._choose_codec(results.ways, speed)
+        measured = Measurements(
+            world=link.world,
+            transport=link.transport,
+            latency_s=speed.latency_s,
+            bytes_per_s=speed.bytes_per_s,
+            compress=choice.compress,
+            why="; ".join([choice.why, *exclusions]),
+            neighbours={
+                name: results.among([proxies[pair] for pair in pairs]) for name, pairs in self.neighbours.items()
+            },
+        )
+        return measured, results.ways
+
+    def _request(self, candidates: list[str], pairs: list[tuple[int, int]]) -> MeasureRequest:
+        return MeasureRequest(
+            config=with_compress(self.config, self.kept_codec or NONE) if self.is_codec_auto else self.config,
+            facts=self.facts,
+            transport=self.link.transport,
+            codecs=[NONE, *candidates] if self.is_codec_auto and not self.kept_codec else [],
+            pairs=pairs,
+            hosts=[len(ranks) for ranks in self.link.hosts],
+        )
+
+    def _choose_codec(self, timings: list[ExchangeOption], speed: LinkSpeed) -> CodecChoice:
+        interval_s = self.facts.step_s / self.pattern.costs.exchanges_per_step(self.facts, self.config)
+        if self.kept_codec:
+            return CodecChoice(self.kept_codec, WHY_KEPT)
+        if not self.is_codec_auto:
+            return CodecChoice("", "")
+        return choose(timings[0], timings[1:], speed, sum(self.facts.gradient_bytes.values()), interval_s)
 
 
 def representative_pairs(

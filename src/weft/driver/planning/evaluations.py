@@ -12,6 +12,7 @@ from weft.engine.metric_goals import NO_VALIDATION
 from weft.engine.pattern import Pattern
 from weft.errors import ConfigError
 from weft.resilience.scoreboard import KEEP_BEST, STOP_EARLY, Criterion, criteria_of, parse_criterion
+from weft.utils.plurals import counted
 
 EVALUATIONS = 20  # the target number of evaluations for a run with fewer epochs than this
 
@@ -31,7 +32,7 @@ def with_evaluations(config: Config, facts: Facts, pattern: Pattern, total: int)
         return config, []
     every = config.eval_every or eval_interval(config, facts, pattern, total)
     how = "" if config.eval_every else ", chosen for this run's length; change it with --eval-every"
-    rows = {"evaluation": f"every {every} step{'s' * (every != 1)}{how}"}
+    rows = {"evaluation": f"every {counted(every, 'step')}{how}"}
     if keep:
         rows["best"] = (
             f"the checkpoint with the {'highest' if keep.direction == 'max' else 'lowest'} {keep.metric} is also kept"
@@ -68,10 +69,10 @@ def describe_early_stopping(stop: Criterion, evaluations: int) -> str:
     """Describe the early-stopping rule. ``evaluations`` is the number of evaluations before the last step."""
     by = f" by more than {stop.min_delta:g}" if stop.min_delta else ""
     moved = "increased" if stop.direction == "max" else "decreased"
-    text = f"when {stop.metric} has not {moved}{by} in {stop.patience} evaluation{'s' * (stop.patience != 1)}"
+    text = f"when {stop.metric} has not {moved}{by} in {counted(stop.patience, 'evaluation')}"
     if evaluations <= stop.patience:
         text += (
-            f", but the run has only {evaluations} evaluation{'s' * (evaluations != 1)} before its last step: lower "
+            f", but the run has only {counted(evaluations, 'evaluation')} before its last step: lower "
             "--eval-every, or train longer"
         )
     return text
@@ -84,8 +85,8 @@ def changed_metric_notes(before: Config, now: Config, goals: Mapping[str, str]) 
     """
 
     def watched(flag: str, text: str) -> tuple[str, str] | None:
-        found = parse_criterion(flag, text)
-        return (found.metric, found.direction or goals.get(found.metric, "")) if found else None
+        criterion = parse_criterion(flag, text)
+        return (criterion.metric, criterion.direction or goals.get(criterion.metric, "")) if criterion else None
 
     changes = (
         (

@@ -52,14 +52,14 @@ def learn_facts(
 
 def have_own_gpus(session: Session, observer: Observer, config: Config, hosts: list[list[int]]) -> bool:
     """Return True if every worker would use a different GPU."""
-    found: list[str] = []
+    gpu_ids: list[str] = []
     call_all(
         session,
         observer,
         "weft.runtime.benchmark:report_gpus",
         {"config": msgspec.to_builtins(config), "hosts": hosts},
         [LinkSpec("tcp", config.workers, config.deadline_s)],
-        lambda message: found.extend(message["gpus"]),
+        lambda message: gpu_ids.extend(message["gpus"]),
         "while looking for its GPU",
     )
-    return all(found) and len(set(found)) == config.workers
+    return all(gpu_ids) and len(set(gpu_ids)) == config.workers

@@ -78,8 +78,8 @@ def shortage_of(pattern: Pattern, facts: Facts, config: Config, transport: str, 
         in_process = max(state - shared, _staged_bytes(pattern, facts))
         on_host = workers * state
         if facts.pipeline:  # ``state`` is that of the largest stage
-            whole = facts.param_bytes + facts.trainable_bytes + facts.optimizer.state_bytes
-            on_host = whole * workers // config.workers
+            model_state = facts.param_bytes + facts.trainable_bytes + facts.optimizer.state_bytes
+            on_host = model_state * workers // config.workers
 
     gpu_peak = sum(each.values()) - each.get("data", 0)
     process_peak = LIBRARY_BYTES + PROCESS_BYTES + sum(_main_memory(pattern, facts, config, transport).values())
@@ -95,17 +95,17 @@ def shortage_of(pattern: Pattern, facts: Facts, config: Config, transport: str, 
     if facts.sharding.why_not_deferred:
         why = f" Each worker first builds the full model ({facts.sharding.why_not_deferred})."
     warning = None
-    for who, least, peak, left, limit, remedy in budgets:
+    for consumer, least, peak, left, limit, remedy in budgets:
         problem = f"but only {format_bytes(left)} {limit}.{why}"
         if 0 < left < least:
             return Shortage(
-                f"The parameters, gradients and optimizer state of {who} take at least {format_bytes(least)}, "
+                f"The parameters, gradients and optimizer state of {consumer} take at least {format_bytes(least)}, "
                 f"{problem} Use {sharded}{remedy}, or a smaller model.",
                 certain=True,
             )
         if 0 < left < peak:
             warning = warning or Shortage(
-                f"Memory may run out: {who} may take {format_bytes(peak)}, {problem} Use a smaller --batch, "
+                f"Memory may run out: {consumer} may take {format_bytes(peak)}, {problem} Use a smaller --batch, "
                 f"-o accumulate=, {sharded}or {remedy}.",
                 certain=False,
             )

@@ -43,8 +43,8 @@ def place_processes(config: Config, session: Session) -> tuple[list[str], list[s
     for (member, role), name in zip(enumerate_processes(roles), names):
         on_host.setdefault(name, {}).setdefault(role.name, []).append(member)
     notes = [
-        f"Host {name} runs {' and '.join(format_members(*each) for each in own.items())}."
-        for name, own in on_host.items()
+        f"Host {name} runs {' and '.join(format_members(*each) for each in by_role.items())}."
+        for name, by_role in on_host.items()
     ]
     if len(notes) > MAX_HOST_NOTES:
         notes[2:-1] = [f"{len(notes) - 3} more hosts run the workers in between."]

@@ -56,6 +56,9 @@ def make_plan(
         choices["hooks"] = ", ".join(features)
     if config.max_workers:
         choices["workers"] = describe_worker_limits(config)
+    checkpoints = saving.describe(total_steps, config.keep)
+    if config.checkpoint_copy:
+        checkpoints += f", with a copy in {config.checkpoint_copy}"
     return Plan(
         task=config.task.name,
         pattern=config.pattern_name,
@@ -79,8 +82,7 @@ def make_plan(
         links=pattern.costs.traffic(facts, config, bytes_for, transport),
         step=step,
         advice=advise(pattern, facts, config, transport, total_steps, step),
-        checkpoints=saving.describe(total_steps, config.keep)
-        + f", with a copy in {config.checkpoint_copy}" * bool(config.checkpoint_copy),
+        checkpoints=checkpoints,
         choices=choices | pattern.resolver.choices(facts, config, transport),
         notes=[
             *pattern.notes(facts, config),

@@ -63,7 +63,7 @@ def prepare(
     session: Session,
     observer: Observer,
     folder: RunFolder | None,
-    found: NewestCheckpoint | None = None,
+    checkpoint: NewestCheckpoint | None = None,
     notes: Sequence[str] = (),
     parent: ParentCheckpoint | None = None,
     review: Callable[[Facts, int], Changes] | None = None,
@@ -73,21 +73,21 @@ def prepare(
 
     Args:
         folder: The run folder, or None to plan without training.
-        found: The checkpoint to resume from, if any.
+        checkpoint: The checkpoint to resume from, if any.
         notes: Extra notes for the plan.
         parent: The checkpoint with the initial weights, if any.
         review: Compares the facts and the number of steps with the run's record.
         probes: The results of an earlier preflight of the same code.
     """
     # Workers import the run's pattern, and may need the one that saved the checkpoint.
-    for name in (config.pattern, found.pattern if found else ""):
+    for name in (config.pattern, checkpoint.pattern if checkpoint else ""):
         session.sources = {**read_pattern_sources(name), **session.sources}
 
     # 1. Preflight: run one step of the task in a temporary worker.
     config, late_warnings = without_late_hosts(config, session)
     limit = RestartLimit(config)
-    weights = found or parent
-    saved = SavedModel(weights.model, is_parent=not found) if weights else None
+    weights = checkpoint or parent
+    saved = SavedModel(weights.model, is_parent=not checkpoint) if weights else None
     while True:
         placement_notes, placement_warnings = place_processes(config, session)
         try:
@@ -97,7 +97,7 @@ def prepare(
                 config,
                 run_dir=str(folder.path) if folder else "",
                 saved=msgspec.to_builtins(saved),
-                resume_step=found.step if found and review else 0,
+                resume_step=checkpoint.step if checkpoint and review else 0,
                 probes=msgspec.to_builtins(probes),
                 is_checked=session.is_task_checked,
             )
@@ -107,16 +107,15 @@ def prepare(
                 raise
             config = config_to_retry(error, config, session, limit, observer)
     if folder is not None:
-        model_bytes = facts.param_bytes + sum(each.nbytes for each in facts.buffers)
-        check_writable(folder.checkpoints, model_bytes + facts.optimizer.state_bytes)
+        check_writable(folder.checkpoints, _checkpoint_bytes(facts))
 
     # 2. Resolve the "auto" settings.
-    choices = choose(config, facts, session, observer, found, only_plan=folder is None)
+    choices = choose(config, facts, session, observer, checkpoint, only_plan=folder is None)
 
     # 3. Build the plan and report it.
     warnings: list[str] = []
-    if found:
-        notes, warnings = add_resume_notes(found, folder, config, choices.resolved, notes)
+    if checkpoint:
+        notes, warnings = add_resume_notes(checkpoint, folder, config, choices.resolved, notes)
     changes = review(facts, choices.total_steps) if review else None
     if changes:
         notes = [*notes, *changes.notes]
@@ -134,11 +133,20 @@ def prepare(
         notes=[*notes, *choices.notes, *placement_notes],
         warnings=[*warnings, *late_warnings, *placement_warnings],
     )
+    _report_plan(prepared, observer, only_plan=folder is None)
+    return dataclasses.replace(prepared, changes=changes)
+
+
+def _checkpoint_bytes(facts: Facts) -> int:
+    model_bytes = facts.param_bytes + sum(each.nbytes for each in facts.buffers)
+    return model_bytes + facts.optimizer.state_bytes
+
+
+def _report_plan(prepared: Prepared, observer: Observer, only_plan: bool) -> None:
     observer.on_plan(prepared.plan)
-    if folder is None:  # otherwise the supervisor reports and logs them
+    if only_plan:  # otherwise the supervisor reports and logs the warnings
         for text in prepared.warnings:
             observer.on_event(Event(kind="warning", role="driver", values={"text": text}))
-    return dataclasses.replace(prepared, changes=changes)
 
 
 def config_to_retry(
@@ -160,7 +168,7 @@ def config_to_retry(
 
 
 def add_resume_notes(
-    found: NewestCheckpoint,
+    checkpoint: NewestCheckpoint,
     folder: RunFolder | None,
     config: Config,
     resolved: Resolved,
@@ -170,7 +178,7 @@ def add_resume_notes(
 
     Returns the extended list, and a list of the notes that should also be shown as warnings.
     """
-    notes = [*resume_notes(found, resolved.config), *notes]
+    notes = [*resume_notes(checkpoint, resolved.config), *notes]
     if folder is None:
         return notes, []
     notes += changed_metric_notes(folder.config(), config, resolved.pattern.metric_goals(resolved.facts))
@@ -198,7 +206,7 @@ def choose(
     facts: Facts,
     session: Session,
     observer: Observer,
-    found: NewestCheckpoint | None,
+    checkpoint: NewestCheckpoint | None,
     only_plan: bool,
 ) -> Choices:
     """Resolve all "auto" settings, benchmarking links and pipeline schedules where needed.
@@ -207,13 +215,13 @@ def choose(
     """
     validation.check(config)
     pattern = registry.build(config.pattern, config.pattern_options)
-    if found:
-        check_pattern_switch(found, pattern)
+    if checkpoint:
+        check_pattern_switch(checkpoint, pattern)
 
     # Choose the transport, and then the settings that depend on its speed or on the task.
     transport = choose_transport(config, facts, pattern, session)
     resolved = resolve(config, facts, pattern, transport.links(pattern, facts)[0], session, observer)
-    done = found.step if found else 0
+    done = checkpoint.step if checkpoint else 0
     resolved, total = adapt_to_task(resolved, done)
     config, notes = with_evaluations(resolved.config, resolved.facts, resolved.pattern, total)
     resolved = dataclasses.replace(resolved, config=config)
@@ -261,7 +269,8 @@ def adapt_to_task(resolved: Resolved, done: int) -> tuple[Resolved, int]:
             f"The run has already completed {done:,} steps, but these settings end it after {total:,}. Increase the "
             f"training length to at least {done:,} steps."
         )
-    if config.check_equivalence == CHECKED_STEPS > total:  # shorten the default check to the length of the run
+    uses_default = config.check_equivalence == CHECKED_STEPS
+    if uses_default and total < CHECKED_STEPS:  # shorten the default check to the length of the run
         config = msgspec.structs.replace(config, check_equivalence=total)
     return dataclasses.replace(resolved, config=config, pattern=pattern), total
 

@@ -112,7 +112,7 @@ def decide(
             seconds=until - begun,
         )
         try:
-            found = try_out(resolved, request, links_of, session, observer)
+            step_times = try_out(resolved, request, links_of, session, observer)
         except (MemberFailed, DeadlineExceeded) as error:
             if len(among) > 1:  # separate trials show which candidate fails
                 say("trying", f"trying each candidate separately, because they failed together: {error}")
@@ -125,10 +125,10 @@ def decide(
                 f"{resolved.pattern.placement.describe(contenders[among[0]])} is skipped, because its trial failed: "
                 f"{error}",
             )
-            found = []
-        timings |= zip(among, found, strict=False)
+            step_times = []
+        timings |= zip(among, step_times, strict=False)
         longest = max(longest, time.monotonic() - begun)
-        waiting = waiting[max(1, len(found)) :]
+        waiting = waiting[max(1, len(step_times)) :]
     return with_choice(resolved, contenders, steps_of(timings))
 
 

@@ -85,18 +85,18 @@ class SupervisedRun:
 class Attempt:
     """One attempt at training, from starting the processes until they exit. Each restart of the run is a new attempt.
 
-    ``number`` counts the attempts from 0, and ``found`` is the checkpoint to resume from, if any. ``failed_s``
+    ``number`` counts the attempts from 0, and ``checkpoint`` is the one to resume from, if any. ``failed_s``
     is the time at which the previous attempt failed, if it did.
     """
 
     def __init__(
-        self, run: SupervisedRun, number: int, found: NewestCheckpoint | None, failed_s: float | None = None
+        self, run: SupervisedRun, number: int, checkpoint: NewestCheckpoint | None, failed_s: float | None = None
     ) -> None:
         prepared = run.prepared
         config = run.prepared.config
         roles = prepared.pattern.roles(config.workers)
         self.run = run
-        self.found = found
+        self.checkpoint = checkpoint
         self.failed_s = failed_s
         self.job = Job(
             config=config if number == 0 else msgspec.structs.replace(config, faults=[]),
@@ -109,11 +109,11 @@ class Attempt:
             takes_faults=run.session.takes_faults,
             is_spread=not run.session.is_local,
             hosts=() if run.session.is_local else run.session.hosts,
-            resume_from=found.path if found else "",
+            resume_from=checkpoint.path if checkpoint else "",
             init_from=run.init_from,
             revisions=run.revisions,
             task_version=prepared.changes.record.task_version if prepared.changes else "",
-            witness=run.log.totals.witness_at(found.step) if found else None,
+            witness=run.log.totals.witness_at(checkpoint.step) if checkpoint else None,
         )
         payload = msgspec.to_builtins(self.job)
         self.members = [
@@ -282,7 +282,7 @@ class Attempt:
         """Start accepting join requests, now that the processes have reported their addresses."""
         server = self.run.join_server
         assert server is not None
-        offer = offer_of(self.job, self.members, addresses, self.found, self.run.folder, self.count)
+        offer = offer_of(self.job, self.members, addresses, self.checkpoint, self.run.folder, self.count)
         if self.token:
             origin = msgspec.structs.replace(self.run.folder.origin(), command={})
             offer = replace(offer, swarm=Swarm(self.token, self.run.prepared.plan, origin, self.log.totals.step))

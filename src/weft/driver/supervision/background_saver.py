@@ -125,20 +125,25 @@ class BackgroundSaver(contextlib.ExitStack):
         if self._job is not None and not self._job.done():
             return None
         saved = self._collect()
+        if self._is_write_due():
+            self._start()
+        return saved
+
+    def _is_write_due(self) -> bool:
         if self.snapshots is not None and self.snapshots.is_restarting and self.snapshots.session.spans_hosts:
-            return saved  # leave the network to the workers
+            return False  # leave the network to the workers
         if self._to_folder and self._to_folder.job and not self._to_folder.failing_since:
-            return saved  # a write could prune the checkpoint that is being copied
+            return False  # a write could prune the checkpoint that is being copied
         now = time.monotonic()
         interval_s = background_interval_s(self._cost_s, now - self._begun, self.failures)
         snapshot = self.snapshots.newest if self.snapshots else None
         if snapshot is None or (snapshot.is_on_disk and not self._error):
-            return saved  # an overdue write starts with the next snapshot, instead of an interval later
+            return False  # an overdue write starts with the next snapshot, instead of an interval later
         if snapshot.is_single:
             interval_s = 0.0  # the workers' timer has already waited
-        if now - self._written_at >= (MIN_DISK_S if self._error else interval_s):
-            self._start()
-        return saved
+        if self._error:
+            interval_s = MIN_DISK_S
+        return now - self._written_at >= interval_s
 
     def flush(self, should_give_up: Callable[[], bool] = lambda: True) -> None:
         """Write the newest snapshot and update the copy. No worker may be running.
@@ -208,11 +213,11 @@ class BackgroundSaver(contextlib.ExitStack):
             raise CheckpointError(f"{str(self.folder.path)!r} has no intact checkpoint: {'; '.join(skipped)}")
         return None
 
-    def skip_damaged(self, found: NewestCheckpoint | None, failure: Failure) -> bool:
-        """Return True if a worker failed because the checkpoint ``found`` is damaged. ``newest`` then skips it."""
-        if found is None or found.path == SNAPSHOT or failure.kind != DamagedCheckpoint.__name__:
+    def skip_damaged(self, checkpoint: NewestCheckpoint | None, failure: Failure) -> bool:
+        """Return True if a worker failed because ``checkpoint`` is damaged. ``newest`` then skips it."""
+        if checkpoint is None or checkpoint.path == SNAPSHOT or failure.kind != DamagedCheckpoint.__name__:
             return False
-        path = Path(found.path)
+        path = Path(checkpoint.path)
         if not confirm_damage(path, failure.message):
             return False
         self._intact.discard(path)

@@ -94,11 +94,11 @@ def check_copy(config: Config, folder: RunFolder, resumes: bool) -> None:
 def _restore_best(folder: RunFolder, copy: RunFolder) -> None:
     """Copy the checkpoint of --keep-best back if the run has lost it. Otherwise, the copy would prune it too."""
     paths = {step_of(path): path for path in list_checkpoints(copy.checkpoints)}
-    own = {*map(step_of, list_checkpoints(folder.checkpoints))}
+    local_steps = {*map(step_of, list_checkpoints(folder.checkpoints))}
     best = 0
     for path in paths.values():
         with contextlib.suppress(CheckpointError):
             best = max(best, read_encoded_manifest(path).best_step)
-    if best in paths.keys() - own:
+    if best in paths.keys() - local_steps:
         with contextlib.suppress(DamagedCheckpoint):
-            copy_checkpoint(paths[best], folder.checkpoints, keep=len(own) + 1, spare=own)
+            copy_checkpoint(paths[best], folder.checkpoints, keep=len(local_steps) + 1, spare=local_steps)

@@ -71,9 +71,9 @@ def frames_in(text: str, innermost_first: bool = True) -> list[Frame]:
     """
     threads: list[list[Frame]] = [[]]
     for line in text.splitlines():
-        found = _FRAME.match(line)
-        if found and found["file"] != stack_dumps.__file__:
-            threads[-1].append(Frame(found["file"], int(found["line"]), found["name"]))
+        match = _FRAME.match(line)
+        if match and match["file"] != stack_dumps.__file__:
+            threads[-1].append(Frame(match["file"], int(match["line"]), match["name"]))
         elif line.startswith(("Thread ", "Current thread ", "Stack ")):
             threads.append([])
     frames = next((t for t in threads if any(f.file in _OWN for f in t)), threads[-1])
@@ -175,26 +175,26 @@ class Hang:
     def _describe_missing(self) -> str:
         m = self.missing.member
         snapshot = self.snapshots.get(self.missing.member)
-        who = self._name(m).capitalize()
+        name = self._name(m).capitalize()
         if self._failed(m) is not None:
-            return f"{who} reported the error first, in {_call(snapshot)}"
+            return f"{name} reported the error first, in {_call(snapshot)}"
         if snapshot is None:
-            return f"{who} did not respond, because its host or its supervising process cannot be reached"
+            return f"{name} did not respond, because its host or its supervising process cannot be reached"
         if snapshot.is_stopped:
-            return f"{who} (process {snapshot.pid}) is {STATES[snapshot.state]}{_last(snapshot)}"
+            return f"{name} (process {snapshot.pid}) is {STATES[snapshot.state]}{_last(snapshot)}"
         if snapshot.state in ("X", "Z"):
-            return f"{who} had already exited{_last(snapshot)}"
+            return f"{name} had already exited{_last(snapshot)}"
         if self._is_stuck_in_nccl:
             return f"All workers are waiting, because NCCL's {self.in_nccl[m]} does not finish on {self._name(m)}"
         frames = self._frames(m)
         users = next((f for f in frames if f.is_users), None)
         if snapshot.ended_s is None and snapshot.call is not None and users is None:
-            return f"{who} has been in {_call(snapshot)} for {snapshot.began_s:.1f} s"
+            return f"{name} has been in {_call(snapshot)} for {snapshot.began_s:.1f} s"
         if (at := users or next(iter(frames), None)) is None:
             doing = STATES.get(snapshot.state, "alive")
-            return f"{who} (process {snapshot.pid}) did not respond; it is {doing}{_last(snapshot)}"
+            return f"{name} (process {snapshot.pid}) did not respond; it is {doing}{_last(snapshot)}"
         source = f": {at.source}" if at.source else ""
-        return f"{who} is at {at}{source}"
+        return f"{name} is at {at}{source}"
 
     def page(self) -> str:
         call = self.call
@@ -236,22 +236,27 @@ class Hang:
             lines.append(f"  last call: {_call(snapshot)}{_since(snapshot)}")
         if member in self.in_nccl:
             lines.append(f"  {IN_NCCL}: {self.in_nccl[member]}")
+        return "\n".join(lines + self._stack_lines(member, failure))
+
+    def _stack_lines(self, member: int, failure: Failure | None) -> list[str]:
+        lines = []
         frames = self._frames(member)
-        if (
-            failure.blames if failure else member != self.missing.member
-        ):  # the process was only waiting, so hide the link's internals
+        was_waiting = bool(failure.blames) if failure else member != self.missing.member
+        if was_waiting:  # hide the link's internals
             frames = [f for f in frames if not f.file.startswith(_COMM)]
         if users := _users(frames):
             lines.append("  task frames, innermost first:")
             for frame in users[:MAX_FRAMES]:
-                lines += [f"    {frame}", *([f"        {frame.source}"] if frame.source else [])]
+                lines.append(f"    {frame}")
+                if frame.source:
+                    lines.append(f"        {frame.source}")
         if rest := [f for f in frames if f not in users]:
             lines.append("  full stack, innermost first:" if users else "  stack, innermost first:")
             shown = frames if users else rest
             lines += [f"    {f}" for f in shown[:MAX_FRAMES]]
             if len(shown) > MAX_FRAMES:
                 lines.append(f"    ... {len(shown) - MAX_FRAMES} more")
-        return "\n".join(lines)
+        return lines
 
     def _out_of_step(self) -> tuple[tuple[int, LastCall], tuple[int, LastCall]] | None:
         """Look for two ranks whose collective calls are out of sync. Return both with their last calls, or None.

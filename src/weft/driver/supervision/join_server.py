@@ -133,7 +133,8 @@ class JoinServer:
 
     def open(self, offer: JoinOffer) -> None:
         """Start admitting workers."""
-        self.offer, self.next = offer, max(self.next, offer.first)
+        self.offer = offer
+        self.next = max(self.next, offer.first)
         self.step = offer.swarm.step if offer.swarm else 0
         self._roster = {}
         self._group = set()
@@ -201,7 +202,7 @@ class JoinServer:
         joined = JoinedWorker(pipe, member, offer.role)
         self.next += 1
         addresses = {**self._roster, **offer.addresses}
-        own = pipe.sock.getsockname()[0]  # the local address that the client reached
+        local_address = pipe.sock.getsockname()[0]  # the local address that the client reached
         spec = LinkSpec(
             "tcp",
             1,
@@ -212,7 +213,7 @@ class JoinServer:
             insecure=offer.job.config.insecure,
             token=swarm.token if swarm else "",
             open_from=offer.first if swarm else None,
-            addresses={m: (own if host in ANY_HOST else host, port) for m, (host, port) in addresses.items()},
+            addresses={m: (local_address if host in ANY_HOST else host, port) for m, (host, port) in addresses.items()},
         )
         send_notice(pipe, {"place": Admission(joined.member, joined.role, offer.job, spec, offer.name, swarm)})
         pipe.limit = MEMBER_BYTES
@@ -254,8 +255,8 @@ class JoinServer:
     def _translate(self, joined: JoinedWorker, message: WorkerMessage) -> SessionEvent:
         if message.event is not None:
             event = msgspec.convert(message.event, Event)
-            own = msgspec.structs.replace(event, member=joined.member, role=joined.role)
-            return Message(joined.member, {"event": msgspec.to_builtins(own)})
+            attributed = msgspec.structs.replace(event, member=joined.member, role=joined.role)
+            return Message(joined.member, {"event": msgspec.to_builtins(attributed)})
         if message.output is not None:
             return Output(joined.member, message.output)
         joined.ended = True  # keep the connection, so that the client learns whether the run restarts
@@ -279,7 +280,7 @@ def offer_of(
     job: Job,
     members: Sequence[MemberSpec],
     listens: Mapping[int, tuple[str, int]],
-    found: NewestCheckpoint | None,
+    checkpoint: NewestCheckpoint | None,
     folder: RunFolder,
     count: Callable[[str], int],
 ) -> JoinOffer:
@@ -298,7 +299,7 @@ def offer_of(
     others = {m.member for m in members if m.role != role}
     meets = others or {m.member for m in members}
     config = msgspec.structs.replace(job.config.without_pickle(), faults=[])
-    begun = AttemptStart(step=found.step, sampler=found.sampler) if found else AttemptStart()
+    begun = AttemptStart(step=checkpoint.step, sampler=checkpoint.sampler) if checkpoint else AttemptStart()
     environment = folder.origin().surroundings
     job = msgspec.structs.replace(job, config=config, run_dir="", resume_from="", joins=begun, surroundings=environment)
     addresses = {member: address for member, address in listens.items() if member in meets}

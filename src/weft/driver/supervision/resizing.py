@@ -24,6 +24,7 @@ from weft.job.validation import MAX_PROCESSES, join_address
 from weft.report.exporters import SilentObserver
 from weft.report.run_log import RunLog
 from weft.storage.run_folder import PLAN, RunFolder
+from weft.utils.plurals import counted
 from weft.utils.shell_commands import weft_command
 
 POLL_S = 0.1
@@ -83,13 +84,15 @@ class Resizer:
     def poll(self) -> None:
         """Admit the clients that ask to join, and free the reservations of those that have left."""
         self.hosts.poll()
-        for pipe in [
-            pipe for pipe in self.reservations if pipe.ready(0)
-        ]:  # a client sends nothing until it disconnects
+        # A client sends nothing until it disconnects.
+        disconnected = [pipe for pipe in self.reservations if pipe.ready(0)]
+        for pipe in disconnected:
             self.reservations.remove(pipe)
             pipe.close()
             self._why = "a worker left"
-        for pipe, hello in self.listener.poll() if self.listener is not None else ():
+        if self.listener is None:
+            return
+        for pipe, hello in self.listener.poll():
             if self.capacity >= (most := self.config.max_workers):
                 reply_and_close(
                     pipe, Refusal(f"the run already has the maximum of {most} workers (--max-workers {most}).")
@@ -103,7 +106,7 @@ class Resizer:
                 if self.capacity >= self.config.min_workers and not self._config_for(self.capacity):
                     self._warn(self.capacity)
 
-    def resized(self, prepared: Prepared, found: NewestCheckpoint | None, interrupts: Interrupts) -> Prepared:
+    def resized(self, prepared: Prepared, checkpoint: NewestCheckpoint | None, interrupts: Interrupts) -> Prepared:
         """Return the run, planned for the current size. If there are too few workers, wait for others to join."""
         before = prepared.config.workers
         warned = prepared.warnings
@@ -112,7 +115,7 @@ class Resizer:
             self._why = self.session.change or self._why
             assert config is not None
             try:
-                prepared = prepare(config, self.session, SilentObserver(), self.folder, found)
+                prepared = prepare(config, self.session, SilentObserver(), self.folder, checkpoint)
             except (ConfigError, DataError, TaskError) as error:
                 self._rejected[size] = error.message
                 self._warn(size)
@@ -125,7 +128,7 @@ class Resizer:
             size = prepared.config.workers  # the preflight may have set a GPU or a host aside
             self.folder.write_config(prepared.config)
             self.folder.write(PLAN, prepared.plan)
-            notes = resume_notes(found, config) if found else []
+            notes = resume_notes(checkpoint, config) if checkpoint else []
             self.log.emit("resized", workers=size, before=before, reason=self._why, notes=notes)
             for text in [text for text in prepared.warnings if text not in warned]:
                 self.log.emit("warning", text=text)
@@ -170,7 +173,7 @@ class Resizer:
         return None if workers in self._rejected else self._configs[workers]
 
     def _warn(self, size: int) -> None:
-        self.log.emit("warning", text=f"The run cannot use {size} worker{'s' * (size != 1)}: {self._rejected[size]}")
+        self.log.emit("warning", text=f"The run cannot use {counted(size, 'worker')}: {self._rejected[size]}")
 
 
 @contextlib.contextmanager

@@ -83,5 +83,6 @@ class ProcessRestarts:
         )
         if not self.session.respawn_process(spec):
             return None
-        self.starting, self._late_at = member, now + self.job.config.deadline_s
+        self.starting = member
+        self._late_at = now + self.job.config.deadline_s
         return spec

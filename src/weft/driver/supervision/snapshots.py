@@ -61,6 +61,14 @@ class Snapshot:
         """Return the keepers' name for ``file``. Snapshots share their frozen files."""
         return file if is_frozen(file) else f"{self.sequence}/{file}"
 
+    def renames_to(self, successor: Snapshot) -> dict[int, dict[str, str]]:
+        """Return how each keeper must rename this snapshot's files, so that ``successor`` overwrites them."""
+        renames: dict[int, dict[str, str]] = {}
+        for host, file in self.written:
+            if not is_frozen(file):
+                renames.setdefault(host, {})[self.name_of(file)] = successor.name_of(file)
+        return renames
+
     def names_by_host(self) -> dict[int, dict[str, str]]:
         """Return the files that each host holds, with its keeper's names for them."""
         held: dict[int, dict[str, str]] = {}
@@ -155,6 +163,11 @@ class Snapshots:
     # Calls from the workers
 
     def handle(self, client: Hashable, op: str, args: dict[str, Any]) -> Any:
+        """Answer a worker's call.
+
+        A save calls "begin", then "create" for each new file, and finally "commit". "has" reuses a file of an earlier
+        snapshot. A load calls "locate", "read" for the files that the launcher has to relay, and finally "close".
+        """
         if op == "locate":
             return self._locate_for(client, **args)
         if op == "close":
@@ -186,24 +199,25 @@ class Snapshots:
             dropped = [each for each in self._complete if each not in kept]
             self._complete = kept
             new = self._pending = Snapshot(next(self._sequences), is_single=is_single)
-            names: dict[int, set[str]] = {}
-            mirrors = self._mirror_hosts()
-            for each in {*latest, *kept}:
-                for host, files in each.names_by_host().items():
-                    staying = [name for file, name in files.items() if each in kept or is_frozen(file)]
-                    for holder in (host, mirrors.get(host, host)):  # a mirror may be about to finish its copy
-                        names.setdefault(holder, set()).update(staying)
+            names = self._names_to_retain(kept, latest)
 
         # Reuse the files of a dropped snapshot, because writing to new memory is several times slower.
-        renames: dict[int, dict[str, str]] = {}
-        for old in dropped[-1:]:
-            for host, file in old.written:
-                if not is_frozen(file):
-                    renames.setdefault(host, {})[old.name_of(file)] = new.name_of(file)
+        renames = dropped[-1].renames_to(new) if dropped else {}
         new.retained = self._update(
             lambda host: self.call(host, "retain", names=list(names.get(host, ())), renames=renames.get(host, {}))
         )
         return new.sequence
+
+    def _names_to_retain(self, kept: list[Snapshot], latest: list[Snapshot]) -> dict[int, set[str]]:
+        """Return the names that each keeper must retain: all files of ``kept``, and the frozen files of ``latest``."""
+        names: dict[int, set[str]] = {}
+        mirrors = self._mirror_hosts()
+        for each in {*latest, *kept}:
+            for host, files in each.names_by_host().items():
+                staying = [name for file, name in files.items() if each in kept or is_frozen(file)]
+                for holder in (host, mirrors.get(host, host)):  # a mirror may be about to finish its copy
+                    names.setdefault(holder, set()).update(staying)
+        return names
 
     def _current(self, sequence: int) -> Snapshot:
         if self._pending is None or self._pending.sequence != sequence:
@@ -230,6 +244,7 @@ class Snapshots:
         return str(self.call(host, "create", name=snapshot.name_of(file), folder=self._spill_folder))
 
     def _commit(self, sequence: int, manifest: bytes, spare: list[int], is_required: bool, to_disk: bool) -> Any:
+        """Add the pending snapshot to the catalog. With ``to_disk``, also write and describe its checkpoint."""
         with contextlib.ExitStack() as stack:
             if to_disk:
                 stack.enter_context(self.disk_lock)
@@ -332,10 +347,10 @@ class Snapshots:
         paths = {part.file: str(path_of(source.absolute(), part.file)) for part in manifest.parts}
         self._readable.update(paths.values())
         address = None
-        own = self.session.own_host
-        if own is not None and own in addresses:
-            self.call(own, "share", paths=list(paths.values()))
-            address = addresses[own]
+        own_host = self.session.own_host
+        if own_host is not None and own_host in addresses:
+            self.call(own_host, "share", paths=list(paths.values()))
+            address = addresses[own_host]
         routes = msgspec.json.encode({file: Route(DISK, path, address) for file, path in paths.items()})
         return Located(msgspec.json.encode(manifest), routes, {})
 
@@ -380,8 +395,8 @@ class Snapshots:
         written: list[Part] = []
 
         def write_on(host: int, parts: list[Part], routes: bytes = b"{}") -> bool:
-            own = held.get(host, {})
-            reply = self.call(host, "write", parts=msgspec.json.encode(parts), routes=routes, own=own, staging=folder)
+            names = held.get(host, {})
+            reply = self.call(host, "write", parts=msgspec.json.encode(parts), routes=routes, own=names, staging=folder)
             written.extend(msgspec.json.decode(reply or b"[]", type=list[Part]))
             return reply is not None
 
@@ -425,8 +440,8 @@ class Snapshots:
         """Return the files that would be lost with a single host."""
         if snapshot.is_on_disk:
             return []
-        own = self.session.own_host
-        single = {file for file, hosts in snapshot.holders.items() if len(hosts) < 2 and own not in hosts}
+        own_host = self.session.own_host
+        single = {file for file, hosts in snapshot.holders.items() if len(hosts) < 2 and own_host not in hosts}
         return [part for part in snapshot.manifest.parts if part.file in single]
 
     def _mirror_forever(self) -> None:
@@ -460,7 +475,8 @@ class Snapshots:
             self.call(target, "mirror", parts=msgspec.json.encode(parts), routes=routes)
             with self._lock:
                 for part in parts:
-                    for each in self._complete if is_frozen(part.file) else [snapshot]:
+                    sharing = self._complete if is_frozen(part.file) else [snapshot]
+                    for each in sharing:
                         if target not in each.holders.get(part.file, [target]):
                             each.holders[part.file].append(target)
 

@@ -37,20 +37,26 @@ def supervise(
     session: Session,
     observer: Observer,
     interrupts: Interrupts,
-    found: NewestCheckpoint | None,
+    checkpoint: NewestCheckpoint | None,
     previous: Config,
     init_from: str,
     after_trackers: contextlib.ExitStack,
 ) -> RunResult:
     """Start the processes, supervise them to the end, and return the result.
 
-    ``found`` is the checkpoint to resume from, if any, and ``previous`` holds the settings before the resume. Raises
-    MemberFailed if a process fails and the run cannot be restarted, and Interrupted if the user stops it.
-    The caller closes ``after_trackers`` once the trackers have ended, which gives the copies their final bookmarks.
+    Args:
+        checkpoint: The checkpoint to resume from, if any.
+        previous: The settings before the resume.
+        init_from: The path of the initial weights, or an empty string.
+        after_trackers: The caller closes it once the trackers have ended, which gives the copies their final bookmarks.
+
+    Raises:
+        MemberFailed: A process failed, and the run cannot be restarted.
+        Interrupted: The user stopped the run.
     """
     config = prepared.config
     started = time.monotonic()
-    first_step = found.step if found else 0
+    first_step = checkpoint.step if checkpoint else 0
     totals = RunTotals(prepared.total_steps, prepared.pattern.leader(config.workers))
     with RunLog(folder, observer, totals) as log:
         log_plan(prepared, log)
@@ -77,23 +83,12 @@ def supervise(
                 init_from=init_from,
                 pause_at=pause_at,
             )
-            if found:
-                log.restore_history(found.step)
-                changes = prepared.changes.notes if prepared.changes else []
-                if changes:  # repeated steps are then expected to differ
-                    totals.logged.clear()
-                log.emit(
-                    "resumed",
-                    path=found.path,
-                    step=found.step,
-                    pattern=found.pattern,
-                    world=found.world,
-                    changes=changes,
-                )
+            if checkpoint:
+                log_resume(prepared, checkpoint, log)
 
             # Train, restarting as often as the failure policy allows.
             try:
-                run = train(run, found)
+                run = train(run, checkpoint)
                 signals = interrupts.count
             except WeftError:
                 if interrupts.count < 2:
@@ -127,46 +122,67 @@ def log_plan(prepared: Prepared, log: RunLog) -> None:
         log.emit("equivalence", **prepared.equal.values)
 
 
-def train(run: SupervisedRun, found: NewestCheckpoint | None) -> SupervisedRun:
+def log_resume(prepared: Prepared, checkpoint: NewestCheckpoint, log: RunLog) -> None:
+    """Restore the run's history up to the checkpoint, and log that the run resumes from it."""
+    log.restore_history(checkpoint.step)
+    changes = prepared.changes.notes if prepared.changes else []
+    if changes:  # repeated steps are then expected to differ
+        log.totals.logged.clear()
+    log.emit(
+        "resumed",
+        path=checkpoint.path,
+        step=checkpoint.step,
+        pattern=checkpoint.pattern,
+        world=checkpoint.world,
+        changes=changes,
+    )
+
+
+def train(run: SupervisedRun, checkpoint: NewestCheckpoint | None) -> SupervisedRun:
     """Run attempts until one ends without a failure or a resize. Return the run as it was last planned."""
     if run.resizer is not None:
         run.resizer.hosts.check_all(run.interrupts)
     failed = None
     for number in itertools.count():
+        # Plan again if workers have joined or left.
         planned = run.prepared
         if run.resizer is not None:
-            run = dataclasses.replace(run, prepared=run.resizer.resized(run.prepared, found, run.interrupts))
-        if found and found.path == SNAPSHOT and run.prepared is not planned:
+            run = dataclasses.replace(run, prepared=run.resizer.resized(run.prepared, checkpoint, run.interrupts))
+        if checkpoint and checkpoint.path == SNAPSHOT and run.prepared is not planned:
             run.saver.begin_restart()  # again, because waiting for hosts and planning can take long
-            if found != run.saver.newest():
-                found = roll_back(run, "another host was lost with its part of the snapshot")
-        if number and found and run.prepared.facts.unsaved:
+            if checkpoint != run.saver.newest():
+                checkpoint = roll_back(run, "another host was lost with its part of the snapshot")
+
+        # Start the processes, and wait until they have exited.
+        if number and checkpoint and run.prepared.facts.unsaved:
             run.log.emit("warning", text=f"The restart may change the result. {run.prepared.facts.unsaved}")
         run.replays.begin_attempt(run.prepared, is_restart=number > 0)
-        attempt = Attempt(run, number, found, failed_s=failed.at_s if failed else None)
+        attempt = Attempt(run, number, checkpoint, failed_s=failed.at_s if failed else None)
         failed = attempt.supervise()
-        if failed is not None and run.saver.skip_damaged(found, failed.culprit):
+
+        # Choose the snapshot or checkpoint for the next attempt, if there is to be one.
+        if failed is not None and run.saver.skip_damaged(checkpoint, failed.culprit):
             run.saver.begin_restart()
-            found = roll_back(run, "the checkpoint is damaged")
+            checkpoint = roll_back(run, "the checkpoint is damaged")
             if run.interrupts.count:
                 raise Interrupted(f"Stopped before the first step. Resume with: {run.resume_command}")
-            if found is not None:
-                adopt_older_checkpoint(run, found)
+            if checkpoint is not None:
+                adopt_older_checkpoint(run, checkpoint)
         elif failed is not None:
-            found = prepare_restart(run, failed)
+            checkpoint = prepare_restart(run, failed)
         elif attempt.is_restarting and not run.is_over:
             run.saver.begin_restart()
-            found = run.saver.newest()
+            checkpoint = run.saver.newest()
         else:
             break
     return run
 
 
-def adopt_older_checkpoint(run: SupervisedRun, found: NewestCheckpoint) -> None:
+def adopt_older_checkpoint(run: SupervisedRun, checkpoint: NewestCheckpoint) -> None:
     """Repeat the part of the plan that depends on the pattern and the size that saved the checkpoint."""
-    check_pattern_switch(found, run.prepared.pattern)
-    run.session.sources = {**read_pattern_sources(found.pattern), **run.session.sources}
-    for note in resume_notes(found, run.prepared.config):
+    check_pattern_switch(checkpoint, run.prepared.pattern)
+    run.session.sources = {**read_pattern_sources(checkpoint.pattern), **run.session.sources}
+    for note in resume_notes(checkpoint, run.prepared.config):
         run.log.emit("warning", text=note)
 
 
@@ -220,14 +236,14 @@ def prepare_restart(run: SupervisedRun, failed: FailedAttempt) -> NewestCheckpoi
 def roll_back(run: SupervisedRun, reason: str) -> NewestCheckpoint | None:
     """Return the newest snapshot or checkpoint, and report that the run restarts from it."""
     totals = run.log.totals
-    found = run.saver.newest()
-    step = found.step if found else 0
+    checkpoint = run.saver.newest()
+    step = checkpoint.step if checkpoint else 0
     if run.join_server is not None:
         run.join_server.withdraw(EndNotice(f"the run is restarting from step {step}", again=True))
     lost = max(0, totals.step - step)
     totals.rewind(step)
     run.log.emit("restarted", attempt=run.limit.restarted, from_step=step, lost_steps=lost, reason=reason)
-    return found
+    return checkpoint
 
 
 def check_finished(run: SupervisedRun) -> None:

@@ -77,6 +77,7 @@ class Watchdog:
             self.monitor.session.signal(EXTEND)
 
     def poll(self) -> None:
+        """Check the time since the last progress, and warn or end the attempt if it is too long."""
         monitor = self.monitor
         self._now += min(MAX_TICK_S, time.monotonic() - self._polled_at)
         self._polled_at = time.monotonic()
@@ -86,9 +87,7 @@ class Watchdog:
         if silent_s < limit_s:
             return
 
-        recent = {member: activity for member, (activity, at) in self._beats.items() if now - at < limit_s / 2}
-        workers = [member for member in monitor.alive if monitor.roles.get(member) == "worker"]
-        awaited = [member for member in workers if recent.get(member) != "waiting"]
+        workers, awaited = self._find_awaited()
         if not workers or (self.is_elastic and awaited != workers):
             return
         is_idle = now - self._active_at >= limit_s
@@ -97,31 +96,16 @@ class Watchdog:
 
         # Collect the stacks before acting. Writing them is I/O, so leave a run alone that is about to count as idle.
         is_active = now - self._active_at < limit_s / 2
-        if self._asked_at == math.inf and (is_idle or is_overdue or (is_active and is_warning_due)):
-            self._asked_at = now
-            monitor.snapshots = {}
-            monitor.session.request_stacks()
-        if now - self._asked_at < (0 if len(monitor.snapshots) == len(monitor.roles) else 2 * GRACE_S):
+        if is_idle or is_overdue or (is_active and is_warning_due):
+            self._request_stacks()
+        if not self._are_stacks_ready():
             return
         self._asked_at = math.inf
-
-        # A process sends no heartbeats before it has started, or while native code holds the GIL to compute
-        # (state R) or to wait for a disk (state D).
-        running = {member for member, snapshot in monitor.snapshots.items() if snapshot.state in ("R", "D")}
-        if any(member in running or member not in self._beats for member in awaited):
+        if self._is_any_silently_active(awaited):
             self._active_at = now
             is_idle = False
 
-        # A worker that looks busy may only be spinning behind one that is idle.
-        suspects = sorted(awaited, key=lambda member: recent.get(member) != "idle")
-        in_nccl = {member: self._in_nccl[member] for member in workers if self._in_nccl.get(member)}
-        failure = Failure(
-            (suspects or list(in_nccl) or workers)[0],
-            kind="DeadlineExceeded",
-            message=f"The run has made no progress for {silent_s:.0f} s.",
-            is_shared=awaited in ([], workers),
-        )
-        hang = replace(hang_of(monitor, failure), in_nccl=in_nccl)
+        failure, hang = self._describe_stall(workers, awaited, silent_s)
         monitor.snapshots = {}
         if is_idle or is_overdue:
             self.stall = FailedAttempt(failure, [], hang, time.monotonic())
@@ -130,3 +114,50 @@ class Watchdog:
         elif is_warning_due:
             self._warned_s = silent_s
             self.warn(hang)
+
+    def _recent_activity(self, member: int) -> Activity | None:
+        if member not in self._beats:
+            return None
+        activity, at = self._beats[member]
+        return activity if self._now - at < self.limit_s / 2 else None
+
+    def _find_awaited(self) -> tuple[list[int], list[int]]:
+        """Return the live workers, and those among them that are not waiting for another process."""
+        workers = [member for member in self.monitor.alive if self.monitor.roles.get(member) == "worker"]
+        awaited = [member for member in workers if self._recent_activity(member) != "waiting"]
+        return workers, awaited
+
+    def _request_stacks(self) -> None:
+        """Ask all processes for their stacks, unless a request is pending."""
+        if self._asked_at == math.inf:
+            self._asked_at = self._now
+            self.monitor.snapshots = {}
+            self.monitor.session.request_stacks()
+
+    def _are_stacks_ready(self) -> bool:
+        """Return True if stacks were requested, and all have arrived or the time for them is up."""
+        is_complete = len(self.monitor.snapshots) == len(self.monitor.roles)
+        wait_s = 0 if is_complete else 2 * GRACE_S
+        return self._now - self._asked_at >= wait_s
+
+    def _is_any_silently_active(self, members: list[int]) -> bool:
+        """Return True if one of ``members`` may be working without sending heartbeats.
+
+        A process sends none before it has started, or while native code holds the GIL to compute (state R) or to wait
+        for a disk (state D).
+        """
+        running = {member for member, snapshot in self.monitor.snapshots.items() if snapshot.state in ("R", "D")}
+        return any(member in running or member not in self._beats for member in members)
+
+    def _describe_stall(self, workers: list[int], awaited: list[int], silent_s: float) -> tuple[Failure, Hang]:
+        """Return a failure that blames the most likely worker, and the report on all processes."""
+        # A worker that looks busy may only be spinning behind one that is idle.
+        suspects = sorted(awaited, key=lambda member: self._recent_activity(member) != "idle")
+        in_nccl = {member: self._in_nccl[member] for member in workers if self._in_nccl.get(member)}
+        failure = Failure(
+            (suspects or list(in_nccl) or workers)[0],
+            kind="DeadlineExceeded",
+            message=f"The run has made no progress for {silent_s:.0f} s.",
+            is_shared=awaited in ([], workers),
+        )
+        return failure, replace(hang_of(self.monitor, failure), in_nccl=in_nccl)

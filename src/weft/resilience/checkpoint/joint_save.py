@@ -66,8 +66,8 @@ def _count_stored(link: Link, writer: PartWriter, num_keys: int) -> list[int]:
     hashes = list(map(_hash, writer.expected)) if link.rank == 0 else [0] * num_keys
     keys = torch.tensor(hashes, dtype=torch.int64, device="cpu")
     link.broadcast([keys])
-    own = {_hash(key): count for key, count in writer.written.items()}
-    counts = torch.tensor([own.get(key, 0) for key in keys.tolist()], dtype=torch.int64, device="cpu")
+    written = {_hash(key): count for key, count in writer.written.items()}
+    counts = torch.tensor([written.get(key, 0) for key in keys.tolist()], dtype=torch.int64, device="cpu")
     link.all_reduce([counts])
     return counts.tolist()
 

@@ -34,9 +34,9 @@ def describe_differences(a: Mapping[str, Any], b: Mapping[str, Any], first: str,
         second: The name for ``b`` in the description.
         most: The maximum number of differences to list.
     """
-    found = [f"{name} (only in {first if name in a else second})" for name in sorted(a.keys() ^ b.keys())]
+    differences = [f"{name} (only in {first if name in a else second})" for name in sorted(a.keys() ^ b.keys())]
     for name in (name for name in a if name in b):
         shape, other = (fixed_shape(name, each[name]) for each in (a, b))
         if shape != other:
-            found.append(f"{name} has shape {shape} in {first} and {other} in {second}")
-    return ", ".join(found[:most]) + (f" and {len(found) - most} more" if len(found) > most else "")
+            differences.append(f"{name} has shape {shape} in {first} and {other} in {second}")
+    return ", ".join(differences[:most]) + (f" and {len(differences) - most} more" if len(differences) > most else "")

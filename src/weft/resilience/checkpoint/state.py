@@ -174,9 +174,7 @@ class _Encoder:
         if kind in _TAG_OF:
             return self._mapping(value, path)
         if kind is Slice:
-            if value.local.dtype not in NAME_OF:
-                raise self._refusal(f"a {value.local.dtype} tensor", path)
-            return {"$sliced": value.key, "shape": list(value.shape), "dtype": NAME_OF[value.local.dtype]}
+            return self._slice(value, path)
         if kind in (Tensor, torch.nn.Parameter):
             return self._sparse(value, path) if value.layout is torch.sparse_coo else self._dense(value, path)
         raise self._refusal(f"a {kind.__qualname__}", path)
@@ -200,6 +198,11 @@ class _Encoder:
         if hasattr(value, "_metadata"):  # Module.state_dict() stores module versions here, which loading needs
             tree["metadata"] = self.encode(value._metadata, (*path, "_metadata"))
         return tree
+
+    def _slice(self, value: Slice, path: Path) -> Json:
+        if value.local.dtype not in NAME_OF:
+            raise self._refusal(f"a {value.local.dtype} tensor", path)
+        return {"$sliced": value.key, "shape": list(value.shape), "dtype": NAME_OF[value.local.dtype]}
 
     def _dense(self, value: Tensor, path: Path) -> Json:
         if value.layout is not torch.strided or value.is_meta or value.dtype not in NAME_OF:

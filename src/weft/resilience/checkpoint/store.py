@@ -202,8 +202,8 @@ def load_from(
             if (tag, name) not in tensors:
                 entry = node if tag == "$sliced" else reader.table[name]
                 shape = torch.Size(entry["shape"])
-                whole = StoredSlice(reader, name, [0] * len(shape), shape)
-                find = partial(index.find, shape) if tag == "$sliced" else lambda _: [whole]
+                full_slice = StoredSlice(reader, name, [0] * len(shape), shape)
+                find = partial(index.find, shape) if tag == "$sliced" else lambda _: [full_slice]
                 tensors[tag, name] = StoredTensor(name, shape, DTYPE_OF[entry["dtype"]], find, node.get("stride"))
             return tensors[tag, name] if is_lazy else read(tensors[tag, name])
 

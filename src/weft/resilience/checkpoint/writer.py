@@ -99,13 +99,10 @@ class PartWriter:
         # Replicas agree on the files without communication, and take turns in writing them.
         frozen_keys = {f"model.{name}" for name in self._frozen_names}
         for ranks, held in _by_replicas(slices, rank).items():
-            replicas = set(ranks)
-            by_host = [[each for each in host if each in replicas] for host in hosts]
-            writers = next((each for each in by_host if rank in each), ranks)
-            most = min(len(ranks), FILES_PER_WRITER * max(map(len, [writers, *by_host])))
+            writers, max_files = _choose_writers(ranks, rank, hosts)
             for is_frozen in (True, False):
                 group = [each for each in held if (each.key in frozen_keys) == is_frozen]
-                for file in _divide(group, most)[writers.index(rank) :: len(writers)]:
+                for file in _divide(group, max_files)[writers.index(rank) :: len(writers)]:
                     entries += self._write_slices(file, destination, is_frozen)
                     if ranks[0] in writers:
                         self.written |= {each.key: each.local.numel() for each in file}
@@ -142,6 +139,15 @@ class PartWriter:
         if not destination.has(part):
             destination.add(part, content)
         return part, changed
+
+
+def _choose_writers(ranks: Sequence[int], rank: int, hosts: Sequence[Sequence[int]]) -> tuple[Sequence[int], int]:
+    """Return the replicas among ``ranks`` that share a store with ``rank``, and the limit on their number of files."""
+    replicas = set(ranks)
+    by_host = [[each for each in host if each in replicas] for host in hosts]
+    writers = next((each for each in by_host if rank in each), ranks)
+    max_writers = max(map(len, [writers, *by_host]))
+    return writers, min(len(ranks), FILES_PER_WRITER * max_writers)
 
 
 def _by_replicas(slices: Iterable[Slice], rank: int) -> dict[tuple[int, ...], list[Slice]]:
