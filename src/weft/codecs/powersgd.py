@@ -138,10 +138,10 @@ class PowerSgd(Codec):
         return [part.view(m.rank, m.columns) for m, part in zip(matrices, parts, strict=True)]
 
     def _buffers(self, x: Tensor) -> tuple[Tensor, Tensor, Tensor, Tensor]:
-        """Return the buffers for one exchange as ``(first, p, whole, q)``.
+        """Return the buffers for one exchange as ``(first, p, uncompressed, q)``.
 
-        ``first`` is the input of the first all-reduce. It consists of ``p``, which holds the P factors, and ``whole``,
-        which holds the uncompressed tensors. ``q`` holds the Q factors from the previous exchange.
+        ``first`` is the input of the first all-reduce. It consists of ``p``, which holds the P factors, and
+        ``uncompressed``, which holds the other tensors. ``q`` holds the Q factors from the previous exchange.
         """
         if len(x) != self.numel:
             raise ValueError(f"The powersgd codec was built for {self.numel} elements, but got {len(x)}.")
