@@ -20,7 +20,7 @@ from weft.resilience.bucket_checkpoints import download_checkpoints
 from weft.resilience.inventory import abandon_later
 from weft.storage.bucket import Location
 from weft.storage.run_folder import CHECKPOINTS, RunFolder
-from weft.utils.plurals import counted
+from weft.utils.name_lists import counted
 from weft.utils.run_origin import HASH_SEED, Sample, differing
 from weft.utils.status import report_status
 

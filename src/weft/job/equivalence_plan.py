@@ -11,7 +11,7 @@ from weft.engine.facts import Facts
 from weft.engine.pattern import Pattern
 from weft.engine.tolerances import base_tolerance
 from weft.errors import ConfigError, Incompatible
-from weft.utils.plurals import counted
+from weft.utils.name_lists import counted
 
 # The prefixes of the files that the workers record.
 GRADIENTS = "gradients"

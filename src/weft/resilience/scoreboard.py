@@ -14,7 +14,7 @@ import msgspec
 
 from weft.config import Config
 from weft.errors import ConfigError
-from weft.utils.plurals import counted
+from weft.utils.name_lists import counted
 
 KEEP_BEST = "--keep-best"
 STOP_EARLY = "--stop-early"

@@ -12,7 +12,7 @@ from weft.engine.metric_goals import NO_VALIDATION
 from weft.engine.pattern import Pattern
 from weft.errors import ConfigError
 from weft.resilience.scoreboard import KEEP_BEST, STOP_EARLY, Criterion, criteria_of, parse_criterion
-from weft.utils.plurals import counted
+from weft.utils.name_lists import counted
 
 EVALUATIONS = 20  # the target number of evaluations for a run with fewer epochs than this
 

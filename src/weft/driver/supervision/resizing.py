@@ -24,7 +24,7 @@ from weft.job.validation import MAX_PROCESSES, join_address
 from weft.report.exporters import SilentObserver
 from weft.report.run_log import RunLog
 from weft.storage.run_folder import PLAN, RunFolder
-from weft.utils.plurals import counted
+from weft.utils.name_lists import counted
 from weft.utils.shell_commands import weft_command
 
 POLL_S = 0.1
