@@ -21,7 +21,7 @@ from weft.data.seeding import keyed
 from weft.data.tables.number_table import read_numbers
 from weft.errors import ConfigError, DataError, Incompatible
 from weft.utils.fields import option_field
-from weft.utils.plurals import counted
+from weft.utils.name_lists import counted
 
 DAY_S = 86400.0
 HOUR_S = 3600.0

@@ -59,7 +59,7 @@ from weft.patterns.federated.report import sections
 from weft.patterns.federated.rounds import client_traffic, mean_stragglers
 from weft.patterns.federated.settings import DEFAULT_CLIENTS, PRIVATE_EPOCHS, ROUNDS, FederatedOptions
 from weft.plan import LinkPlan
-from weft.utils.plurals import counted
+from weft.utils.name_lists import counted
 
 if TYPE_CHECKING:
     from weft.config import Config

@@ -15,7 +15,7 @@ from weft.patterns.federated.rounds import iter_rounds, mean_stragglers, steps_i
 from weft.patterns.federated.settings import FederatedOptions
 from weft.privacy.ledger import Ledger
 from weft.storage.run_folder import LEDGER
-from weft.utils.plurals import counted
+from weft.utils.name_lists import counted
 
 NOT_COVERED = (
     "Not covered by epsilon: the clients' numbers of examples, the validation metrics, preprocessing in the task's "

@@ -26,7 +26,7 @@ from weft.patterns.federated.pattern import Federated
 from weft.patterns.federated.server_optimizer import make_server, set_options
 from weft.privacy.accounting import Mechanism
 from weft.privacy.noise import RandomStream
-from weft.utils.plurals import counted
+from weft.utils.name_lists import counted
 
 
 class FederatedServer:

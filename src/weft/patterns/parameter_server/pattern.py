@@ -38,7 +38,7 @@ from weft.patterns.parameter_server.report import staleness_sections
 from weft.patterns.parameter_server.settings import ParameterServerOptions
 from weft.patterns.parameter_server.sharding import Piece, Size
 from weft.plan import LinkPlan
-from weft.utils.plurals import counted
+from weft.utils.name_lists import counted
 
 if TYPE_CHECKING:
     from weft.config import Config

@@ -7,7 +7,7 @@ from collections.abc import Set as AbstractSet
 
 from weft.errors import DeadlineExceeded
 from weft.patterns.parameter_server.work_queue import Patience
-from weft.utils.plurals import counted
+from weft.utils.name_lists import counted
 
 DEADLINES = 10  # wait this many timeouts, because a worker sends no heartbeats while it computes
 

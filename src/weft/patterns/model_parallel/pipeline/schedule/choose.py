@@ -20,7 +20,7 @@ from weft.patterns.model_parallel.pipeline.schedule.simulate import (
     peak_activations,
     simulate,
 )
-from weft.utils.plurals import counted
+from weft.utils.name_lists import counted
 
 #: Step times within this fraction count as a tie, which the simpler schedule wins. Predictions are no more accurate
 #: than this, and the costs they omit (CPU time per byte sent, a split backward pass on a busy host) favor simpler

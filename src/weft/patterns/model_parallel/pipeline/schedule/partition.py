@@ -24,7 +24,7 @@ from weft.codecs.selection import format_size
 from weft.errors import ConfigError
 from weft.patterns.model_parallel.pipeline.schedule.costs import Cost
 from weft.patterns.model_parallel.pipeline.schedule.schedules import place
-from weft.utils.plurals import counted
+from weft.utils.name_lists import counted
 
 #: Upper bounds on the slowest stage, as multiples of its minimum possible time.
 SLOWEST = (1.0, 1.1, 1.25, 1.5, 2.0, math.inf)
