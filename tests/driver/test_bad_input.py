@@ -430,6 +430,7 @@ def test_a_damaged_checkpoint_is_named_and_skipped(tmp_path: Path, failed_run: P
 
 @pytest.mark.smoke
 @pytest.mark.parametrize("harm", ["truncate", "foreign", "flip"])
+@pytest.mark.warns("Skipped a checkpoint that cannot be loaded")
 def test_no_good_checkpoint_left(tmp_path: Path, failed_run: Path, harm: str) -> None:
     run_dir = shutil.copytree(failed_run, tmp_path / "run")
     for step in (10, 20):

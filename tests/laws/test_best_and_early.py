@@ -260,6 +260,7 @@ class Scripted(Regression):
         ((1, 0, 2, 3, 0, 0), "", 4, 6),
     ],
 )
+@pytest.mark.filterwarnings("ignore:There is no best checkpoint")
 def test_improvement_handles_ties_non_finite_values_and_min_delta(
     tmp_path: Path, values: tuple[float, ...], options: str, best: int, end: int
 ) -> None:

@@ -100,6 +100,7 @@ FULL_RATE = "topk:0.999999:full"  # sends all elements of small tensors, but app
         keep=2,
     ),
 )
+@pytest.mark.filterwarnings("ignore:compress=.* increases the traffic")
 def test_momentum_is_applied_once_with_any_schedule(tmp_path: Path, schedule: str, taken: bool, compress: str) -> None:
     expected = train_reference(Cycled(schedule), steps=STEPS, batch=24, run_seed=3)
     pattern = AllReduce(compress=compress)
@@ -120,6 +121,7 @@ def test_run_fails_if_the_task_restores_the_optimizer_momentum(tmp_path: Path) -
 @pytest.mark.smoke
 @pytest.mark.usefixtures("everything_is_large")
 @pytest.mark.parametrize("compress", rest_full([FULL_RATE, "topk:1:full"]))
+@pytest.mark.filterwarnings("ignore:compress=.* increases the traffic")
 def test_clipping_bounds_the_gradient_and_not_the_momentum(tmp_path: Path, compress: str) -> None:
     expected = train_reference(Regression(), steps=STEPS, batch=24, run_seed=3, clip=0.05)
     pattern = AllReduce(compress=compress, clip_norm=0.05)
@@ -162,6 +164,7 @@ class Unused(Regression):
 
 @pytest.mark.smoke
 @pytest.mark.usefixtures("everything_is_large")
+@pytest.mark.warns("depends on which examples are together")
 def test_residual_of_an_unused_parameter_is_not_lost(tmp_path: Path) -> None:
     """Values that are sent in a step that does not use the parameter must return to the residual."""
     held: list[Any] = []

@@ -852,6 +852,7 @@ class NonFiniteClient(Regression):
 
 
 @pytest.mark.smoke
+@pytest.mark.warns("dropped the non-finite update of client 2")
 def test_non_finite_client_update_is_dropped(tmp_path: Path) -> None:
     pattern = Federated(clients=CLIENTS, rounds=2, sample=CLIENTS)
     got = federated(tmp_path, pattern, task=NonFiniteClient("plain"), partition="contiguous")

@@ -58,6 +58,7 @@ def test_post_local_sgd_can_start_at_the_last_step(tmp_path: Path) -> None:
         [("ragged", 3, DILOCO), ("adamw", 2, (1.0, 0.0, False)), ("odd", 4, DILOCO), ("adamw", 1, DILOCO)], keep=2
     ),
 )
+@pytest.mark.filterwarnings("ignore:Outer momentum")
 def test_equals_the_reference(tmp_path: Path, name: str, workers: int, outer: tuple[float, float, bool]) -> None:
     make, batch = {
         "adamw": (lambda: Regression("adamw"), 24),

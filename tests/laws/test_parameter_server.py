@@ -405,6 +405,7 @@ def test_skipped_gradients_are_excluded_from_the_mean(tmp_path: Path, servers: i
 
 @pytest.mark.smoke
 @pytest.mark.multiprocess
+@pytest.mark.filterwarnings("ignore:Worker . is gone")
 def test_training_continues_without_a_killed_worker(tmp_path: Path) -> None:
     expected = train_reference(Regression(), steps=STEPS, batch=24, run_seed=3)
     pattern = ParameterServer(servers=2)
@@ -650,6 +651,7 @@ INVALID_PUSHES = {
 
 @pytest.mark.smoke
 @pytest.mark.parametrize("how", rest_full(INVALID_PUSHES))
+@pytest.mark.filterwarnings("ignore:Worker . is gone")
 def test_training_continues_without_a_worker_that_sends_invalid_pushes(
     tmp_path: Path, how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -173,6 +173,7 @@ def uneven_batches(task: weft.Task, batch: int, seed: int) -> Iterator[np.ndarra
 
 @pytest.mark.usefixtures("everything_is_large")
 @pytest.mark.parametrize(("make", "pattern", "settings", "tolerance"), CASES)
+@pytest.mark.filterwarnings("ignore:compress=.* increases the traffic")
 def test_equals_one_process(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,

@@ -42,6 +42,7 @@ def test_synchronous_equals_one_process(tmp_path: Path, make: Any, workers: int,
 
 @pytest.mark.smoke
 @pytest.mark.multiprocess
+@pytest.mark.filterwarnings("ignore:Server . is gone")
 def test_killed_leader_fails_over(tmp_path: Path) -> None:
     """No update is lost, and the run does not restart."""
     expected = train_reference(Odd(), steps=STEPS, batch=17, run_seed=3)

@@ -330,6 +330,7 @@ def reference_for(optimizer: str, taken: Collection[int]) -> dict[str, Tensor]:
     ),
 )
 @pytest.mark.filterwarnings("error:After loading the checkpoint")
+@pytest.mark.filterwarnings("ignore:compress=.* increases the traffic")
 def test_resume_moves_momentum_between_codec_and_optimizer(
     tmp_path: Path, optimizer: str, before: tuple[Pattern, int], after: tuple[Pattern, int]
 ) -> None:
@@ -420,6 +421,7 @@ def test_outer_momentum_survives_a_change_of_codec_or_islands(
         ((AllReduce(compress="topk:0.05"), 2), (LocalSGD(every=2, compress="topk:0.05"), 2), ["is dropped"]),
     ], keep=2),
 )  # fmt: skip
+@pytest.mark.filterwarnings("ignore:Outer momentum")
 def test_plan_lists_dropped_state(
     tmp_path: Path, before: tuple[Pattern, int], after: tuple[Pattern, int], message: list[str]
 ) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Generator, Iterable, Mapping, Sequence
+from contextlib import nullcontext
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -15,6 +16,8 @@ SLICES = 15
 #: The most that the recorded durations of each tier may add up to.
 BUDGETS_S = {"unit": 200, "smoke": 280, "ci": 1800, "full": 800 * SLICES}
 TIERS = (*BUDGETS_S, "soak")
+#: The tiers of `make test`, in which an unexpected warning is an error.
+QUICK_TIERS = ("unit", "smoke")
 #: A few new cases may lack a recorded duration, so that adding one test does not require recording.
 MAX_UNRECORDED = 25
 
@@ -88,7 +91,7 @@ def pytest_configure(config: pytest.Config) -> None:
 def selected_tiers(config: pytest.Config) -> Sequence[str]:
     if config.option.tier:
         return config.option.tier.split(",")
-    return tuple(BUDGETS_S) if config.args_source is pytest.Config.ArgsSource.ARGS else ("unit", "smoke")
+    return tuple(BUDGETS_S) if config.args_source is pytest.Config.ArgsSource.ARGS else QUICK_TIERS
 
 
 def recorded_durations(config: pytest.Config) -> dict[str, float]:
@@ -106,6 +109,16 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     selected = {item for item in items if tier_of(item) in tiers and item.nodeid not in skip}
     config.hook.pytest_deselected(items=[item for item in items if item not in selected])
     items[:] = [item for item in items if item in selected]
+    for item in items:
+        if tier_of(item) in QUICK_TIERS:  # a test's own filters come later, so they take precedence
+            item.add_marker(pytest.mark.filterwarnings("error::UserWarning"), append=False)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> Generator[None, object, object]:
+    mark = pyfuncitem.get_closest_marker("warns")
+    with pytest.warns(UserWarning, match=mark.args[0]) if mark else nullcontext():
+        return (yield)
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)

@@ -170,6 +170,7 @@ def test_sample_of_handles_any_type() -> None:
 
 
 @pytest.mark.smoke
+@pytest.mark.warns("returns different examples")
 def test_resume_warns_if_the_data_changed(tmp_path: Path) -> None:
     """The hash seed cannot be set for workers that are threads of this process."""
     data = tmp_path / "words.txt"

@@ -79,6 +79,7 @@ def test_one_client_changes_the_sum_by_at_most_the_clip(clients, clip, scale, dt
 
 
 @pytest.mark.parametrize("method", METHODS)
+@pytest.mark.filterwarnings("ignore:Full backward hook is firing")
 def test_steps_equal_those_of_opacus_with_the_same_samples_and_noise(method, monkeypatch):
     opacus = pytest.importorskip("opacus")
     model, x, y, load = setup()
