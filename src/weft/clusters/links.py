@@ -83,7 +83,12 @@ def open_link(spec: LinkSpec, rank: int, store: Store | None = None, shared: Any
 
 
 def open_endpoint(spec: LinkSpec, rank: int, store: Store | None, incarnation: int = 0) -> Endpoint:
-    """Return a TCP endpoint whose peers publish their addresses in ``store``."""
+    """Return a TCP endpoint whose peers publish their addresses in ``store``.
+
+    Args:
+        rank: This process's index in ``spec.member_ids``.
+        incarnation: How often this process has been restarted within the attempt.
+    """
     from weft.comm.hierarchical import endpoint_by_store
 
     assert store is not None

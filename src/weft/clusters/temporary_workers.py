@@ -42,6 +42,12 @@ def call(
     """Run ``entry`` in one temporary worker and return its merged messages. Raise an error if the worker fails.
 
     There is no timeout, because a model may be slow and the user can interrupt the wait.
+
+    Args:
+        entry: The function to run, as ``module:name``.
+        payload: The input that ``entry`` finds in ``handle.spec.payload``.
+        doing: The activity, as a phrase for error messages.
+        who: The process's name in error messages.
     """
     reply: dict[str, Any] = {}
     monitor = ProcessMonitor(session, [MemberSpec(-1, "preflight", entry, payload)], _handler(observer, reply.update))
@@ -79,6 +85,11 @@ def call_all(
 
     Raises MemberFailed for the worker that caused a failure, and DeadlineExceeded if all workers are silent for
     ``silence_s`` longer than the link's timeout.
+
+    Args:
+        entry: The function to run, as ``module:name``.
+        payload: The input that ``entry`` finds in ``handle.spec.payload``.
+        doing: The activity, as a phrase for error messages.
     """
     members = [MemberSpec(rank, "worker", entry, payload) for rank in range(links[0].world)]
     silence_s += links[0].deadline_s

@@ -144,7 +144,13 @@ def resume_with(
     notes: Sequence[str],
     brings_task: bool,
 ) -> RunResult:
-    """Resume the run in ``folder`` at the user's request. ``brings_task`` is True if a task instance was passed."""
+    """Resume the run in ``folder`` at the user's request.
+
+    Args:
+        launch: Identifies this launch, so that a later restart of the same job is recognized.
+        notes: Extra notes for the plan.
+        brings_task: Whether the user passed a task instance.
+    """
     if folder.url:
         validation.check_copyable(config)
     origin = folder.origin()
@@ -188,7 +194,10 @@ def continue_run(
     notes: Sequence[str] = (),
     is_restart: bool = False,
 ) -> RunResult:
-    """Resume a run from its latest checkpoint, in the working directory and with the hash seed in ``environment``."""
+    """Resume a run from its latest checkpoint, in the working directory and with the hash seed in ``environment``.
+
+    See ``train`` for ``origin``, ``notes`` and ``is_restart``.
+    """
     if environment.folder not in ("", here()) and not folder.path.is_absolute():
         folder = RunFolder.open(folder.path.resolve())
     notes = [*notes, *session.restore_environment(environment)]

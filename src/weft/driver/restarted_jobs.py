@@ -46,6 +46,10 @@ def find_run_folder(
 
     The origin is None unless this job was restarted and had already started a run. ``name`` is the name for a new
     folder in runs/. Raises RunFolderError if ``run_dir`` holds a different run.
+
+    Args:
+        now: Identifies this launch.
+        command: This launch's command, which is compared with the one that a run has stored.
     """
     if run_dir:
         path = Path(run_dir)

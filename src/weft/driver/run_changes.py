@@ -74,7 +74,10 @@ def review_changes(
 ) -> Changes:
     """Complete the record of a run that is about to start, and compare it with the stored one.
 
-    ``known`` holds the code version and the parent, and ``checkpoint`` is the one to resume from.
+    Args:
+        known: Holds the code version and the parent.
+        checkpoint: The checkpoint to resume from, if any.
+        is_restart: Whether a scheduler or torchrun repeated the command. The hyperparameters then stay as they are.
     """
     check_longer(folder, total_steps)
     new = msgspec.structs.replace(facts.record, code=known.code, parent=known.parent, steps=total_steps)

@@ -31,7 +31,13 @@ _LOCKS: dict[Path, threading.Lock] = {}  # by root, because ``begin`` removes th
 def publish_copy(
     manifest: Manifest, copy_files: Callable[[Staging], list[Part]], root: Path, keep: int, spare: Collection[int]
 ) -> Saved:
-    """Publish a checkpoint in ``root``. ``copy_files`` copies the manifest's files, and returns their new entries."""
+    """Publish a copy of a snapshot or checkpoint in ``root``.
+
+    Args:
+        copy_files: Copies the manifest's files, and returns their new entries.
+        keep: The number of recent checkpoints to keep, including this one.
+        spare: The steps whose checkpoints pruning must also keep.
+    """
     begun = time.perf_counter()
     with _LOCKS.setdefault(root, threading.Lock()):
         staging = begin(root, manifest.step)

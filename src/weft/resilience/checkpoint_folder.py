@@ -132,7 +132,12 @@ def encode_manifest(manifest: Manifest) -> bytes:
 
 
 def free_name(root: L, step: int, lowest: int = 1, digits: int = 8) -> L:
-    """Return an unused path for a checkpoint of ``step``, because overwriting an existing one would not be atomic."""
+    """Return an unused path for a checkpoint of ``step``, because overwriting an existing one would not be atomic.
+
+    Args:
+        lowest: The lowest number that it may have among the checkpoints of this step. Number 1 has no suffix.
+        digits: The width to which the step is padded with zeros.
+    """
     times = max([lowest - 1, *(times for named_step, times, _ in _named(root) if named_step == step)])
     return root / (f"step-{step:0{digits}d}-{times + 1}" if times else f"step-{step:0{digits}d}")
 

@@ -52,6 +52,11 @@ def publish(staging: Path, manifest: Manifest, keep: int, spare: Collection[int]
     """Write the manifest, publish the checkpoint with an atomic rename, and ``prune`` older ones.
 
     In the result, ``seconds`` measures only this call, and ``bytes`` excludes frozen files that were stored before.
+
+    Args:
+        staging: The folder from ``begin``, which holds the written files.
+        keep: The number of recent checkpoints to keep, including this one.
+        spare: The steps whose checkpoints pruning must also keep.
     """
     start = time.perf_counter()
     step = manifest.step

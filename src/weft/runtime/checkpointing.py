@@ -1,4 +1,7 @@
-"""Saving of checkpoints and snapshots in a worker or server process."""
+"""Saving of checkpoints and snapshots in a worker or server process.
+
+Calls to the launcher pass through clusters/gateway.py to ``Snapshots.handle`` in driver/supervision/snapshots.py.
+"""
 
 from __future__ import annotations
 
@@ -70,10 +73,14 @@ class Saver:
     def save(
         self, point: SafePoint, link: Link, scores: Scores, also_kept: Best | None = None, is_last: bool = False
     ) -> bool:
-        """Write a checkpoint to disk. On the leader, return False if the disk failed.
+        """Write a checkpoint to disk. If the disk fails, warn and return False on the leader.
 
-        Training then continues with a warning. If the checkpoint ``is_last`` in the run, it becomes a snapshot that the
-        launcher keeps trying to write. CheckpointError is raised if that is not possible either.
+        Args:
+            link: Connects the processes that save together.
+            scores: The scores to store. Pruning keeps the checkpoint of their best step.
+            also_kept: An earlier best step whose checkpoint must also stay.
+            is_last: Whether this is the run's last checkpoint. If the disk fails, it then becomes a snapshot that the
+                launcher keeps trying to write. CheckpointError is raised if that is not possible either.
         """
         parts = point.parts()
         known = self._describe(point, scores, also_kept)
@@ -101,6 +108,7 @@ class Saver:
         self.timer.record(time.perf_counter() - begun if is_saved else None)
 
     def _describe(self, point: SafePoint, scores: Scores, also_kept: Best | None = None) -> dict[str, Any]:
+        """Return the manifest's step, world size and metadata, and under ``spare`` the steps that pruning must keep."""
         config = self.job.config
         meta = {
             **point.meta(),

@@ -57,8 +57,12 @@ def first_steps(
 ) -> Iterator[Iterator[SafePoint]]:
     """Set up this process for training, and yield an iterator that advances the training by one update at a time.
 
-    ``links`` maps group names to this process's links. Injected faults apply only if they last for the whole run, such
-    as a slow network or a slow worker.
+    Injected faults apply only if they last for the whole run, such as a slow network or a slow worker.
+
+    Args:
+        links: This process's links, by group name.
+        total_steps: The length of the run, on which the learning rate schedule depends.
+        watch: Called in each step with the exchanged gradients, before the optimizer step.
     """
     torch.set_num_threads(config.threads)
     pattern = registry.build(config.pattern, config.pattern_options)

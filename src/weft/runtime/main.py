@@ -223,7 +223,7 @@ def work(handle: ProcessHandle) -> None:
 
 
 class RoleProcess:
-    """What a worker or server process sets up before it runs its role. The constructor loads the task."""
+    """The setup of a worker or server process before it runs its role. The constructor loads the task."""
 
     def __init__(self, handle: ProcessHandle, job: Job) -> None:
         assert job.facts is not None

@@ -127,7 +127,13 @@ def without_task_states(parts: Parts) -> Parts:
 
 
 def select_task_state(load: Load, common: dict[str, Any], rank: int, has_same_place: bool) -> None:
-    """Put this worker's own task state in ``common`` if it has the same place in the run. Otherwise, keep rank 0's."""
+    """Put this worker's own task state in ``common`` if it has the same place in the run. Otherwise, keep rank 0's.
+
+    Args:
+        load: Reads parts of the checkpoint. See ``open_saved_state``.
+        common: The checkpoint's common part, which is modified in place.
+        has_same_place: Whether the same ranks have the same local batches as when the checkpoint was saved.
+    """
     if has_same_place:
         name = state_part(common[OWNERS][rank])
         common[TASK_STATE] = load(only=(name,), lazy=checkpoint.LARGE_STATE).parts[name][TASK_STATE]

@@ -171,7 +171,11 @@ class Keeper:
     def open(self, source: str, manifest: bytes, routes: bytes, own: dict[str, str], folder: str) -> str:
         """Prepare for workers that load ``source``, and return the path of a file with their ``HostView``.
 
-        ``source`` is the absolute path of a checkpoint, or the number of a snapshot. See ``create`` for ``folder``.
+        Args:
+            source: The absolute path of a checkpoint, or the number of a snapshot.
+            routes: The encoded ``Route`` to each file, for those that must be fetched.
+            own: The files that this keeper holds, with its name for each.
+            folder: See ``create``.
         """
         index = msgspec.json.decode(manifest, type=Manifest)
         paths = {file: self._path(name) for file, name in own.items()}
@@ -234,7 +238,14 @@ class Keeper:
             in_parallel(copy, msgspec.json.decode(parts, type=list[Part]), THREADS)
 
     def write(self, parts: bytes, routes: bytes, own: dict[str, str], staging: str) -> bytes | None:
-        """Add files to a checkpoint, and return their new entries. Return None if this host cannot see that folder."""
+        """Add files to a checkpoint, and return their new entries. Return None if this host cannot see that folder.
+
+        Args:
+            parts: The encoded manifest entries of the files to write.
+            routes: The encoded ``Route`` to each file, for those that must be fetched.
+            own: The files that this keeper holds, with its name for each.
+            staging: The checkpoint's staging folder.
+        """
         if not os.path.isdir(staging):  # its name is random, so it exists only on a shared file system
             return None
         entries = msgspec.json.decode(parts, type=list[Part])
@@ -258,7 +269,15 @@ class Keeper:
     def publish(
         self, manifest: bytes, routes: bytes, own: dict[str, str], root: str, keep: int, spare: list[int]
     ) -> Sequence[str]:
-        """Copy a whole checkpoint or snapshot to this host's disk, and return ``Saved.deletions``."""
+        """Copy a whole checkpoint or snapshot to this host's disk, and return ``Saved.deletions``.
+
+        Args:
+            routes: The encoded ``Route`` to each file, for those that must be fetched.
+            own: The files that this keeper holds, with its name for each.
+            root: The folder of checkpoints on this host.
+            keep: The number of recent checkpoints to keep, including this one.
+            spare: The steps whose checkpoints pruning must also keep.
+        """
         index = msgspec.json.decode(manifest, type=Manifest)
         twins = [path for path in current_checkpoints(Path(root)) if step_of(path) == index.step]
         if twins and _holds(twins[-1], index, problems_of):  # as after a resume

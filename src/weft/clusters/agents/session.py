@@ -194,7 +194,7 @@ class AgentSession(Session):
         node.running.clear()
 
     def on_lost(self, node: Node) -> None:
-        """Called after an agent has been lost. A subclass may look for a replacement."""
+        """Handle the loss of an agent. The default does nothing, but a subclass may look for a replacement."""
 
     @property
     def capacity(self) -> int:

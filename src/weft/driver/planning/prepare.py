@@ -212,6 +212,11 @@ def choose(
     """Resolve all "auto" settings, benchmarking links and pipeline schedules where needed.
 
     Raises ConfigError or Incompatible if the run cannot be carried out as configured.
+
+    Args:
+        checkpoint: The checkpoint to resume from, if any.
+        only_plan: Whether no training follows. A lack of memory is then not an error, and schedules are timed only with
+            ``trial=always``.
     """
     validation.check(config)
     pattern = registry.build(config.pattern, config.pattern_options)

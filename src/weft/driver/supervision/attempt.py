@@ -177,6 +177,10 @@ class Attempt:
         return failed_attempt(self.monitor)
 
     def handle(self, event: object) -> None:
+        """Handle an event that the ``ProcessMonitor`` passes on.
+
+        Only a tolerated ``Failure`` arrives here. Any other ends the attempt, and ``supervise`` returns it.
+        """
         if not isinstance(event, Polled | Stopping):  # until a process reports, the cluster may still fail to start it
             self.run.folder.began = True
         match event:
@@ -207,6 +211,7 @@ class Attempt:
                 self.after_poll()
 
     def on_event(self, event: Event) -> None:
+        """Pass a process's event to the log and the other listeners. A "ticks" event reports completed steps."""
         self.watchdog.on_progress()
         if event.kind == "batch":
             self.batches.on_event(event)

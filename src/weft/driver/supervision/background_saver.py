@@ -42,7 +42,9 @@ DISK_WAITS = 10  # a run's last checkpoint waits this many times --deadline for 
 
 
 class BackgroundSaver(contextlib.ExitStack):
-    """Does the disk work in one thread, so that neither the workers nor the event loop wait for it.
+    """Writes snapshots to disk, and finds the snapshot or checkpoint to restart from.
+
+    One thread does the writing, so that neither the workers nor the event loop wait for it.
 
     Attributes:
         snapshots: The catalog of snapshots, or None for in-process workers, which take no snapshots.

@@ -46,7 +46,7 @@ class BucketCopy(BucketFiles, Destination):
         return copier.is_due and copier.log.totals.step > 0  # a run that cannot start leaves the URL free
 
     def stall(self, busy_s: float) -> str:
-        """Also raise RunFolderError if another launcher has taken over the run."""
+        """Describe why the bucket seems to hang, or return "". Raise RunFolderError if another launcher took over."""
         if self.claim.renewing.done():
             self.claim.renewing.result()
         if self.claim.is_overdue:

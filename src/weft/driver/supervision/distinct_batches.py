@@ -54,7 +54,7 @@ class DistinctBatches:
             self.verifier.skipped(Check.DISTINCT_BATCHES, why)
 
     def _compare_streams(self, report: dict[str, Any]) -> None:
-        """Workers that take their parts from their own copies of a stream must see the same global batch."""
+        """Check that workers with their own copies of a stream see the same global batch."""
         other = self._other_with(tuple(report["position"]), report)
         if other is None:
             return

@@ -1,4 +1,4 @@
-"""Restarts after a failure, either of one process while the others continue, or of the whole run."""
+"""Restarts of one process while the others continue. ``supervisor.train`` restarts the whole run."""
 
 from __future__ import annotations
 

@@ -44,7 +44,13 @@ class ChangeCodec:
         self.tensor_names = {id(tensor): name for name, tensor in tensors.items()}
 
     def encode_root(self, root: Any, was: Snapshot, now: Snapshot, name: str) -> tuple[list[Any], list[str]]:
-        """Return a key and a change for each changed child of ``root``, and a description of those that are lost."""
+        """Return a key and a change for each changed child of ``root``, and a description of those that are lost.
+
+        Args:
+            was: The earlier snapshot of ``root``.
+            now: Its current snapshot.
+            name: The prefix of the children's paths in messages.
+        """
         parts = children_of(root)
         before = was.parts or {}
         after = now.parts or {}

@@ -45,11 +45,11 @@ class BatchCollator:
         return self.collate(self.fetch(indices))
 
     def examples(self, indices: Indices) -> list[Any]:
-        """Do the first half of ``load``."""
+        """Fetch the examples at ``indices`` without collating them."""
         return self.fetch(indices)
 
     def collated(self, examples: list[Any], indices: Indices) -> Any:
-        """Do the second half of ``load``, for any of the results of ``examples``."""
+        """Return the batch of ``examples``, which were fetched from ``indices``."""
         return self.load(indices) if self.whole else self.collate(examples)
 
     def fetch(self, indices: Indices) -> list[Any]:

@@ -115,8 +115,11 @@ class CompressionPlan:
     ) -> int:
         """Return the bytes that one worker sends per exchange, averaged over ``steps``.
 
-        ``beside`` is the number of additional uncompressed bytes in the first all-reduce, not counting ``on_host``
-        bytes that are never on a GPU.
+        Args:
+            beside: The additional uncompressed bytes in the first all-reduce, not counting ``on_host``.
+            bytes_for: Returns the bytes that one rank sends in an all-reduce, given its size and the world size.
+            buckets: The names of the parameters in each bucket.
+            on_host: The additional bytes that are never on a GPU.
         """
         sums, gathered, scattered = self.collectives(workers, steps if self.of_gradients else 0, buckets)
         if transport == "nccl" and self.reduces_chunks and self.of_gradients:  # the link's queue sends no headers

@@ -137,7 +137,12 @@ class FlatBuffers:
         return [exchange()]
 
     def finish(self, link: Link, beside: Sequence[Tensor], number: int, started: Started) -> None:
-        """All-reduce the last bucket and ``beside``, and complete the earlier buckets' exchanges in ``started``."""
+        """All-reduce the last bucket and ``beside``, and complete the earlier buckets' exchanges in ``started``.
+
+        Args:
+            beside: Extra tensors to sum in the same collective.
+            number: The index of this exchange, which codecs use as a seed.
+        """
         link.all_reduce([*self.bucket_slices[-1].values(), *beside])
 
     def all_reduce(self, link: Link, beside: Sequence[Tensor], number: int) -> None:

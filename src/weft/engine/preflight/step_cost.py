@@ -44,6 +44,11 @@ def measure_step_cost(
     A small model is timed several times at the local and the global batch size. A large model is timed on a
     micro-batch and on two examples. Return None if timing is skipped or fails. It is skipped for short, GPU, federated
     and in-process runs, and if the batch is not split.
+
+    Args:
+        batch_of: Returns a batch with the given number of examples.
+        shares: The number of local batches in a global batch.
+        microbatch: The number of examples in a micro-batch.
     """
     is_short = config.total_steps(facts.train_examples) < MIN_STEPS
     if (

@@ -1,4 +1,7 @@
-"""The preflight's entry point, which runs one step of a task in a temporary process and collects the Facts."""
+"""The preflight's entry point, which runs one step of a task and collects the Facts.
+
+``learn_facts`` in runtime/main.py runs it in a temporary process.
+"""
 
 from __future__ import annotations
 

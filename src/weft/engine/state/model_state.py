@@ -44,7 +44,11 @@ class ModelState:
 
 
 def load_weights(model: nn.Module, state: Mapping[str, Any], device: torch.device, only_matching: bool) -> None:
-    """Load a checkpoint's ``state``, whose tensors may still be on disk, into a model that is not split."""
+    """Load a checkpoint's ``state``, whose tensors may still be on disk, into a model that is not split.
+
+    Args:
+        only_matching: Whether to load only the entries whose names and shapes match the model.
+    """
     if only_matching:
         state = matching_state(state, model)
     placed = place_extra_state(model, load_scales(model, materialize(state)), device)

@@ -300,6 +300,7 @@ class GradientAllReduce(Exchange):
             replica.report.exchange_s += max(0.0, (replica.timer.exchange_s or 0.0) - replica.report.skew_s)
 
     def _exchange(self, beside: list[Tensor]) -> None:
+        """All-reduce the gradients and the extra tensors ``beside``. After an overflow, send only ``beside``."""
         assert self.flat is not None
         if self.replica.scaler.has_overflow:
             self.link.all_reduce_on_stream(beside)
@@ -338,6 +339,7 @@ class GradientAllReduce(Exchange):
         return True
 
     def _check(self, losses: list[float], weights: list[float]) -> None:
+        """Raise TaskError if a loss is unexpectedly non-finite, or if the total weight is not positive."""
         if (math.isfinite(sum(losses)) or not self.replica.needs_finite_loss) and sum(weights) > 0:
             return
         if self.finite_check is not None:
@@ -357,6 +359,7 @@ class GradientAllReduce(Exchange):
             raise zero_weight_error(sum(weights), f"at step {step + 1}")
 
     def _combined(self, update: Update, correction: float, presence: list[float]) -> Update:
+        """Return the reduced dense gradients as an Update, together with the sparse ones, which are gathered here."""
         assert self.flat is not None
         entries: dict[str, Entry] = {}
         for name, present in zip(self.position, presence, strict=True):

@@ -28,7 +28,7 @@ from weft.resilience.checkpoint.writer import SLICES, slices_in
 
 
 def set_up(ctx: Context) -> tuple[Replica, Exchange]:
-    """Create the replica and the exchange that the pattern specifies."""
+    """Create the replica and the exchange with the pattern's ``worker`` module, and restore any saved state."""
     worker = importlib.import_module(ctx.pattern.worker)
     replica: Replica = worker.make_replica(ctx, ctx.pattern)
     resume = ctx.resume
@@ -51,6 +51,7 @@ def set_up(ctx: Context) -> tuple[Replica, Exchange]:
 
 
 def computes_witness(replica: Replica) -> bool:
+    """Return True if this rank computes the fingerprint that a resume compares. See engine/checks/witness.py."""
     return replica.computes_jointly or replica.ctx.rank == 0
 
 

@@ -92,7 +92,14 @@ def save_jointly(
     writer: PartWriter,
     share_outcome: bool = False,
 ) -> Saved | None:
-    """Save a checkpoint from ranks that share a file system. See ``write_and_commit``, and ``commit`` for ``known``."""
+    """Save a checkpoint from ranks that share a file system. All ranks but rank 0 return None.
+
+    Args:
+        root: The run's folder of checkpoints.
+        parts: The state that this rank writes, by part name.
+        known: The keyword arguments of ``commit``.
+        share_outcome: Whether a failed commit raises on all ranks, instead of only on rank 0.
+    """
     staging = Path(together(link, lambda: str(begin(root, known["step"])) if link.rank == 0 else "")[0])
     write = partial(writer.write, parts, Staging(staging), link.rank)
     try:

@@ -39,7 +39,13 @@ def slices_in(state: State) -> list[Slice]:
 
 
 def as_slices(state: Mapping[str, Any], names: Collection[str], prefix: str, ranks: Sequence[int]) -> dict[str, Any]:
-    """Return ``state`` with the dense tensors ``names``, and those tied to them, as slices that ``ranks`` all hold."""
+    """Return ``state`` with tensors marked as slices, so that several ranks can divide the work of writing them.
+
+    Args:
+        names: The tensors to mark, along with those tied to them. Only dense, contiguous tensors qualify.
+        prefix: The prefix of the slices' keys in the checkpoint.
+        ranks: The ranks that hold identical copies of these tensors.
+    """
 
     def identity(value: Any) -> object:
         if type(value) in (Tensor, torch.nn.Parameter) and value.layout is torch.strided and value.is_contiguous():

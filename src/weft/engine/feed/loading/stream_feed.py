@@ -149,7 +149,7 @@ class StreamFeed:
         self.reader.begin(self.reader.epoch + 1)
 
     def _on_wrong_length(self, what: str) -> None:
-        """Epochs may differ in size, unless the length of the run was computed from ``__len__``."""
+        """Raise DataError, or warn for a WebDataset, if the run's length was computed from the wrong ``__len__``."""
         ctx = self.reader.ctx
         if ctx is None or ctx.config.steps is not None:
             return

@@ -32,6 +32,11 @@ def probe_buffer_averaging(
     The check compares the buffer after a full batch with its mean over the two halves of that batch (the maximum, for
     integers). A running sum or a queue fails this check. BatchNorm buffers are skipped, because the plan already
     mentions them.
+
+    Args:
+        batch: Loads the batch with the given indices.
+        examples: The size of the training set.
+        running: The names of the buffers that training writes to.
     """
     names = without_batch_norm(model, running)
     if not names:

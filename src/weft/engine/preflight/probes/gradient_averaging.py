@@ -117,6 +117,11 @@ def compare_gradients(
 
     ``parts`` holds the indices of the two batches and of their union. Return None if the gradient is not deterministic,
     which makes the test inconclusive.
+
+    Args:
+        batch: Loads the batch with the given indices.
+        changed: The attributes to restore after each pass.
+        training: Whether to use training mode, except for the layers in ``KEPT_IN_EVAL_MODE``.
     """
     batches = [batch(part) for part in parts]
     before = random_state(model.parameters())

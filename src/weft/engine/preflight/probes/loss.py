@@ -94,7 +94,12 @@ def probe_loss_weighting(
 
 
 def trial_parts(losses: LossProbe, examples: int, dataset: Any, limit: int, is_slow: bool) -> Iterator[list[Indices]]:
-    """Yield the indices of three batches for each trial. Any two have at most ``max(limit, 3)`` examples together."""
+    """Yield the indices of three batches for each trial. Any two have at most ``max(limit, 3)`` examples together.
+
+    Args:
+        examples: The size of the training set.
+        is_slow: Whether to use smaller batches after the first trial.
+    """
     sizes = PARTS if examples >= sum(PARTS) else FEW
     chosen = spread_indices(examples, sum(sizes))
     mixed = np.random.default_rng(0).permutation(chosen)
