@@ -24,6 +24,7 @@ def by_name(flat: Tensor, segments: Segments) -> dict[str, Tensor]:
 
 
 def fill(flat: Tensor, segments: Segments, state: Mapping[str, Any], what: str) -> None:
+    """Copy the saved tensors in ``state`` to their segments of ``flat``. ``what`` names them in the error message."""
     views = by_name(flat, segments)
     if set(views) != set(state):
         raise ValueError(

@@ -293,7 +293,13 @@ def join_hosts(
 def join_shared_memory(
     rank: int, here: Sequence[int], store: Store, nbytes: int, deadline_s: float, names: Sequence[int]
 ) -> Link:
-    """Create the shared-memory link of one host. The leader creates a file, which the others open through /proc."""
+    """Create the shared-memory link of one host. The leader creates a file, which the others open through /proc.
+
+    Args:
+        here: The ranks on this host, including ``rank``. The first is the leader.
+        nbytes: The size of each rank's shared heap.
+        names: The process number of every rank, indexed by rank.
+    """
     from weft.comm.shm import Region, ShmLink
 
     key = f"memory/{here[0]}"
@@ -323,7 +329,13 @@ def endpoint_by_store(
     incarnation: int = 0,
     token: str = "",
 ) -> TcpEndpoint:
-    """Listen at ``at``, and connect to the other processes of ``group``. A respawned process keeps its address."""
+    """Listen at ``at``, and connect to the other processes of ``group``. A respawned process keeps its address.
+
+    Args:
+        key: The path of the shared key file, or "" for unencrypted traffic.
+        incarnation: The restart count of this process.
+        token: Only peers with the same token are accepted.
+    """
     from weft.comm.tcp import TcpEndpoint, listen
 
     if incarnation:

@@ -308,7 +308,7 @@ class Link(ABC):
     # Synchronization and control
 
     def all_reduce_on_stream(self, buffers: Sequence[Tensor], op: Op = "sum") -> None:
-        """Like ``all_reduce``, but with NCCL the host waits only for the buffers in its own memory."""
+        """All-reduce ``buffers``. With NCCL, the host waits only for those in its own memory."""
         if self.queue is None:
             self.all_reduce(buffers, op)
             return

@@ -20,7 +20,11 @@ from weft.utils.disk_usage import size_of
 
 
 def prune_run(run_dir: str, keep: int, dry_run: bool, warn: Callable[[str], None]) -> dict[Location, int]:
-    """Delete old checkpoints, unfinished saves and unused frozen files. Return the size of each."""
+    """Delete old checkpoints, unfinished saves and unused frozen files. Return the size of each in bytes.
+
+    Args:
+        keep: How many of the newest intact checkpoints to keep. The best checkpoint is also kept.
+    """
     folder = RunFolder.open(run_dir)
     root = folder.stored_checkpoints
     with contextlib.ExitStack() as stack:

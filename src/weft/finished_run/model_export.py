@@ -125,6 +125,12 @@ def check_output(path: Path, is_folder: bool, force: bool) -> None:
 
 
 def write_file(path: Path, to: str, model: Mapping[str, Any], metadata: dict[str, str]) -> None:
+    """Write the model to ``path`` atomically.
+
+    Args:
+        to: The format. Any value other than "torch" selects safetensors.
+        metadata: The entries for the safetensors header. The torch format omits them.
+    """
     partial = temporary_path(path)
     try:
         path.parent.mkdir(parents=True, exist_ok=True)

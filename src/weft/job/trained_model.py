@@ -73,6 +73,9 @@ def new_model(folder: RunFolder, task: Task | TaskRef, seed: int, loaded: Checkp
     """Build the model as a worker does, and leave the caller's random state unchanged.
 
     ``data()`` is called first, because ``model()`` may depend on it.
+
+    Args:
+        loaded: The checkpoint that gives the task its step and epoch. Its weights are not loaded here.
     """
     # with an outdated driver, device_count() includes unusable GPUs
     gpus = range(torch.cuda.device_count() if torch.cuda.is_available() else 0)

@@ -101,7 +101,12 @@ def make_axis(
 ) -> Axis:
     """Return an axis that covers all finite ``values``, with ticks at round numbers.
 
-    If ``rounded`` is True, a linear axis is extended to the nearest tick at both ends.
+    Args:
+        text: Formats the label of a tick.
+        from_zero: Whether a linear axis must include zero.
+        may_log: Whether the axis may be logarithmic. It never is if a value is negative.
+        rounded: Whether to extend a linear axis to the nearest tick at both ends.
+        log_from: The ratio of the largest to the smallest positive value above which ``may_log`` takes effect.
     """
     finite = [v for v in values if abs(v) < LIMIT]
     low = min(finite, default=0.0)

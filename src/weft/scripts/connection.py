@@ -21,7 +21,11 @@ from weft.storage.run_folder import RunFolder
 
 
 def connect(process: Process, asked: ScriptRequest, insecure: bool, call: str) -> tuple[Rendezvous, Link, Recorder]:
-    """Merge the settings that the script passed to ``call`` with the launcher's. All workers must call this together.
+    """Connect to the other workers, and open the run folder. All workers must call this together.
+
+    Args:
+        asked: The script's settings, which are merged with the launcher's.
+        call: The name of the function that the script called, for error messages.
 
     Raises:
         ConfigError: If the settings are invalid, conflict with the launcher's, or differ between workers.
@@ -54,7 +58,7 @@ def connect(process: Process, asked: ScriptRequest, insecure: bool, call: str) -
 
 
 def connect_later(process: Process) -> tuple[Rendezvous, Recorder]:
-    """Like ``connect``, for a script that has no settings of its own. This does not wait for the other workers."""
+    """Set up the rendezvous and recorder from the launcher's settings, without waiting for the other workers."""
     assert process.spec is not None
     spec = process.spec
     rendezvous = Rendezvous(process)

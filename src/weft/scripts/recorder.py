@@ -229,7 +229,9 @@ def lacks_warmup(config: Config) -> bool:
 def plan_of(config: Config, facts: Facts, transport: str, is_complete: bool, is_attached: bool) -> Plan:
     """Build the plan of a script's run. The step count is 0, because only the script knows how long it trains.
 
-    ``is_complete`` is False if only worker 0 reports its measurements.
+    Args:
+        is_complete: False if only worker 0 reports its measurements.
+        is_attached: Whether the script uses ``weft.attach``, and therefore saves with ``run.save()``.
     """
     pattern = registry.build(config.pattern, config.pattern_options)
     does = pattern.roles(config.workers)[0].does

@@ -28,7 +28,9 @@ from weft.patterns.gossip.peer import PeerModel
 def facts_of(model: nn.Module, config: Config, hosts: list[list[int]], checks: bool = True) -> Facts:
     """Describe the parameters, buffers and device of ``model`` without running it.
 
-    With ``checks``, this raises Incompatible or ConfigError if the pattern cannot train the model.
+    Args:
+        hosts: The ranks on each host.
+        checks: Whether to raise Incompatible or ConfigError if the pattern cannot train the model.
     """
     if checks:
         _check_model(model)

@@ -78,6 +78,7 @@ def follow_script(process: Process, listener: Any, is_allowed: bool) -> None:
 
 
 def torchrun_variables(spec: ScriptSpec, rank: int, address: str, port: str) -> dict[str, str]:
+    """Return the environment variables that torchrun would set for ``rank``."""
     host, here = next((number, ranks) for number, ranks in enumerate(spec.hosts) if rank in ranks)
     values = {
         **dict.fromkeys(("RANK", "ROLE_RANK"), rank),
@@ -99,7 +100,13 @@ def torchrun_variables(spec: ScriptSpec, rank: int, address: str, port: str) -> 
 
 
 def run_as_main(command: list[str], is_module: bool, copy: str = "", is_mirrored: bool = False) -> None:
-    """Run a script as `python` would. ``copy`` is the file to read, if this host lacks the launcher's version."""
+    """Run a script as `python` would.
+
+    Args:
+        command: The script's path or module name, followed by its arguments.
+        copy: The file to read, if this host lacks the launcher's version.
+        is_mirrored: Whether the script runs in a mirror, which consists of links to the user's files.
+    """
     main = types.ModuleType("__main__")
     vars(main).update(__builtins__=builtins, __annotations__={})
     sys.modules["__weft_main__"] = sys.modules["__main__"]

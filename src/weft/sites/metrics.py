@@ -44,7 +44,14 @@ class SharedMetrics:
 
     @classmethod
     def probe(cls, task: Task, task_with_data: Task, shapes: Shapes, metrics: Collection[str]) -> SharedMetrics:
-        """Find the inputs of each metric by changing one sum at a time, in random totals that reveal no data."""
+        """Find the inputs of each metric by changing one sum at a time, in random totals that reveal no data.
+
+        Args:
+            task: An instance of the task that has not loaded its data.
+            task_with_data: An instance that has, which reveals the metrics whose summary depends on the data.
+            shapes: The shapes of the sums that ``Task.evaluate`` returns, by name.
+            metrics: The names of the metrics to share.
+        """
         if not metrics or type(task).summarise is Task.summarise:
             loss = next((f"{name}/loss" for name in by_set(shapes) if name), "loss")
             sums = {metric: loss if metric == "loss" else metric for metric in metrics}

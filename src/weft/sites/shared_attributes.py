@@ -193,7 +193,13 @@ def why_unconfirmed(offered: Digests, ready: Ready) -> str:
 
 
 def why_unlike_site(offered: Digests, own: Digests, theirs: Digests, other: str) -> str:
-    """Return how a site differs from site ``other``, or "". Both sets of digests are keyed for this pair of sites."""
+    """Return how a site differs from site ``other``, or "".
+
+    Args:
+        offered: The server's digests. Only the paths whose digest is empty here are compared.
+        own: The site's digests, keyed for this pair of sites.
+        theirs: The digests of ``other``, keyed in the same way.
+    """
     private = [path for path, digest in offered.items() if not digest]
     missing = names_in(path for path in private if path not in own or path not in theirs)
     if missing:

@@ -86,7 +86,13 @@ class CallPlan:
 def make_plan(
     region: Region, rank: int, name: str, argument: str | int, places: list[Place], parity: int, purpose: str = ""
 ) -> CallPlan:
-    """Plan an all_reduce (``argument`` is the op) or a broadcast (``argument`` is the root)."""
+    """Plan an all_reduce (``argument`` is the op) or a broadcast (``argument`` is the root).
+
+    Args:
+        name: The name of the collective.
+        parity: The link's call count modulo 2, which selects one of each rank's two slots.
+        purpose: If given, replaces ``name`` and ``argument`` in the description of the call.
+    """
     layout = _lay_out(region, places, parity)
     if isinstance(argument, int):
         rounds = _broadcast_rounds(region, rank, layout, root=argument)
@@ -144,6 +150,7 @@ class CachedAllReduce(NamedTuple):
 
 
 def make_cached_calls(region: Region, rank: int, op: str, place: Place) -> CachedCalls:
+    """Precompute the all-reduce of one buffer in the shared heap, for even and for odd calls."""
     offset, shape, dtype = place
     arrays = arrays_of(dtype)
     heap = region.heap(rank) + offset

@@ -142,7 +142,13 @@ class Transfers:
         receives: Mapping[int, torch.Tensor],
         longest: torch.Tensor,
     ) -> None:
-        """Pass each tensor through the section of its sender's area that belongs to its receiver."""
+        """Pass each tensor through the section of its sender's area that belongs to its receiver.
+
+        Args:
+            sends: The tensors to send, by destination rank.
+            receives: The tensors to fill, by source rank.
+            longest: A tensor with the same shape on all ranks. It has the messages' dtype, and none is larger.
+        """
         arrays = arrays_of(longest.dtype)
         area, room, second_sync = self._area(self._region.world * longest.nbytes)
         step = room // (self._region.world * longest.element_size())

@@ -338,6 +338,10 @@ def connect_store(
 
     Without a ``listener``, a store that is not hosted at 127.0.0.1 listens on all interfaces. The store is neither
     encrypted nor authenticated, so anyone who can reach the port can read and write it.
+
+    Args:
+        prefix: The prefix that the returned store adds to every key.
+        listener: A listening socket to serve on. The store takes ownership of it.
     """
     import torch.distributed
 

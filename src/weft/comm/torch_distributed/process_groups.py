@@ -215,6 +215,9 @@ def poll_gpu(
 
     Until ``has_communicated`` returns True, a timeout raises RuntimeError, and a loss that persists for two checks is
     raised. After that, the GPU is only computing, which may take any time.
+
+    Args:
+        find_lost: Returns the error for a lost peer, or None if there is none.
     """
     begin = time.monotonic()
     checked_s = 0.0

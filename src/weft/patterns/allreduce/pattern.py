@@ -270,7 +270,9 @@ class AllReduce(Pattern):
     ) -> LinkPlan | None:
         """Predict the all-reduce traffic per step in a group of ``workers`` workers, or return None for one worker.
 
-        ``buckets`` has the parameter names of each bucket. It is empty without overlap.
+        Args:
+            steps: The length of the run, over which a codec's warm-up is averaged.
+            buckets: The parameter names of each bucket. It is empty without overlap.
         """
         if workers == 1:
             return None

@@ -35,7 +35,11 @@ def client_weights(
     """Compute each client's weight, either in proportion to its number of ``examples`` or uniformly.
 
     With FedBuff, an update that started from a stale model gets a smaller weight. With FedNova, so does an update from
-    a client that took more local steps. ``requests`` returns what the server asks of a client.
+    a client that took more local steps.
+
+    Args:
+        examples: The number of examples of each client, in the order of ``selected.clients``.
+        requests: Returns what the server asks of a client.
     """
     clients = selected.clients
     of_loss = of_update = update_weights(examples, pattern.weighting).tolist()

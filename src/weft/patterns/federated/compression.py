@@ -121,7 +121,12 @@ def _decode(codec: Codec, payload: Tensor, keys: CodecKeys, flat: Tensor, tensor
 def make_compression(
     codec: str, params: Mapping[str, nn.Parameter], excluded: Collection[str], seed: int, rounds: int = 0
 ) -> ClientCompression | None:
-    """Create the compression for the option value ``codec``, or return None for "none". ``seed`` is the run's seed."""
+    """Create the compression for the option value ``codec``, or return None for "none". ``seed`` is the run's seed.
+
+    Args:
+        excluded: The names of the parameters that stay on the clients.
+        rounds: The number of rounds in the run, for codecs with a warm-up.
+    """
     if codec == NONE:
         return None
     return ClientCompression(params, parse(codec), excluded, seed=key_int(seed, "codec"), rounds=rounds, feedback=True)

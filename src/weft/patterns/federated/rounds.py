@@ -50,6 +50,7 @@ def iter_rounds(options: FederatedOptions, facts: Facts, config: Config) -> Iter
 
 
 def draw_round(options: FederatedOptions, seed: int, number: int, clients: int) -> Round:
+    """Sample the clients of round ``number`` (zero-based), and the stragglers among them."""
     cohort = draw_clients(options, seed, number, clients)
     if not options.stragglers:
         return Round(cohort)

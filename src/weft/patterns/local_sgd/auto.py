@@ -64,7 +64,12 @@ def choose_options(
 def rate_schedule(
     every: int, codec: str, fragments: int, given: Mapping[str, Any], facts: Facts, workers: int, speed: LinkSpeed
 ) -> tuple[float, float, dict[str, Any]]:
-    """Return the predicted wait per step, the time of a fragment's round, and the options including the delay."""
+    """Return the predicted wait per step, the time of a fragment's round, and the options including the delay.
+
+    Args:
+        every: The averaging period in steps.
+        given: The options that the user has set. They override the codec, fragments and delay in the prediction.
+    """
     fragments = given.get("fragments", min(fragments, sum(p.trainable for p in facts.params)))
     round_s = round_seconds(given.get("compress", codec), fragments, facts, workers, speed)
     needed = math.ceil(MARGIN * round_s / facts.step_s) + 1  # a spare step absorbs the workers' jitter

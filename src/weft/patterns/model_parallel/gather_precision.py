@@ -25,7 +25,13 @@ from weft.utils.tracebacks import one_line
 def with_half_gathers(
     dtype_name: str, tried: TriedTask, facts: Facts, loss: Callable[[], Tensor], share: int, reshards: bool
 ) -> Facts:
-    """Add the parameters to gather in 16 bits to ``facts``, and update the activation size for ``share`` examples."""
+    """Add the parameters to gather in 16 bits to ``facts``, and update the activation size for ``share`` examples.
+
+    Args:
+        dtype_name: The name of the autocast dtype in ``torch``, such as "bfloat16".
+        loss: Computes the loss of one micro-batch.
+        reshards: Whether FSDP frees the gathered parameters after the forward pass.
+    """
     model = tried.model
     dtype = getattr(torch, dtype_name)
     abridgement = Abridgement.of(model)

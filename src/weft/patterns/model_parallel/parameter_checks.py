@@ -284,6 +284,13 @@ def check_results(task: Task, model: nn.Module, loss: Callable[[], Tensor]) -> N
 
 
 def used_outside_message(task_name: str, name: str, unit: str, func: Any) -> str:
+    """Return the error message for a parameter that the task uses or freezes while it is sharded.
+
+    Args:
+        name: The parameter's name.
+        unit: The name of the block that gathers it, or "" for the model itself.
+        func: The torch function that was called on it.
+    """
     if func in SETS_REQUIRES_GRAD:
         return (
             f"{task_name}.loss freezes parameter {name!r} during training, when each worker holds only a shard of it. "

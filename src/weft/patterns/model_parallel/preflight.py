@@ -162,7 +162,11 @@ def plan_tensor_parallelism(
 def plan_pipeline(
     pattern: SplitPattern, tried: TriedTask, facts: Facts, share: int, tensor: TensorFacts | None
 ) -> PipelineFacts:
-    """Divide a local batch of ``share`` examples into micro-batches, and profile the possible stages on one."""
+    """Divide a local batch of ``share`` examples into micro-batches, and profile the possible stages on one.
+
+    Args:
+        tensor: The tensor-parallel plan, if there is one.
+    """
     task = tried.task
     model = tried.model
     config = tried.config

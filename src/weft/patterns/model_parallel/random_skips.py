@@ -112,7 +112,11 @@ def skippable_lists(model: nn.Module, blocks: Mapping[str, nn.Module], loss: Cal
 
 
 def check_fixed_blocks(who: str, model: nn.Module, blocks: Mapping[str, nn.Module], loss: Callable[[], Tensor]) -> None:
-    """Raise Incompatible if random numbers decide which blocks run, which a pipeline cannot follow."""
+    """Raise Incompatible if random numbers decide which blocks run, which a pipeline cannot follow.
+
+    Args:
+        who: The task's name, for the error message.
+    """
     lists = block_lists(model, blocks)
     for name in skippable_lists(model, blocks, loss):
         owner = lists[name].owner

@@ -88,7 +88,13 @@ class ShardCompressor:
         return total
 
     def pack(self, memory: Bytes, batch: int, share: int, feedback: bool) -> Bytes:
-        """Compress a shard's flat buffer into a new array, without changing ``memory``."""
+        """Compress a shard's flat buffer into a new array, without changing ``memory``.
+
+        Args:
+            batch: The index of the global batch. ``unpack`` needs the same value.
+            share: The index of the local batch. ``unpack`` needs the same value.
+            feedback: Whether to apply error feedback if the codec is biased.
+        """
         keys = CodecKeys(self.seed, batch, share)
         packed = np.zeros(self.packed_bytes(batch), np.uint8)
         offset = 0

@@ -220,6 +220,10 @@ def norm_of(
     """Return the gradient norm of the update that produces ``version``.
 
     Use the norm recorded by a server that has applied the update. If no server has, combine the per-shard norms.
+
+    Args:
+        chains: The servers that hold each shard.
+        valid: The state of each valid replica, by (shard, server).
     """
     applied = [statuses[m].norm for _, m in valid if statuses[m].version == version]
     if applied:

@@ -208,6 +208,10 @@ class ServerProcess:
         """Store a worker's gradients and acknowledge them.
 
         If the push includes a completion report, handle it as a request for more work instead of sending an Ack.
+
+        Args:
+            memory: The dense gradients, which may be compressed.
+            row_memory: The sparse gradients, in the format that ``rows_in`` parses.
         """
         if not self.server.store_gradient(peer, push, memory, row_memory):
             return

@@ -238,7 +238,7 @@ class ShardStore:
         return self.memory
 
     def read_ahead(self) -> Bytes:
-        """Like ``read``, but extrapolate the parameters ``pattern.ahead`` updates into the future.
+        """Return the parameters as ``read`` does, but extrapolated ``pattern.ahead`` updates into the future.
 
         Extrapolation needs the last three versions. The current parameters are returned instead before step
         ``pattern.start``, and for the first two steps after a start, a resume or a state transfer.

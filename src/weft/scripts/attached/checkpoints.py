@@ -237,6 +237,12 @@ def _exchange_parts(parts: Mapping[str, Any], dropped: set[str]) -> dict[str, An
 
 
 def check_fits(path: Path, first: Mapping[str, Any], training: Training, others: Mapping[str, Any]) -> None:
+    """Raise CheckpointError if the checkpoint does not match the objects that the script has prepared.
+
+    Args:
+        first: The checkpoint's common part.
+        others: The script's stateful objects other than the model and the optimizers, by name.
+    """
     if "optimizers" not in first:
         raise CheckpointError(
             f"{path} is the checkpoint of a task, not a script. Resume it with `weft resume`, or export its model "

@@ -42,6 +42,11 @@ def start_training(
     sums: bool,
     trial: EquivalenceTrial | None,
 ) -> Training:
+    """Check the script's models, broadcast their initial state, and set up the pattern's strategy.
+
+    Args:
+        sums: Whether the loss is a sum over examples rather than a mean.
+    """
     config = recorder.config
     for feature in (ATTACHED, *registry.build(config.pattern, config.pattern_options).torch_features(config.workers)):
         feature.require()

@@ -212,7 +212,10 @@ class DDPRun:
         return self.examples.guess
 
     def expect_gradients(self, reducer: Reducer) -> None:
-        """Called when a wrapper or a framework prepares ``reducer`` for a backward pass outside ``no_sync()``."""
+        """Arm the gradient watcher of the model that owns ``reducer``.
+
+        Called when a wrapper or a framework prepares ``reducer`` for a backward pass outside ``no_sync()``.
+        """
         for hook in self.hooks:
             if (ddp := hook.wrapper()) is not None and ddp.reducer is reducer:
                 hook.watcher.arm()
@@ -224,7 +227,10 @@ class DDPRun:
                 hook.watcher.may_be_cast = True
 
     def before_backward(self, *args: Any, **kwargs: Any) -> None:
-        """Called with the arguments of an outermost call of ``torch.autograd.backward``."""
+        """Finish or cancel a deferred exchange, and notify the hooks of the coming backward pass.
+
+        Called with the arguments of an outermost call of ``torch.autograd.backward``.
+        """
         if self._deferral is not None:
             leaves = leaves_of_backward(*args, **kwargs)
             if self._may_stay_deferred(leaves):
@@ -257,7 +263,10 @@ class DDPRun:
         queue_callback(partial(queue_callback, self.after_backward))
 
     def after_backward(self, *args: Any, **kwargs: Any) -> None:
-        """Called after an outermost backward pass, with its arguments if Weft has intercepted it."""
+        """Run or defer the exchange that follows a backward pass.
+
+        Called after an outermost backward pass, with its arguments if Weft has intercepted it.
+        """
         self._awaits_backward = False
         for hook in self.hooks:
             hook.watcher.after_backward()
@@ -397,7 +406,10 @@ class DDPRun:
         return highest.tolist()
 
     def before_use(self, module: nn.Module, method: str) -> None:
-        """Called before the script calls ``eval``, or reads or replaces the weights of any module."""
+        """Pause the step clock, and notify the averaging coordinator if ``module`` belongs to one of its models.
+
+        Called before the script calls ``eval``, or reads or replaces the weights of any module.
+        """
         self.clock.pause()
         if self.coordinator is None or self.finished:
             return

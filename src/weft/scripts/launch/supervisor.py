@@ -157,6 +157,7 @@ def run_attempts(
     sinks: OutputSinks,
     interrupts: Interrupts,
 ) -> dict[str, Any]:
+    """Run the script, and restart it after failures as ``spec`` allows. Return the notes of the last attempt."""
     stalled: list[Failure] = []  # the failures since the latest checkpoint
     for restart in itertools.count():
         # A script cannot be resized, so wait for a lost host to return.

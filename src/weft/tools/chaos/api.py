@@ -214,6 +214,7 @@ def script_spec(
     task_options: Mapping[str, Any] | None,
     settings: Mapping[str, Any],
 ) -> ScriptSpec:
+    """Convert the arguments of ``chaos`` to a ``ScriptSpec``, and reject those that apply only to tasks."""
     defaults = inspect.signature(chaos).parameters
     given = {name: value for name, value in settings.items() if value and value != defaults[name].default}
     reject_task_settings(given | {"task_options": task_options}, SCRIPT_SETTINGS)

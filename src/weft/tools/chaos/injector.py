@@ -192,7 +192,14 @@ class Injector(Stopwatch):
     def result(
         self, count: int, steps: int, failure: str, guarantee: Guarantee, metric: str, twin_value: float, twin_dir: str
     ) -> ChaosResult:
-        """Write the disturbed run's report, and return a result that lacks only the comparison with the twin."""
+        """Write the disturbed run's report, and return a result that lacks only the comparison with the twin.
+
+        Args:
+            count: The number of faults that were requested.
+            steps: The length of the run. Only faults before this step count as landed.
+            failure: The error message that ended the disturbed run, or "" if it finished.
+            twin_value: The final value of ``metric`` in the undisturbed run.
+        """
         from weft.report.html import write_report
 
         landed = sum(each.step < steps and bool(each.detect_s is not None or failure) for each in self.records)

@@ -42,6 +42,14 @@ def disturb_script(
     folder: Path,
     on_progress: Callable[[str, float], None],
 ) -> ChaosResult:
+    """Run a script once undisturbed (the twin) and once with faults, and compare the results.
+
+    Args:
+        kinds: The kinds of fault to inject, from ``SCRIPT_FAULTS``.
+        count: The total number of faults.
+        seed: The seed of the fault schedule.
+        folder: The parent of the two run folders.
+    """
     if others := [kind for kind in kinds if kind not in SCRIPT_FAULTS]:
         raise ConfigError(f"The fault {others[0]!r} applies only to tasks. For a script, use kill or freeze.")
     is_exact = not has_settings(check_script(spec))

@@ -113,7 +113,12 @@ def throughput(row: Row) -> float:
 def against_baseline(
     advice: Advice, rows: Sequence[Row], baseline: Row | None, goal: Goal | None, is_script: bool = True
 ) -> Advice:
-    """Add the winner's speedup to ``advice``, or recommend one process if distributing does not pay."""
+    """Add the winner's speedup to ``advice``, or recommend one process if distributing does not pay.
+
+    Args:
+        baseline: The results of training in one process.
+        goal: The goal whose time is compared, or None to compare throughput.
+    """
     winner = next((row for row in rows if row.entry == advice.winner), None)
     if baseline is None or not baseline.trials or (goal is not None and is_meaningless(rows, goal)):
         return advice

@@ -33,8 +33,13 @@ def open_folder(
 ) -> Path:
     """Return the folder for a new or resumed comparison, without creating it.
 
-    Raise RunFolderError if ``run_dir`` holds unrelated files, or a comparison with other arguments. ``code`` is a
-    digest of the task's source, which must also match.
+    Raise RunFolderError if ``run_dir`` holds unrelated files, or a comparison with other arguments.
+
+    Args:
+        run_dir: The folder that the user chose, or None for a new one in ``runs/``.
+        options: The task's options.
+        network: The description of the network. A trailing remark in parentheses is not compared.
+        code: A digest of the task's source, which must also match.
     """
     if run_dir is None:
         when = f"{datetime.datetime.now():%Y%m%d-%H%M%S}-{secrets.token_hex(2)}"

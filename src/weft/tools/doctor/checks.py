@@ -86,7 +86,15 @@ FIX_NETWORK = "Allow TCP connections between the hosts on all ports, at the addr
 def diagnose(
     hosts: str, insecure: bool, timeout_s: float, on_begin: Callable[[str], None], env: list[str] | None = None
 ) -> list[Finding]:
-    """Check this machine or ``hosts``, and then train with each pattern. ``on_begin`` gets the name of each check."""
+    """Check this machine or ``hosts``, and then train with each pattern.
+
+    Args:
+        hosts: The value of ``--hosts``, such as "a:1,b:4", or "" for this machine.
+        insecure: Whether to allow unencrypted traffic between hosts.
+        timeout_s: The time limit of each check.
+        on_begin: Called with the name of each check before it runs.
+        env: The names of the environment variables to forward to the hosts.
+    """
     if not 1 <= timeout_s <= 86_400:
         raise ConfigError(f"--deadline {timeout_s:g} is invalid. Use a number of seconds from 1 to 86400.")
     if insecure and not hosts:
@@ -173,7 +181,11 @@ class Examiner(Observer):
     # -- running a check
 
     def check(self, name: str, examine: Callable[[], Finding], remedy: str, device: str = "") -> bool:
-        """Record the finding of ``examine``, or a failure with ``remedy``. Return True unless it failed."""
+        """Record the finding of ``examine``, or a failure with ``remedy``. Return True unless it failed.
+
+        Args:
+            device: The device to report if no worker prints the one that it used.
+        """
         self.on_begin(f"{name} on {self.host}" if self.host else name)
         self._printed = {}
         expired = threading.Event()
@@ -398,7 +410,13 @@ class Examiner(Observer):
         may_fail: bool = False,
         **settings: Any,
     ) -> Iterator[tuple[str, MemberFailed | None]]:
-        """Train a task of this package. Yield its temporary run folder, and a worker's failure if it ``may_fail``."""
+        """Train a task of this package. Yield its temporary run folder, and a worker's failure if it ``may_fail``.
+
+        Args:
+            task: The task as "module:Class", relative to ``weft.tools.doctor``.
+            options: The task's options. The entry "workers" also sets the run's number of workers.
+            **settings: Run settings for ``make_config``.
+        """
         defaults = {
             "batch": EXAMPLES_PER_WORKER * options["workers"],
             "device": "cuda",
@@ -439,7 +457,12 @@ class Examiner(Observer):
                 raise
 
     def train(self, pattern: str, workers: int, device: str, case: str = "") -> Finding:
-        """Train for a few steps, and compare the final parameters with those of a plain float64 loop on the CPU."""
+        """Train for a few steps, and compare the final parameters with those of a plain float64 loop on the CPU.
+
+        Args:
+            case: The variant of the self-test. One that is in ``VARIANTS`` also sets the pattern's options and the
+                precision.
+        """
         options = {"workers": workers, "case": case}
         pattern_options, precision = VARIANTS.get(case, (options_for(pattern, workers), "float64"))
         settings: dict[str, Any] = {"steps": STEPS}

@@ -115,7 +115,13 @@ def judge_fault(error: MemberFailed | None, rank: int, is_hang: bool) -> Finding
 
 
 def judge_overhead(workload: str, own: float, baseline: str, plain: float, is_memory: bool) -> Finding:
-    """Compare Weft's peak bytes or seconds per step with those of a ``baseline`` in plain PyTorch."""
+    """Compare Weft's peak bytes or seconds per step with those of a ``baseline`` in plain PyTorch.
+
+    Args:
+        own: Weft's measurement.
+        plain: The baseline's measurement.
+        is_memory: True if both are in bytes, and False if they are in seconds.
+    """
     own_text, plain_text = (format_bytes(value) if is_memory else f"{1000 * value:.1f} ms" for value in (own, plain))
     detail = f"Weft {own_text}, {baseline} {plain_text} ({own / plain:.2f}x); {workload}"
     if own > MAX_OVERHEAD * plain:

@@ -34,6 +34,9 @@ def define(request: StudyRequest, space: Sequence[Dimension], task_class: type |
     """Validate the request, fill in its defaults, and return the definition of the new study.
 
     Raise ConfigError, TaskError or DataError if the settings, the task or its data fail the checks.
+
+    Args:
+        task_class: The task's class, or None to query its options through ``session``.
     """
     patterns = checked_patterns(request, space)
     if task_class is not None:

@@ -38,6 +38,7 @@ def directions(goals: Sequence[Objective]) -> list[optuna.study.StudyDirection]:
 def frozen(
     trial: Trial, definition: Definition, state: TrialState = TrialState.RUNNING, values: Sequence[float] | None = None
 ) -> FrozenTrial:
+    """Convert ``trial`` to an Optuna trial."""
     first = definition.goals[0].metric
     return optuna.create_trial(
         state=state,

@@ -121,7 +121,13 @@ def _find_metric(definition: Definition, interrupts: Interrupts) -> str:
 def train_script(
     spec: ScriptSpec, goals: Sequence[str], gpus: Sequence[str], path: Path, observer: Observer, interrupts: Interrupts
 ) -> Outcome:
-    """Run one trial to its end. Its result is the last value of each metric."""
+    """Run one trial to its end. Its result is the last value of each metric.
+
+    Args:
+        goals: The names of the metrics that the result must include.
+        gpus: The GPUs to make visible to the script. If empty, visibility is unchanged.
+        path: The trial's run folder. A finished run in it is read instead of repeated.
+    """
     folder = RunFolder(path)
     if folder.result() is None:
         spec = msgspec.structs.replace(spec, environment={VISIBLE: ",".join(gpus)} if gpus else {})

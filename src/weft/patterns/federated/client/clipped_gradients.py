@@ -226,7 +226,12 @@ def _hooked(modules: Sequence[nn.Module], hook: Callable[..., Any]) -> Iterator[
 
 @full_precision()
 def fastest_method(task: Task, model: nn.Module, load: Callable[[Indices], Any], examples: int) -> Method:
-    """Return the fastest method that gives the same gradients as the loop on a few of the ``examples``."""
+    """Return the fastest method that gives the same gradients as the loop on a few examples.
+
+    Args:
+        load: Returns the batch for the given dataset indices.
+        examples: The size of the training set.
+    """
     if task.collate is not None:  # padding to the longest example would let one example change another's input
         return "loop"
     indices = np.unique(np.linspace(0, examples - 1, PROBE_EXAMPLES).astype(np.int64))

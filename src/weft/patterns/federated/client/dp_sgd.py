@@ -48,6 +48,11 @@ class PrivateTrainer(ClientTrainer):
 def with_dp_sgd(
     training: ClientTrainer, clip: float, method: Method, mechanism_of: Callable[[int], Mechanism]
 ) -> PrivateTrainer:
-    """Return a private trainer for the same model and data as ``training``."""
+    """Return a private trainer for the same model and data as ``training``.
+
+    Args:
+        clip: The maximum norm of each example's gradient.
+        mechanism_of: Returns the noise mechanism for a client's number.
+    """
     gradients = ClippedGradients(training.task, training.model, training.load, clip, method)
     return PrivateTrainer(**vars(training), gradients=gradients, mechanism_of=mechanism_of)

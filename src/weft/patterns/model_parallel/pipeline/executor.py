@@ -46,7 +46,11 @@ class ForwardResult(NamedTuple):
 def drop_unused_parameters(
     model: nn.Module, uses: Mapping[str, Sequence[int]], chosen: ChosenPipeline, pipeline_rank: int
 ) -> None:
-    """Move the parameters that none of this worker's stages use to the meta device."""
+    """Move the parameters that none of this worker's stages use to the meta device.
+
+    Args:
+        uses: The indices of the items that use each parameter, by parameter name.
+    """
     away = [n for n, items in uses.items() if pipeline_rank not in chosen.workers_of(items)]
     # The clones have their own storage, so deferred initialization does not materialize them.
     clones = {key: nn.Parameter(p.data.clone(), p.requires_grad) for key, p in meta_parameters(model, away).items()}

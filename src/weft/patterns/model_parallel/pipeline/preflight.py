@@ -131,6 +131,12 @@ def check_tensor_parallel_modules(staged: StagedModel, tensor: TensorFacts) -> N
 
 
 def check_enough(task: Task, num_items: int, workers: int, invalid: dict[str, str]) -> None:
+    """Raise an error if the model has no blocks, or if invalid boundaries leave fewer items than workers.
+
+    Args:
+        num_items: The number of blocks after which a stage can end, plus one.
+        invalid: The reason why no stage can end after a block, by block name.
+    """
     subject = f"{type(task).__name__}'s model"
     if invalid and num_items < workers:
         name = next(reversed(invalid))

@@ -52,6 +52,10 @@ def profile(
     If ``split`` is true, the input and weight gradients are timed separately where possible. Otherwise, each is assumed
     to take half of the backward pass.
 
+    Args:
+        uses: The indices of the items that use each parameter, by parameter name.
+        beside: The number of other workers on this host, whose load is simulated during the measurement.
+
     Returns:
         The measurements, and an error text that is empty unless PyTorch failed to split the backward pass.
     """

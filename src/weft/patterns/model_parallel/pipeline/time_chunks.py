@@ -267,7 +267,11 @@ def check(staged: StagedModel, recurrent_blocks: Sequence[int], chunks: int) -> 
 def dry_run(staged: StagedModel, batch: Any, recurrent_blocks: Sequence[int], chunks: int) -> list[int]:
     """Check that the recurrent blocks give the same output with and without time chunks, and return the chunk lengths.
 
-    Raise TaskError if the outputs differ. ``recurrent_blocks`` holds the indices of the recurrent blocks.
+    Raise TaskError if the outputs differ.
+
+    Args:
+        recurrent_blocks: The indices of the recurrent blocks. All blocks from the first to the last run in chunks.
+        chunks: The number of time chunks per sequence.
     """
     subject = f"{type(staged.task).__name__}'s model"
     inside = range(recurrent_blocks[0], recurrent_blocks[-1] + 1)

@@ -60,7 +60,11 @@ class WeightedGatherLog(GatherLog):
 
 
 def shard(modules: Sequence[nn.Module], mesh: DeviceMesh, reshard: bool, log: WeightedGatherLog) -> WeakIdKeyDictionary:
-    """Shard ``modules`` in place over ``mesh``, and return a map from old to new parameters."""
+    """Shard ``modules`` in place over ``mesh``, and return a map from old to new parameters.
+
+    Args:
+        reshard: Whether FSDP frees the gathered parameters after the forward pass.
+    """
     successors = WeakIdKeyDictionary()
     for model in modules:
         before = dict(model.named_parameters())

@@ -82,7 +82,12 @@ def multiply(product: Product, side: int, dim: int) -> Tensor:
 
 
 def look_up(func: Any, indices: Tensor, table: DTensor, dim: int, options: dict[str, Any]) -> Tensor:
-    """Look up ``indices`` in a table that is sharded by features (``dim`` is -1) or by rows."""
+    """Look up ``indices`` in a table that is sharded by features (``dim`` is -1) or by rows.
+
+    Args:
+        func: The embedding function to apply to the local shard.
+        options: The other arguments of the original call, by name.
+    """
     shard = table.to_local()
     if dim == -1:
         if options.get("per_sample_weights") is not None:
@@ -111,6 +116,14 @@ class Exchange(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, x: Tensor, mesh: Any, dim: int | None, size: int, to_full: bool) -> Any:
+        """Convert between a full tensor and this worker's part of it.
+
+        Args:
+            dim: The sharded dimension, or None if the parts are partial sums.
+            size: The full size of ``dim``. It is used only with ``to_full``.
+            to_full: Whether to gather or sum the parts. Otherwise, ``x`` is sharded, or returned as is if ``dim`` is
+                None.
+        """
         ctx.inverse = (mesh, dim, dim and x.shape[dim], not to_full)
         if not to_full:
             return x if dim is None else DTensor.from_local(x, mesh).redistribute(mesh, [Shard(dim)]).to_local()

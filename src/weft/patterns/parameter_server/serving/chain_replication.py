@@ -53,7 +53,11 @@ class ChainReplication:
     ) -> PendingUpdate | None:
         """Store an update received from the previous replica, and pass it on along the chain.
 
-        ``version`` is the number of updates that this server has applied.
+        Args:
+            memory: The update's dense gradients.
+            row_memory: Its sparse gradients, in the format that ``rows_in`` parses.
+            shard: This server's replica of the shard, or None if it has none.
+            version: The number of updates that this server has applied.
 
         Returns:
             The new pending update, or None if it was postponed because the previous update has not been applied yet.

@@ -55,7 +55,9 @@ class ParameterReads:
     ) -> None:
         """Send ``message`` to a worker, with the shard's parameters as its payload.
 
-        ``cached_version`` is the version that the worker already holds. If it is current, the payload is omitted.
+        Args:
+            cached_version: The version that the worker already holds. If it is current, the payload is omitted.
+            exact: Whether to skip weight prediction. Compression still applies.
         """
         version = shard.store.version
         shard.read_versions[peer] = -1 if exact else version  # exact values are not used for gradients

@@ -103,6 +103,10 @@ class ShardServer:
         """Store a worker's gradient until the coordinator orders the update for its batch.
 
         Duplicate and late gradients are silently dropped. Return False only if the push has invalid row indices.
+
+        Args:
+            memory: The dense gradients, which may be compressed.
+            row_memory: The sparse gradients, in the format that ``rows_in`` parses.
         """
         shard = self.shards[push.shard]
         share = Share(push.batch, push.share)
