@@ -24,7 +24,7 @@ from tests.support.reference import Regression
 from torch import Tensor, nn
 
 import weft
-from weft.driver.supervision import restarts
+from weft.driver.supervision import process_restarts
 from weft.errors import Interrupted
 from weft.events import Event
 from weft.report.exporters import SilentObserver
@@ -178,7 +178,7 @@ def run_with_kills(pattern: weft.Gossip, link: str, kills: int, seed: int, run_d
     settings |= {"batch": BATCH, "link": link, "deadline_s": DEADLINE_S, "run_dir": run_dir, "observer": killer}
     with (
         mock.patch.object(RestartBudget, "MOST", kills),  # a launcher gives up on a peer that dies this often
-        mock.patch.object(restarts, "PAUSE_S", 0.0),
+        mock.patch.object(process_restarts, "PAUSE_S", 0.0),
         ThreadPoolExecutor(1) as pool,
     ):
         killing = pool.submit(killer.kill_and_stop, kills)

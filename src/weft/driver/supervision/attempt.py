@@ -34,9 +34,9 @@ from weft.driver.supervision.distinct_batches import DistinctBatches
 from weft.driver.supervision.failures import FailedAttempt, failed_attempt, report_hang
 from weft.driver.supervision.join_listener import JoinRequest
 from weft.driver.supervision.join_server import JoinedWorker, JoinServer, Swarm, offer_of
+from weft.driver.supervision.process_restarts import ProcessRestarts
 from weft.driver.supervision.replays import Replays
 from weft.driver.supervision.resizing import Resizer
-from weft.driver.supervision.restarts import ProcessRestarts
 from weft.driver.supervision.watchdog import Watchdog
 from weft.engine.pattern import enumerate_processes
 from weft.errors import Interrupted, MemberFailed

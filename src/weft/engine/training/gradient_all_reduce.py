@@ -201,7 +201,7 @@ class GradientAllReduce(Exchange):
     def gradients(self, update: Update) -> Update:
         if self.finite_check is not None:
             self.finite_check.observe(self._local_values(update))
-        return self._join(update) if self.link.world > 1 else self._rescale_local(update)
+        return self._sum_over_ranks(update) if self.link.world > 1 else self._rescale_local(update)
 
     def _local_values(self, update: Update) -> list[Tensor]:
         """Return tensors that are all finite exactly if this rank's own gradients are."""
@@ -225,7 +225,7 @@ class GradientAllReduce(Exchange):
         multiply(update.tensors(), replica.divisor / update.weight / replica.scaler.scale)
         return update
 
-    def _join(self, update: Update) -> Update:
+    def _sum_over_ranks(self, update: Update) -> Update:
         """All-reduce the gradients together with each rank's weight, loss and requests, and return their mean."""
         assert self.flat is not None
         replica = self.replica

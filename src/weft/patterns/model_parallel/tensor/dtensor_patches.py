@@ -3,7 +3,7 @@
 Some operations are missing on CPUs or see only the local shard: attention, random sampling, and reading values in
 Python. Others are silently wrong in torch 2.13: cumulative sums, gradients of means, gathers, convolutions, and a
 second loss on the same ``log_softmax``. Importing this module registers the patches. They are tested in
-tests/patterns/model_parallel/tensor/test_dtensor_patches.py and test_tensors.py.
+tests/patterns/model_parallel/tensor/test_dtensor_patches.py and test_partition_plan.py.
 
 Some higher derivatives are silently wrong too. Where Weft cannot correct an operation, it leaves the inputs unsplit.
 """
