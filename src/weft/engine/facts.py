@@ -326,6 +326,8 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     warnings: list[str] = []  # likely mistakes in the task
     about_loss: str = ""  # the warning, if any, that a batch's loss is not the mean of its parts' losses
     couples_examples: bool = False  # the reason is that an example's loss depends on the others in its batch
+    passed: list[str] = []  # the checks that the preflight has passed, as values of ``Check``
+    unchecked: dict[str, str] = {}  # those that could not decide, with the reason
     config_changes: dict[str, dict[str, Any]] = {}  # what the trial step set in Hugging Face configurations
     sampling: Sampling | None = None  # set if the task has a sampler
     owned: list[int] = []  # training examples per worker, if shards make the counts unequal
