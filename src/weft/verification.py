@@ -38,6 +38,8 @@ class Check(enum.StrEnum):
     SPLIT_LOSS = enum.auto()
     SPLIT_BACKWARD = enum.auto()
     GROUPED_LOSS = enum.auto()
+    # Workers that train one model have equal copies of it.
+    EQUAL_REPLICAS = enum.auto()
     # The only copy of a result is never deleted.
     DELETIONS = enum.auto()
     # All machines of a gossip run end with the same model.

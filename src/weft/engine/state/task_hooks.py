@@ -76,6 +76,7 @@ class TaskHooks:
             optimizer_step_rng(worker.seed, worker.step, "hook"),
             gathering(reject_gather),
             self.settings.watching(),
+            worker.showing_update(),
             self.accessing_model(),
         ):
             self.hooks["after_update"](worker.model)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Literal
 
 import torch
@@ -123,6 +124,13 @@ class WorkerModel:
         """Return the state that differs between workers that step their optimizers independently."""
         attributes = self.attributes.state() if self.attributes is not None else None
         return {"optimizer": self.optimizer_state(), ATTRIBUTES: attributes}
+
+    def showing_update(self) -> AbstractContextManager[Any]:
+        """Return the context in which ``after_update`` finds gradients and optimizer state as in a plain loop.
+
+        Where a pattern cannot provide them, using them in this context raises Incompatible.
+        """
+        return nullcontext()
 
     def non_finite_parameters(self) -> list[str]:
         """Return the names of this worker's trainable parameters that contain NaN or infinity."""

@@ -56,7 +56,8 @@ def try_training(trial: Trial, model_setup: ModelSetup, optimizer_setup: Optimiz
 
     # Take one step.
     buffers = BufferWriteDetector(model, trial.name)
-    trial.stepper = TrialOptimizer(trial.optimizer, pattern.capabilities.splits_model)
+    has_hook = "after_update" in trial.hooks
+    trial.stepper = TrialOptimizer(trial.optimizer, pattern.capabilities.splits_model, keeps_gradients=has_hook)
     use_idle_cores(trial)
     try_step(trial, buffers)
     config_changes = {} if trial.is_private else model_setup.configs.changes()
@@ -71,7 +72,8 @@ def try_training(trial: Trial, model_setup: ModelSetup, optimizer_setup: Optimiz
     }
     if "after_update" in trial.hooks_called_by_task:
         trial.hook_warnings += drop_hook(task, trial.hooks, "after_update")
-    unsaved_by_hook = try_after_update(task, model, pattern, trial.hooks)
+    with trial.stepper.showing_update():
+        unsaved_by_hook = try_after_update(task, model, pattern, trial.hooks)
     try_evaluation(trial)
     if not pattern.capabilities.workers_run_optimizer:
         check_without_optimizer(task, model, trial.batch, optimizer_setup.earlier_attributes)
