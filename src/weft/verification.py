@@ -12,7 +12,7 @@ from typing import Any, Literal
 
 from weft.errors import CheckpointError, DataError, Incompatible, WeftError
 
-Outcome = Literal["checked", "repaired", "differed", "not_checked"]
+Outcome = Literal["checked", "repaired", "differed", "not_checked", "not_restored"]
 EPOCH_STEPS = 32  # shorter epochs are not all checked
 EARLY_STEPS = 256  # until this step, the distance between two comparisons doubles
 
@@ -20,14 +20,23 @@ EARLY_STEPS = 256  # until this step, the distance between two comparisons doubl
 class Check(enum.StrEnum):
     """A comparison. The values are stored in events and results, so they must not change."""
 
+    # The preflight tries the task. Except for the first, these appear in a result only if they cannot decide.
+    DIVIDED_BATCH = enum.auto()
+    METRIC_SUMS = enum.auto()
+    BATCH_STATE = enum.auto()
+    BUFFER_AVERAGING = enum.auto()
+    MICROBATCH_BUFFERS = enum.auto()
+    REPEATED_WRITES = enum.auto()
+    PARAMETER_WRITES = enum.auto()
+    STATE_LOADING = enum.auto()
     # A restore gives back what was saved.
     RESTORED_WEIGHTS = enum.auto()
     RESTORED_OPTIMIZER = enum.auto()
     NEXT_EXAMPLES = enum.auto()
     WITNESS_LOSS = enum.auto()
     REPEATED_LOSSES = enum.auto()
-    RESTORED_ATTRIBUTES = enum.auto()  # only for scripts, like the next one
-    OUTPUT_FILES = enum.auto()
+    RESTORED_ATTRIBUTES = enum.auto()
+    OUTPUT_FILES = enum.auto()  # only for scripts
     # Ranks read the right examples.
     SHARED_BATCHES = enum.auto()
     DISTINCT_BATCHES = enum.auto()
@@ -82,6 +91,10 @@ class Verifier:
     def repaired(self, check: Check, text: str) -> None:
         """Record a mismatch that the caller has repaired. ``text`` says what differed and what was done."""
         self._report(check, "repaired", text)
+
+    def reset(self, check: Check, names: str) -> None:
+        """Record that a restore has lost ``names``. This gives no warning, because they may be caches or timers."""
+        self._report(check, "not_restored", names)
 
     def mismatch(self, check: Check, text: str, is_certain: bool = True) -> None:
         """Stop the run if training would certainly be meaningless, and warn otherwise. ``text`` ends with a remedy."""
@@ -140,7 +153,7 @@ class Findings:
     def rewind(self, step: int) -> None:
         """Forget the differences that cannot have affected the first ``step`` updates."""
         for (check, outcome), (found_at, _) in list(self._found.items()):
-            if outcome == "differed" and found_at >= step:
+            if outcome in ("differed", "not_restored") and found_at >= step:
                 del self._found[check, outcome]
 
     def rows(self) -> list[tuple[str, str, int, str]]:
@@ -158,14 +171,21 @@ class Findings:
         for check, outcome, _, text in sorted(self.rows()):
             if outcome != "not_checked":
                 checked.add(check)
-            if outcome in texts:
-                texts[outcome][check] = text
+            if outcome != "checked":
+                texts.setdefault(outcome, {})[check] = text
         return {"checked": sorted(checked), **texts}
+
+
+def describe_not_restored(verified: Mapping[str, Any]) -> str:
+    """Return a line that names the attributes that a restore has lost without a warning, or "" if there are none."""
+    names = ", ".join(verified.get("not_restored", {}).values())
+    return f"{names} (harmless for a cache or a timer; declare other state in state_dict)" if names else ""
 
 
 def describe_verified(verified: Mapping[str, Any]) -> str:
     """Return a result's ``verified`` entry as one line, without the reasons."""
     qualified = {*verified["differed"], *verified["repaired"], *verified["not_checked"]}
+    qualified.update(verified.get("not_restored", ()))
     groups = {
         "differed: ": verified["differed"],
         "passed: ": [check for check in verified["checked"] if check not in qualified],

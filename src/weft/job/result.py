@@ -50,6 +50,7 @@ class RunResult:
         participation: For a run between real sites, the number of rounds that used each site's update.
         verified: The outcomes of the run's checks of itself, over all of its launches. ``"checked"`` lists the checks
             that ran. ``"differed"``, ``"repaired"`` and ``"not_checked"`` map the names of checks to explanations.
+            ``"not_restored"`` is present if a restore has lost attributes that may be caches or timers.
             It is empty for scripts and for runs that an earlier version finished.
 
     Example:

@@ -43,7 +43,7 @@ from weft.storage.bounded_json import decode_json
 from weft.storage.run_folder import EVENTS, PLAN, REPORT, RunFolder
 from weft.utils.safe_text import HIDDEN
 from weft.utils.shell_commands import weft_command
-from weft.verification import describe_verified
+from weft.verification import describe_not_restored, describe_verified
 
 MAX_LOGGED_FACTS = 6
 #: Group 2 is text for the reader. Markup must not be redacted, because `-t text_key=summary` counts as a secret.
@@ -205,6 +205,8 @@ class RunPage:
             rows.append(("equivalence check", equivalence))
         if verified := self.result.get(verified_key(self.result)):
             rows.append(("verified", describe_verified(verified)))
+            if lost := describe_not_restored(verified):
+                rows.append(("not restored", lost))
         if h.launches > 1:
             rows.append(("launches", str(h.launches)))
         return rows

@@ -114,7 +114,7 @@ class RunLog:
         for listener in self.listeners:
             listener(event)
         if event.kind == "verified" and event.values["outcome"] in ("repaired", "differed"):
-            self.emit("warning", text=event.values["text"])
+            self.emit("warning", text=event.values["text"], once=True)  # a restart may find the same again
         if self.totals.loss_step > loss_step:
             self._warn_of_collapse()
         self._follow_membership(event)

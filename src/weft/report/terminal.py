@@ -64,7 +64,7 @@ from weft.utils.safe_text import sanitize
 from weft.utils.shell_commands import join_command, weft_command
 from weft.utils.tracebacks import is_library
 from weft.utils.urls import is_url
-from weft.verification import describe_verified
+from weft.verification import describe_not_restored, describe_verified
 
 T = TypeVar("T")
 K = TypeVar("K")
@@ -599,6 +599,8 @@ def _finding_rows(result: Mapping[str, Any]) -> Rows:
         rows.append(("equivalence", result["equivalence"]))
     if verified := result.get(verified_key(result)):
         rows.append(("verified", Text(describe_verified(verified), "bold yellow" if verified["differed"] else "")))
+        if lost := describe_not_restored(verified):
+            rows.append(("not restored", Text(lost)))
     if result.get("bottleneck"):
         rows.append(("bottleneck", Text(result["bottleneck"], "bold")))
     return rows

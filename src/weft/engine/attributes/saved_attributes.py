@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Any
 
 from weft.config import COMMON_PART, part_of
-from weft.engine.attributes.attribute_state import AttributeState
+from weft.engine.attributes.attribute_state import FROZEN, AttributeState
+from weft.engine.attributes.digests import enclosing_paths
+from weft.engine.attributes.lost_state import why_not_compared
 from weft.engine.attributes.state_warnings import (
     overridden_state_warning,
     reset_state_warning,
@@ -24,9 +27,17 @@ class SavedAttributes:
         self.attributes = attributes
         self.warned = set[str]()  # unsavable attributes that were already reported
         self.was_reset = False  # the checkpoint being resumed has no attributes
+        self.covered = set[str]()  # the paths that are restored or checked even then
 
-    def load(self, resume: Resume) -> None:
-        """Load this worker's attributes if it saved its own, and otherwise those of rank 0."""
+    def load(self, resume: Resume, settings: Collection[str]) -> None:
+        """Load this worker's attributes if it saved its own, and otherwise those of rank 0.
+
+        Args:
+            settings: The paths that ``Settings`` restores.
+        """
+        self.covered = {FROZEN if path.endswith(".requires_grad") else path for path in settings}
+        if not why_not_compared(resume):
+            self.covered |= {"self", "model", FROZEN}
         worker_part = resume.parts.get(part_of(self.ctx.pattern.recovery.writer_for(self.ctx.rank)), {})
         saved = worker_part.get(ATTRIBUTES, resume.parts[COMMON_PART].get(ATTRIBUTES))
         self.was_reset = saved is None
@@ -46,7 +57,8 @@ class SavedAttributes:
     def state(self) -> dict[str, Any]:
         state, lost = self.attributes.state()
         if self.ctx.rank == 0 and self.was_reset and state:
-            if reset := outside_configs(self.attributes.places()):
+            changed = outside_configs(self.attributes.places())
+            if reset := [path for path in changed if self.covered.isdisjoint(enclosing_paths(path))]:
                 self.ctx.emit("warning", text=reset_state_warning(reset))
         self.was_reset = False
         new = sorted({*lost} - self.warned)

@@ -9,6 +9,8 @@ from weft.engine.inspection.object_parts import has_state_dict, inspectable_chil
 from weft.task import Task
 from weft.utils.name_lists import abbreviate_names
 
+OF_PATTERN = ("pattern.", "worker.")  # the prefixes of the paths of a custom pattern's state
+
 
 def unsavable_state_warning(names: Sequence[str]) -> str:
     """Return a warning about state that no checkpoint can hold."""
@@ -53,4 +55,27 @@ def overridden_state_warning(names: Sequence[str]) -> str:
     return (
         f"The changed task starts with another {abbreviate_names(names)}, but the checkpoint overrides that, because "
         "training has changed it. For an option to take effect, read it where it is used instead of at construction."
+    )
+
+
+def lost_state_warning(names: Sequence[str]) -> str:
+    """Return a warning that a restore did not give back what hooks had changed."""
+    text = (
+        f"A hook had changed {abbreviate_names(names)}, which the checkpoint did not restore, so the result may differ "
+        "from an undisturbed run."
+    )
+    of_pattern = [name.startswith(OF_PATTERN) for name in names]
+    if not all(of_pattern):
+        text += " Return such state from the task's state_dict(), and load it in load_state_dict()."
+    if any(of_pattern):
+        text += " Keep a pattern's state in worker.state."
+    return text
+
+
+def changed_keys_warning(names: Sequence[str]) -> str:
+    """Return a warning that the trained model has other tensors than a new one."""
+    return (
+        f"Training has added, removed or reshaped {abbreviate_names(names)}. A restart, a resume and result.model() "
+        "load the checkpoint into a new model, and fail if its tensors differ. Create them in model() in their final "
+        "form. For a layer that is pruned later, call torch.nn.utils.prune.identity there."
     )

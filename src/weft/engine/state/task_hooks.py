@@ -13,6 +13,7 @@ from torch.utils._pytree import tree_map_only
 
 from weft.comm.link import all_gather_object
 from weft.config import COMMON_PART
+from weft.engine.attributes.lost_state import LostStateCheck
 from weft.engine.attributes.settings import Settings
 from weft.engine.attributes.state_warnings import overridden_state_warning
 from weft.engine.context import Resume
@@ -52,6 +53,7 @@ class TaskHooks:
 
     Attributes:
         has_state: Whether checkpoints hold the task's ``state_dict``.
+        lost_state: Finds the state that is neither declared nor saved automatically.
         saves_per_worker: Whether ranks other than 0 save task state. Gossip turns it off while peers have joined.
     """
 
@@ -62,6 +64,7 @@ class TaskHooks:
         self.hooks: dict[str, Any] = {name: find_hook(ctx.task, name) for name in ctx.facts.hooks}
         self.has_state = "state_dict" in self.hooks
         self.saves_per_worker = ctx.facts.saves_task_state
+        self.lost_state = LostStateCheck(ctx, worker.model)
         self.settings = Settings(ctx.task, worker.model) if "after_update" in self.hooks else None
 
     def after_update(self) -> None:
@@ -76,6 +79,7 @@ class TaskHooks:
             optimizer_step_rng(worker.seed, worker.step, "hook"),
             gathering(reject_gather),
             self.settings.watching(),
+            self.lost_state.watching_hook(),
             worker.showing_update(),
             self.accessing_model(),
         ):
@@ -116,13 +120,18 @@ class TaskHooks:
             return {state_part(link.rank): {TASK_STATE: common[TASK_STATE]}}
         return {}
 
+    def saved_settings(self, resume: Resume) -> Mapping[str, Any]:
+        """Return the settings that ``load`` restores, by path."""
+        entry = resume.parts[COMMON_PART].get(TASK_STATE) or {}
+        return {} if self.settings is None else entry.get("settings", {})
+
     def load(self, resume: Resume) -> None:
         entry = resume.parts[COMMON_PART].get(TASK_STATE) or {}
         if entry.get("replaces_others"):
             text = "The workers saved different task states, but now all continue with the state of worker 0."
             self.ctx.emit("warning", text=text, once=True)
         if self.settings is not None:
-            self.settings.load(entry.get("settings", {}), resume.changed)
+            self.settings.load(self.saved_settings(resume), resume.changed)
         if not (self.has_state and "state" in entry):
             return
 

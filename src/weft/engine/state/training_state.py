@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from weft.config import COMMON_PART, part_of
+from weft.engine.attributes.lost_state import DIGESTS
 from weft.engine.attributes.state_warnings import overridden_state_warning
 from weft.engine.checks.restored_state import verify_optimizer, verify_weights
 from weft.engine.context import Context, Resume
@@ -44,8 +45,9 @@ class TrainingState:
         loading = self.worker.ctx.facts.loading
         initial = self.datasets.state_dict(loading.counters) if loading.saves_state else {}
         self._initial_datasets = {path: short_digest(value) for path, value in initial.items()}
+        self.hooks.lost_state.begin(skipped=[self.worker.optimizer, self.schedule, self.data.dataset])
 
-    def gather(self) -> dict[str, Any]:
+    def gather(self, records_digests: bool) -> dict[str, Any]:
         """Return the state that rank 0 saves for all workers. All ranks must call this together."""
         ctx = self.worker.ctx
         link = self.worker.link
@@ -59,7 +61,10 @@ class TrainingState:
             gathered = all_gather_state(link, dataset_state)
             state["datasets"] = dict(zip(streams, gathered, strict=True))  # by local batch
             state["initial_datasets"] = self._initial_datasets
-        return state | self.local()
+        state |= self.local()
+        if records_digests:  # last, because the task's state_dict may change attributes
+            state[DIGESTS] = self.hooks.lost_state.record()
+        return state
 
     def local(self) -> dict[str, Any]:
         """Return this worker's state, without what ``gather`` collects from the other ranks."""
@@ -118,6 +123,7 @@ class TrainingState:
         optimizer = self.worker.optimizer_state()
         verify_weights(ctx.verifier, self.model.state_dict(), common["model"], self.model.first_names)
         verify_optimizer(ctx.verifier, optimizer, worker_part.get("optimizer", common["optimizer"]))
+        self.hooks.lost_state.verify(resume)
 
     def _without_changed_settings(self, saved: Mapping[str, Any], initial: Mapping[str, str]) -> dict[str, Any]:
         """Drop the datasets' state that only the user has changed, and warn if training has changed it too."""
@@ -137,7 +143,7 @@ class TrainingState:
         worker = self.worker
         options = options_of(worker.optimizer)
         if worker.attributes is not None:
-            worker.attributes.load(resume)
+            worker.attributes.load(resume, self.hooks.saved_settings(resume))
         self.hooks.load(resume)
 
         # An attribute may refer to a parameter group or to a nested scheduler, and so undo the user's changes.

@@ -54,8 +54,10 @@ class CustomExchange(Exchange):
 
         self.worker = Worker(replica.link, dict(replica.params), replica.optimizer, replica.seed)
         self.worker.step = replica.step
+        replica.hooks.lost_state.add_pattern(pattern, self.worker)
         with torch.no_grad(), preserve_host_rng():  # a resume must not draw more numbers than the first start
             pattern.setup(self.worker)
+        replica.hooks.lost_state.begin_pattern()
         self._check_attributes()
 
     def _check_attributes(self) -> None:

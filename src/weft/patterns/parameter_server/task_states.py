@@ -9,6 +9,7 @@ import msgspec
 import safetensors.torch
 
 from weft.config import COMMON_PART
+from weft.engine.attributes.lost_state import DIGESTS
 from weft.engine.context import Context
 from weft.engine.facts import Facts
 from weft.engine.state.task_hooks import OWNERS, TASK_STATE, digest_of, owners_of, state_part
@@ -64,6 +65,8 @@ class TaskStates:
     def add_to(self, parts: dict[str, Any], workers: int) -> None:
         """Complete a checkpoint. A worker that is gone gets the state of the first one that is not."""
         first = self.received[min(self.received)]
+        if isinstance(first, dict) and DIGESTS in first:
+            parts[COMMON_PART][DIGESTS] = first.pop(DIGESTS)
         entries = [self.received.get(rank, first) for rank in range(workers)]
         owners = owners_of(list(map(digest_of, entries)))
         for owner in set(owners):

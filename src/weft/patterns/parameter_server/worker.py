@@ -14,6 +14,7 @@ from typing import cast
 import torch
 
 from weft.codecs.spec import NONE
+from weft.engine.attributes.lost_state import DIGESTS
 from weft.engine.context import Context, SafePoint
 from weft.engine.gradients.flat_buffers import movable
 from weft.engine.step.memory_meter import MEMORY_STEPS
@@ -275,7 +276,10 @@ def pull_parameters(
 
 def send_task_state(ctx: Context, replica: WorkerReplica, connection: ServerConnection, version: int) -> None:
     """Send the task's state after ``version`` updates to the coordinator."""
-    state = pack_state(ctx, replica.hooks.state())
+    entry = replica.hooks.state()
+    if ctx.rank == 0:
+        entry[DIGESTS] = replica.hooks.lost_state.record()
+    state = pack_state(ctx, entry)
     reply = m.TaskState(connection.epoch, version, len(state))
     connection.send(connection.view.lead, reply, [memoryview(state)])
 

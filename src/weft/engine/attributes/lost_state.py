@@ -1,0 +1,195 @@
+"""The ``restored_attributes`` check, which names the state that a restore loses.
+
+A save records the digests of what training has changed, and a restore compares them. What a hook has changed is
+probably state, and gets a warning. Anything else may be a cache or a timer, and is only listed in the summary.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+import msgspec
+from torch import nn
+
+from weft.config import COMMON_PART
+from weft.engine.attributes.digests import UNKNOWN, Digests, enclosing_paths, layout_of
+from weft.engine.attributes.state_warnings import OF_PATTERN, changed_keys_warning, lost_state_warning
+from weft.engine.attributes.write_marks import take_marks, written_paths
+from weft.engine.context import Context, Resume
+from weft.utils.name_lists import abbreviate_names
+from weft.verification import Check, is_due
+
+#: The key of the records in a checkpoint's common part. Rank 0's comes first, and each pipeline stage has one.
+DIGESTS = "attribute_digests"
+ABSENT = ""  # the digest of a value that does not exist
+
+
+class Record(msgspec.Struct):
+    """What training has changed on one worker.
+
+    Attributes:
+        layout: The settings that decide which part of the model ``rank`` runs.
+        digests: The digests of the changed values, by path.
+        by_hook: The paths that a hook has changed.
+    """
+
+    rank: int
+    layout: str
+    digests: dict[str, str]
+    by_hook: list[str]
+
+
+class LostStateCheck:
+    """Follows the attributes of one worker's task and model. Call ``begin`` before a checkpoint is loaded."""
+
+    def __init__(self, ctx: Context, model: nn.Module) -> None:
+        self.ctx = ctx
+        self.model = model
+        workload = ctx.pattern.workload
+        self.is_enabled = not (workload.has_private_data or workload.has_remote_data)
+        self._roots: dict[str, Any] = {"self": ctx.task, **dict(model.named_modules(prefix="model"))}
+        self._layout = f"{ctx.config.pattern} {ctx.config.pattern_options} {ctx.world}"
+        self._initial_shapes = shapes_of(model)
+        self._initial: dict[str, str] = {}
+        self._skipped: list[Any] = []
+        self._ignored: set[str] = set()
+        self._watched: dict[tuple[Any, ...], str] = {}
+        self._by_hook: set[str] = set()
+        self._calls = 0
+
+    def begin(self, skipped: Iterable[Any]) -> None:
+        """Note the values before training. Other checks cover the ``skipped`` objects."""
+        self._skipped = list(skipped)
+        if self.is_enabled:
+            self._initial = self._digests().by_path
+
+    def add_pattern(self, pattern: Any, worker: Any) -> None:
+        """Follow a custom pattern and what it adds to its new ``Worker``. Only the pattern's hooks change those."""
+        self._roots |= {"pattern": pattern, "worker": worker}
+        self._ignored = {f"worker.{name}" for name in vars(worker)}
+        self._by_hook |= {"worker", *(f"pattern.{name}" for name in vars(pattern))}
+
+    def begin_pattern(self) -> None:
+        """Note the custom pattern's values after its ``setup``, which a restore calls again."""
+        digests = self._digests().by_path
+        self._initial |= {path: digest for path, digest in digests.items() if path.startswith(OF_PATTERN)}
+
+    def _digests(self) -> Digests:
+        return Digests(self._roots, self.model, self._skipped, self._ignored)
+
+    def _is_by_hook(self, path: str) -> bool:
+        return not self._by_hook.isdisjoint(enclosing_paths(path))
+
+    @contextmanager
+    def watching_hook(self) -> Iterator[None]:
+        """Note what changes in this context. Marks miss a write through ``tensor.data``, so some calls use digests."""
+        self._calls += 1
+        if is_due(self._calls):
+            before = self._digests().by_path
+            yield
+            after = self._digests()
+            self._by_hook.update(changes_between(before, after.by_path))
+            self._watched = {keys: path for keys, path in after.mutable.items() if not self._is_by_hook(path)}
+        else:
+            marks = take_marks(self._roots, self._watched)
+            yield
+            self._by_hook.update(written_paths(marks, take_marks(self._roots, self._watched)))
+
+    def record(self) -> list[str]:
+        """Return this worker's entry for ``DIGESTS``. Warn if the model no longer fits a new one."""
+        self._check_keys()
+        if not self.is_enabled:
+            return []
+        changes = changes_between(self._initial, self._digests().by_path)
+        record = Record(self.ctx.rank, self._layout, changes, by_hook=list(filter(self._is_by_hook, changes)))
+        return [msgspec.json.encode(record).decode()]
+
+    def _check_keys(self) -> None:
+        shapes = shapes_of(self.model)
+        changed = sorted({name for name, _ in shapes.items() ^ self._initial_shapes.items()})
+        if changed:
+            self.ctx.emit("warning", text=changed_keys_warning(changed), once=True)
+            self._initial_shapes = shapes
+
+    def verify(self, resume: Resume) -> None:
+        """Compare the restored values with this worker's record, if it has one."""
+        why = why_not_compared(resume) if self.is_enabled else "Nothing about private data is stored."
+        if why:
+            self.ctx.verifier.skipped(Check.RESTORED_ATTRIBUTES, why)
+            return
+        first, *stages = (msgspec.json.decode(each, type=Record) for each in resume.parts[COMMON_PART][DIGESTS])
+        if self.ctx.rank == 0:
+            self._compare(first, is_same_pattern=resume.meta.get("pattern") == self.ctx.config.pattern)
+        for record in stages:
+            if (record.rank, record.layout) == (self.ctx.rank, self._layout):
+                self._compare(record, is_same_pattern=True)
+
+    def _compare(self, record: Record, is_same_pattern: bool) -> None:
+        self._by_hook.update(record.by_hook)
+        now = self._digests().by_path
+        lost = []
+        resharded = []
+        for path, saved in record.digests.items():
+            live = now.get(path, ABSENT)
+            if live == saved or is_unknown(path, now) or (path.startswith(OF_PATTERN) and not is_same_pattern):
+                continue
+            if live and saved and layout_of(live) != layout_of(saved):
+                resharded.append(path)
+            else:
+                lost.append(path)
+        self._report(lost, resharded)
+
+    def _report(self, lost: list[str], resharded: list[str]) -> None:
+        verifier = self.ctx.verifier
+        by_hook = self._attributes(filter(self._is_by_hook, lost))
+        others = [name for name in self._attributes(lost) if name not in by_hook]
+        if by_hook:
+            verifier.mismatch(Check.RESTORED_ATTRIBUTES, lost_state_warning(by_hook))
+        if others:
+            verifier.reset(Check.RESTORED_ATTRIBUTES, abbreviate_names(others))
+        if resharded:
+            names = abbreviate_names(self._attributes(resharded))
+            verifier.skipped(Check.RESTORED_ATTRIBUTES, f"The tensors in {names} are sharded differently now.")
+        elif not lost:
+            verifier.passed(Check.RESTORED_ATTRIBUTES)
+
+    def _attributes(self, paths: Iterable[str]) -> list[str]:
+        """Return the attributes that hold ``paths``, such as "self.average" for "self.average.0.weight"."""
+        names = set()
+        for path in paths:
+            attributes = (each for each in enclosing_paths(path) if each.rpartition(".")[0] in self._roots)
+            names.add(path if path.endswith(".requires_grad") else next(attributes, path))
+        return sorted(names)
+
+
+def why_not_compared(resume: Resume) -> str:
+    """Return why the attributes cannot be compared with those that were saved, or "" if they can."""
+    if not resume.parts[COMMON_PART].get(DIGESTS):
+        return "No digests of attributes were recorded with this checkpoint."
+    if resume.is_task_changed or resume.changed:
+        return "The task's code or options have changed."
+    return ""
+
+
+def changes_between(before: Mapping[str, str], after: Mapping[str, str]) -> dict[str, str]:
+    """Return the new digest of each value that was changed, added or removed."""
+    changes = {path: digest for path, digest in after.items() if digest not in (before.get(path), UNKNOWN)}
+    removed = (path for path in before if path not in after and not is_unknown(path, after))
+    return changes | dict.fromkeys(removed, ABSENT)
+
+
+def is_unknown(path: str, digests: Mapping[str, str]) -> bool:
+    """Return True if the value at ``path`` was not read, so that it may exist without a digest."""
+    return next((digests[each] for each in enclosing_paths(path) if each in digests), ABSENT) == UNKNOWN
+
+
+def shapes_of(model: nn.Module) -> dict[str, tuple[int, ...]]:
+    """Return the shapes of the parameters and persistent buffers. Unlike ``state_dict``, this calls no hook."""
+    shapes = {}
+    for prefix, module in model.named_modules(prefix="model"):
+        for name, tensor in (*module._parameters.items(), *module._buffers.items()):
+            if tensor is not None and name not in module._non_persistent_buffers_set:
+                shapes[f"{prefix}.{name}"] = () if nn.parameter.is_lazy(tensor) else tuple(tensor.shape)
+    return shapes
