@@ -109,6 +109,9 @@ class EquivalencePayload(TypedDict):
     update_tolerance: float
     by_shares: bool
     agrees_by_shares: bool
+    is_divided: NotRequired[bool]
+    about_loss: NotRequired[str]
+    not_compared: NotRequired[list[str]]
     steps: list[Any]  # the fields of each ``StepComparison``
 
 
@@ -263,7 +266,7 @@ class VerifiedPayload(TypedDict):
     """The outcome of one of the checks in ``weft.verification``. The launcher logs each outcome of a check once."""
 
     check: str
-    outcome: str  # "checked", "repaired", "differed" or "not_checked"
+    outcome: str  # "checked", "repaired", "differed", "not_checked" or "not_restored"
     text: str
 
 
@@ -278,6 +281,7 @@ class WitnessPayload(TypedDict):
     batch: Any
     loss: float | None
     draws: str
+    is_full_precision: NotRequired[bool]
     total_steps: NotRequired[int]
     why_no_loss: str
 

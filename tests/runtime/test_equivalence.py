@@ -180,6 +180,30 @@ def test_reference_uses_the_random_state_of_each_worker(tmp_path: Path, task: we
     assert values["by_shares"]
     assert difference(values) <= EQUAL
     assert "using each worker's random state" in values["text"]
+    assert "not compared: an undivided batch" in values["text"]
+    assert "equal to a single process" not in values["text"]
+
+
+class SummedDropout(Summed, Dropout):
+    pass
+
+
+@pytest.mark.full
+@pytest.mark.filterwarnings("ignore::UserWarning")
+def test_a_reference_that_divides_batches_does_not_excuse_a_summed_loss(tmp_path: Path) -> None:
+    assert "SummedDropout.loss" in str(refused(tmp_path, SummedDropout(), workers=2))
+    assert checked(tmp_path, SummedDropout(), workers=1)["text"].startswith("equal to a single process")
+
+
+class Flat(Regression):
+    def loss(self, model: nn.Module, batch: Any) -> Tensor:
+        return 0 * super().loss(model, batch)
+
+
+@pytest.mark.full
+@pytest.mark.filterwarnings("ignore::UserWarning")
+def test_zero_gradients_are_inconclusive(tmp_path: Path) -> None:
+    assert checked(tmp_path, Flat(), workers=2)["text"].startswith("inconclusive")
 
 
 @pytest.mark.full

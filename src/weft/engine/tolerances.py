@@ -5,6 +5,9 @@ All values are relative to the norm of the gradient, or to the loss. This module
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from typing import Literal
+
 #: The tolerance by kind of check, and by the least precise dtype of the computation.
 TOLERANCES = {
     # --check-equivalence for a task. float16 has 11 bits of precision, and summation loses some. The bfloat16 value is
@@ -23,9 +26,42 @@ TOLERANCES = {
     "same layout": {"float64": 1e-9, "float32": 1e-5, "float16": 2**-8, "bfloat16": 2**-6},
     "other layout": {"float64": 1e-5, "float32": 2e-3, "float16": 2**-6, "bfloat16": 2**-4},
 }
+NOISE_TRIALS = 3  # the repetitions with which a check measures the rounding noise of a loss
+NOISE_MARGIN = 10  # by which a difference must exceed that noise, which so few trials may underestimate
 
 
 def base_tolerance(check: str, dtype: str) -> float:
     """Look up a tolerance. A dtype that is not in the table counts as float16."""
     by_dtype = TOLERANCES[check]
     return by_dtype.get(dtype, by_dtype["float16"])
+
+
+def least_precise(dtypes: Iterable[str]) -> str:
+    """Return the least precise floating-point dtype among ``dtypes``, or float32 if there is none."""
+    floats = sorted(dtype for dtype in dtypes if "float" in dtype)
+    return max(floats, key=lambda dtype: base_tolerance("same layout", dtype), default="float32")
+
+
+def compare_repeated_loss(
+    loss: float, before: float, is_exact: bool, dtype: str
+) -> Literal["equal", "unclear", "different"]:
+    """Compare the loss of a repeated training step with its earlier value.
+
+    A step cannot run again to measure its noise, so a difference that ``dtype`` could explain is unclear.
+
+    Args:
+        is_exact: Whether both steps have run the same operations in the same order.
+    """
+    difference = abs(loss - before) / max(1.0, abs(before))
+    tolerance = 1e-9 if is_exact else 1e-3
+    rounding = 0.0 if is_exact else base_tolerance("same layout", dtype)
+    if difference > max(tolerance, rounding):
+        return "different"
+    return "equal" if difference <= tolerance and (loss or before) else "unclear"
+
+
+def describe_unclear_loss(step: int, loss: float, before: float) -> str:
+    return (
+        f"Step {step} had a loss of {before:.6g}, and of {loss:.6g} when it was repeated. These values cannot tell "
+        "lost state from rounding."
+    )

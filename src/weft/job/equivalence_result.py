@@ -9,6 +9,7 @@ import msgspec
 
 from weft.engine.facts import Facts
 from weft.engine.tolerances import base_tolerance
+from weft.utils.name_lists import counted
 
 
 class StepComparison(msgspec.Struct, frozen=True, kw_only=True):
@@ -21,6 +22,7 @@ class StepComparison(msgspec.Struct, frozen=True, kw_only=True):
         own: The same difference, relative to the norm of that parameter's reference gradient.
         update_difference: The difference in the parameters after the update, relative to the size of all updates.
         update_name: The parameter that differs most after the update.
+        is_zero: Whether the reference gradient is zero, so that an agreement shows nothing.
     """
 
     step: int
@@ -33,6 +35,7 @@ class StepComparison(msgspec.Struct, frozen=True, kw_only=True):
     own: float
     update_difference: float = 0.0
     update_name: str = ""
+    is_zero: bool = False
 
 
 class Equivalence(msgspec.Struct, frozen=True, kw_only=True):
@@ -44,6 +47,9 @@ class Equivalence(msgspec.Struct, frozen=True, kw_only=True):
         steps: The compared steps, up to the first one that differs by more than ``tolerance``.
         agrees_by_shares: Whether the difference disappears when the single process computes the local batches one by
             one.
+        is_divided: Whether the single process had to divide the global batch as the workers do.
+        about_loss: The preflight's evidence that this division changes the gradient, if there is any.
+        not_compared: What else the check could not compare, as noun phrases.
     """
 
     tolerance: float
@@ -51,6 +57,9 @@ class Equivalence(msgspec.Struct, frozen=True, kw_only=True):
     by_shares: bool
     steps: list[StepComparison]
     agrees_by_shares: bool = False
+    is_divided: bool = False
+    about_loss: str = ""
+    not_compared: list[str] = []
 
     @property
     def worst(self) -> StepComparison:
@@ -58,7 +67,7 @@ class Equivalence(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def holds(self) -> bool:
-        return self.updates_agree and self.worst.difference <= self.tolerance
+        return self.updates_agree and self.worst.difference <= self.tolerance and not self.about_loss
 
     @property
     def updates_agree(self) -> bool:
@@ -71,10 +80,15 @@ class Equivalence(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def text(self) -> str:
-        noun = "steps" if len(self.steps) > 1 else "step"
-        count = f"{len(self.steps)} {noun}"
-        how = ", using each worker's random state for its local batch" if self.by_shares else ""
-        return f"equal to a single process within {format_upper_bound(self.worst.difference)} over {count}{how}"
+        if all(step.is_zero for step in self.steps):
+            return "inconclusive, because all gradients were zero"
+        bound = f"within {format_upper_bound(self.worst.difference)} over {counted(len(self.steps), 'step')}"
+        text = f"equal to a single process {bound}"
+        missing = self.not_compared
+        if self.is_divided:
+            text = f"matches a reference that divides batches like the run {bound}, using each worker's random state"
+            missing = ["an undivided batch, because the task draws random numbers", *missing]
+        return f"{text}; not compared: {'; '.join(missing)}" if missing else text
 
     @property
     def values(self) -> dict[str, Any]:
@@ -107,6 +121,12 @@ def describe_worst_step(equivalence: Equivalence) -> str:
 
 
 def failure_message(equivalence: Equivalence, facts: Facts) -> str:
+    if equivalence.about_loss:
+        return (
+            "Not equal to a single process: the workers match only a reference that divides batches as they do. "
+            f"{equivalence.about_loss.removesuffix('.')}. Nothing was trained. To train anyway, remove "
+            "--check-equivalence."
+        )
     if equivalence.updates_agree:
         finding = f"{equivalence.tolerance:.2g} at {describe_worst_step(equivalence)}. {cause(equivalence, facts)}"
     else:

@@ -20,6 +20,13 @@ DEVICE_FAULT = re.compile(
 Unit = Literal["gpu", "host", "worker"]
 
 
+class BrokenCheck(errors.WeftError):
+    """Raised by a worker that cannot finish a check in which the others may be waiting for it."""
+
+    def __init__(self, check: str, why: str) -> None:
+        super().__init__(f"{check}: {why}")
+
+
 @dataclass(frozen=True)
 class Failure:
     """A description of how a process failed.

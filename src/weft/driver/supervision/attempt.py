@@ -10,7 +10,7 @@ import math
 import secrets
 import signal
 import time
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 import msgspec
 
@@ -70,6 +70,7 @@ class SupervisedRun:
     revisions: list[list[str]]  # see Origin.revisions
     init_from: str  # see Job.init_from
     pause_at: int = 0  # the step to pause at, or 0
+    broken_checks: dict[str, str] = field(default_factory=dict)  # why each one is skipped in later attempts
 
     @property
     def resume_command(self) -> str:
@@ -101,7 +102,7 @@ class Attempt:
         self.job = Job(
             config=config if number == 0 else msgspec.structs.replace(config, faults=[]),
             run_dir=str(run.folder.path),
-            facts=prepared.facts,
+            facts=msgspec.structs.replace(prepared.facts, unchecked=prepared.facts.unchecked | run.broken_checks),
             total_steps=prepared.total_steps,
             saving=prepared.saving,
             pause_at=run.pause_at,

@@ -10,6 +10,7 @@ from weft.clusters.base import Session
 from weft.config import Config
 from weft.driver.planning.prepare import Prepared
 from weft.driver.restart_limit import RestartLimit
+from weft.engine.tolerances import compare_repeated_loss, describe_unclear_loss, least_precise
 from weft.events import Event, losses_of
 from weft.report.run_log import RunLog
 from weft.verification import Check, Verifier
@@ -45,7 +46,11 @@ class Replays:
 
         # Other processors and parallel kernels round differently, and training soon amplifies the difference.
         is_exact = is_restart and self.session.is_local and prepared.facts.device == "cpu" and config.threads == 1
-        self.tolerance = 1e-9 if is_exact else 1e-3
+        self.is_exact = is_exact
+        dtypes = [prepared.pattern.step_options.autocast_dtype, *(param.dtype for param in prepared.facts.params)]
+        if prepared.facts.device == "cuda" and "float32" in dtypes:
+            dtypes.append("float16")  # TF32 has the same precision
+        self.dtype = least_precise(dtypes)
         self.expected = {step: loss for step, loss in totals.logged.items() if is_exact or step <= totals.step + 2}
         self.first_step = totals.step
         self.verifier = Verifier(self._emit_finding)
@@ -78,12 +83,15 @@ class Replays:
             self._confirm(event.step)
 
     def _compare(self, step: int, loss: float, before: float) -> None:
-        if abs(loss - before) > self.tolerance * max(1, abs(before)):
+        outcome = compare_repeated_loss(loss, before, self.is_exact, self.dtype)
+        if outcome == "unclear":
+            self.verifier.skipped(Check.REPEATED_LOSSES, describe_unclear_loss(step, loss, before))
+        elif outcome == "different":
             self.expected.clear()
             self.verifier.mismatch(
                 Check.REPEATED_LOSSES,
                 f"Step {step} was repeated with a loss of {loss:.10g} instead of {before:.10g}, so the result may "
-                "differ from an undisturbed run. Likely causes are state that no checkpoint holds (in a Dataset, an "
+                "differ from an undisturbed run. Possible causes are state that no checkpoint holds (in a Dataset, an "
                 "iterator or a global variable), changed code or data, or faulty hardware.",
             )
         else:

@@ -27,8 +27,10 @@ from weft.job.spec import SNAPSHOT
 from weft.report.exporters import Observer
 from weft.report.run_log import RunLog
 from weft.report.totals import RunTotals
+from weft.resilience.failure_policy import BrokenCheck
 from weft.storage.run_folder import RESULT, RunFolder
 from weft.user_code.pinned_sources import read_pattern_sources
+from weft.verification import Check, Verifier
 
 
 def supervise(
@@ -118,6 +120,11 @@ def log_plan(prepared: Prepared, log: RunLog) -> None:
         log.emit("measured", **prepared.new_measurements)
     for text in prepared.warnings:
         log.emit("warning", text=text)
+    verifier = Verifier(log.emit)
+    if prepared.facts.is_divisible:
+        verifier.passed(Check.DIVIDED_BATCH)
+    for name, why in prepared.facts.unchecked.items():
+        verifier.skipped(Check(name), why)
     if prepared.equal:
         log.emit("equivalence", **prepared.equal.values)
 
@@ -161,7 +168,12 @@ def train(run: SupervisedRun, checkpoint: NewestCheckpoint | None) -> Supervised
         failed = attempt.supervise()
 
         # Choose the snapshot or checkpoint for the next attempt, if there is to be one.
-        if failed is not None and run.saver.skip_damaged(checkpoint, failed.culprit):
+        if failed is not None and failed.culprit.kind == BrokenCheck.__name__:
+            if not abandon_check(run, failed, first_step=checkpoint.step if checkpoint else 0):
+                break
+            run.saver.begin_restart()
+            checkpoint = roll_back(run, "a check raised an error and is now skipped")
+        elif failed is not None and run.saver.skip_damaged(checkpoint, failed.culprit):
             run.saver.begin_restart()
             checkpoint = roll_back(run, "the checkpoint is damaged")
             if run.interrupts.count:
@@ -176,6 +188,23 @@ def train(run: SupervisedRun, checkpoint: NewestCheckpoint | None) -> Supervised
         else:
             break
     return run
+
+
+def abandon_check(run: SupervisedRun, failed: FailedAttempt, first_step: int) -> bool:
+    """Record the check that has ended an attempt as not checked. Return True if the run needs another attempt."""
+    check, _, why = failed.culprit.message.partition(": ")
+    run.broken_checks[check] = why
+    Verifier(run.log.emit).skipped(Check(check), why)
+
+    # An attempt records its witness after its last checkpoint and evaluation.
+    totals = run.log.totals
+    if check == Check.WITNESS_LOSS and totals.step > first_step and run.is_over:
+        if totals.step < run.prepared.total_steps and not totals.ended_early:
+            run.log.emit("stopped", reason="asked to")
+        return False
+    if run.interrupts.count:
+        raise Interrupted(f"Stopped without a new checkpoint. Resume with: {run.resume_command}")
+    return True
 
 
 def adopt_older_checkpoint(run: SupervisedRun, checkpoint: NewestCheckpoint) -> None:

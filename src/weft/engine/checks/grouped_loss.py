@@ -52,15 +52,23 @@ class Examples:
     def shapes(self, *positions: int) -> list[torch.Size]:
         return [tensor.shape for _, tensor in tensors_in(self.batch(positions)) if not tensor.is_nested]
 
-    def probe_batches(self, task: Task) -> list[Any]:
-        """Return a batch of short examples, one of an example that would pad them, and one of all these."""
+    def probe_batches(self, task: Task, max_tokens: int | None = None) -> list[Any]:
+        """Return a batch of short examples, one of an example that would pad them, and one of all these.
+
+        The list is empty if no two examples fit in ``max_tokens``.
+        """
         lengths = lengths_of(task, self.examples)
-        order = np.argsort(lengths, kind="stable").tolist()
+        budget = max_tokens or math.inf
+        order = [k for k in np.argsort(lengths, kind="stable").tolist() if 2 * lengths[k] <= budget]
+        if len(order) < 2:
+            return []
         counted = (k for k in order[:-1] if count_examples(task, self.batch([k])))  # the others would show nothing
         short = list(islice(counted, 2)) or order[:1]
         unpadded = self.shapes(short[-1])
         longer = (k for k in order if lengths[k] > 2 * lengths[short[-1]] and self.shapes(k) != unpadded)
         long = next(longer, order[-1])
+        if 3 * lengths[long] > budget:
+            short = short[:1]
         return [self.batch(positions) for positions in (short, [long], [*short, long])]
 
 

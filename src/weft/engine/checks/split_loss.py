@@ -22,11 +22,14 @@ from torch.utils._pytree import tree_leaves
 from torch.utils.data import IterableDataset
 
 from weft.comm.link import Link, SoloLink
+from weft.data.length_groups import group
 from weft.data.seeding import key_int
 from weft.data.shards import Shards
+from weft.engine.checks.check_errors import containing_errors
 from weft.engine.context import Context
 from weft.engine.feed.data_feed import report_once
 from weft.engine.feed.loading.dataset_state import DatasetState
+from weft.engine.feed.loading.grouper import lengths_of
 from weft.engine.feed.loading.keyed_batches import make_batch_loader
 from weft.engine.feed.loading.lazy_handles import remember_unread
 from weft.engine.feed.validation_sets import (
@@ -44,14 +47,12 @@ from weft.engine.model.task_device import place_modules
 from weft.engine.side_effects import own_generators, undoing_side_effects, writable_part
 from weft.engine.step.forward_backward import ForwardBackward, Precision
 from weft.engine.step.training_data import MIN_BATCH_WITH_STATISTICS
-from weft.engine.tolerances import TOLERANCES, base_tolerance
+from weft.engine.tolerances import NOISE_MARGIN, NOISE_TRIALS, TOLERANCES, base_tolerance
 from weft.errors import CommError
 from weft.utils.tracebacks import one_line
 from weft.verification import Check
 
 DTYPES = list(TOLERANCES["split"])  # from the most to the least precise
-NOISE_TRIALS = 3
-NOISE_MARGIN = 10  # by which a difference must exceed the noise, which so few trials may underestimate
 PERTURBATION_EPS = 2
 NO_REQUEST = -1
 
@@ -116,7 +117,7 @@ class SplitCheck:
         """
         if not self.is_due:
             return
-        why_not = why_not_repeatable(self.ctx) or self._load_batch()
+        why_not = self.ctx.facts.unchecked.get(Check.SPLIT_LOSS) or why_not_repeatable(self.ctx) or self._load_batch()
         if not why_not and self.link.rank == 0:
             why_not = self._run_reference(model, running)
             self._share(1, self._expected, DTYPES.index(self._dtype))
@@ -164,7 +165,12 @@ class SplitCheck:
             remember_unread(ctx.unread, **sources)
             with DatasetState(**sources).preserved(ctx.facts.loading.counters):
                 seed_everything(self.seed)
-                self._batch = copy.deepcopy(make_batch_loader(dataset, ctx, name)(np.arange(size) % len(dataset)))
+                batches = make_batch_loader(dataset, ctx, name)
+                indices = np.arange(size) % len(dataset)
+                if ctx.facts.grouping is not None:
+                    lengths = lengths_of(ctx.task, batches.examples(indices))
+                    indices = indices[group(lengths, ctx.facts.grouping.limits)[0]]
+                self._batch = copy.deepcopy(batches(indices))
             digest = zlib.crc32(fingerprint(list(tensors_in(self._batch)), default=repr).encode())
         except Exception as error:  # training reports it, if it ever loads these examples
             why_not = f"Its batch cannot be loaded ({type(error).__name__}: {one_line(error)})."
@@ -208,13 +214,22 @@ class SplitCheck:
         """Compute the loss as the workers now do, and stop the run if it differs from the reference."""
         if not math.isfinite(self._expected):
             return
+        with containing_errors(self.ctx, Check.SPLIT_LOSS, self.ctx.pattern.capabilities.splits_model):
+            self._compare(passes)
+        self._batch = None
+        if "compile" in self.options:  # or torch would compile for any shape, if the first real batch has another one
+            torch._dynamo.pgo.reset_code_state()
+
+    def _compare(self, passes: ForwardBackward) -> None:
         loss = self._loss(passes, self.seed)
         difference = abs(loss - self._expected)
         scale = max(1.0, abs(self._expected))
         tolerance = base_tolerance("split", self._dtype) * scale
         # The loss of an untrained model hardly depends on its function, so half precision would excuse almost anything.
         expected_error = min(tolerance, base_tolerance("split", "float32") * scale) if self.keeps_kernels else tolerance
-        if difference <= expected_error:
+        if loss == self._expected == 0:
+            self.ctx.verifier.skipped(Check.SPLIT_LOSS, "The loss of the initial weights is zero.")
+        elif difference <= expected_error:
             self.ctx.verifier.passed(Check.SPLIT_LOSS)
         elif why_unfair := self._why_unfair(passes, loss, difference):
             self.ctx.verifier.skipped(
@@ -224,9 +239,6 @@ class SplitCheck:
             self.ctx.verifier.mismatch(
                 Check.SPLIT_LOSS, self._describe_mismatch(loss), is_certain=difference > tolerance
             )
-        self._batch = None
-        if "compile" in self.options:  # or torch would compile for any shape, if the first real batch has another one
-            torch._dynamo.pgo.reset_code_state()
 
     def _loss(self, passes: ForwardBackward, seed: int) -> float:
         """Return the loss of the workers of the first local batch, on all ranks."""
@@ -255,7 +267,7 @@ class SplitCheck:
         return (
             f"With {' and '.join(changes)}, {type(self.ctx.task).__name__}.loss is {loss:.6g} on a micro-batch for "
             f"which the unchanged model gives {self._expected:.6g}, so the run would train another function. This "
-            "happens if the model takes another branch when it detects FSDP, DTensors, torch.distributed or "
+            "can happen if the model takes another branch when it detects FSDP, DTensors, torch.distributed or "
             "torch.compile, or if it reads a parameter's shard. Remove that dependency, or use --pattern allreduce "
             "without recompute and compile."
         )

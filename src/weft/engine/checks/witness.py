@@ -19,6 +19,7 @@ import torch
 from weft.comm.link import Link
 from weft.data.partition import Indices
 from weft.data.seeding import key_int
+from weft.engine.checks.check_errors import containing_errors, describe_error
 from weft.engine.context import Context, Resume
 from weft.engine.evaluation.validation import Validation
 from weft.engine.feed.batches import SPARE_BATCH_SIZE, BatchLoader
@@ -26,13 +27,17 @@ from weft.engine.feed.data_feed import Feed, IndexedFeed
 from weft.engine.feed.loading.dataset_state import DatasetState
 from weft.engine.inspection.fingerprints import fingerprint, sample_of
 from weft.engine.inspection.rng_state import seed_cpu
-from weft.engine.step.forward_backward import ForwardBackward
+from weft.engine.model.activation_memory import discarding_activations
+from weft.engine.model.precision import full_precision
+from weft.engine.model.rounding import rounding_allowance
+from weft.engine.step.forward_backward import ForwardBackward, Trial
 from weft.engine.step.training_data import TrainingData
-from weft.engine.tolerances import base_tolerance
+from weft.engine.tolerances import base_tolerance, least_precise
+from weft.errors import CommError
+from weft.resilience.failure_policy import BrokenCheck
 from weft.task import Task
 from weft.task_support.progress import read_fields
 from weft.utils.run_origin import Sample
-from weft.utils.tracebacks import one_line
 from weft.verification import Check, Verifier
 
 NEXT_EXAMPLES = 16
@@ -62,6 +67,7 @@ class Witness(msgspec.Struct, kw_only=True):
         numerics: The settings that decide how the loss is rounded.
         draws: The settings that decide which random numbers the loss gets, or "" if it uses none.
         dtype: The least precise dtype of the computation.
+        is_full_precision: Whether TF32 was turned off. Earlier releases left it on.
         total_steps: The run's length if the task has read it, or 0.
         why_no_loss: Why ``loss`` is missing.
     """
@@ -74,6 +80,7 @@ class Witness(msgspec.Struct, kw_only=True):
     batch: Sample = Sample()
     loss: float | None = None
     draws: str = ""
+    is_full_precision: bool = False
     total_steps: int = 0
     why_no_loss: str = ""
 
@@ -86,7 +93,7 @@ def recording_witness(replica: WitnessSource, feed: Feed) -> Iterator[None]:
     that neither its side effects nor its failure can affect the result.
     """
     ctx = replica.ctx
-    if ctx.pattern.workload.has_private_data:
+    if ctx.pattern.workload.has_private_data or Check.WITNESS_LOSS in ctx.facts.unchecked:
         yield
         return
     witness, batch = load_examples(replica, feed)
@@ -95,12 +102,19 @@ def recording_witness(replica: WitnessSource, feed: Feed) -> Iterator[None]:
     try:
         if all_agree(replica, batch is not None):
             is_reporter = add_loss(replica, witness, batch)
-    except Exception as error:  # the other workers of a split model notice that this one exits
-        witness.why_no_loss = describe_failure(error)
-    if "total_steps" in read_fields(ctx.task):
-        witness.total_steps = ctx.total_steps
-    if is_reporter:
-        ctx.emit("witness", **msgspec.to_builtins(witness))
+    except CommError as error:
+        witness.why_no_loss = describe_error(error)
+    except Exception as error:
+        witness.why_no_loss = describe_error(error)
+        # On CPUs, the other workers of a split model notice that this one exits. In NCCL, they would keep waiting.
+        if replica.computes_jointly and ctx.device.type == "cuda":
+            raise BrokenCheck(Check.WITNESS_LOSS, witness.why_no_loss) from error
+        ctx.verifier.skipped(Check.WITNESS_LOSS, witness.why_no_loss)
+    finally:
+        if "total_steps" in read_fields(ctx.task):
+            witness.total_steps = ctx.total_steps
+        if is_reporter:
+            ctx.emit("witness", **msgspec.to_builtins(witness))
 
 
 def verify_witness(replica: WitnessSource, feed: Feed, resume: Resume) -> bool:
@@ -109,6 +123,8 @@ def verify_witness(replica: WitnessSource, feed: Feed, resume: Resume) -> bool:
     before = msgspec.convert(resume.witness, Witness | None)
     if ctx.pattern.workload.has_private_data:
         why = "Nothing about private data is stored."
+    elif Check.WITNESS_LOSS in ctx.facts.unchecked:
+        why = ctx.facts.unchecked[Check.WITNESS_LOSS]
     elif before is None:
         why = "No witness was recorded with this checkpoint."
     elif resume.is_task_changed:
@@ -126,25 +142,27 @@ def verify_witness(replica: WitnessSource, feed: Feed, resume: Resume) -> bool:
 def compare(replica: WitnessSource, feed: Feed, before: Witness) -> bool:
     verifier = replica.ctx.verifier
     now, batch = load_examples(replica, feed)
+    now.is_full_precision = before.is_full_precision
 
-    # A split model cannot recover from an error, so it runs only batches on which the loss has worked.
+    # A split model must restart after an error, so it runs only batches on which the loss has worked.
     if replica.computes_jointly and replica.data.local_batch:
         is_same_batch = before.sampling == now.sampling
     else:
-        compare_examples(verifier, before, now)
+        if isinstance(feed, IndexedFeed):
+            compare_examples(verifier, before, now)
         is_same_batch = before.batch.equals(now.batch)
     if before.loss is None or not all_agree(replica, batch is not None and is_same_batch):
         why = before.why_no_loss or now.why_no_loss or "The witness batch differs from the recorded one."
         verifier.skipped(Check.WITNESS_LOSS, why)
         return False
 
-    try:
-        if add_loss(replica, now, batch):
-            compare_losses(verifier, before, now)
-    except Exception as error:
-        if replica.computes_jointly:
-            raise
-        verifier.skipped(Check.WITNESS_LOSS, describe_failure(error))
+    with containing_errors(replica.ctx, Check.WITNESS_LOSS, replica.computes_jointly):
+        is_reporter = add_loss(replica, now, batch)
+        differs = is_reporter and losses_differ(verifier, before, now)
+        if not all_agree(replica, not differs):
+            allowance = measure_rounding(replica, now, batch)
+            if differs:
+                report_difference(verifier, before, now, allowance)
     return True
 
 
@@ -157,34 +175,52 @@ def all_agree(replica: WitnessSource, is_ready: bool) -> bool:
     return not unready.item()
 
 
-def describe_failure(error: Exception) -> str:
-    return f"The task raises an error on the witness batch ({type(error).__name__}: {one_line(error)})."
-
-
-def compare_losses(verifier: Verifier, before: Witness, now: Witness) -> None:
-    if before.loss is None or now.loss is None:
-        verifier.skipped(Check.WITNESS_LOSS, now.why_no_loss)
-        return
-    if before.draws and now.draws and before.draws != now.draws:
-        verifier.skipped(Check.WITNESS_LOSS, "The loss samples different random numbers under this layout.")
-        return
-
+def losses_differ(verifier: Verifier, before: Witness, now: Witness) -> bool:
+    """Return True if the losses differ by more than the base tolerance. Otherwise, report the outcome."""
     kind = "same layout" if before.numerics == now.numerics else "other layout"
     tolerance = max(base_tolerance(kind, each.dtype) for each in (before, now))
-    if abs(now.loss - before.loss) <= tolerance * max(1.0, abs(before.loss)):
+    if before.loss is None or now.loss is None:
+        verifier.skipped(Check.WITNESS_LOSS, now.why_no_loss)
+    elif before.draws and now.draws and before.draws != now.draws:
+        verifier.skipped(Check.WITNESS_LOSS, "The loss samples different random numbers under this layout.")
+    elif before.loss == now.loss == 0:
+        verifier.skipped(Check.WITNESS_LOSS, "The loss of the witness batch is zero.")
+    elif abs(now.loss - before.loss) <= tolerance * max(1.0, abs(before.loss)):
         verifier.passed(Check.WITNESS_LOSS)
+    else:
+        return True
+    return False
+
+
+def measure_rounding(replica: WitnessSource, witness: Witness, batch: Any) -> float:
+    def difference_of_rerun() -> float:
+        trial = run_loss(replica, witness, batch)
+        return 0.0 if trial is None or witness.loss is None else trial.loss - witness.loss
+
+    return rounding_allowance(difference_of_rerun)
+
+
+def report_difference(verifier: Verifier, before: Witness, now: Witness, allowance: float) -> None:
+    assert before.loss is not None
+    assert now.loss is not None
+    finding = (
+        f"The loss of a fixed batch was {before.loss:.8g} when step {now.step} was saved, but is "
+        f"{now.loss:.8g} after restoring it"
+    )
+    if abs(now.loss - before.loss) <= allowance:
+        verifier.skipped(Check.WITNESS_LOSS, f"{finding}. Rounding can change it that much.")
         return
     verifier.mismatch(
         Check.WITNESS_LOSS,
-        f"The loss of a fixed batch was {before.loss:.8g} when step {now.step} was saved, but is "
-        f"{now.loss:.8g} after restoring it, so the result may differ from an undisturbed run. The loss depends on "
-        "something that the checkpoint does not hold, such as a global variable, a file, a non-persistent buffer or "
-        "the run's length. Keep what training changes in a buffer of the model or in the task's state_dict.",
+        f"{finding}, so the result may differ from an undisturbed run. That exceeds the measured effect of rounding. "
+        "Check whether the loss reads something that the checkpoint does not hold, such as a global variable, a file "
+        "or a non-persistent buffer. Keep what training changes in a buffer of the model or in the task's state_dict.",
     )
 
 
 def compare_examples(verifier: Verifier, before: Witness, now: Witness) -> None:
     if before.examples is None or now.examples is None:
+        verifier.skipped(Check.NEXT_EXAMPLES, "The next examples could not be loaded for the comparison.")
         return
     is_sampled_alike = before.sampling == now.sampling
     if not before.examples.exact or not now.examples.exact:
@@ -213,7 +249,8 @@ def load_examples(replica: WitnessSource, feed: Feed) -> tuple[Witness, Any]:
         step=replica.step,
         sampling=repr(sampling),
         numerics=fingerprint(numerics, default=repr),
-        dtype=least_precise_dtype(replica),
+        dtype=least_precise([ctx.pattern.step_options.autocast_dtype, *(param.dtype for param in ctx.facts.params)]),
+        is_full_precision=True,
     )
     validation = replica.validation.batches
     try:
@@ -226,7 +263,7 @@ def load_examples(replica: WitnessSource, feed: Feed) -> tuple[Witness, Any]:
             return witness, None
         witness.batch = sample_of(batch)
     except Exception as error:
-        witness.why_no_loss = describe_failure(error)
+        witness.why_no_loss = describe_error(error)
         return witness, None
     return witness, batch
 
@@ -245,6 +282,9 @@ def peek(replica: WitnessSource, feed: IndexedFeed) -> tuple[Sample, Any]:
 
 def batch_size(replica: WitnessSource) -> int:
     """Return a size that any model accepts, and that needs no more memory than training does."""
+    grouping = replica.ctx.facts.grouping
+    if grouping is not None and grouping.limits.tokens:
+        return 1
     data = replica.data
     microbatch = math.ceil(replica.ctx.config.batch / data.num_local_batches / data.num_microbatches)
     return max(replica.ctx.facts.least_examples, min(SPARE_BATCH_SIZE, microbatch))
@@ -268,9 +308,8 @@ def load(replica: WitnessSource, batches: BatchLoader, indices: Indices) -> Any:
 
 def add_loss(replica: WitnessSource, witness: Witness, batch: Any) -> bool:
     """Complete ``witness``. Return False on the workers of a split model that do not have the first batch's loss."""
-    seed = key_int(replica.seed, "witness") >> 1
-    first = replica.passes.trial_loss(copy.deepcopy(batch), seed)
-    second = replica.passes.trial_loss(copy.deepcopy(batch), seed)
+    first = run_loss(replica, witness, batch)
+    second = run_loss(replica, witness, batch)
     if first is None or second is None or (replica.computes_jointly and replica.data.local_batch):
         return False
 
@@ -286,9 +325,14 @@ def add_loss(replica: WitnessSource, witness: Witness, batch: Any) -> bool:
     return True
 
 
-def least_precise_dtype(replica: WitnessSource) -> str:
-    ctx = replica.ctx
-    dtypes = {param.dtype for param in ctx.facts.params if "float" in param.dtype}
-    if ctx.pattern.step_options.uses_autocast:
-        dtypes.add(ctx.pattern.step_options.autocast_dtype)
-    return max(sorted(dtypes), key=lambda dtype: base_tolerance("same layout", dtype), default="float32")
+def run_loss(replica: WitnessSource, witness: Witness, batch: Any) -> Trial | None:
+    """Compute the loss without saving activations if possible, because the last step's gradients still exist."""
+    seed = key_int(replica.seed, "witness") >> 1
+    with full_precision() if witness.is_full_precision else contextlib.nullcontext():
+        try:
+            with discarding_activations():
+                return replica.passes.trial_loss(copy.deepcopy(batch), seed)
+        except RuntimeError:
+            if replica.computes_jointly:
+                raise
+        return replica.passes.trial_loss(copy.deepcopy(batch), seed)  # the loss may compute gradients itself

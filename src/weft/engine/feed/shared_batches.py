@@ -74,7 +74,9 @@ class SharedBatches:
             digests = set().union(*all_gather_object(link, sorted(digests)))
             link.traffic.bytes_sent, link.traffic.messages = counted  # a check is not part of the pattern's traffic
         if digests == {""}:
-            self._ctx.verifier.skipped(Check.SHARED_BATCHES, "The batches contain sparse or nested tensors.")
+            self._ctx.verifier.skipped(
+                Check.SHARED_BATCHES, "The batches contain sparse or nested tensors, or unreadable objects."
+            )
             return
         if len(digests) == 1:
             self._ctx.verifier.passed(Check.SHARED_BATCHES)
@@ -107,10 +109,13 @@ class SharedBatches:
 
 
 def digest_of(batch: Any) -> str:
-    """Return a fingerprint of a batch, or "" if it has a tensor whose elements cannot be read one by one."""
-    if any(tensor.layout != torch.strided or tensor.is_nested for _, tensor in tensors_in(batch)):
+    """Return a fingerprint of a batch, or "" if its elements cannot be read one by one."""
+    try:
+        if any(tensor.layout != torch.strided or tensor.is_nested for _, tensor in tensors_in(batch)):
+            return ""
+        return fingerprint(batch, default=lambda other: placeable_fields(other) or repr(sample_of(other)))[:16]
+    except Exception:  # a batch may hold any object
         return ""
-    return fingerprint(batch, default=lambda other: placeable_fields(other) or repr(sample_of(other)))[:16]
 
 
 def contents_of(value: Any) -> Any:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import math
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
@@ -39,6 +38,7 @@ def compare(handle: ProcessHandle) -> None:
     by_shares = agrees_by_shares = False
     is_joint = reference.world > 1 and request.facts.global_batch.is_used
     steps: list[StepComparison] = []
+    not_compared = []
     for step in range(1, request.steps + 1):
         # Compare the gradients.
         recorded = load_record(folder, GRADIENTS, step)
@@ -54,6 +54,7 @@ def compare(handle: ProcessHandle) -> None:
         if by_shares:
             loss = reference.run_local_batches()
         if recorded.has_overflow:
+            not_compared.append(f"step {step}, which overflowed in float16")
             reference.advance()
             continue
         steps.append(compare_gradients(step, reference.gradients(), loss, recorded))
@@ -69,8 +70,10 @@ def compare(handle: ProcessHandle) -> None:
 
         # Compare the updated parameters, unless a worker failed in this update.
         reference.apply(recorded.tensors())
-        with contextlib.suppress(FileNotFoundError):
+        try:
             steps[-1] = compare_parameters(steps[-1], reference, load_record(folder, PARAMETERS, step))
+        except FileNotFoundError:
+            not_compared.append(f"the update of step {step}, which the workers did not record")
         if not steps[-1].update_difference <= request.update_tolerance(tolerance):
             break
         for path in folder.glob(f"*-{step}.*"):
@@ -86,8 +89,17 @@ def compare(handle: ProcessHandle) -> None:
         by_shares=by_shares,
         steps=steps,
         agrees_by_shares=agrees_by_shares,
+        is_divided=by_shares and reference.has_divided,
+        not_compared=not_compared,
     )
-    handle.send({"found": msgspec.to_builtins(equivalence)})
+    handle.send({"found": msgspec.to_builtins(with_preflight_finding(equivalence, request))})
+
+
+def with_preflight_finding(equivalence: Equivalence, request: EquivalenceRequest) -> Equivalence:
+    """Fail a check whose reference shares an error that the preflight has found, unless the user set a tolerance."""
+    if equivalence.holds and equivalence.is_divided and request.config.tolerance is None:
+        return msgspec.structs.replace(equivalence, about_loss=request.facts.about_loss)
+    return equivalence
 
 
 def measure_tolerance(request: EquivalenceRequest, reference: ReferenceLoop, rerun: Callable[[], object]) -> float:
@@ -133,6 +145,7 @@ def compare_gradients(step: int, gradients: Mapping[str, Tensor], loss: float, r
         loss=loss,
         loss_difference=abs(recorded.loss - loss),
         name=worst,
+        is_zero=not norm,
         shape=tuple(tensor.shape),
         worst=ratio(math.sqrt(errors[worst]), norm),
         own=ratio(math.sqrt(errors[worst]), math.sqrt(squares.get(worst, 0.0))),

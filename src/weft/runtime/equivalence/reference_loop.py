@@ -67,6 +67,7 @@ class ReferenceLoop:
         self.world = registry.build(config.pattern, config.pattern_options).workload.num_local_batches(config.workers)
         self.facts = request.facts
         self.step = 0
+        self.has_divided = False  # a global batch has been computed in several parts
         self.loss_scale = 1.0  # the workers'
         self.path_length = 0.0  # the sum of the norms of all updates
         self.is_batch_random = request.facts.loading.is_batch_random
@@ -133,6 +134,7 @@ class ReferenceLoop:
             self._begin(rank)
             for k, piece in enumerate(self._microbatches(rank)):
                 if len(piece):
+                    self.has_divided |= len(piece) < sum(map(len, self.shares))
                     loss, weight = self._backward(piece, weighted=True, compute=self._as_stages(rank, k))
                     losses = losses + loss * weight
                     weights = weights + weight

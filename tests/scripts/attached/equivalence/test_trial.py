@@ -68,6 +68,7 @@ CASES = {
         {"before": "rng = np.random.default_rng(0); np.random.rand = rng.random", "loss": "model(x).square().sum()"},
         "^Not equal",
     ),
+    "zero gradients": ({"loss": "0 * model(x).sum()"}, "inconclusive"),
     "loader processes": ({"before": "options['num_workers'] = 1"}, "^equal"),
     "declared sum": ({"before": "reduction = 'sum'", "loss": "model(x).square().sum()"}, "^equal"),
     "weighed tokens": ({"loss": "run.weigh((y > 0).sum()) or F.cross_entropy(model(x), y, ignore_index=0)"}, "^equal"),

@@ -53,13 +53,14 @@ class BatchComparison:
         try:
             expected = pickled_fingerprint(own)
             is_equal = all(pickled_fingerprint(batch) == expected for batch in batches)
-        except Exception as error:  # a batch may hold any object
+            is_random = not (is_equal or is_suspect) and self._is_random(load, expected)
+        except Exception as error:  # a batch may hold any object, and a source may refuse another read
             self.verifier.skipped(Check.LOADER_BATCHES, f"A {self.name} batch cannot be compared: {error}")
             return True
         if is_equal:
             self.verifier.passed(Check.LOADER_BATCHES)
             return True
-        if not is_suspect and self._is_random(load, expected):
+        if is_random:
             why = f"Two loads of the same {self.name} batch differ, as with a live source."
             self.verifier.skipped(Check.LOADER_BATCHES, why)
             return True

@@ -71,6 +71,7 @@ class DryRun:
         self.uses = uses
         self.call = call
         self._is_in_backward = False
+        self.why_split_unchecked = ""  # why ``split_backward_error`` could not decide
         self.values, self.gradients = self._run([])
 
     def invalid_boundaries(self) -> dict[str, str]:
@@ -111,9 +112,14 @@ class DryRun:
         with shifted_vectors(self.staged.model):
             _, expected = self._run(cuts)
             difference, name = largest_difference(expected, self._run(cuts, splits_backward=True)[1])
-            if difference <= TOLERANCE or difference <= NOISE_FACTOR * difference_of_rerun():
+            if not any(each.any() and each.isfinite().all() for each in expected.values()):
+                self.why_split_unchecked = "The gradients of the trial batch are zero or not finite."
                 return ""
-            if difference <= rounding_tolerance(difference_of_rerun, partial(base_tolerance, "preflight")):
+            if difference <= TOLERANCE:
+                return ""
+            is_random = difference <= NOISE_FACTOR * difference_of_rerun()
+            if is_random or difference <= rounding_tolerance(difference_of_rerun, partial(base_tolerance, "preflight")):
+                self.why_split_unchecked = "The gradients differ, but rounding or randomness can change them as much."
                 return ""
         return (
             f"the gradient of {name} would be off by {difference:.1%}, as it is if a custom backward function "

@@ -70,6 +70,7 @@ class EquivalenceTrial:
         self._outside: dict[int, tuple[Tensor, set[int]]] = {}  # leaves of the loss, with the batches that used them
         self._compared = 0
         self._largest = 0.0
+        self._has_evidence = False  # a compared gradient was finite and not zero
 
     def on_prepared(self, model: nn.Module) -> None:
         if self.model is None:
@@ -199,6 +200,8 @@ class EquivalenceTrial:
             self.end(
                 Incompatible("--check-equivalence has nothing to compare, because the script never calls backward.")
             )
+        if not self.tape.records and not self._has_evidence:
+            self.end("warning: The equivalence check is inconclusive, because all gradients were zero or not finite.")
         ignored = " and ".join(sorted(self.replay.switched_off))
         caveat = f", with {ignored} switched off for the check" if ignored else ""
         self.end(f"equal to a single process within {self._largest:.1g} over {max(1, self._steps)} step(s){caveat}")
@@ -254,6 +257,7 @@ class EquivalenceTrial:
         own_norm, their_norm = (math.hypot(*map(norm, each.values())) for each in (own, theirs))
         if not math.isfinite(own_norm) and not math.isfinite(their_norm):
             return ""
+        self._has_evidence |= bool(their_norm)
         relative = math.hypot(*gaps.values()) / (their_norm or own_norm or 1.0)
         tolerance = self.settings.tolerance
         if tolerance is None:

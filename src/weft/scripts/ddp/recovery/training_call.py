@@ -15,6 +15,7 @@ from safetensors.torch import save_file
 from torch import Tensor
 
 from weft.engine.inspection.fingerprints import short_digest
+from weft.engine.tolerances import compare_repeated_loss, describe_unclear_loss
 from weft.errors import CheckpointError
 from weft.resilience.deletion import Incomplete, delete_checkpoint, report_deletions
 from weft.scripts.checksums import are_close, checksum
@@ -228,11 +229,15 @@ class TrainingCall:
         if self.resumed is None or not self._is_exact or not (is_exact or self._count <= 2):
             return
         before = self._losses[self._count]
-        if abs(value - before) > (1e-9 if is_exact else 1e-3) * max(1, abs(before)):
+        dtype = str(loss.dtype).removeprefix("torch.") if loss.is_cpu else "bfloat16"  # a script may use autocast
+        outcome = compare_repeated_loss(value, before, is_exact, dtype)
+        if outcome == "unclear":
+            self.verifier.skipped(Check.REPEATED_LOSSES, describe_unclear_loss(self._step + 1, value, before))
+        elif outcome == "different":
             self._differs(
                 Check.REPEATED_LOSSES,
                 f"step {self._step + 1} was repeated with a loss of {value:.10g} instead of {before:.10g}. The loss "
-                "depends on state that Weft does not find, such as that of a dataset, an iterator or a file",
+                "may depend on state that Weft does not find, such as that of a dataset, an iterator or a file",
             )
         else:
             self.verifier.passed(Check.REPEATED_LOSSES)
