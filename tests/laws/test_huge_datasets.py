@@ -17,7 +17,7 @@ import weft
 from weft.data import Shards
 from weft.data.sampler import Sampler
 from weft.data.seeding import keyed
-from weft.engine.preflight.probes.loss import weight_hints
+from weft.engine.preflight.division.rare_examples import weight_hints
 from weft.errors import DataError, MemberFailed, WeftError
 from weft.finished_run.difference import final_parameters
 from weft.testing import kill, raise_error

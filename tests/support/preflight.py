@@ -9,7 +9,13 @@ from weft.engine.preflight.request import PreflightRequest
 from weft.engine.preflight.trial import preflight
 
 
+def facts_of(task, pattern=None, workers=2, batch=24, is_checked=False, **settings):
+    """Run the preflight in this process."""
+    pattern = pattern or weft.AllReduce()
+    config = make_config(task, pattern, "local", {}, {}, batch, workers, partition="shuffle", **settings)
+    return preflight(PreflightRequest(task, pattern, config, is_checked=is_checked))
+
+
 def prepare(task: weft.Task, pattern: Pattern, workers: int, batch: int = 24) -> None:
     """Run the preflight and the pattern's checks in this process."""
-    config = make_config(task, pattern, "local", {}, {}, batch, workers, partition="shuffle")
-    pattern.groups(preflight(PreflightRequest(task, pattern, config)), workers)
+    pattern.groups(facts_of(task, pattern, workers, batch), workers)

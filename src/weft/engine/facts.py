@@ -326,10 +326,11 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     warnings: list[str] = []  # likely mistakes in the task
     about_loss: str = ""  # the warning, if any, that a batch's loss is not the mean of its parts' losses
     couples_examples: bool = False  # the reason is that an example's loss depends on the others in its batch
-    passed: list[str] = []  # the checks that the preflight has passed, as values of ``Check``
-    unchecked: dict[str, str] = {}  # those that could not decide, with the reason
+    is_divisible: bool = False  # the check of a divided batch has passed
+    unchecked: dict[str, str] = {}  # the checks that could not decide, with the reason
     config_changes: dict[str, dict[str, Any]] = {}  # what the trial step set in Hugging Face configurations
     sampling: Sampling | None = None  # set if the task has a sampler
+    sampled: list[int] = []  # examples that this sampler puts into one batch
     owned: list[int] = []  # training examples per worker, if shards make the counts unequal
     least_examples: int = 1  # the minimum training batch size; 2 if BatchNorm fails on a single example
     probes: ProbeResults | None = None  # for origin.json

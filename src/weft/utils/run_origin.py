@@ -69,7 +69,9 @@ class ProbeResults(msgspec.Struct, frozen=True, kw_only=True):
 
     key: str = ""  # a digest of what they depend on besides the code, or "" if they must not be stored
     about_loss: str = ""
-    couples_examples: bool | None = None  # None if an earlier version stored the results
+    couples_examples: bool | None = None
+    is_divisible: bool = False  # the check of a divided batch has passed
+    unchecked: dict[str, str] | None = None  # see ``Facts``; None if an earlier version stored the results
     warnings: list[str] = []
     least_examples: int = 1
 

@@ -1,9 +1,9 @@
-"""A resume reuses the preflight's probes only if nothing has changed, and a slow model's probes miss no mistake."""
+"""A resume reuses the preflight's probes only if nothing has changed, and small micro-batches hide no mistake."""
 
 import pytest
 import torch
 from tests.engine.preflight import test_loss as tasks
-from tests.engine.preflight.test_coupling import facts_of
+from tests.support.preflight import facts_of
 
 import weft
 from weft.engine.preflight.outcome import Failed
@@ -30,7 +30,7 @@ def test_a_resume_probes_again_only_after_a_change(tmp_path, monkeypatch, change
     with pytest.warns(UserWarning, match="is a sum over the examples"):
         weft.run(f"{file}:Summed", workers=2, steps=2, cluster="inprocess", run_dir=tmp_path / "run")
 
-    monkeypatch.setattr(checks, "probe_loss_weighting", lambda *_: Failed("Probed again."))
+    monkeypatch.setattr(checks.DividedBatch, "run", lambda *_: Failed("Probed again."))
     if change == "code":
         file.write_text(SOURCE + "# edited\n")
     if change == "loss":
@@ -47,10 +47,11 @@ CORRECT = "WeightedAndTold RareClassTold DividedByExamples Augmented Noisy Dropp
 
 @pytest.mark.full
 @pytest.mark.parametrize("name", [*MISTAKEN.split(), *CORRECT.split()])
-def test_the_smaller_probes_of_a_slow_model_find_the_same_mistakes(monkeypatch, name):
+@pytest.mark.parametrize("accumulate", [3, 6, 12])
+def test_small_microbatches_of_a_slow_model_show_the_same_mistakes(monkeypatch, name, accumulate):
     monkeypatch.setattr(training, "LIGHT_BYTES", 0)
     monkeypatch.setattr(training, "reuse_memory_between_steps", lambda *_: None)
     threads = torch.get_num_threads()
-    facts = facts_of(getattr(tasks, name)(), weft.AllReduce())
+    facts = facts_of(getattr(tasks, name)(), weft.AllReduce(accumulate=accumulate))
     assert bool(facts.about_loss) == (name in MISTAKEN.split())
     assert torch.get_num_threads() == threads

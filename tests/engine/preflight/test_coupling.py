@@ -3,14 +3,12 @@
 import pytest
 import torch
 import torch.nn.functional as F
+from tests.support.preflight import facts_of
 from tests.support.reference import Regression, train_reference
 from torch import nn
 from torch.utils.data import Dataset
 
 import weft
-from weft.driver.request import make_config
-from weft.engine.preflight.request import PreflightRequest
-from weft.engine.preflight.trial import preflight
 from weft.finished_run.difference import final_parameters
 from weft.patterns.model_parallel.pipeline import stage_profiler
 
@@ -52,11 +50,6 @@ class AugmentedWithPenalty(Contrastive):
 
     def loss(self, model, batch):
         return super().loss(model, batch) + 1
-
-
-def facts_of(task, pattern, workers=2, is_checked=False, **settings):
-    config = make_config(task, pattern, "local", {}, {}, 24, workers, partition="shuffle", **settings)
-    return preflight(PreflightRequest(task, pattern, config, is_checked=is_checked))
 
 
 @pytest.fixture(autouse=True)

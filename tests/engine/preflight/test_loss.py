@@ -13,19 +13,14 @@ import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
-from tests.support.preflight import prepare
+from tests.support.preflight import facts_of, prepare
 from tests.support.reference import Merging, Odd, Ragged, Regression
 from tests.support.tasks import Masked
 from torch import Tensor, nn
 from torch.utils.data import Dataset, Subset, TensorDataset
 
 import weft
-from weft.engine.attributes.attribute_state import AttributeState
-from weft.engine.facts import Casting
-from weft.engine.feed.batches import BatchLoader
-from weft.engine.preflight.outcome import finding_of
-from weft.engine.preflight.probes.gradient_averaging import probe_gradient_averaging
-from weft.engine.preflight.probes.loss import min_batch_size, probe_loss_weighting
+from weft.engine.preflight.probes.batches import min_batch_size
 from weft.errors import Incompatible, TaskError
 from weft.events import read_events
 
@@ -224,55 +219,34 @@ class Autocast(Regression):
         return F.mse_loss(found.float(), batch[1])
 
 
-def gradient_warning_of(task: weft.Task) -> str:
-    torch.manual_seed(0)
-    model, (train, _) = task.model(), task.data()
-    attributes = AttributeState(task, model)
-    batch = BatchLoader(train, task, torch.device("cpu"), Casting(dtype="float32"))
-    task.loss(model, batch(np.arange(4)))
-    changed, before = attributes.places(), [t.clone() for t in model.state_dict().values()]
-    said = finding_of(probe_gradient_averaging(task, model, batch, len(train), changed))
-    assert all(map(torch.equal, model.state_dict().values(), before))
-    assert all(p.requires_grad and p.grad is None for p in model.parameters())
-    return said
-
-
-@pytest.mark.parametrize("task", [Disturbed(), Balanced(), Centred()], ids=lambda task: type(task).__name__)
-def test_warns_if_gradients_cannot_be_averaged(task: weft.Task) -> None:
-    assert "is not the mean of its parts' gradients" in gradient_warning_of(task)
+def told(task: weft.Task, dtype: str = "float32", examples: int | None = None, **settings: Any) -> str:
+    if examples is not None:
+        train, test = task.data()
+        task.data = lambda: (Subset(train, range(examples)), test)
+    return facts_of(task, batch=examples or 24, dtype=dtype, **settings).about_loss
 
 
 @pytest.mark.parametrize(
-    "task",
-    [Regression(), Autocast(), Augmented(), Noisy(), Dropping(), Counted()],
-    ids=lambda task: type(task).__name__,
+    ("task", "said"),
+    [
+        (Disturbed, "depends on which examples are together"),
+        (Balanced, "is not the mean of its parts' gradients"),
+        (Centred, "the result depends on their number"),
+    ],
 )
-def test_no_warning_if_gradients_can_be_averaged(task: weft.Task) -> None:
-    assert gradient_warning_of(task) == ""
+def test_warns_if_gradients_cannot_be_averaged(task, said):
+    assert said in told(task())
 
 
-def test_adapters_are_unmerged_after_the_gradient_check() -> None:
-    task, model = Regression(), nn.Sequential(Merging(6, 12), nn.Tanh(), Merging(12, 1))
-    batch = BatchLoader(task.data()[0], task, torch.device("cpu"), Casting(dtype="float32"))
-    assert finding_of(probe_gradient_averaging(task, model, batch, 100, [])) == ""
-    assert not any(module.merged for module in model.modules() if isinstance(module, Merging))
+class Adapted(Regression):
+    def model(self):
+        return nn.Sequential(Merging(6, 12), nn.Tanh(), Merging(12, 1))
 
 
-def told(task: weft.Task, dtype: str = "float32", examples: int | None = None) -> str:
-    torch.manual_seed(0)
-    train, _ = task.data()
-    if examples is not None:
-        train = Subset(train, range(examples))
-    model = task.model().to(getattr(torch, dtype))
-    before = {n: t.clone() for n, t in model.state_dict().items()}
-    said = finding_of(
-        probe_loss_weighting(
-            task, model, BatchLoader(train, task, torch.device("cpu"), Casting(dtype=dtype)), len(train), train
-        )
-    )
-    assert all(torch.equal(t, before[n]) for n, t in model.state_dict().items())
-    assert all(module.training for module in model.modules())
-    return said
+@pytest.mark.parametrize("task", [Regression, Autocast, Augmented, Counted, Adapted])
+def test_no_warning_if_gradients_can_be_averaged(task):
+    facts = facts_of(task())
+    assert facts.is_divisible, (facts.about_loss, facts.unchecked)
 
 
 @pytest.mark.parametrize(
@@ -324,9 +298,7 @@ class WeightedWithPenalty(Weighted):
 
 class WeightedAndCompiled(Weighted):
     def model(self):
-        model = super().model()
-        model.compile(backend="eager", fullgraph=True)
-        return model
+        return torch.compile(super().model(), backend="eager", fullgraph=True)
 
 
 @pytest.mark.parametrize("task", [WeightedWithPenalty, pytest.param(WeightedAndCompiled, marks=pytest.mark.full)])
@@ -334,6 +306,7 @@ def test_a_bfloat16_term_or_compilation_does_not_hide_a_wrong_weighting(task):
     assert "Define num_examples" in told(task())
 
 
+@pytest.mark.full
 def test_randomness_in_a_bfloat16_task_is_not_mistaken_for_a_dependence_on_the_split():
     class Sampling(Regression):
         def loss(self, model, batch):
@@ -343,10 +316,7 @@ def test_randomness_in_a_bfloat16_task_is_not_mistaken_for_a_dependence_on_the_s
             return F.mse_loss(output.float(), batch[1])
 
     for seed in range(30):
-        torch.manual_seed(seed)
-        task = Sampling()
-        batch = BatchLoader(task.data()[0], task, torch.device("cpu"), Casting(dtype="float32"))
-        assert finding_of(probe_gradient_averaging(task, task.model(), batch, 100, [])) == ""
+        assert told(Sampling(), seed=seed) == ""
 
 
 def test_a_few_examples_are_enough() -> None:

@@ -167,6 +167,8 @@ class SplitCheck:
                 seed_everything(self.seed)
                 batches = make_batch_loader(dataset, ctx, name)
                 indices = np.arange(size) % len(dataset)
+                if ctx.facts.sampled:
+                    indices = np.resize(ctx.facts.sampled, size)
                 if ctx.facts.grouping is not None:
                     lengths = lengths_of(ctx.task, batches.examples(indices))
                     indices = indices[group(lengths, ctx.facts.grouping.limits)[0]]

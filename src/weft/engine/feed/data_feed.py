@@ -270,6 +270,11 @@ class SampledFeed(IndexedFeed):
         sampler.rank = own_rank
         return draw
 
+    def spares(self) -> Iterator[Any]:
+        """Repeat single examples, because the sampler may never combine two adjacent ones."""
+        for index in range(len(self.batches.dataset)):
+            yield self.batches(np.full(SPARE_BATCH_SIZE, index))
+
     def peek(self) -> Draw:
         """Return fixed examples, because the sampler cannot be copied. It checks its own position."""
         size = min(SPARE_BATCH_SIZE, len(self.batches.dataset))

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from itertools import islice
 from typing import Any, NamedTuple
 
+import numpy as np
 import psutil
 from torch.utils.data import IterableDataset
 
@@ -16,6 +17,7 @@ from weft.data.sampler import has_computed_order
 from weft.data.shard_sampler import ShardSampler
 from weft.data.shards import MB, Index, Shards, scanned_schemas
 from weft.data.train_test_overlap import count_leaked
+from weft.engine.checks.grouped_loss import copy_of
 from weft.engine.facts import LoadingFacts
 from weft.engine.feed.batches import BatchLoader, check_map_style, groups_of
 from weft.engine.feed.client_data import clients_of, small_clients_warning, validation_indices
@@ -62,11 +64,16 @@ class Data(NamedTuple):
     owned: list[int]
     clients: list[int]
     evaluated_clients: int
+    sampled: list[Indices]  # some global batches of the task's sampler, starting with one of typical size
     warnings: list[str] = []
 
     @property
     def validation_sets(self) -> dict[str, Any]:
         return sets_of(self.test)
+
+    def some_indices(self, count: int) -> Indices:
+        """Return the indices of up to ``count`` training examples that may be in one batch."""
+        return self.sampled[0][:count] if self.sampled else np.arange(min(count, self.num_train or count))
 
 
 def load_data(task: Task, pattern: Pattern, config: Config, known: Mapping[str, Index], is_spread: bool) -> Data:
@@ -124,6 +131,7 @@ def load_data(task: Task, pattern: Pattern, config: Config, known: Mapping[str, 
         owned=[],
         clients=[],
         evaluated_clients=0,
+        sampled=[],
         warnings=warnings,
     )
     data = prepare_partition(data, name, pattern, config)
@@ -235,12 +243,21 @@ def count_clients(
 def probe_source(data: Data, batches: BatchLoader) -> tuple[Callable[[Indices], Any], int]:
     """Return a function that builds a training batch from example indices, and the number of available examples.
 
-    The preflight's checks use it to create their test batches.
+    The preflight's checks use it to create their test batches. With a stream or a sampler, the indices refer to the
+    examples of one global batch.
     """
     if data.first is not None:
-        first = data.first
-        return lambda indices: batches.of([first[k] for k in indices]), len(first)
+        return lambda indices: batches.of(probe_examples(data, batches, indices)), len(data.first)
+    if data.sampled:
+        return lambda indices: batches(data.sampled[0][indices]), len(data.sampled[0])
     return batches, min(data.num_train or 0, SHARD_PROBE_EXAMPLES) if data.indexes else data.num_train or 0
+
+
+def probe_examples(data: Data, batches: BatchLoader, indices: Indices) -> list[Any]:
+    """Return the examples from which ``probe_source`` builds a batch."""
+    if data.first is not None:
+        return [copy_of(data.first[k]) for k in indices]
+    return batches.fetch(data.sampled[0][indices] if data.sampled else indices)
 
 
 SHARD_PROBE_EXAMPLES = 64  # adjacent examples share a block of a file, so only that block has to be read

@@ -60,7 +60,8 @@ def probe_loading(task: Task, data: Data, pattern: Pattern, config: Config) -> L
         facts["why_in_worker"] = "loading reads the task's progress"
     read_fields(task).update(read_by_training)
     if pattern.workload.is_federated:  # clients have no loaders, and are seeded by round
-        return LoadingFacts(**{name: facts[name] for name in facts.keys() & {"saves_state", "counters", "unsaved"}})
+        facts.pop("why_in_worker", None)
+        return LoadingFacts(**facts)
     if data.first is not None:
         facts |= probe_stream(task, name_of(data.train), config)
     if LOADERS.missing:
@@ -74,6 +75,8 @@ def probe_batches(task: Task, data: Data, config: Config, can_save: bool) -> dic
     sets += data.validation_sets.values()
     collators = [BatchCollator(dataset, task) for dataset in sets]
     trials = [(each, np.arange(min(PROBE_EXAMPLES, config.batch, len(each.dataset)))) for each in collators]
+    if data.sampled:
+        trials[0] = (collators[0], data.some_indices(PROBE_EXAMPLES))
 
     varying = [each for each in collators if not isinstance(each.dataset, Reader) and varies(each)]
 

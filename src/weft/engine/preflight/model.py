@@ -208,8 +208,7 @@ def choose_casting(task: Task, model: nn.Module, data: Data, asked: str, microba
     tests = [BatchCollator(dataset, task) for dataset in data.validation_sets.values()]
 
     def batches(size: int) -> tuple[Any, ...]:
-        some = np.arange(min(data.num_train or size, size))
-        first = train.load(some) if data.first is None else train.collate(data.first[:size])
+        first = train.load(data.some_indices(size)) if data.first is None else train.collate(data.first[:size])
         return first, *(test.load(np.arange(min(len(test.dataset), size))) for test in tests)
 
     return choose(task, model, asked, batches, microbatch)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from enum import Enum, auto
 
@@ -34,15 +34,25 @@ class Inconclusive:
 
     reason: str
 
-    @classmethod
-    def from_error(cls, error: Exception) -> Inconclusive:
-        return cls(f"the probe raised {type(error).__name__}")  # the message may quote private data
+    @property
+    def sentence(self) -> str:
+        return f"{self.reason[0].upper()}{self.reason[1:]}."
 
 
 Outcome = Passed | Failed | Inconclusive
 
 PASSED = Passed()
 TOO_FEW_EXAMPLES = Inconclusive("the dataset has too few examples")
+RANDOM_LOSS = Inconclusive("the loss is random, so only a large error would show")
+RANDOM_COLLATE = Inconclusive("building a batch samples random numbers, so a batch differs from its parts")
+
+
+def attempt(probe: Callable[[], Outcome]) -> Outcome:
+    """Run a probe. An error makes it inconclusive, because the task need not support what a probe does."""
+    try:
+        return probe()
+    except Exception as error:
+        return Inconclusive(f"the check raised {type(error).__name__}")  # the message may quote private data
 
 
 def worst_outcome(outcomes: Iterable[Outcome]) -> Outcome:

@@ -9,6 +9,7 @@ from contextlib import suppress
 import msgspec
 
 from weft.config import Config, Sampling
+from weft.data.partition import Indices
 from weft.engine.facts import Facts
 from weft.engine.feed.loading.epochs import has_set_epoch, parts_of
 from weft.engine.feed.loading.task_sampler import TaskSampler
@@ -21,6 +22,7 @@ from weft.task_support.members import find_hook
 #: The preflight reads about this many indices, unless --epochs needs a length that only counting can give.
 MAX_INDICES = 200_000
 MAX_EPOCHS = 200
+MAX_BATCHES = 100  # among which the trial step looks for one with a loss
 #: A sampler without a length counts as endless if it yields this many times the size of the training set.
 MAX_REPEATS = 10
 FOR_CLIENTS = "Remove train_sampler, and weight the examples in the loss instead."
@@ -53,7 +55,7 @@ def no_global_batch_error(task: Task) -> Incompatible:
 
 
 def probe_sampler(task: Task, data: Data, pattern: Pattern, config: Config, has_sampler: bool) -> Config:
-    """Return ``config`` with the ``sampling`` and the batch size of the task's sampler, and add a note to ``data``."""
+    """Return ``config`` with the ``sampling`` and the batch size of the task's sampler, and describe it in ``data``."""
     config = msgspec.structs.replace(config, sampling=None)  # a resumed run must measure what a new one would
     source = None
     if has_sampler:
@@ -69,7 +71,10 @@ def probe_sampler(task: Task, data: Data, pattern: Pattern, config: Config, has_
 
     check_settings(source, data, pattern, config)
     with source.own_generators():
-        sizes, epoch_steps = measure(source, config)
+        source.begin(0)
+        batches = read_batches(source, MAX_INDICES)
+        sizes = list(map(len, batches))
+        epoch_steps = measure_epochs(source, config, sum(sizes))
     if not epoch_steps and config.steps is None:
         raise ConfigError(
             f"{source.name} has no length and did not end within {len(sizes):,} batches, so epochs={config.epochs} "
@@ -84,6 +89,8 @@ def probe_sampler(task: Task, data: Data, pattern: Pattern, config: Config, has_
             f"The batches of {source.name} have {batch} example(s) on average, but each is divided into "
             f"{local_batches} local batches. Yield larger batches, or use fewer workers."
         )
+    batches.sort(key=lambda indices: (len(indices) < batch, abs(len(indices) - batch)))
+    data.sampled.extend(batches[:MAX_BATCHES])
     length = f"{format_range(epoch_steps)} per epoch" if epoch_steps else "in epochs of unknown length"
     data.notes.append(f"{source.name} chooses batches of {format_range(sizes)} examples, {length}.")
     sampling = Sampling(batch=batch, epoch_steps=epoch_steps)
@@ -106,42 +113,42 @@ def check_settings(source: TaskSampler, data: Data, pattern: Pattern, config: Co
         )
 
 
-def measure(source: TaskSampler, config: Config) -> tuple[list[int], list[int]]:
-    """Return the sizes of the first epoch's batches, and the steps of the first epochs as far as they are known.
+def measure_epochs(source: TaskSampler, config: Config, num_read: int) -> list[int]:
+    """Return the steps of the first epochs as far as they are known, after ``num_read`` indices of the first one.
 
     Counting comes before ``__len__``, which is often only an estimate for a token budget.
     """
-    source.begin(0)
-    sizes = read_sizes(source, MAX_INDICES)
     steps = count_epoch(source) or source.declared_steps()
     if not steps and config.steps is None:
-        read_sizes(source, MAX_REPEATS * len(source.dataset))
+        read_batches(source, MAX_REPEATS * len(source.dataset), keep=False)
         steps = count_epoch(source)
     if not steps:
-        return sizes, []
+        return []
 
     # The other probes need the dataset as it is, and a sampler may pass the epoch on to it.
     epoch_steps = [steps]
     if source.is_from_torch or any(map(has_set_epoch, parts_of(source.dataset, set()))):
-        return sizes, epoch_steps
+        return epoch_steps
     with suppress(Exception):  # a later epoch may need what training computes
-        for epoch in range(1, min(MAX_EPOCHS, MAX_INDICES // sum(sizes))):
+        for epoch in range(1, min(MAX_EPOCHS, MAX_INDICES // num_read)):
             if epoch >= (config.epochs or math.inf) or source.step >= (config.steps or math.inf):
                 break
             source.begin(epoch)
-            read_sizes(source, MAX_INDICES)
+            read_batches(source, MAX_INDICES, keep=False)
             if source.queue:
                 break
             epoch_steps.append(count_epoch(source))
-    return sizes, epoch_steps if len(set(epoch_steps)) > 1 else [steps]
+    return epoch_steps if len(set(epoch_steps)) > 1 else [steps]
 
 
-def read_sizes(source: TaskSampler, max_indices: int) -> list[int]:
-    sizes = []
+def read_batches(source: TaskSampler, max_indices: int, keep: bool = True) -> list[Indices]:
+    batches = []
     while source.queue and max_indices > 0:
-        sizes.append(len(source.take().indices))
-        max_indices -= sizes[-1]
-    return sizes
+        indices = source.take().indices
+        max_indices -= len(indices)
+        if keep:
+            batches.append(indices)
+    return batches
 
 
 def count_epoch(source: TaskSampler) -> int:

@@ -65,7 +65,7 @@ def measure_step_cost(
     elif microbatch < 2 * FEW:
         sizes = [microbatch]
     else:
-        sizes = [FEW, microbatch, FEW]
+        sizes = [microbatch, FEW]
     gradient_s: dict[int, list[float]] = {size: [] for size in sizes}
     optimizer_s = []
     try:

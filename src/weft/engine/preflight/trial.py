@@ -69,6 +69,7 @@ def collect_facts(trial: Trial) -> Facts:
     facts = add_timings(trial, facts)
     facts = add_resumed_lr(trial, optimizer, facts)
     facts.warnings.extend(checks.run(DESTRUCTIVE_CHECKS))
+    facts.unchecked.update(checks.unchecked())
     return facts
 
 

@@ -13,7 +13,7 @@ from weft.engine.optimizers.combined_optimizer import build_optimizer
 from weft.engine.optimizers.elementwise_optimizers import ELEMENTWISE
 from weft.engine.optimizers.optimizer_state import options_of
 from weft.engine.optimizers.parameter_replacement import optimizer_parameters, replaced_parameters
-from weft.engine.preflight.probes.gradient_averaging import sketch
+from weft.engine.preflight.division.passes import sketch
 from weft.errors import Incompatible
 from weft.task import Task
 

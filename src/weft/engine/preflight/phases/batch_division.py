@@ -7,12 +7,14 @@ from typing import NamedTuple
 import torch
 
 from weft.engine.inspection.fingerprints import fingerprint
-from weft.engine.preflight.outcome import finding_of, shows_coupling
-from weft.engine.preflight.phases.checks import LOSS_CHECKS, WORKER_CHECKS, CheckRunner
+from weft.engine.preflight.division.causes import coupling_warning
+from weft.engine.preflight.outcome import PASSED, finding_of, shows_coupling
+from weft.engine.preflight.phases.checks import WORKER_CHECKS, CheckRunner, DividedBatch
 from weft.engine.preflight.phases.state import Trial
-from weft.engine.preflight.probes.coupling import coupling_warning
-from weft.engine.preflight.probes.loss import min_batch_size
+from weft.engine.preflight.probes.batches import min_batch_size
+from weft.task_support.progress import read_fields
 from weft.utils.run_origin import ProbeResults
+from weft.verification import Check
 from weft.version import __version__
 
 
@@ -32,7 +34,7 @@ def check_batch_division(runner: CheckRunner) -> DivisionFindings:
     torch.set_num_threads(trial.threads.timed)
 
     about_loss = probes.about_loss
-    if probes.couples_examples:
+    if probes.couples_examples and not runner.is_grouped:
         about_loss = coupling_warning(about_loss, trial.name, trial.pattern.workload, trial.config)
     warnings = [about_loss] if about_loss and runner.is_thorough else []
     warnings += probes.warnings
@@ -47,17 +49,19 @@ def probe_or_reuse(runner: CheckRunner) -> ProbeResults:
     trial = runner.trial
     recorded = trial.request.recorded
     key = "" if trial.is_private else results_key(runner)
-    if key and recorded is not None and recorded.key == key and recorded.couples_examples is not None:
+    if key and recorded is not None and recorded.key == key and recorded.unchecked is not None:
         return recorded
-    runner.run(LOSS_CHECKS)
-    failure = runner.loss_failure()
+    runner.run([DividedBatch()])
+    outcome = runner.outcomes.get(Check.DIVIDED_BATCH)
     warnings = runner.run(WORKER_CHECKS)
     return ProbeResults(
         key=key,
-        about_loss=finding_of(failure),
-        couples_examples=shows_coupling(failure),
+        about_loss=finding_of(outcome),
+        couples_examples=shows_coupling(outcome),
+        is_divisible=outcome == PASSED,
+        unchecked=runner.unchecked(),
         warnings=warnings,
-        least_examples=min_batch_size(trial.task, trial.model, runner.source[0]),
+        least_examples=min_batch_size(trial.task, trial.model, runner.source[0]) if runner.may_normalize else 1,
     )
 
 
@@ -65,9 +69,16 @@ def results_key(runner: CheckRunner) -> str:
     """Return a digest of what the results depend on, besides the task's code."""
     trial = runner.trial
     versions = [__version__, str(torch.__version__)]
-    task = [trial.config.task.options, trial.config.task.pickled, f"{trial.step.loss:.5g}", trial.evaluation.shapes]
+    task: list[object] = [
+        trial.config.task.options,
+        trial.config.task.pickled,
+        f"{trial.step.loss:.5g}",
+        trial.evaluation.shapes,
+    ]
     data = [trial.data.num_train, trial.data.num_test, trial.samples]
     layout = [trial.config.pattern, trial.num_local_batches, runner.is_split, runner.chooses_sizes, runner.limit]
+    if read_fields(trial.task):
+        task.append(trial.total_updates)
     return fingerprint(
         repr([versions, task, data, layout, trial.pattern.step_options.autocast_dtype, runner.is_thorough])
     )

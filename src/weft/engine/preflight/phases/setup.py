@@ -85,7 +85,7 @@ def prepare_data(trial: Trial) -> None:
     trial.hook_warnings += settle_sampler(task, trial.hooks, sampled, data.train, config)
     trial.config = probe_sampler(task, data, pattern, config, has_sampler="train_sampler" in trial.hooks)
     trial.total_steps = trial.config.total_steps(data.num_train)
-    set_progress(task, total_steps=pattern.workload.fixed_updates or trial.total_steps)
+    set_progress(task, total_steps=trial.total_updates)
 
 
 def prepare_model(trial: Trial) -> ModelSetup:
@@ -103,6 +103,7 @@ def prepare_model(trial: Trial) -> ModelSetup:
 
     global_batch, norm_warning = plan_batch_norm(task, model, trial.pattern, trial.config)
     convert_batch_norms(task, model, global_batch)
+    trial.batch_norm = global_batch.batch_norm
     sharding = trial.builder.sharding_facts(task, model, trial.casting)
     apply_step_options(trial)
     trial.params = trainable(model, trial.name)

@@ -49,6 +49,7 @@ class Trial:
     params: dict[str, nn.Parameter]  # the trainable ones
     casting: Casting
     abridgement: Abridgement
+    batch_norm: str  # see ``GlobalBatchFacts``
 
     # Set by ``prepare_optimizer``.
     optimizer: torch.optim.Optimizer
@@ -93,6 +94,17 @@ class Trial:
         return -(-self.config.batch // self.num_local_batches)
 
     @property
+    def total_updates(self) -> int:
+        return self.pattern.workload.fixed_updates or self.total_steps
+
+    def progress_of(self, step: int) -> dict[str, int]:
+        """Return the fields of ``Task.progress`` after ``step`` updates."""
+        epoch = step // self.config.steps_per_epoch(self.data.num_train) if self.data.num_train else 0
+        if self.pattern.workload.is_federated:
+            epoch = step
+        return {"step": step, "epoch": epoch, "total_steps": self.total_updates}
+
+    @property
     def is_single(self) -> bool:
         """Whether a step has a single local batch, and its optimizer may read whatever the loss has stored."""
         return self.num_local_batches == 1 and bool(self.pattern.capabilities.step_may_read)
@@ -131,8 +143,10 @@ def representative_batch(
     starts = range(0, available - (num - 1) * stride, num)
     if from_end:
         starts = starts[::-1]
-    for start in starts[: MAX_BATCHES * pattern.step_options.accumulate]:
-        indices = start + np.arange(num) * stride
+    choices = (start + np.arange(num) * stride for start in starts[: MAX_BATCHES * pattern.step_options.accumulate])
+    if data.sampled:
+        choices = (each[-examples:] if from_end else each[:examples] for each in data.sampled)
+    for indices in choices:
         batch = batches(indices) if data.first is None else batches.of([data.first[k] for k in indices])
         if count_examples(task, batch):
             break

@@ -18,9 +18,9 @@ from weft.engine.preflight.model import eval_mode_warning, microbatch_size
 from weft.engine.preflight.optimizer import check_without_optimizer
 from weft.engine.preflight.phases.setup import ModelSetup, OptimizerSetup
 from weft.engine.preflight.phases.state import Threads, Trial
+from weft.engine.preflight.probes.batches import SINGLE_EXAMPLE_ERROR, min_batch_size
 from weft.engine.preflight.probes.global_batch import GatherCalls, check_gather
 from weft.engine.preflight.probes.grouping import GroupingProbe
-from weft.engine.preflight.probes.loss import SINGLE_EXAMPLE_ERROR, min_batch_size
 from weft.engine.preflight.probes.metrics import check_picture, trial_evaluation
 from weft.engine.preflight.probes.private_data import carried_data
 from weft.engine.preflight.step_cost import LIGHT_BYTES

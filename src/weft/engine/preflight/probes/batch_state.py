@@ -13,8 +13,8 @@ from weft.engine.attributes.attribute_state import Location
 from weft.engine.inspection.object_parts import set_child
 from weft.engine.inspection.rng_state import seed_everything
 from weft.engine.model.precision import full_precision
-from weft.engine.preflight.outcome import PASSED, TOO_FEW_EXAMPLES, Failed, Inconclusive, Outcome
-from weft.engine.preflight.probes.loss import LoadBatch, spread_indices
+from weft.engine.preflight.outcome import PASSED, TOO_FEW_EXAMPLES, Failed, Outcome
+from weft.engine.preflight.probes.batches import LoadBatch, spread_indices
 from weft.engine.side_effects import clone_if_tensor, preserve_attributes, preserve_model_state
 from weft.task import Task
 from weft.utils.name_lists import abbreviate_names
@@ -36,11 +36,8 @@ def probe_batch_state(
     if examples < 2:
         return TOO_FEW_EXAMPLES
     chosen = spread_indices(examples, min(examples, 2 * max(2, min(microbatch, PROBE_EXAMPLES))))
-    try:
-        first, second = map(batch, np.array_split(chosen, 2))
-        paths = batch_dependent_attributes(task, model, first, second, changed[:MAX_ATTRIBUTES])
-    except Exception as error:  # the task need not accept batches that the run never produces
-        return Inconclusive.from_error(error)
+    first, second = map(batch, np.array_split(chosen, 2))
+    paths = batch_dependent_attributes(task, model, first, second, changed[:MAX_ATTRIBUTES])
     if not paths:
         return PASSED
     return Failed(

@@ -14,7 +14,7 @@ from weft.engine.inspection.rng_state import seed_everything
 from weft.engine.model.precision import full_precision
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.outcome import PASSED, TOO_FEW_EXAMPLES, Failed, Inconclusive, Outcome
-from weft.engine.preflight.probes.loss import MAX_PROBE, LoadBatch, half_size, spread_indices
+from weft.engine.preflight.probes.batches import MAX_PROBE, LoadBatch, spread_indices
 from weft.engine.side_effects import preserve_model_state
 from weft.task import Task
 from weft.utils.name_lists import abbreviate_names
@@ -41,19 +41,16 @@ def probe_buffer_averaging(
     names = without_batch_norm(model, running)
     if not names:
         return PASSED
-    if examples < 2 * HALF:
+    if examples < 4:
         return TOO_FEW_EXAMPLES
-    chosen = spread_indices(examples, 2 * half_size(microbatch, HALF))
+    chosen = spread_indices(examples, 2 * half_size(microbatch))
     after = partial(buffers_after, task, model, batch, names)
-    try:
-        unsplit = after(chosen)
-        one = after(chosen[::2])
-        other = after(chosen[1::2])
-        reseeded = after(chosen, seed=1)  # buffers that depend on random numbers cannot be checked
-        known = [name for name in names if torch.equal(unsplit[name], reseeded[name])]
-        differing = [name for name in known if not matches_reduction(unsplit[name], one[name], other[name])]
-    except Exception as error:  # the task need not accept batches that the run never produces
-        return Inconclusive.from_error(error)
+    unsplit = after(chosen)
+    one = after(chosen[::2])
+    other = after(chosen[1::2])
+    reseeded = after(chosen, seed=1)  # buffers that depend on random numbers cannot be checked
+    known = [name for name in names if torch.equal(unsplit[name], reseeded[name])]
+    differing = [name for name in known if not matches_reduction(unsplit[name], one[name], other[name])]
     if not differing:
         return PASSED if known == names else Inconclusive("a buffer depends on random numbers")
     return Failed(
@@ -76,20 +73,22 @@ def probe_microbatch_buffers(
         return PASSED
     if examples < 2:
         return TOO_FEW_EXAMPLES
-    chosen = spread_indices(examples, 2 * half_size(microbatch, HALF))
+    chosen = spread_indices(examples, 2 * half_size(microbatch))
     after = partial(buffers_after, task, model, batch, names)
-    try:
-        unsplit = after(chosen)
-        sequential = after(*np.split(chosen, 2))
-        differing = [name for name in names if not matches_reduction(unsplit[name], sequential[name], sequential[name])]
-    except Exception as error:  # the task need not accept batches of this size
-        return Inconclusive.from_error(error)
+    unsplit = after(chosen)
+    sequential = after(*np.split(chosen, 2))
+    differing = [name for name in names if not matches_reduction(unsplit[name], sequential[name], sequential[name])]
     if not differing:
         return PASSED
     return Failed(
         f"{type(task).__name__}'s model changes buffer {describe_buffers(model, differing)} in each forward pass, "
         "which here means once per micro-batch. Without micro-batches it changes once per step, as in a single process."
     )
+
+
+def half_size(microbatch: int) -> int:
+    """Return the size of each half of a probe batch. It is at least 2, which BatchNorm and a variance need."""
+    return max(2, min(microbatch // 2, HALF))
 
 
 def describe_buffers(model: nn.Module, names: Collection[str]) -> str:

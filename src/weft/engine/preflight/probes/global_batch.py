@@ -1,26 +1,17 @@
-"""Decides whether a run can serve ``weft.gather`` and ``SyncBatchNorm``, and checks a loss that gathers."""
+"""Decides whether a run can serve ``weft.gather`` and ``SyncBatchNorm``."""
 
 from __future__ import annotations
 
-import math
+from collections.abc import Sequence
 from functools import partial
 
-import numpy as np
-import torch
 from torch import Tensor, nn
 
 from weft.config import Config
-from weft.engine.evaluation.metrics import evaluating
 from weft.engine.facts import GlobalBatchFacts
-from weft.engine.feed.batches import count_examples
 from weft.engine.model.parameters import sync_batch_norm_warning
-from weft.engine.model.precision import full_precision, without_compilation
 from weft.engine.pattern import Pattern
-from weft.engine.preflight.outcome import PASSED, Failed, Inconclusive, Outcome
-from weft.engine.preflight.probes.loss import FEW, ROUNDING_EPS, LoadBatch, spread_indices
-from weft.engine.side_effects import undoing_side_effects
 from weft.engine.step.global_batch.batch_norm import sync_batch_norms
-from weft.engine.step.global_batch.gather import gathering
 from weft.errors import Incompatible
 from weft.task import Task
 
@@ -73,11 +64,14 @@ def microbatch_flag(pattern: Pattern, config: Config) -> str:
 
 
 class GatherCalls(list[Tensor]):
-    """A stand-in for ``weft.gather`` in a single process, which records its arguments."""
+    """A stand-in for ``weft.gather`` that records its arguments. It returns ``results`` in turn, if there are any."""
+
+    def __init__(self, results: Sequence[Tensor] = ()) -> None:
+        self.results = results
 
     def __call__(self, tensor: Tensor) -> Tensor:
         self.append(tensor.detach().clone())
-        return tensor
+        return self.results[len(self) - 1].clone() if self.results else tensor
 
 
 def check_gather(task: Task, pattern: Pattern, config: Config) -> None:
@@ -89,49 +83,3 @@ def check_gather(task: Task, pattern: Pattern, config: Config) -> None:
             f"{subject}, but micro-batches are computed one after the other. Use {flag}, and save memory with "
             "-o recompute=true or more workers."
         )
-
-
-@full_precision()
-def probe_gathered_loss(task: Task, model: nn.Module, batch: LoadBatch, examples: int) -> Outcome:
-    """Check that the losses of three simulated workers average to the loss of their global batch."""
-    eps = max(torch.finfo(p.dtype).eps for p in model.parameters() if p.is_floating_point())
-    tolerance = ROUNDING_EPS * max(eps, torch.finfo(torch.float32).eps)
-    chosen = spread_indices(examples, sum(FEW))
-
-    def measure(indices: np.ndarray, rows: list[Tensor]) -> tuple[float, float, GatherCalls]:
-        """Return the loss, its weight and the gathered tensors, which are replaced by ``rows`` if there are any."""
-        calls = GatherCalls()
-
-        def gather(tensor: Tensor) -> Tensor:
-            calls(tensor)
-            return rows[len(calls) - 1].clone() if rows else tensor
-
-        loaded = batch(indices)
-        with undoing_side_effects(task, model), evaluating(model), without_compilation(), gathering(gather):
-            return float(task.loss(model, loaded)), count_examples(task, loaded), calls
-
-    try:
-        expected, _, rows = measure(chosen, [])
-        losses, weights, calls = zip(*(measure(part, rows) for part in np.split(chosen, np.cumsum(FEW[:-1]))))
-
-        # Random rows are inconclusive. Rows in another order are not, as with two views that are concatenated first.
-        joined = [torch.cat(parts) for parts in zip(*calls, strict=True)]
-        for ours, theirs in zip(joined, rows, strict=True):
-            try:
-                torch.testing.assert_close(ours.sort(0).values, theirs.sort(0).values, rtol=tolerance, atol=tolerance)
-            except AssertionError:
-                return Inconclusive("the gathered rows are random, or depend on their batch")
-        losses, weights, _ = zip(*(measure(part, joined) for part in np.split(chosen, np.cumsum(FEW[:-1]))))
-        actual = sum(loss * weight for loss, weight in zip(losses, weights, strict=True) if weight) / sum(weights)
-    except Exception as error:  # the task need not accept batches that the run never produces
-        return Inconclusive.from_error(error)
-    if not math.isfinite(expected):
-        return Inconclusive("the loss of a small batch is not finite")
-    if math.isclose(actual, expected, rel_tol=tolerance, abs_tol=tolerance):
-        return PASSED
-    return Failed(
-        f"{type(task).__name__}.loss calls weft.gather, but is {actual:.6g} on three workers and "
-        f"{expected:.6g} on one. A worker's own rows are not the first ones of the result, so targets such as "
-        "arange(len(own_rows)) are wrong. Gather each view and its labels separately, and return the mean "
-        "over all rows."
-    )

@@ -4,26 +4,22 @@ from __future__ import annotations
 
 import math
 import sys
-from collections import UserDict
 from collections.abc import Sequence
 from contextlib import suppress
-from functools import partial
-from operator import itemgetter
 from typing import Any
 
 import numpy as np
 import torch
 from msgspec.structs import replace
-from torch import Tensor, nn
+from torch import nn
 from torch.overrides import TorchFunctionMode
-from torch.utils._pytree import tree_leaves, tree_map
 from torch.utils.data import ConcatDataset, Subset, TensorDataset
 
 from weft.config import Config
 from weft.data.length_groups import Limits, group, overhead_tokens
 from weft.data.partition import DIVIDED
 from weft.data.partition import parse as parse_partitioner
-from weft.engine.checks.grouped_loss import RANDOM, Examples, checking, describe_dependence, grouping_error
+from weft.engine.checks.grouped_loss import Examples
 from weft.engine.checks.split_loss import DTYPES, FloatDtypes
 from weft.engine.facts import Facts, GroupingFacts
 from weft.engine.feed.batches import BatchLoader
@@ -33,17 +29,17 @@ from weft.engine.model.precision import full_precision, without_compilation
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.data import Data, probe_source
-from weft.engine.preflight.mixed_precision import Float32Forward
-from weft.engine.preflight.probes.loss import spread_indices
+from weft.engine.preflight.outcome import RANDOM_COLLATE, RANDOM_LOSS
+from weft.engine.preflight.probes.batches import spread_indices
 from weft.engine.side_effects import preserve_model_state
 from weft.errors import Incompatible
 from weft.task import Task
 from weft.utils.tracebacks import one_line
+from weft.verification import Check
 
 HOOK = "example_length"
 SAMPLE = 32  # the examples whose lengths stand for the training set
 PADDING_SAMPLE = 12
-DRAWS = 4  # of a random batch, whose rows may have equal weights by chance
 HEAVY_PADDING = 0.4  # of the elements of a batch
 BATCH_NORMS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
 
@@ -110,7 +106,7 @@ class GroupingProbe:
         return min(microbatch, size)
 
     def _sample(self, size: int) -> Examples:
-        _, available = probe_source(self.data, self.batches)
+        _, available = probe_source(self.data._replace(sampled=[]), self.batches)  # the lengths of all batches
         indices = spread_indices(available, min(size, available))
         seed_cpu(self.config.seed)
         first = self.data.first
@@ -153,8 +149,7 @@ class GroupingProbe:
     def _why_coupled(self, facts: Facts) -> str:
         if facts.global_batch.gathers:
             return "weft.gather needs the whole global batch at once"
-        has_norm = any(isinstance(module, BATCH_NORMS) and module.training for module in self.model.modules())
-        if has_norm or facts.least_examples > 1 or facts.global_batch.is_used:
+        if has_batch_norm(self.model) or facts.least_examples > 1 or facts.global_batch.is_used:
             return "BatchNorm would take its statistics from examples of similar length"
         return ""
 
@@ -201,45 +196,15 @@ class GroupingProbe:
             dtype=max(dtypes.names.intersection(DTYPES), key=DTYPES.index, default="float32"),
         )
 
-        difference = None
-        why_not = "Building a batch samples random numbers."
+        if facts.about_loss:
+            raise Incompatible(
+                f"Grouping by {HOOK} would change the result. {facts.about_loss} Otherwise, remove {HOOK}."
+            )
+        why_not = facts.unchecked.get(Check.DIVIDED_BATCH, "")
         if facts.loading.is_batch_random:
-            # The rows of one batch still show a wrong weight or a coupling, but not a dependence on the padding.
-            with suppress(Exception), checking(model, facts, grouping.has_dropout):
-                draws = (self._sliced_batches() for _ in range(DRAWS))
-                difference = max(self._grouping_error(batches, grouping.dtype) or 0.0 for batches in draws)
-        else:
-            try:
-                with checking(model, facts, grouping.has_dropout):
-                    difference = self._grouping_error(self.sample.probe_batches(self.task), grouping.dtype)
-                why_not = RANDOM if difference is None else ""
-            except Exception as error:  # the loss need not work in eval mode
-                why_not = f"The task raises an error on a trial batch ({type(error).__name__}: {one_line(error)})."
-        if facts.about_loss and not facts.couples_examples:
-            raise Incompatible(f"Grouping by {HOOK} would change the result. {facts.about_loss}")
-        if facts.couples_examples or (difference or 0) > 1:
-            raise Incompatible(describe_dependence(self.task))
-        return replace(grouping, why_unchecked=why_not)
-
-    def _sliced_batches(self) -> list[Any]:
-        """Return the two rows of a batch, and the batch. Raise ValueError unless it has one row per example."""
-        order = np.argsort(self.lengths, kind="stable")
-        batch = self.sample.batch([order[len(order) // 4], order[3 * len(order) // 4]])
-        if isinstance(batch, UserDict):  # as transformers' collators return
-            batch = batch.data
-        if any(not isinstance(leaf, Tensor) or leaf.shape[:1] != (2,) for leaf in tree_leaves(batch)):
-            raise ValueError("The batch cannot be divided into rows.")
-        return [tree_map(itemgetter(slice(row, row + 1)), batch) for row in range(2)] + [batch]
-
-    def _grouping_error(self, batches: list[Any], dtype: str) -> float | None:
-        def in_float32(batch: Any) -> Tensor:
-            with Float32Forward():  # type: ignore[no-untyped-call]
-                return self.task.loss(self.model, batch)
-
-        if dtype in ("float16", "bfloat16"):  # whose rounding would hide most dependences
-            with suppress(Exception):
-                return grouping_error(self.task, batches, in_float32, "float32")
-        return grouping_error(self.task, batches, partial(self.task.loss, self.model), dtype)
+            why_not = RANDOM_COLLATE.sentence
+        is_random = why_not in (RANDOM_LOSS.sentence, RANDOM_COLLATE.sentence)
+        return replace(grouping, why_unchecked=why_not if is_random else "")
 
     @preserve_cpu_rng()
     def _advice(self, facts: Facts) -> list[str]:
@@ -257,6 +222,10 @@ class GroupingProbe:
                     "same gradients in micro-batches of similar length (docs/lengths.md)."
                 ]
         return []
+
+
+def has_batch_norm(model: nn.Module) -> bool:
+    return any(isinstance(module, BATCH_NORMS) and module.training for module in model.modules())
 
 
 def is_stored(dataset: Any) -> bool:

@@ -21,7 +21,7 @@ from weft.engine.metric_goals import by_set, goals_of, qualified
 from weft.engine.model.precision import full_precision
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.outcome import PASSED, TOO_FEW_EXAMPLES, Failed, Inconclusive, Outcome, worst_outcome
-from weft.engine.preflight.probes.loss import MAX_PROBE
+from weft.engine.preflight.probes.batches import MAX_PROBE
 from weft.engine.preflight.trial_step import snapshot, written
 from weft.engine.side_effects import preserve_model_state
 from weft.errors import Incompatible
@@ -116,15 +116,12 @@ def probe_metric_state(
     evaluates ``second`` without adding it to the totals, and checks whether the summary changes. ``kept`` names the
     attributes that ``evaluate`` modifies.
     """
-    try:
-        with evaluating(model, gradients):
-            totals = MetricTotals(task, shapes)
-            totals.add(evaluate_batch(task, model, first))
-            alone = totals.summary()
-            evaluate_batch(task, model, second)
-            beside = totals.summary()
-    except Exception as error:  # the task need not support this probe
-        return Inconclusive.from_error(error)
+    with evaluating(model, gradients):
+        totals = MetricTotals(task, shapes)
+        totals.add(evaluate_batch(task, model, first))
+        alone = totals.summary()
+        evaluate_batch(task, model, second)
+        beside = totals.summary()
     name = next((n for n in alone if not is_same(alone[n], beside.get(n, math.nan))), "")
     if not name:
         return PASSED
@@ -141,7 +138,7 @@ def probe_metric_batching(
     """Check that no metric depends on how the validation set is batched.
 
     An F1 score that is averaged over batches is one example. ``parts`` holds two validation batches and their union.
-    The loss is checked separately, by ``probe_loss_weighting``.
+    The loss is checked separately, in division/check.py.
     """
 
     def summary(*batches: Any) -> dict[str, float]:
@@ -151,14 +148,11 @@ def probe_metric_batching(
         return totals.summary()
 
     first, second, both = parts
-    try:
-        with evaluating(model, gradients):
-            split = summary(first, second)
-            unsplit = summary(both)
-            differing = [n for n in unsplit if n != "loss" and not is_near(split.get(n, math.nan), unsplit[n])]
-            again = summary(both) if differing else unsplit  # a random metric differs anyway
-    except Exception as error:  # the task need not support this probe
-        return Inconclusive.from_error(error)
+    with evaluating(model, gradients):
+        split = summary(first, second)
+        unsplit = summary(both)
+        differing = [n for n in unsplit if n != "loss" and not is_near(split.get(n, math.nan), unsplit[n])]
+        again = summary(both) if differing else unsplit  # a random metric differs anyway
     name = next((n for n in differing if unsplit[n] == again[n]), "")
     if not name:
         return Inconclusive("a metric is random") if differing else PASSED

@@ -20,10 +20,11 @@ from weft.engine.inspection.fingerprints import sample_of
 from weft.engine.inspection.rng_state import cpu_rng_state, generator_state, preserve_cpu_rng, seed_everything
 from weft.engine.model.batch_placement import tensors_in
 from weft.engine.model.precision import full_precision
-from weft.engine.preflight.probes.loss import ROUNDING_EPS, LoadBatch, spread_indices
+from weft.engine.preflight.probes.batches import LoadBatch, spread_indices
 from weft.engine.side_effects import preserve_model_state
 from weft.task import Task
 
+ROUNDING_EPS = 100  # the tolerance, in machine epsilons
 PART = 4  # examples in each half of a probe batch
 IGNORE_INDEX = -100  # the target that torch's losses skip
 
@@ -33,15 +34,16 @@ class ProbeLoader(PrivateBatchLoader):
 
     load = BatchLoader.load  # the probes choose the seeds
 
-    def __init__(self, *args: Any) -> None:
+    def __init__(self, *args: Any, fetches_singly: bool = False) -> None:
         super().__init__(*args)
+        self.fetches_singly = fetches_singly  # also from ``__getitems__``, as the run does to seed each example
         self.fetched: dict[int, Any] = {}
 
     def fetch(self, indices: Indices) -> list[Any]:
         source = self.dataset
         while type(source) is Subset:
             source = source.dataset
-        if hasattr(source, "__getitems__"):  # like collate, it could mix the examples
+        if hasattr(source, "__getitems__") and not self.fetches_singly:  # like collate, it could mix the examples
             return super().fetch(indices)
         for index in indices:
             if index not in self.fetched:

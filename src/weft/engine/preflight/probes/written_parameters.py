@@ -26,12 +26,9 @@ def probe_parameter_writes(task: Task, new_model: Callable[[], nn.Module], one: 
         task.loss(model, batch)
         return {name: float(p.detach().double().norm()) for name, p in model.named_parameters()}
 
-    try:
-        first = norms_after(one)
-        second = norms_after(other)
-        again = norms_after(one)
-    except Exception as error:  # the task may work only with its first model
-        return Inconclusive.from_error(error)
+    first = norms_after(one)
+    second = norms_after(other)
+    again = norms_after(one)
     repeatable = [name for name in first if again[name] == first[name]]
     differing = [repr(name) for name in repeatable if first[name] != second[name]]
     if not differing:

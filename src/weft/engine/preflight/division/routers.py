@@ -15,17 +15,22 @@ PRODUCTS = ("MmBackward0", "AddmmBackward0", "BmmBackward0")
 class RouterFinder(TorchFunctionMode):
     """A mode that collects, in ``names``, the trainable matrices from whose outputs the largest are selected.
 
-    These are only candidates, because max pooling and a classifier's prediction look the same.
+    A selection counts only if other parameters are used after it, which rules out a classifier's prediction. The
+    results are still only candidates, because max pooling looks the same.
     """
 
     def __init__(self, model: nn.Module) -> None:
         super().__init__()
         self.names: set[str] = set()
+        self._selected: set[str] = set()
         self._matrices = {id(p): name for name, p in model.named_parameters() if p.dim() == 2}
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        if getattr(func, "__name__", "") in SELECTIONS and args and isinstance(args[0], Tensor):
-            self._add_weight(last_product(args[0]))
+        tensors = [arg for arg in args if isinstance(arg, Tensor)]
+        if getattr(func, "__name__", "") in SELECTIONS and len(tensors) == 1:  # the maximum of two is elementwise
+            self._add_weight(last_product(tensors[0]))
+        elif any(isinstance(tensor, nn.Parameter) for tensor in tensors):
+            self.names |= self._selected
         return func(*args, **(kwargs or {}))
 
     def _add_weight(self, product: Any) -> None:
@@ -36,7 +41,7 @@ class RouterFinder(TorchFunctionMode):
             node = node.next_functions[0][0]
         key = id(getattr(node, "variable", None))
         if key in self._matrices:
-            self.names.add(self._matrices[key])
+            self._selected.add(self._matrices[key])
 
 
 def last_product(scores: Tensor) -> Any:

@@ -1,0 +1,245 @@
+"""Checks that a batch's loss and gradient are the means of those of its parts, weighted by ``Task.num_examples``.
+
+Workers, micro-batches and clients all rely on this. A correct task costs three small passes. Only after a difference
+does the check rule out random numbers and rounding, and then look for the cause.
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+import warnings
+from collections.abc import Iterator
+from dataclasses import replace
+from functools import partial
+
+from weft.engine.evaluation.validation import EVAL_BATCH_FACTOR
+from weft.engine.model.parameters import hooked_parameter
+from weft.engine.model.precision import full_precision, without_compilation
+from weft.engine.model.rounding import rounding_allowance, rounding_tolerance
+from weft.engine.preflight.division import causes
+from weft.engine.preflight.division.examples import Division, ExamplePool
+from weft.engine.preflight.division.passes import Comparison, Passes, difference, norm
+from weft.engine.preflight.outcome import (
+    PASSED,
+    RANDOM_COLLATE,
+    RANDOM_LOSS,
+    TOO_FEW_EXAMPLES,
+    Cause,
+    Failed,
+    Inconclusive,
+    Outcome,
+    attempt,
+    worst_outcome,
+)
+from weft.engine.preflight.phases.state import Trial
+from weft.engine.preflight.probes.grouping import has_batch_norm
+from weft.engine.preflight.step_cost import LIGHT_BYTES
+from weft.engine.side_effects import preserve_model_state, undoing_side_effects
+from weft.engine.tolerances import base_tolerance
+from weft.task import Task
+from weft.task_support.progress import progress_at, read_fields
+
+MAX_EXAMPLES = 8  # in a batch
+MIN_EXAMPLES = 4  # in a batch that is likely to expose a mistake
+ROUNDING = base_tolerance("preflight", "float32")
+MAX_AMPLIFICATION = 1000  # of a rounding error by a deep model
+TOLERANCE = 2e-4  # relative to the difference between the parts
+CONCENTRATION = 5  # how many times larger a router's relative error must be than that of the other parameters
+REPEATS = 8  # of a comparison that uses random numbers, which may have an effect only now and then
+GROSS = 0.05  # the smallest relative error to look for in a random loss
+#: The t-statistic that counts as an error, by the number of samples. Noise exceeds each with a probability of 2e-5.
+CRITICAL_T = {8: 10.0, 16: 6.2, 32: 5.0}
+
+
+class DivisionCheck:
+    """Compares a few batches with their parts. ``limit`` is the most examples that the run trains on at once."""
+
+    def __init__(self, trial: Trial, pool: ExamplePool, limit: int) -> None:
+        self.trial = trial
+        self.pool = pool
+        self.passes = Passes(trial, pool)
+        self.limit = MAX_EXAMPLES if pool.tokens else limit  # the pool counts the tokens
+        self.is_light = MAX_EXAMPLES * trial.step.activation_bytes / trial.microbatch <= LIGHT_BYTES
+        self.why_no_gradient = ""
+        if trial.step.side_effects.writes_parameter or hooked_parameter(trial.model):
+            self.why_no_gradient = "the task changes a parameter or its gradient"
+        elif self.limit == 1 and not self.is_light:
+            self.why_no_gradient = "one example fills a micro-batch"
+
+    def run(self) -> Outcome:
+        trial = self.trial
+        if len(self.pool.candidates) < 2:
+            return Inconclusive("no two examples fit into micro_tokens") if self.pool.tokens else TOO_FEW_EXAMPLES
+        quiet = warnings.catch_warnings(action="ignore")  # about batch sizes and hooks that the run does not have
+        with full_precision(), without_compilation(), preserve_model_state(trial.model), quiet:
+            outcome = worst_outcome(self._outcomes_by_step())
+        if outcome != PASSED:
+            return outcome
+
+        # The comparisons agree, but they may have left something out.
+        if self.pool.is_sliced:
+            return RANDOM_COLLATE
+        if has_batch_norm(trial.model) and trial.batch_norm != "global":
+            return Inconclusive("BatchNorm normalizes each part of a batch separately. The rest of the loss agrees")
+        if self.why_no_gradient:
+            return Inconclusive(f"the losses agree, but the gradients were not compared because {self.why_no_gradient}")
+        return PASSED
+
+    def _outcomes_by_step(self) -> Iterator[Outcome]:
+        """Check the first step, and also a middle and the last one if the task reads its progress."""
+        trial = self.trial
+        yield self._check_step()
+        if not read_fields(trial.task) & {"step", "epoch"}:
+            return
+        for step in sorted({trial.total_updates // 2, trial.total_updates - 1} - {0}):
+            with progress_at(trial.task, **trial.progress_of(step)), undoing_side_effects(trial.task, trial.model):
+                outcome = self._check_step()
+            if isinstance(outcome, Failed):
+                outcome = replace(outcome, finding=f"{outcome.finding} Weft found this at progress.step = {step}.")
+            yield outcome
+
+    def _check_step(self) -> Outcome:
+        outcome = self._check_divisions()
+        if outcome == RANDOM_LOSS:
+            # A loss that is random only ``if model.training`` can still show a wrong weight exactly.
+            in_eval_mode = self.passes.in_eval_mode
+            self.passes.in_eval_mode = set(self.trial.model.modules())
+            exact = self._check_divisions(measures_noise=False)
+            self.passes.in_eval_mode = in_eval_mode
+            if isinstance(exact, Failed) and (exact.cause is Cause.OTHER or self.pool.lengths):
+                return exact
+        return outcome
+
+    def _check_divisions(self, measures_noise: bool = True) -> Outcome:
+        """Compare gradients until one division passes. For the others, the losses are enough to show a weight."""
+        size = max(2, min(self.limit, MAX_EXAMPLES))
+        divisions = list(self.pool.divisions(size))
+        if size < MIN_EXAMPLES and (self.is_light or self.trial.validation):  # forward passes, as in a validation
+            divisions += self.pool.divisions(min(EVAL_BATCH_FACTOR * self.limit, MAX_EXAMPLES))
+
+        outcomes: list[Outcome] = []
+        for division in dict.fromkeys(divisions):
+            is_small = len(division.whole) <= size
+            if not is_small and self.passes.operations.computes_gradients:
+                break
+            backward = is_small and measures_noise and PASSED not in outcomes and not self.why_no_gradient
+            outcome = attempt(partial(self._judge, division, backward, measures_noise))
+            if isinstance(outcome, Failed) or outcome == RANDOM_LOSS:
+                return outcome
+            if is_small:
+                outcomes.append(outcome)
+        return PASSED if PASSED in outcomes else next(iter(outcomes), TOO_FEW_EXAMPLES)
+
+    def _judge(self, division: Division, backward: bool, measures_noise: bool) -> Outcome:
+        trial = self.trial
+        passes = self.passes
+        passes.upcasts = False
+        found = passes.compare(division, backward)
+        if passes.operations.has_class_weights and type(trial.task).num_examples is Task.num_examples:
+            if not trial.loss_gathers:
+                return causes.class_weights(trial.name)
+        if not math.isfinite(found.error) or not found.shares:
+            return self._judge_undefined(division, found)
+
+        if not is_near(found, ROUNDING) and self._is_random(division, found):
+            return self._judge_noise(division) if measures_noise and not trial.is_private else RANDOM_LOSS
+        of_gradient = self._judge_gradient(division, found)
+        if isinstance(of_gradient, Failed) and of_gradient.cause is Cause.ROUTERS:
+            return of_gradient
+        return worst_outcome([self._judge_loss(division, found), of_gradient])
+
+    def _judge_undefined(self, division: Division, found: Comparison) -> Outcome:
+        """Judge a loss that is not finite, like the variance of one example or the mean of an empty selection."""
+        smallest = 1 if self.pool.lengths else self.limit  # of the run's own batches
+        for examples, part in zip(division, found, strict=False):
+            is_undefined = part.weight and not math.isfinite(part.loss)
+            if is_undefined and len(examples) >= smallest and math.isfinite(found.whole.loss):
+                return causes.undefined(self.trial.name, len(examples))
+        return Inconclusive("the loss of a small batch is not finite")
+
+    def _is_random(self, division: Division, found: Comparison) -> bool:
+        may_vary = self.passes.sampling or self.trial.loading.is_batch_random
+        errors = (self.passes.compare(division).error for _ in range(REPEATS if may_vary else 1))
+        return any(not abs(error - found.error) <= ROUNDING * found.scale for error in errors)
+
+    def _judge_noise(self, division: Division) -> Outcome:
+        """Repeat a random comparison until its mean error is small, or too large to be noise."""
+        samples = []
+        for count in range(1, max(CRITICAL_T) + 1):
+            samples.append(self.passes.compare(division))
+            mean = mean_of(samples)
+            if not abs(mean.error) > GROSS * mean.scale:
+                break
+            if count in CRITICAL_T:
+                standard_error = statistics.stdev(each.error for each in samples) / math.sqrt(count)
+                if abs(mean.error) > CRITICAL_T[count] * standard_error:
+                    return causes.from_values(self.trial, mean, noise=3 * standard_error)
+        return RANDOM_LOSS
+
+    def _judge_loss(self, division: Division, found: Comparison) -> Outcome:
+        passes = self.passes
+        has_gradient = norm(found.whole.gradient) > 0
+        rounding = ROUNDING
+        if passes.operations.has_half_precision:  # whose rounding would hide most mistakes
+            passes.upcasts = True
+            try:
+                found = passes.compare(division)
+            except Exception:
+                passes.upcasts = False
+                rounding = base_tolerance("preflight", "bfloat16")
+
+        if not is_near(found, rounding):
+            if passes.upcasts and self._is_random(division, found):
+                return RANDOM_LOSS
+            if is_near(found, MAX_AMPLIFICATION * rounding):
+                noise = rounding_allowance(lambda: passes.run(division.whole).loss - found.whole.loss)
+                if abs(found.error) <= noise:
+                    return Inconclusive("dividing a batch changes the loss, but rounding can change it as much")
+            return causes.of_loss(passes, division, found, rounding * found.scale)
+        if None in passes.sampling:
+            return RANDOM_LOSS
+        if len(found.shares) < 2 or not (found.scale or has_gradient):
+            return Inconclusive("the loss of a small batch is zero")
+        return PASSED
+
+    def _judge_gradient(self, division: Division, found: Comparison) -> Outcome:
+        """Compare the gradients, which may differ although the losses agree, as for ``loss / loss.detach()``."""
+        whole = found.whole.gradient
+        size = norm(whole)
+        if not size:
+            return PASSED
+        errors = difference(whole, found.mean_gradient)
+        spread = norm(difference(found.first.gradient, found.second.gradient))
+        error = (norm(errors) - TOLERANCE * min(spread, size)) / size
+        if not math.isfinite(error):
+            return Inconclusive("the gradient of a small batch is not finite")
+
+        # Routers are a tiny part of the gradient. Rounding or a wrong weight would affect the other parameters as much.
+        candidates = [n for n in whole if n in self.passes.routers and norm(whole, [n]) > ROUNDING * size]
+        rest = whole.keys() - candidates
+        threshold = CONCENTRATION * max(ROUNDING, norm(errors, rest) / (norm(whole, rest) or size))
+        of_routers = {n: norm(errors, [n]) / norm(whole, [n]) for n in candidates}
+        if error <= ROUNDING and max(of_routers.values(), default=0.0) <= threshold:
+            return PASSED
+
+        def difference_of_rerun() -> float:
+            return norm(difference(self.passes.run(division.whole, backward=True).gradient, whole)) / size
+
+        rounding = rounding_tolerance(difference_of_rerun, partial(base_tolerance, "preflight"))
+        routers = [n for n in candidates if of_routers[n] > max(threshold, rounding)]
+        if error <= rounding and not routers:
+            return PASSED
+        if difference_of_rerun() > (ROUNDING if self.passes.sampling else rounding):
+            return Inconclusive("the gradient is random")
+        return causes.of_gradient(self.trial.name, routers)
+
+
+def is_near(found: Comparison, rounding: float) -> bool:
+    """Return True if the loss of a batch is the weighted mean of its parts' losses."""
+    return abs(found.error) <= max(rounding * found.scale, TOLERANCE * abs(found.first.loss - found.second.loss))
+
+
+def mean_of(samples: list[Comparison]) -> Comparison:
+    columns = zip(*samples, strict=True)
+    return Comparison(*(each[0]._replace(loss=statistics.fmean(one.loss for one in each)) for each in columns))

@@ -1,0 +1,198 @@
+"""Computes the loss and the gradient of a small batch and of its parts, without side effects on the next pass."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager, nullcontext, suppress
+from functools import partial
+from typing import Any, NamedTuple
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
+
+from weft.engine.feed.batches import count_examples
+from weft.engine.model.activation_memory import discarding_activations
+from weft.engine.preflight.division.examples import Division, ExamplePool
+from weft.engine.preflight.division.random_layers import finding_random_layers
+from weft.engine.preflight.division.routers import RouterFinder
+from weft.engine.preflight.mixed_precision import Float32Forward, is_half
+from weft.engine.preflight.phases.state import Trial
+from weft.engine.preflight.probes.global_batch import GatherCalls
+from weft.engine.side_effects import discard_buffer_writes, preserve_attributes, preserve_gradients, undoing
+from weft.engine.step.global_batch.gather import gathering
+
+Gradient = dict[str, Tensor]  # the sketch of each trainable parameter's gradient
+
+MAX_UNSKETCHED = 1 << 16  # elements
+SKETCH_ROWS = 16
+SPARSE_ROWS = 1021
+#: These modules always leave training mode, because they are random or use batch statistics.
+KNOWN_LAYERS = (nn.modules.batchnorm._NormBase, nn.modules.dropout._DropoutNd)
+
+
+class Result(NamedTuple):
+    """The result of one pass."""
+
+    loss: float
+    weight: float  # according to ``Task.num_examples``
+    gradient: Gradient  # empty after a forward pass
+    gathered: list[Tensor]  # the arguments of ``weft.gather``
+
+
+class Comparison(NamedTuple):
+    """The results of a batch's two parts, and of the batch."""
+
+    first: Result
+    second: Result
+    whole: Result
+
+    @property
+    def shares(self) -> list[tuple[float, Result]]:
+        """The parts that count, with their factors in the run's average."""
+        total = self.first.weight + self.second.weight
+        return [(part.weight / total, part) for part in self[:2] if part.weight]
+
+    @property
+    def mean_loss(self) -> float:
+        return sum(share * part.loss for share, part in self.shares)
+
+    @property
+    def mean_gradient(self) -> Gradient:
+        zero = torch.zeros(())
+        return {n: sum((share * part.gradient[n] for share, part in self.shares), zero) for n in self.whole.gradient}
+
+    @property
+    def error(self) -> float:
+        return self.whole.loss - self.mean_loss
+
+    @property
+    def scale(self) -> float:
+        """The largest finite loss."""
+        return max((abs(each.loss) for each in self if math.isfinite(each.loss)), default=0.0)
+
+
+class Operations(TorchFunctionMode):
+    """A mode that records a few properties of the operations in a loss."""
+
+    has_class_weights = False  # torch divides such a mean by the total weight of its targets
+    has_half_precision = False
+    normalizes = False  # with a function that may reject a single example
+    computes_gradients = False
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        if func in (F.cross_entropy, F.nll_loss) and kwargs.get("reduction", "mean") == "mean":
+            weight = kwargs.get("weight")
+            by_number = not args[1].is_floating_point()  # with probability targets, torch averages over examples
+            self.has_class_weights |= weight is not None and by_number and bool((weight != weight[0]).any())
+        self.normalizes |= func in (F.batch_norm, F.group_norm)
+        self.computes_gradients |= func in (torch.autograd.grad, torch.autograd.backward, Tensor.backward)
+        result = func(*args, **kwargs)
+        self.has_half_precision |= is_half(result)
+        return result
+
+
+class Passes:
+    """Runs the task's loss with its random layers and BatchNorm in eval mode.
+
+    Attributes:
+        in_eval_mode: The modules whose own ``training`` flag is off during a pass.
+        sampling: Where the latest pass has used random numbers. See ``finding_random_layers``.
+        upcasts: Whether forward passes compute 16-bit operations in float32.
+    """
+
+    def __init__(self, trial: Trial, pool: ExamplePool) -> None:
+        self.trial = trial
+        self.pool = pool
+        self.in_eval_mode: set[nn.Module] = {m for m in trial.model.modules() if isinstance(m, KNOWN_LAYERS)}
+        self.sampling: set[nn.Module | None] = set()
+        self.upcasts = False
+        self.operations = Operations()
+        self.routers: set[str] = set()
+
+    def compare(self, division: Division, backward: bool = False) -> Comparison:
+        """Run a batch and its parts. For a loss that gathers, each part gets the rows that both parts contribute."""
+        if not self.trial.loss_gathers:
+            return Comparison(*(self.run(examples, backward) for examples in (*division, division.whole)))
+        whole = self.run(division.whole)
+        contributions = [self.run(part, rows=whole.gathered).gathered for part in division]
+        rows = [torch.cat(tensors) for tensors in zip(*contributions, strict=True)]
+        first, second = (self.run(part, rows=rows) for part in division)
+        return Comparison(first, second, whole)
+
+    def run(self, examples: Sequence[int], backward: bool = False, rows: Sequence[Tensor] = ()) -> Result:
+        """Run one pass, and repeat it without the random layers that it reveals."""
+        result = self.run_batch(self.pool.batch(examples), backward, rows)
+        layers = {module for module in self.sampling if module is not None} - self.in_eval_mode
+        if layers:
+            self.in_eval_mode |= layers
+            with suppress(Exception):
+                return self.run(examples, backward, rows)
+            self.in_eval_mode -= layers  # a detector returns no loss in eval mode
+            self.sampling = {None}
+        return result
+
+    def run_batch(self, batch: Any, backward: bool = False, rows: Sequence[Tensor] = ()) -> Result:
+        trial = self.trial
+        weight = count_examples(trial.task, batch)
+        calls = GatherCalls(rows)
+        with self._isolated(), gathering(calls):
+            with (
+                nullcontext() if backward or self.operations.computes_gradients else discarding_activations(),
+                Float32Forward() if self.upcasts and not backward else nullcontext(),  # type: ignore[no-untyped-call]
+                finding_random_layers(trial.model) as self.sampling,
+                self.operations,
+                RouterFinder(trial.model) as finder,
+            ):
+                loss = trial.task.loss(trial.model, batch)
+            self.routers |= finder.names
+            gradient = {}
+            if backward:
+                if loss.requires_grad and weight:
+                    loss.backward()  # type: ignore[no-untyped-call]
+                gradient = {n: torch.zeros(()) if p.grad is None else sketch(p.grad) for n, p in trial.params.items()}
+        return Result(float(loss.detach()), weight, gradient, calls)
+
+    @contextmanager
+    def _isolated(self) -> Iterator[None]:
+        model = self.trial.model
+        modes = [partial(setattr, module, "training", module.training) for module in self.in_eval_mode]
+        with (
+            discard_buffer_writes(model),
+            preserve_attributes(self.trial.step.changed_attributes),
+            preserve_gradients(model.parameters()),
+            undoing(modes),
+        ):
+            model.zero_grad()
+            for module in self.in_eval_mode:
+                module.training = False
+            yield
+
+
+def norm(gradient: Gradient, names: Collection[str] | None = None) -> float:
+    return math.hypot(*(float(gradient[n].norm()) for n in names or gradient))
+
+
+def difference(one: Gradient, other: Gradient) -> Gradient:
+    return {n: one[n] - other[n] for n in one}
+
+
+def sketch(tensor: Tensor) -> Tensor:
+    """Return a float64 copy of a small tensor, or a fixed random projection of a large one.
+
+    The projection is linear and roughly preserves norms, so sketches can be averaged and compared like the tensors.
+    """
+    tensor = tensor.detach()
+    if tensor.is_sparse:  # fold the rows of a table, which may be too large for a dense copy
+        indices = tensor._indices() % SPARSE_ROWS
+        values = tensor._values()
+        tensor = values.new_zeros(SPARSE_ROWS, *values.shape[1:]).index_add_(0, indices[0], values)
+    if tensor.numel() > MAX_UNSKETCHED and len(tensor) > SKETCH_ROWS:
+        generator = torch.Generator().manual_seed(0)
+        projection = torch.randn(SKETCH_ROWS, len(tensor), generator=generator, device="cpu") / math.sqrt(SKETCH_ROWS)
+        rows = tensor.reshape(len(tensor), -1).float()
+        tensor = projection.to(rows) @ rows
+    return tensor.cpu().double()

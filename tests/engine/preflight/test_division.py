@@ -1,0 +1,237 @@
+"""The check of a divided batch uses real batches, sees through randomness, and says when it cannot tell."""
+
+import pytest
+import torch
+import torch.nn.functional as F
+from tests.engine.preflight import test_loss as losses
+from tests.laws import test_lengths as lengths
+from tests.support.preflight import facts_of
+from tests.support.recipes import STEPS, Recipe, run
+from tests.support.reference import Regression, distance
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+from torch.utils.data import default_collate
+
+import weft
+from weft.engine.preflight.division import check
+from weft.engine.preflight.phases import checks
+from weft.errors import Incompatible
+
+pytestmark = pytest.mark.full
+SUM = "is a sum over the examples"
+
+
+class AugmentedSum(losses.Augmented, losses.Summed):
+    pass
+
+
+class TransformedAndWeighted(losses.Weighted):
+    def data(self):
+        import datasets
+
+        x, y = super().data()[0].tensors
+        table = datasets.Dataset.from_dict({"x": x.tolist(), "y": y.tolist()})
+
+        def augment(rows):
+            return {key: torch.tensor(values) + torch.randn(len(values), 1) for key, values in rows.items()}
+
+        return table.with_transform(augment), None
+
+    def loss(self, model, batch):
+        return super().loss(model, (batch["x"], batch["y"]))
+
+
+class NoisySum(losses.Noisy):
+    def loss(self, model, batch):
+        return super().loss(model, batch) * len(batch[0])
+
+
+class WeightedWithTrainingNoise(losses.Weighted):
+    def loss(self, model, batch):
+        x, y = batch
+        return super().loss(model, (x, y + 10 * model.training * torch.randn_like(y)))
+
+
+class LateSum(Regression):
+    def loss(self, model, batch):
+        return super().loss(model, batch) * (len(batch[0]) if 3 < self.progress.step < 7 else 1)
+
+
+class SumInLastEpoch(Regression):
+    def loss(self, model, batch):
+        return super().loss(model, batch) * (len(batch[0]) if self.progress.epoch else 1)
+
+
+class Paired(losses.Augmented):
+    def views(self, model, x):
+        return weft.gather(model[0](x)), weft.gather(model[0](x / 2))
+
+    def loss(self, model, batch):
+        one, other = self.views(model, batch[0])
+        return F.cross_entropy(one @ other.T, torch.arange(len(one)))
+
+
+class Mispaired(Paired):
+    def views(self, model, x):
+        return weft.gather(model[0](torch.cat([x, x / 2]))).chunk(2)
+
+
+class TwoMeans(losses.Weighted):
+    def model(self):
+        return nn.ModuleList([nn.Linear(6, 1), nn.Linear(6, 1, bias=False)])
+
+    def loss(self, model, batch):
+        boxes = super().loss(lambda x: torch.max(model[1](x), x[:, :1] - 2), batch)
+        return boxes + F.mse_loss(model[0](batch[0]), batch[1])
+
+    def evaluate(self, model, batch):
+        return {}
+
+
+@pytest.mark.parametrize(
+    ("task", "said"),
+    [
+        (AugmentedSum, SUM),
+        (TransformedAndWeighted, "Define num_examples"),
+        (NoisySum, SUM),
+        (WeightedWithTrainingNoise, "Define num_examples"),
+        (LateSum, "progress.step = 5"),
+        (SumInLastEpoch, SUM),
+        (Mispaired, "Gather each view"),
+        (TwoMeans, "If the loss adds several terms"),
+    ],
+)
+@pytest.mark.parametrize("seed", range(3))
+def test_a_mistake_is_found_and_named(task, said, seed):
+    assert said in facts_of(task(), batch=64, steps=10, seed=seed).about_loss
+
+
+class RandomBlock(nn.Linear):
+    def forward(self, x):
+        return F.dropout(super().forward(x), 0.5, self.training)
+
+
+class Checkpointed(nn.Sequential):
+    def forward(self, x):
+        assert self.training or not torch.is_grad_enabled(), "eval mode would save all activations"
+        return self[1](checkpoint(self[0], x, use_reentrant=False))
+
+
+class OwnDropout(Regression):
+    def model(self):
+        return Checkpointed(RandomBlock(6, 8), nn.Linear(8, 1))
+
+
+class Buckets(Recipe):
+    def data(self):
+        rows = torch.randn(24, 3, 4, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
+        return [row[: 2 + k % 2] for k, row in enumerate(rows)], None
+
+    def model(self):
+        torch.manual_seed(0)
+        return nn.Sequential(nn.Linear(4, 6), nn.Tanh(), nn.Linear(6, 4)).double()
+
+    def train_sampler(self, dataset):
+        return [list(range(0, 24, 2)), [5], list(range(1, 24, 2))]  # a worker may get no example
+
+    def loss(self, model, batch):
+        return F.mse_loss(model(batch), batch)
+
+
+@pytest.mark.parametrize("task", [Paired, OwnDropout, Buckets])
+def test_a_correct_task_passes(task):
+    facts = facts_of(task())
+    assert facts.is_divisible, (facts.about_loss, facts.unchecked)
+    assert not facts.loading.why_in_worker
+
+
+@pytest.mark.multiprocess
+@pytest.mark.parametrize("name", ["allreduce", "sharded", "pipeline"])
+def test_a_bucket_sampler_trains_like_a_plain_loop(tmp_path, name):
+    task = Buckets()
+    rows, _ = task.data()
+    model = task.model()
+    optimizer = task.optimizer(model.parameters())
+    for step in range(STEPS):
+        optimizer.zero_grad()
+        task.loss(model, default_collate([rows[k] for k in task.train_sampler(rows)[step % 3]])).backward()
+        optimizer.step()
+    result, messages = run(Buckets, name, tmp_path, batch=None, workers=2)
+    assert distance(result.model().state_dict(), model.state_dict()) < 1e-9
+    assert not messages.warnings
+    assert "divided_batch" in result.verified["checked"]
+    assert not result.verified["not_checked"]
+
+
+class Zero(Regression):
+    def loss(self, model, batch):
+        return 0 * super().loss(model, batch)
+
+
+class FixedSize(Regression):
+    def loss(self, model, batch):
+        assert len(batch[0]) == 12 or not model.training
+        return super().loss(model, batch)
+
+
+@pytest.mark.parametrize(
+    ("task", "reason"),
+    [(losses.Noisy, "is random"), (losses.Dropping, "BatchNorm"), (Zero, "is zero"), (FixedSize, "AssertionError")],
+)
+@pytest.mark.filterwarnings("error::UserWarning")
+def test_the_result_says_why_it_cannot_tell(tmp_path, task, reason):
+    verified = weft.run(task(), cluster="inprocess", workers=2, batch=24, steps=1, run_dir=tmp_path).verified
+    assert reason in verified["not_checked"]["divided_batch"]
+    assert "divided_batch" not in verified["checked"]
+
+
+def test_an_error_in_any_check_is_recorded(monkeypatch):
+    monkeypatch.setattr(checks.MetricSums, "run", lambda *_: 1 / 0)
+    assert facts_of(Regression()).unchecked == {"metric_sums": "The check raised ZeroDivisionError."}
+
+
+class HeavyTailed(Regression):
+    def loss(self, model, batch):
+        return super().loss(model, batch) * torch.randn(()).exp()
+
+
+class SometimesNoisy(Regression):
+    def loss(self, model, batch):
+        return super().loss(model, batch) + (torch.rand(()) < 0.1)
+
+
+@pytest.mark.parametrize("task", [losses.Noisy, HeavyTailed, SometimesNoisy])
+def test_noise_raises_no_alarm(task):
+    assert not any(facts_of(task(), seed=seed).about_loss for seed in range(30))
+
+
+@pytest.fixture
+def batches(monkeypatch):
+    """The batches that the check computes, and whether each has a backward pass."""
+    seen = []
+    run_batch = check.Passes.run_batch
+
+    def recording(self, batch, backward=False, rows=()):
+        seen.append((batch, backward))
+        return run_batch(self, batch, backward, rows)
+
+    monkeypatch.setattr(check.Passes, "run_batch", recording)
+    return seen
+
+
+def test_a_correct_task_costs_three_passes(batches):
+    facts_of(losses.DividedByExamples())
+    assert [(len(batch[0]), backward) for batch, backward in batches] == [(3, True), (5, True), (8, True)]
+
+
+@pytest.mark.parametrize("tokens", [8, 12, 20, 40])
+def test_the_check_and_the_search_for_a_cause_respect_micro_tokens(batches, tokens):
+    with pytest.raises(Incompatible, match="Define num_examples"):
+        facts_of(lengths.Uncounted(), weft.AllReduce(micro_tokens=tokens), batch=8)
+    assert max(batch.numel() for batch, _ in batches) <= tokens
+
+
+def test_a_full_device_gets_no_backward_pass_of_two_examples(batches, monkeypatch):
+    monkeypatch.setattr(check, "LIGHT_BYTES", 0)
+    assert SUM in facts_of(losses.Summed(), batch=2).about_loss
+    assert not any(backward for _, backward in batches)
