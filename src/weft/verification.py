@@ -49,6 +49,8 @@ class Check(enum.StrEnum):
     GROUPED_LOSS = enum.auto()
     # Workers that train one model have equal copies of it.
     EQUAL_REPLICAS = enum.auto()
+    # All hosts compute the same function.
+    HOST_LOSSES = enum.auto()
     # The only copy of a result is never deleted.
     DELETIONS = enum.auto()
     # All machines of a gossip run end with the same model.

@@ -470,7 +470,7 @@ def test_the_plan_suggests_the_method(tmp_path):
 
 class UnmaskedLater(OftenRechecked, PerExampleDropout):
     def loss(self, model, batch):
-        return super().loss(model, batch) * (1 + (self.progress.step > 2) * batch.shape[1])
+        return super().loss(model, batch) * (1 + (self.progress.step == 3) * batch.shape[1])
 
 
 @pytest.mark.parametrize("name", ["single", "sharded", "pipeline"])

@@ -154,6 +154,7 @@ class PipelineFacts(msgspec.Struct, frozen=True, kw_only=True):
     is_by_size: bool = False  # that number was derived from the size of the parameters and activations
     unsplit: str = ""  # why backward cannot be split into two passes; empty if it can
     is_split_wrong: bool = False  # the reason is that the two passes give other gradients
+    why_split_unchecked: str = ""  # why the comparison of those gradients could not decide
     recurrent: list[int] = []  # blocks that carry state through time
     chunks: list[int] = []  # the time steps in each chunk; empty if sequences are not chunked
     speeds: dict[str, LinkSpeed] = {}  # measured link speeds, by channel name
@@ -344,6 +345,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     hosts: list[list[int]] = []  # the ranks on each host; empty if unknown
     worker_gpus: tuple[int, ...] = ()  # the GPU of each worker on its host; empty if it equals the rank
     first_loss: float = 0.0  # of the trial step, to compare the hosts; 0 if the data is private
+    loss_rounding: float = 0.0  # its relative change that rounding can explain; measured only for that comparison
     processor: str = ""  # the model of the CPU or GPU that computed it
     cores: float = 1.0  # the usable cores of a host, divided by the threads per worker
     memory_left: int = 0  # free bytes of this machine or container before any worker starts; 0 if unknown

@@ -91,6 +91,7 @@ def inspect_task(job: Job) -> tuple[Config, Facts]:
         saved_model=job.saved,
         shares_gpus=job.shares_gpus,
         is_checked=job.is_checked,
+        measures_rounding=job.measures_rounding,
         resume_step=job.resume_step,
         recorded=job.probes,
     )

@@ -19,23 +19,27 @@ HANGS = None
 
 class Facts(msgspec.Struct):
     first_loss: float
+    loss_rounding: float = 1e-3
     device: str = "cuda"
     processor: str = ""
     samples: tuple = ()
 
 
 @pytest.mark.parametrize(
-    ("first", "second", "is_rejected", "warning"),
+    ("first", "second", "is_rejected", "warning", "outcomes"),
     [
-        ([1], [1], False, ""),
-        ([1, 1, 1], [2, 2, 2], True, ""),
-        ([1, 1, 1], [2, 3, 4], True, ""),
-        ([1, 1], [2, 1], False, "computes a loss of 2"),  # an unseeded coin decides on an augmentation
-        ([1, 1, 2], [2, 2, 2], False, "computes a loss of 2"),
-        ([1], [HANGS], False, "Waiting for the check of host b"),
+        ([1], [1], False, "", {"checked"}),
+        ([1], [1.0005], False, "", {"not_checked"}),  # within the measured rounding
+        ([2], [3], False, "", {"not_checked"}),  # the loss is random
+        ([1, 1, 1], [2, 2, 2], True, "", set()),
+        ([1.0005] * 3, [2, 2, 2], True, "", set()),
+        ([1, 1, 1], [2, 3, 4], True, "", set()),
+        ([1, 1], [2, 1], False, "computes a loss of 2", {"checked"}),  # an unseeded coin decides on an augmentation
+        ([1, 1, 2], [2, 2, 2], False, "computes a loss of 2", {"not_checked"}),
+        ([1], [HANGS], False, "Waiting for the check of host b", {"not_checked"}),
     ],
 )
-def test_only_a_difference_that_repeats_rejects_the_run(monkeypatch, first, second, is_rejected, warning):
+def test_only_a_difference_that_repeats_rejects_the_run(monkeypatch, first, second, is_rejected, warning, outcomes):
     monkeypatch.setattr(host_check, "Facts", Facts)
     nodes = [Node(0, 0, "a", 1), Node(1, 1, "b", 1)]
     losses = [iter(first), iter(second)]
@@ -60,6 +64,7 @@ def test_only_a_difference_that_repeats_rejects_the_run(monkeypatch, first, seco
     log = Mock()
     with pytest.raises(TaskError, match="Host b") if is_rejected else contextlib.nullcontext():
         host_check.HostCheck(session, prepared, log).check_all(Mock(count=0))
-    texts = " ".join(call.kwargs["text"] for call in log.emit.call_args_list)
+    texts = " ".join(call.kwargs["text"] for call in log.emit.call_args_list if call.args == ("warning",))
+    assert {call.kwargs["outcome"] for call in log.emit.call_args_list if call.args == ("verified",)} == outcomes
     assert warning in texts
     assert bool(warning) == bool(texts)

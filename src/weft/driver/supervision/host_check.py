@@ -17,6 +17,7 @@ from weft.errors import Interrupted, TaskError
 from weft.job.spec import Job
 from weft.report.run_log import RunLog
 from weft.utils.run_origin import differing
+from weft.verification import Check, Verifier
 
 TOLERANCE = 1e-5
 ROUNDS = 3  # a task with an unseeded generator may repeat its loss by chance
@@ -33,7 +34,9 @@ class HostCheck:
         self.log = log
         self.expected = prepared.facts
         config = msgspec.structs.replace(prepared.config, device=prepared.facts.device)  # "auto" may hide a lost GPU
-        self.job = Job(config=config, run_dir=str(log.folder.path), is_checked=True)
+        self.job = Job(config=config, run_dir=str(log.folder.path), is_checked=True, measures_rounding=True)
+        self.verifier = Verifier(log.emit)
+        self.rounding = 0.0  # the relative difference that rounding can explain, as measured on the first host
         self.is_repeatable = False  # the first host has computed the same loss twice
         self._due_at: dict[Node, float] = {}  # of the running checks
         self._retry_at = 0.0
@@ -61,8 +64,11 @@ class HostCheck:
         for node, result in results.items():
             if not isinstance(result, Facts):
                 self._warn(f"Host {node.name} failed its check: {result}")
+                self.verifier.skipped(Check.HOST_LOSSES, f"Host {node.name} did not complete its check.")
             elif node is nodes[0]:
-                self.is_repeatable = math.isclose(result.first_loss, self.expected.first_loss, rel_tol=TOLERANCE / 10)
+                self.rounding = result.loss_rounding
+                tolerance = max(TOLERANCE / 10, self.rounding)
+                self.is_repeatable = math.isclose(result.first_loss, self.expected.first_loss, rel_tol=tolerance)
             elif problem := self._compare(node, result):
                 return problem
         return ""
@@ -108,16 +114,27 @@ class HostCheck:
     def _compare(self, node: Node, facts: Facts) -> str:
         """Return why the host must not train, or "". Only warn if its processor may round differently."""
         expected = self.expected
-        if not self.is_repeatable or math.isclose(facts.first_loss, expected.first_loss, rel_tol=TOLERANCE):
+        if not expected.first_loss and not facts.first_loss:
+            self.verifier.skipped(Check.HOST_LOSSES, "The loss is zero, or the data is private.")
+            return ""
+        if math.isclose(facts.first_loss, expected.first_loss, rel_tol=TOLERANCE):
+            self.verifier.passed(Check.HOST_LOSSES)
+            return ""
+        if not self.is_repeatable:
+            self.verifier.skipped(Check.HOST_LOSSES, "The first host has not computed the same loss twice.")
+            return ""
+        if math.isclose(facts.first_loss, expected.first_loss, rel_tol=self.rounding):
+            self.verifier.skipped(Check.HOST_LOSSES, "The hosts' losses differ, but rounding can change them as much.")
             return ""
         text = (
             f"Host {node.name} computes a loss of {facts.first_loss:.7g} on examples for which the first host computes "
-            f"{expected.first_loss:.7g}. Likely causes are an environment variable (forward it with --env NAME), a "
-            "configuration file or library version that differs, or a faulty device."
+            f"{expected.first_loss:.7g}. Possible causes are an environment variable (forward it with --env NAME), "
+            "a configuration file or library version that differs, or a faulty device."
         )
         if facts.processor == expected.processor:
             return text
         self._warn(f"{text} Training continues, because it has another processor ({facts.processor}).")
+        self.verifier.skipped(Check.HOST_LOSSES, "The hosts' losses differ, but so do their processors.")
         return ""
 
     def _warn(self, text: str) -> None:

@@ -1,13 +1,13 @@
-"""The check that grouping does not change the loss, which the preflight and the workers share.
+"""The batches for the check that grouping does not change the loss.
 
-It compares the loss of two short examples and a longer one with the weighted mean over those two groups.
+The check compares the loss of two short examples and a longer one with the weighted mean over those two groups.
 """
 
 from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from itertools import islice
 from typing import Any
@@ -25,12 +25,8 @@ from weft.engine.feed.loading.grouper import lengths_of
 from weft.engine.model.activation_memory import discarding_activations
 from weft.engine.model.batch_placement import tensors_in
 from weft.engine.model.precision import full_precision
-from weft.engine.tolerances import base_tolerance
 from weft.task import Task
 
-REPEATS = 4  # a difference counts only if it is the same this many more times
-MIN_SCALE = 0.1  # the rounding error of a small loss is that of the larger values from which it is computed
-RANDOM = "The loss is random, even in eval mode."
 REMEDY = (
     "Mask the padding, and define num_examples(self, batch) if the loss is a mean over tokens. If it compares examples "
     "with each other, remove example_length."
@@ -52,7 +48,7 @@ class Examples:
     def shapes(self, *positions: int) -> list[torch.Size]:
         return [tensor.shape for _, tensor in tensors_in(self.batch(positions)) if not tensor.is_nested]
 
-    def probe_batches(self, task: Task, max_tokens: int | None = None) -> list[Any]:
+    def probe_batches(self, task: Task, max_tokens: int | None) -> list[Any]:
         """Return a batch of short examples, one of an example that would pad them, and one of all these.
 
         The list is empty if no two examples fit in ``max_tokens``.
@@ -85,41 +81,6 @@ def checking(model: nn.Module, facts: Facts, in_eval_mode: bool) -> Iterator[Non
         nullcontext() if facts.evaluates_with_gradients else discarding_activations(),
     ):
         yield
-
-
-def grouping_error(
-    task: Task,
-    batches: Sequence[Any],
-    loss_of: Callable[[Any], torch.Tensor | None],
-    dtype: str,
-    largest: Callable[[float], float] = float,
-) -> float | None:
-    """Return by how many tolerances grouping changes the loss of the ``probe_batches``, or None if the loss is random.
-
-    Args:
-        loss_of: Returns None on the ranks of a split model that do not have the loss.
-        dtype: The least precise dtype of the computation.
-        largest: Returns the maximum of its argument over the ranks that compute together.
-    """
-    weights = [count_examples(task, batch) for batch in batches[:2]]
-    tolerance = max(base_tolerance("split", each) for each in (dtype, "float32"))
-
-    def measure() -> float:
-        losses = [loss_of(copy.deepcopy(batch)) for batch in batches]
-        *parts, together = (math.nan if loss is None else float(loss.detach()) for loss in losses)
-        if not any(weights):
-            return 0.0
-        apart = sum(loss * weight for loss, weight in zip(parts, weights, strict=True) if weight) / sum(weights)
-        if not math.isfinite(together):  # training reports that itself
-            return 0.0
-        if not math.isfinite(apart):  # as with the variance of one example
-            return 1 / tolerance
-        return abs(together - apart) / (tolerance * max(MIN_SCALE, abs(together)))
-
-    error = largest(measure())
-    if error > 1 and any(abs(largest(measure()) - error) > 0.1 for _ in range(REPEATS)):
-        return None
-    return error
 
 
 def describe_dependence(task: Task) -> str:

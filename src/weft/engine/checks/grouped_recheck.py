@@ -10,7 +10,7 @@ from itertools import count
 from typing import Any
 
 from weft.engine.checks.check_errors import containing_errors, describe_error
-from weft.engine.checks.grouped_loss import MIN_SCALE, RANDOM, REPEATS, Examples, checking, describe_dependence
+from weft.engine.checks.grouped_loss import Examples, checking, describe_dependence
 from weft.engine.checks.split_loss import why_not_repeatable
 from weft.engine.feed.batches import count_examples
 from weft.engine.feed.loading.dataset_state import DatasetState
@@ -24,6 +24,9 @@ from weft.verification import Check
 PERIOD = 512
 EARLY_STEP = 16
 MAX_EXAMPLES = 16
+REPEATS = 4  # a difference counts only if it is the same this many more times
+MIN_SCALE = 0.1  # the rounding error of a small loss is that of the larger values from which it is computed
+RANDOM = "The loss is random, even in eval mode."
 CERTAIN = 10  # tolerances; a smaller error may be rounding that a router or a sharp softmax has amplified
 
 
@@ -41,8 +44,7 @@ def recheck_loss(passes: ForwardBackward, data: GroupedTrainingData, datasets: D
         ctx.verifier.skipped(Check.GROUPED_LOSS, why_not)
         return
     if ctx.facts.is_divisible:
-        ctx.verifier.passed(Check.GROUPED_LOSS)  # the preflight's outcome, which a recheck may qualify
-    if not is_due(worker.step + 1, ctx.total_steps):
+        if not is_due(worker.step + 1, ctx.total_steps):
         return
     is_joint = ctx.pattern.capabilities.splits_model or worker.lockstep_link.world > 1
     with containing_errors(ctx, Check.GROUPED_LOSS, is_joint):
@@ -52,6 +54,8 @@ def recheck_loss(passes: ForwardBackward, data: GroupedTrainingData, datasets: D
         elif outcome > 1:
             text = f"At step {worker.step + 1}, {describe_dependence(ctx.task)}"
             ctx.verifier.mismatch(Check.GROUPED_LOSS, text, is_certain=outcome > CERTAIN)
+        else:
+            ctx.verifier.passed(Check.GROUPED_LOSS)
         else:
             ctx.verifier.passed(Check.GROUPED_LOSS)
 

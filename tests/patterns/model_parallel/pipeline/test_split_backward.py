@@ -117,3 +117,12 @@ def test_a_correct_split_pass_is_reported_as_checked(tmp_path):
     result = weft.run(Fused("none"), weft.Pipeline(schedule="zbv"), workers=2, steps=1, batch=24, run_dir=tmp_path)
     assert "split_backward" in result.verified["checked"]
     assert not result.verified["repaired"]
+
+
+@pytest.mark.full
+def test_zero_gradients_leave_the_split_pass_unchecked():
+    task = Fused("none")
+    model = task.model().float()
+    batch = [each.float() for each in task.data()[0][:12]]
+    task.loss = lambda model, batch: 0 * (model(batch[0]) @ model.head).mean()
+    assert "zero" in learn(task, model, batch, batch).why_split_unchecked

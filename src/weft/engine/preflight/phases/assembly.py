@@ -6,6 +6,7 @@ import torch
 from msgspec.structs import replace
 
 from weft.engine.attributes.state_warnings import iterator_warning
+from weft.engine.checks.host_loss import loss_rounding
 from weft.engine.facts import BufferFact, Facts, FederatedFacts, OptimizerFacts, ParamFact
 from weft.engine.optimizers.elementwise_optimizers import ELEMENTWISE
 from weft.engine.preflight.optimizer import has_momentum, lr_at, momentum_before
@@ -35,6 +36,7 @@ def assemble_facts(
     )
     trial.abridgement.measure_time_ratio(lambda: trial.task.loss(trial.model, trial.batch))
     unsaved = [step.unsaved, training.unsaved_by_hook, trial.loading.unsaved, iterator_warning(trial.task)]
+    measures_rounding = trial.request.measures_rounding and not trial.is_private
     facts = Facts(
         params=param_facts(trial),
         buffers=buffer_facts(trial),
@@ -73,6 +75,7 @@ def assemble_facts(
         why_device=trial.why_device,
         gpus=torch.cuda.device_count() if trial.worker_device.type == "cuda" else 0,
         first_loss=0.0 if trial.is_private else step.loss,
+        loss_rounding=loss_rounding(trial.task, trial.model, trial.batch) if measures_rounding else 0.0,
         processor=torch.cuda.get_device_name() if trial.device.type == "cuda" else processor_name(),
         cores=trial.threads.cores,
         memory_left=trial.free_bytes,

@@ -84,6 +84,7 @@ def learn(
             loss_aside=loss_aside,
             unsplit=unsplit or split_error,
             is_split_wrong=bool(split_error),
+            why_split_unchecked=dry_run.why_split_unchecked,
         )
 
 
