@@ -44,7 +44,8 @@ def recheck_loss(passes: ForwardBackward, data: GroupedTrainingData, datasets: D
         ctx.verifier.skipped(Check.GROUPED_LOSS, why_not)
         return
     if ctx.facts.is_divisible:
-        if not is_due(worker.step + 1, ctx.total_steps):
+        ctx.verifier.passed(Check.GROUPED_LOSS)  # the preflight's outcome, which a recheck may qualify
+    if not is_due(worker.step + 1, ctx.total_steps):
         return
     is_joint = ctx.pattern.capabilities.splits_model or worker.lockstep_link.world > 1
     with containing_errors(ctx, Check.GROUPED_LOSS, is_joint):
@@ -54,8 +55,6 @@ def recheck_loss(passes: ForwardBackward, data: GroupedTrainingData, datasets: D
         elif outcome > 1:
             text = f"At step {worker.step + 1}, {describe_dependence(ctx.task)}"
             ctx.verifier.mismatch(Check.GROUPED_LOSS, text, is_certain=outcome > CERTAIN)
-        else:
-            ctx.verifier.passed(Check.GROUPED_LOSS)
         else:
             ctx.verifier.passed(Check.GROUPED_LOSS)
 
