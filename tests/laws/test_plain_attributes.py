@@ -17,6 +17,7 @@ from torch import Tensor, nn
 import weft
 from weft import AllReduce, Gossip, LocalSGD, ParameterServer, Sharded
 from weft.config import Config, TaskRef
+from weft.engine.attributes.lost_state import LostStateCheck
 from weft.engine.facts import Facts
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.request import PreflightRequest
@@ -249,7 +250,8 @@ def test_lazily_created_state_warns_on_save_and_on_resume(tmp_path: Path) -> Non
 
 
 def test_warns_about_a_checkpoint_without_attributes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Another pattern or an older version may have written the checkpoint."""
+    """An older version may have written the checkpoint, under another pattern."""
+    monkeypatch.setattr(LostStateCheck, "record", lambda self: [])
     monkeypatch.setattr(AllReduce, "capabilities", replace(AllReduce.capabilities, saves_attributes=False))
     with pytest.raises(WeftError):
         train(tmp_path, Counting(), AllReduce(), save_every=4, faults=[raise_error(rank=0, step=6)])

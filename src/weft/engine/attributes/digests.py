@@ -62,7 +62,8 @@ class Digests:
                 self.by_path[path] = self._visit(traversal, node)
             except Exception:  # third-party objects may raise when they are inspected
                 self.by_path[path] = UNKNOWN
-            if self.by_path[path] != UNKNOWN:
+            is_constant = type(node.value) is tuple and not traversal.has_seen(node)  # such as a kernel size
+            if self.by_path[path] != UNKNOWN and not is_constant:
                 self.mutable[node.keys] = path
 
     def _label(self, key: Any) -> str:
@@ -124,8 +125,11 @@ def attributes_of(value: Any, is_root: bool) -> Iterator[tuple[Any, Any]]:
     for name, buffer in value._buffers.items():
         if not is_root or name in value._non_persistent_buffers_set:
             yield name, buffer
-    yield from value._parameters.items()
-    yield from value._modules.items()
+    if is_root:  # the class shows if a layer has been replaced
+        yield from ((name, type(module).__name__) for name, module in value._modules.items())
+    else:
+        yield from value._parameters.items()
+        yield from value._modules.items()
 
 
 def as_python(value: Any) -> Any:

@@ -61,8 +61,8 @@ def overridden_state_warning(names: Sequence[str]) -> str:
 def lost_state_warning(names: Sequence[str]) -> str:
     """Return a warning that a restore did not give back what hooks had changed."""
     text = (
-        f"A hook had changed {abbreviate_names(names)}, which the checkpoint did not restore, so the result may differ "
-        "from an undisturbed run."
+        f"A hook had changed {abbreviate_names(names, most=8)}, which the checkpoint did not restore, so the result "
+        "may differ from an undisturbed run."
     )
     of_pattern = [name.startswith(OF_PATTERN) for name in names]
     if not all(of_pattern):
