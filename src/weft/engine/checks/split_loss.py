@@ -167,7 +167,7 @@ class SplitCheck:
                 seed_everything(self.seed)
                 batches = make_batch_loader(dataset, ctx, name)
                 indices = np.arange(size) % len(dataset)
-                if ctx.facts.sampled:
+                if ctx.facts.sampled and name == "training":
                     indices = np.resize(ctx.facts.sampled, size)
                 if ctx.facts.grouping is not None:
                     lengths = lengths_of(ctx.task, batches.examples(indices))

@@ -86,7 +86,9 @@ def wrong_weights(passes: Passes, division: Division, found: Comparison, roundin
     a, b, both = (each.loss for each in found)
     ratio = weight_ratio(a, b, both)
     declared = found.first.weight / found.second.weight
-    if abs(ratio * len(second) / len(first) - 1) <= TOLERANCE < abs(ratio / declared - 1):
+    if abs(ratio / declared - 1) <= TOLERANCE:
+        return None
+    if abs(ratio * len(second) / len(first) - 1) <= TOLERANCE:
         return Failed(
             f"{name}.loss is the mean over examples, but its num_examples returns {found.first.weight:g} for "
             f"{len(first)} examples and {found.second.weight:g} for {len(second)}. Workers and micro-batches are "

@@ -152,7 +152,7 @@ class Passes:
             gradient = {}
             if backward:
                 if loss.requires_grad and weight:
-                    loss.backward()  # type: ignore[no-untyped-call]
+                    loss.backward()
                 gradient = {n: torch.zeros(()) if p.grad is None else sketch(p.grad) for n, p in trial.params.items()}
         return Result(float(loss.detach()), weight, gradient, calls)
 

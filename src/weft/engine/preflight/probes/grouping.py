@@ -198,7 +198,8 @@ class GroupingProbe:
 
         if facts.about_loss:
             raise Incompatible(
-                f"Grouping by {HOOK} would change the result. {facts.about_loss} Otherwise, remove {HOOK}."
+                f"Grouping by {HOOK} would change the result. {facts.about_loss} "
+                f"To train without grouping, remove {HOOK}."
             )
         why_not = facts.unchecked.get(Check.DIVIDED_BATCH, "")
         if facts.loading.is_batch_random:
