@@ -140,6 +140,10 @@ class AttributeState:
     @torch.no_grad()
     def load(self, saved: Mapping[str, Any]) -> None:
         """Apply the saved changes. Changes to objects that the task no longer creates are skipped."""
+        if FROZEN in saved and self.optimizer is not None:  # training may have unfrozen what optimizer() froze
+            stepped = {p for group in self.optimizer.param_groups for p in group["params"]}
+            for p in stepped.intersection(self.params.values()):
+                p.requires_grad_(True)
         for name in saved.get(FROZEN, ()):
             self.params[name].requires_grad_(False)
         for name, changes in saved.items():
