@@ -436,7 +436,7 @@ class MaskedUncounted(Masked):
 @pytest.mark.parametrize("seed", range(3))
 def test_a_random_collate_is_rejected_only_with_wrong_weights(tmp_path, seed):
     assert not run(Masked, "allreduce", tmp_path / "right", seed=seed, **QUICK)[1].warnings
-    with pytest.raises(Incompatible, match="define num_examples"):
+    with pytest.raises(Incompatible, match="Define num_examples"):
         run(MaskedUncounted, "single", tmp_path / "wrong", seed=seed, **QUICK)
 
 
