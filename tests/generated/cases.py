@@ -14,6 +14,7 @@ from tests.generated.histories import HISTORIES, MOMENTS
 from tests.generated.layouts import ACCUMULATION, GROUPING, LOADERS, PATTERNS, WORKERS
 from tests.generated.metrics import METRICS
 from tests.generated.models import MODELS
+from tests.generated.steps import CLIPPING, OPTIMIZERS, PRECISIONS, RECOMPUTATION
 
 #: A case has one entry of each. If its name mentions none, it has the first, so old names survive a new list.
 LISTS: dict[str, Sequence[Entry]] = {
@@ -25,6 +26,10 @@ LISTS: dict[str, Sequence[Entry]] = {
     "accumulation": ACCUMULATION,
     "grouping": GROUPING,
     "loaders": LOADERS,
+    "optimizer": OPTIMIZERS,
+    "clipping": CLIPPING,
+    "precision": PRECISIONS,
+    "recomputation": RECOMPUTATION,
     "history": HISTORIES,
     "moment": MOMENTS,
     "metrics": METRICS,
@@ -119,7 +124,8 @@ def partners(entry: Entry) -> set[Entry]:
 def complete(chosen: list[Entry], ranked) -> list[Entry] | None:
     """Add an entry of each missing list, trying them in the order of ``ranked``. Return None if that is impossible."""
     possible = set.intersection(*map(partners, chosen))
-    missing = [name for name in LISTS if name not in {LIST_OF[entry] for entry in chosen}]
+    given = {LIST_OF[entry] for entry in chosen}
+    missing = [name for name in LISTS if name not in given]
     if not missing:
         return chosen
     fewest = min(([entry for entry in LISTS[name] if entry in possible] for name in missing), key=len)

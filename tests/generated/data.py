@@ -84,6 +84,14 @@ class AugmentedExamples(Examples):
         return {"id": index + SMALL * int(self.generator.integers(4))}
 
 
+class RandomExamples(Examples):
+    """Chooses one of eight variants of an example with the global generators, as torchvision does."""
+
+    def __getitem__(self, index):
+        variant = 4 * int(torch.randint(2, ())) + 2 * np.random.randint(2) + random.randrange(2)
+        return {"id": index + SMALL * variant}
+
+
 class RemoteExamples(Examples):
     """Connects on first use, so that each worker of a DataLoader has its own connection. A thread is the server."""
 
@@ -136,6 +144,10 @@ class WithSetEpoch(MapStyle):
 
 class WithGenerator(MapStyle):
     examples = AugmentedExamples
+
+
+class WithAugmentation(MapStyle):
+    examples = RandomExamples
 
 
 class WithConnection(MapStyle):
@@ -270,6 +282,7 @@ SOURCES = [
         never=("ps",),  # timing decides which worker's generator serves an example
         flagged={"loaders2": "starts no processes"},  # docs/loaders.md#datasets-with-their-own-state
     ),
+    Source("augmented", WithAugmentation, variants_from=SMALL),
     Source("lazy_connection", WithConnection),
     Source("weighted_sampler", WithWeightedSampler, **SAMPLED),
     Source("batch_sampler", WithBatchSampler, **SAMPLED),

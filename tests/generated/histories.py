@@ -20,8 +20,10 @@ def undisturbed(run: Run, step: int) -> None:
 
 
 def killed(run: Run, step: int) -> None:
-    run.start(faults=[kill(rank=run.setup.workers - 1, step=step + 1)], restarts=1, save_every=step)
+    # A kill in the next step could hit an exchange that is still part of the save.
+    run.start(faults=[kill(rank=run.setup.workers - 1, step=step + 2)], restarts=1, save_every=step)
     assert run.event_kinds & {"failed", "left"}, "No worker was killed."
+    assert 0 not in run.restart_steps, "The run started over, so it restored nothing."
 
 
 def stopped(run: Run, step: int) -> None:

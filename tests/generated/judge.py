@@ -44,6 +44,18 @@ def stages_of(run_dir: Path) -> object:
     return choice and (choice.schedule, choice.items)
 
 
+def tallied(setup: Setup) -> Setup:
+    """Return the same layout with the tally model, and without anything that would distort its counts."""
+    return replace(
+        setup,
+        model=TALLY,
+        options={name: setup.options[name] for name in ("folder", "chain")},
+        pattern=ALLREDUCE if setup.pattern.error else setup.pattern,
+        step_options={},
+        loaders=0,
+    )
+
+
 class Judge:
     """Judges cases in ``folder``. It keeps the runs that several cases need."""
 
@@ -56,7 +68,7 @@ class Judge:
         self._batches: dict[str, list[oracles.Batch]] = {}
 
     def judge(self, case: Case, keep: bool = False) -> list[str]:
-        """Return the oracles that the case has passed, or ["rejected"]. Raise an exception if it fails."""
+        """Return the oracles that the case has passed, ["rejected"] or ["flagged"]. Raise if it fails."""
         folder = Path(tempfile.mkdtemp(prefix="case-", dir=self.folder))
         try:
             return self._judge(case, folder)
@@ -75,6 +87,8 @@ class Judge:
         run = Run(folder / "run", setup, later, self._parent(setup))
         case["history"].play(run, step)
         weights = run.weights()
+        if setup.model.fault and any(re.search(setup.model.fault, warning) for warning in run.warnings):
+            return ["flagged"]
 
         passed = []
         is_exact = setup.pattern.is_exact and later.pattern.is_exact
@@ -82,19 +96,14 @@ class Judge:
             oracles.check_examples(oracles.read_tally(weights, run.first_weights()), setup)
             passed.append("tally")
         if is_exact and not setup.model.is_random:
-            batches = self._global_batches(setup, later, step, folder)
-            legs = [(setup.task(), batches[:step]), (later.task(), batches[step:])]
-            metrics = PlainMetrics([task for task, _ in legs])
-            expected = oracles.train_plainly(legs, run.first_weights())
-            oracles.check_equal("a plain loop", weights, expected, oracles.EQUAL)
-            passed.append("plain loop")
-            passed += metrics.check(run.result.history(), setup.batch)
+            passed += self._compare_with_plain_loop(run, weights, step, folder)
         is_disturbed = case["history"].name != "none" or setup.loaders != 0
         if not passed or (is_disturbed and later == setup):
             expected = self._twin(run, step)
             has_same_order = stages_of(run.folder) == stages_of(folder / "twin")
             has_same_order &= case["history"].name != "join"  # a new group averages its models, which rounds them
-            oracles.check_equal("the twin", weights, expected, tolerance=0.0 if has_same_order else oracles.EQUAL)
+            rounding = setup.model.error or oracles.EQUAL
+            oracles.check_equal("the twin", weights, expected, tolerance=0.0 if has_same_order else rounding)
             passed.append("twin")
 
         flagged = [*case.declared("flagged"), TOO_SMALL]
@@ -102,8 +111,21 @@ class Judge:
             assert any(re.search(text, warning) for text in flagged), f"Unexpected warning: {warning}"
         return passed
 
+    def _compare_with_plain_loop(self, run: Run, weights: Weights, step: int, folder: Path) -> list[str]:
+        setup = run.setup
+        batches = self._global_batches(setup, run.later, step, folder)
+        legs = [(setup.task(), batches[:step]), (run.later.task(), batches[step:])]
+        metrics = PlainMetrics([task for task, _ in legs])
+        expected = oracles.train_plainly(legs, run.first_weights(), setup.step_options)
+        if tolerance := setup.pattern.error + setup.model.error:
+            oracles.check_close(weights, expected, run.first_weights(), tolerance)
+            return ["bounded error"]
+        oracles.check_equal("a plain loop", weights, expected, oracles.EQUAL)
+        return ["plain loop", *metrics.check(run.result.history(), setup.batch)]
+
     def _setup(self, case: Case) -> Setup:
         options = {"folder": str(self.files), "chain": " ".join(each.name for each in case.chain)}
+        options |= case["optimizer"].value
         if case["pattern"].needs_plain_sgd:
             options["momentum"] = 0.0
         return Setup(
@@ -117,6 +139,7 @@ class Judge:
             grouping=case["grouping"].value,
             loaders=case["loaders"].value,
             metrics=case["metrics"],
+            step_options=case["clipping"].value | case["precision"].value | case["recomputation"].value,
         )
 
     def _parent(self, setup: Setup) -> weft.RunResult | None:
@@ -149,17 +172,17 @@ class Judge:
         if setup.source.is_repeatable and setup.partition != "shards":
             return oracles.in_batches(oracles.read_plainly(setup, seed=0), setup.batch)
 
-        simple = replace(setup, model=TALLY, workers=1, microbatches=1, grouping=None, loaders=0)
+        simple = replace(tallied(setup), workers=1, microbatches=1, grouping=None)
         if not setup.pattern.has_rounds:
             simple = replace(simple, pattern=ALLREDUCE)
         simple_later = simple
         if setup.source.depends_on_readers or setup.partition == "shards":
             simple_later = replace(simple, workers=later.readers)
             simple = replace(simple, workers=setup.readers)
-        if setup.source.variants_from:
+        if setup.source.name == "own_generator":
             # Each worker has its own generator, from which filler batches draw too, so record the same layout.
-            simple = replace(setup, model=TALLY, loaders=0)
-            simple_later = replace(later, model=TALLY, loaders=0, options=setup.options)
+            simple = tallied(setup)
+            simple_later = replace(tallied(later), options=simple.options)
         if simple == simple_later:
             step = 0
 

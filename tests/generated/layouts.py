@@ -38,9 +38,11 @@ class Pattern(Entry):
         accumulate: The option that sets the number of micro-batches.
         readers: Maps the number of workers to the number of local batches.
         resized: Maps the number of workers to the number after a resize.
-        is_exact: Whether it equals one process on the global batch.
-        needs_plain_sgd: Whether that holds only without momentum.
+        is_exact: Whether it equals one process on the global batch, apart from ``error``.
+        error: How far a codec may move each tensor from that result, relative to the tensor's change in training.
+        needs_plain_sgd: Whether it is exact only without momentum.
         has_rounds: Whether each step is a round over all examples, and an option sets their number.
+        settings: Further arguments of ``weft.run``.
     """
 
     pattern: str
@@ -49,21 +51,20 @@ class Pattern(Entry):
     readers: Callable[[int], int] = lambda workers: workers
     resized: Callable[[int], int] = lambda workers: workers % 3 + 1
     is_exact: bool = True
+    error: float = 0.0
     needs_plain_sgd: bool = False
     has_rounds: bool = False
+    settings: Mapping[str, Any] = field(default_factory=dict)
 
-    def options_for(self, workers: int, microbatches: int, micro_tokens: int | None) -> dict[str, Any]:
+    def options_for(self, workers: int, microbatches: int, step_options: Mapping[str, Any]) -> dict[str, Any]:
         options = dict(self.options)
         if self.pattern == "mesh":
             options["data"] = self.readers(workers) // options.get("sharded", 1)
         if microbatches > 1:
-            outer, _, inner = self.accumulate.partition(".")
-            options[outer] = {inner: microbatches} if inner else microbatches
-        if micro_tokens and self.pattern == "localsgd":
-            options["within"] = options.get("within", {}) | {"micro_tokens": micro_tokens}
-        elif micro_tokens:
-            options["micro_tokens"] = micro_tokens
-        return options
+            step_options = {**step_options, self.accumulate: microbatches}
+        if step_options and self.pattern == "localsgd":
+            return options | {"within": step_options}
+        return options | step_options
 
     @property
     def words(self) -> set[str]:
@@ -75,16 +76,36 @@ SPLIT = {**SEVERAL, "readers": lambda workers: 1}
 STAGES = {**SPLIT, "accumulate": "microbatches"}
 MESH = {"only": {"workers": ("workers2", "workers4")}, "resized": lambda workers: 6 - workers}
 HALVES = {**MESH, "readers": lambda workers: workers // 2}
-WITHIN = {"accumulate": "within.accumulate"}
 # Gossip continues without a killed peer, and promises only a similar accuracy (docs/faults.md).
 PEERS = {**SEVERAL, "never": ("kill",)}
 ONE_PASS = {"never": ("accumulate3",)}  # they have no such option
-# Workers reduce chunks if there are more than two, and only one model has tensors that are large enough to compress.
-CHUNKS = {"only": {"workers": ("workers3",), "model": ("wide",)}, "resized": lambda workers: workers + 1}
+
+
+def codec(spec: str, error: float, is_coarse: bool = False) -> Pattern:
+    """Return ``allreduce`` with a codec, on enough workers to reduce chunks.
+
+    A coarse codec approaches the plain loop only once it has sent its residual, which a change of pattern discards.
+    """
+    return Pattern(
+        spec.partition(":")[0],
+        "allreduce",
+        {"compress": spec},
+        resized=lambda workers: workers + 1,
+        error=error,
+        only={"workers": ("workers3",), "model": ("settling",) if is_coarse else ("settling", "wide")},
+        never=("to_sharded", "to_pipeline") if is_coarse else (),
+    )
+
 
 PATTERNS = [
     Pattern("allreduce", "allreduce"),
-    Pattern("int8", "allreduce", {"compress": "int8"}, is_exact=False, **CHUNKS),
+    Pattern("overlap", "allreduce", {"overlap": "on"}, settings={"link": "tcp"}, **SEVERAL),
+    codec("bf16", error=0.03),
+    codec("int8", error=0.15),
+    codec("qsgd", error=0.15),
+    codec("topk:0.25", error=0.02, is_coarse=True),
+    codec("randomk:0.5", error=0.02, is_coarse=True),
+    codec("powersgd:4:0", error=0.02, is_coarse=True),
     Pattern("sharded", "sharded", **SEVERAL),
     Pattern("tensor", "tensor", **SPLIT),
     Pattern("pipeline", "pipeline", **STAGES),
@@ -93,7 +114,7 @@ PATTERNS = [
     Pattern("mesh_tensor", "mesh", {"tensor": 2}, **HALVES),
     Pattern("mesh_pipeline", "mesh", {"pipeline": 2}, accumulate="microbatches", **HALVES),
     Pattern("ps", "ps", flagged={"kill": r"Worker \d is gone"}),  # docs/parameter_server.md#failures
-    Pattern("localsgd_1", "localsgd", {"every": 1}, needs_plain_sgd=True, **WITHIN),
+    Pattern("localsgd_1", "localsgd", {"every": 1}, needs_plain_sgd=True),
     Pattern(
         "diloco",
         "localsgd",
@@ -101,7 +122,6 @@ PATTERNS = [
         is_exact=False,
         never=("tally",),
         flagged={"diloco": "Outer momentum"},
-        **WITHIN,
     ),
     Pattern("gossip_complete", "gossip", {"graph": "complete"}, needs_plain_sgd=True, **PEERS),
     Pattern(

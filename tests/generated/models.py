@@ -71,13 +71,20 @@ class Plain(weft.Task):
     """The base of all models. A history may change ``lr`` and ``temperature`` when it resumes the run."""
 
     def __init__(
-        self, folder: str, chain: str = "", momentum: float = 0.9, lr: float = 0.05, temperature: float = 1.0
+        self,
+        folder: str,
+        chain: str = "",
+        momentum: float = 0.9,
+        lr: float = 0.05,
+        temperature: float = 1.0,
+        adam: bool = False,
     ) -> None:
         self.folder = folder
         self.chain = chain
         self.momentum = momentum
         self.lr = lr
         self.temperature = temperature
+        self.adam = adam
 
     def build(self) -> nn.Module:
         return Net()
@@ -93,11 +100,16 @@ class Plain(weft.Task):
         return F.cross_entropy(self.logits(model, tokens).flatten(0, 1), tokens.roll(1, dims=1).flatten())
 
     def optimizer(self, params):
+        if self.adam:  # with a small eps, it would ignore a gradient's scale and amplify its rounding errors
+            return torch.optim.AdamW(params, lr=self.lr / 5, eps=0.01, weight_decay=0.1)
         return torch.optim.SGD(params, lr=self.lr, momentum=self.momentum)
 
     def schedule(self, optimizer, total_steps):
         # It does not depend on the length, so an extended run equals an undisturbed one.
         return torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 0.9**step)
+
+    def catch_up(self, model: nn.Module) -> None:
+        """Set what ``after_update`` has set so far. Only the plain loop calls this, after it has rebuilt the task."""
 
     def reload(self, run_dir: Path) -> nn.Module:
         """Export the run, and load the export as its user would."""
@@ -121,6 +133,39 @@ class Wide(Plain):
 
     def build(self) -> nn.Module:
         return Net(WideBlock)
+
+
+class Settling(Wide):
+    """Ends near the same weights if parts of its gradients arrive late, as they do with error feedback.
+
+    Its learning rate is constant, and too small to change the gradients. Those almost vanish after five steps, so a
+    codec has seven more to send its residual. It has no momentum, because sparsifiers discard part of that by design.
+    """
+
+    def loss(self, model, batch):
+        return super().loss(model, batch) * (1.0 if self.progress.step < 5 else 1e-3)
+
+    def optimizer(self, params):
+        return torch.optim.SGD(params, lr=1e-5)
+
+    def schedule(self, optimizer, total_steps):
+        return torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1.0)
+
+
+class SinglePrecision(Plain):
+    """Scales its logits by their dtype, so that a missing autocast causes much more than a rounding error."""
+
+    def model(self):
+        return super().model().float()
+
+    def logits(self, model, tokens):
+        logits = model(tokens)
+        return logits.float() * {torch.float32: 1.0, torch.bfloat16: 0.5, torch.float16: 0.25}[logits.dtype]
+
+
+class SummedLoss(Plain):
+    def loss(self, model, batch):
+        return 0.1 * len(batch["id"]) * super().loss(model, batch)
 
 
 def length_of(ids):
@@ -419,6 +464,78 @@ class WithAverage(Plain):
         self.state = state
 
 
+class GatedBlock(Block):
+    def __init__(self) -> None:
+        super().__init__()
+        self.gate = 1.0
+
+    def branch(self, x):
+        return self.gate * super().branch(x)
+
+
+class WithSettings(Plain):
+    """Its hook sets a number on the task and one on a module. It does so once, so no later call repairs a restore."""
+
+    def build(self):
+        self.sharpness = 1.0
+        return Net(GatedBlock)
+
+    def logits(self, model, tokens):
+        return self.sharpness * model(tokens)
+
+    def after_update(self, model):
+        if self.progress.step == 3:
+            self.catch_up(model)
+
+    def catch_up(self, model):
+        if self.progress.step >= 3:
+            self.sharpness = 0.8
+            model.layers[1].gate = 0.5
+
+
+class Unfrozen(Plain):
+    """Its hook freezes a block after step 2, and unfreezes it after step 9."""
+
+    def after_update(self, model):
+        if self.progress.step in (2, 9):
+            self.catch_up(model)
+
+    def catch_up(self, model):
+        model.layers[1].requires_grad_(not 2 <= self.progress.step < 9)
+
+
+class ReadsOptimizer(Plain):
+    """Its hook shrinks the weights that have large gradients, and halves their momentum."""
+
+    def optimizer(self, params):
+        self.own_optimizer = super().optimizer(params)
+        return self.own_optimizer
+
+    def after_update(self, model):
+        for parameter in model.parameters():
+            parameter.div_(1 + parameter.grad.square())
+            self.own_optimizer.state[parameter]["exp_avg" if self.adam else "momentum_buffer"].mul_(0.5)
+
+
+class UndeclaredState(WithAverage):
+    """Its ``state_dict`` leaves out a list that its hook begins to fill after the first steps."""
+
+    def model(self):
+        self._late_steps = []
+        return super().model()
+
+    def logits(self, model, tokens):
+        return super().logits(model, tokens) * 0.9 ** len(self._late_steps)
+
+    def after_update(self, model):
+        super().after_update(model)
+        if self.progress.step >= 3:
+            self._late_steps.append(self.progress.step)
+
+    def catch_up(self, model):
+        self._late_steps = list(range(3, self.progress.step + 1))
+
+
 class TallyBlock(nn.Module):
     def __init__(self) -> None:
         super().__init__()
@@ -473,6 +590,8 @@ class Model(Entry):
         is_random: Whether training draws random numbers, which a plain loop cannot reproduce.
         has_parent: Whether its runs start from another run's weights, with ``init_from``.
         parent: The model of that run, if it is another one. Only the matching weights are then loaded.
+        error: How far rounding may move each tensor, relative to its change in training. It is 0 for float64.
+        fault: A regular expression for the warning about a mistake in the task. Without it, the oracles apply.
         imports: The slow modules that it needs.
     """
 
@@ -480,6 +599,8 @@ class Model(Entry):
     is_random: bool = False
     has_parent: bool = False
     parent: str | None = None
+    error: float = 0.0
+    fault: str | None = None
     imports: tuple[str, ...] = ()
 
 
@@ -489,10 +610,19 @@ PEFT = ("transformers.models.gpt2.modeling_gpt2", "peft", "bitsandbytes")  # pef
 #: Where no call of the loss can see the global batch (docs/recipes.md).
 NO_GLOBAL_BATCH = ("accumulate3", "mesh_pipeline", "ps", "localsgd", "gossip", "federated", "custom")
 NO_GATHER = dict.fromkeys(NO_GLOBAL_BATCH, "calls weft.gather")
+HOOK_LIMIT = "Pattern 'ps' cannot call after_update.*train_sampler"
 
 MODELS = [
     Model("plain", Plain),
     Model("wide", Wide),
+    Model("settling", Settling, only={"pattern": ("allreduce",)}),
+    Model("float32", SinglePrecision, error=0.05),
+    Model(
+        "summed_loss",
+        SummedLoss,
+        fault="is a sum over the examples",
+        only={"source": ("augmented",), "metrics": ("only_loss",)},
+    ),
     Model("tied", Tied),
     Model("frozen", Frozen),
     Model("adapter", WithAdapter, imports=PEFT),
@@ -532,11 +662,23 @@ MODELS = [
     Model("padded", Padded, only={"metrics": ("only_loss",)}, never=("gossip",)),
     Model("gather", Contrastive, rejected=NO_GATHER),
     Model("gather_own_rows", ContrastiveOwnRows, rejected=NO_GATHER),
-    Model("sync_batch_norm", Normalized, never=(*NO_GLOBAL_BATCH, "pipeline")),
+    Model("sync_batch_norm", Normalized, never=(*NO_GLOBAL_BATCH, "pipeline", "overlap")),
     Model(
         "hooks",
         WithAverage,
-        rejected={"hooks": "Pattern 'ps' cannot call after_update.*train_sampler"},
+        rejected={"hooks": HOOK_LIMIT},
         flagged={"diloco": "state of worker 0"},
+    ),
+    Model("hook_settings", WithSettings, rejected={"hook_settings": HOOK_LIMIT}),
+    Model("unfrozen", Unfrozen, rejected={"unfrozen": HOOK_LIMIT}, never=PIPELINES),  # docs/recipes.md
+    Model(  # docs/recipes.md#gradients-and-optimizer-state
+        "reads_optimizer", ReadsOptimizer, only={"pattern": ("allreduce", "sharded", "tensor", "mesh")}, never=PIPELINES
+    ),
+    Model(
+        "undeclared_state",
+        UndeclaredState,
+        fault="_late_steps",
+        never=("none", "export", "join"),  # they restore nothing
+        rejected={"undeclared_state": HOOK_LIMIT},
     ),
 ]

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from itertools import chain, islice
 from types import SimpleNamespace
+from typing import Any
 
 import torch
 from tests.generated.models import IDS, STEPS, Plain
@@ -15,6 +16,7 @@ from tests.support.reference import distance
 
 EQUAL = 1e-9
 LONGEST_EPOCH = 24  # batches; only an endless stream has more
+AUTOCAST = {"bf16": torch.bfloat16, "fp16": torch.float16}
 Batch = list[int]
 
 
@@ -23,12 +25,24 @@ def check_equal(oracle: str, actual: Weights, expected: Weights, tolerance: floa
     assert error <= tolerance, f"The weights differ from those of {oracle} by {error:.1e}."
 
 
-def train_plainly(legs: Sequence[tuple[Plain, Sequence[Batch]]], first_weights: Weights) -> Weights:
+def check_close(actual: Weights, expected: Weights, first_weights: Weights, tolerance: float) -> None:
+    """Compare what training has added to each tensor, so that neither its first value nor others hide an error."""
+    assert actual.keys() == expected.keys()
+    for name, first in first_weights.items():
+        error = (actual[name] - expected[name]).norm()
+        change = (expected[name] - first).norm()
+        assert error <= tolerance * change, f"The change of {name} differs from a plain loop's by {error / change:.1%}."
+
+
+def train_plainly(
+    legs: Sequence[tuple[Plain, Sequence[Batch]]], first_weights: Weights, step_options: Mapping[str, Any]
+) -> Weights:
     """Train one process on the global batches. Each leg has its own task, whose options may differ."""
     trained = first_weights
     optimizer_state = {}
     task_state = None
     done = 0
+    dtype = AUTOCAST.get(step_options.get("autocast"))
     for task, batches in legs:
         # What the task derives from its options or from the first weights is built again.
         model = task.model()
@@ -41,12 +55,17 @@ def train_plainly(legs: Sequence[tuple[Plain, Sequence[Batch]]], first_weights: 
         model.load_state_dict(trained)
         optimizer.load_state_dict(optimizer.state_dict() | {"state": optimizer_state})
         task.progress = SimpleNamespace(step=done)
+        task.catch_up(model)
         if task_state is not None:
             task.load_state_dict(task_state)
 
         for ids in batches:
             optimizer.zero_grad()
-            task.loss(model, {"id": torch.tensor(ids)}).backward()
+            with torch.autocast("cpu", dtype, enabled=dtype is not None):
+                loss = task.loss(model, {"id": torch.tensor(ids)})
+            loss.backward()
+            if "clip_norm" in step_options:
+                torch.nn.utils.clip_grad_norm_(model.parameters(), step_options["clip_norm"])
             optimizer.step()
             schedule.step()
             task.progress.step += 1
@@ -107,6 +126,7 @@ def check_examples(batches: Sequence[Batch], setup: Setup) -> None:
     is_stream = "stream" in setup.source.tags
     again = read_plainly(setup, seed=2) if is_stream and not setup.source.is_repeatable else epochs
     if modulus := setup.source.variants_from:
+        assert len({i // modulus for batch in batches for i in batch}) > 2, "The examples are hardly augmented."
         batches = [[i % modulus for i in batch] for batch in batches]
         epochs = again = [[i % modulus for i in epoch] for epoch in epochs]
 

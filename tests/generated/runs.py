@@ -31,7 +31,7 @@ Weights = dict[str, Tensor]
 
 @dataclass(frozen=True)
 class Setup:
-    """What a run trains, and how. ``options`` are those of the task."""
+    """What a run trains, and how. ``options`` are those of the task, and ``step_options`` go to the pattern."""
 
     model: Model
     source: Source
@@ -43,6 +43,7 @@ class Setup:
     grouping: int | None
     loaders: int | None
     metrics: Setting
+    step_options: Mapping[str, Any]
 
     @property
     def batch(self) -> int:
@@ -63,8 +64,11 @@ class Setup:
 
     def layout(self, steps: int = STEPS) -> dict[str, Any]:
         length = self.length(steps)
-        tokens = self.batch * self.grouping if self.grouping else None
-        options = self.pattern.options_for(self.workers, self.microbatches, tokens) | length.get("pattern_options", {})
+        step_options = dict(self.step_options)
+        if self.grouping:
+            step_options["micro_tokens"] = self.batch * self.grouping
+        options = self.pattern.options_for(self.workers, self.microbatches, step_options)
+        options |= length.get("pattern_options", {})
         return length | {"pattern": self.pattern.pattern, "pattern_options": options, "workers": self.workers}
 
 
@@ -81,6 +85,7 @@ class Run(weft.Observer):
         self.result: weft.RunResult | None = None
         self.warnings: list[str] = []
         self.event_kinds: set[str] = set()
+        self.restart_steps: list[int] = []
         self._reloaded: Weights | None = None
         self._on_open = None
 
@@ -88,6 +93,8 @@ class Run(weft.Observer):
         self.event_kinds.add(event.kind)
         if event.kind == "open":
             self._on_open(event.values["address"])
+        if event.kind == "restarted":
+            self.restart_steps.append(event.values["from_step"])
         if event.kind == "warning":
             self.warnings.append(event.values["text"])
 
@@ -101,7 +108,7 @@ class Run(weft.Observer):
     def start(self, steps: int = STEPS, stop_at: int = 0, **settings: Any) -> weft.RunResult | None:
         setup = self.setup
         task = task_class(setup.model, setup.source, setup.metrics, setup.grouping is not None)
-        settings = setup.layout(steps) | settings
+        settings = setup.layout(steps) | setup.pattern.settings | settings
         if self.parent:
             settings["init_from"] = self.parent.run_dir
             settings["init_matching"] = setup.model.parent is not None

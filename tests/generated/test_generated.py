@@ -5,7 +5,8 @@ from __future__ import annotations
 from itertools import combinations, islice, product
 
 import pytest
-from tests.generated import oracles
+import torch
+from tests.generated import oracles, samples
 from tests.generated.cases import (
     BY_NAME,
     LIST_OF,
@@ -18,34 +19,36 @@ from tests.generated.cases import (
     has_limit,
 )
 from tests.generated.judge import judging
+from tests.support.tiers import rest_full
 
-SAMPLE = 10
-ROUND = 500  # CONTRIBUTING.md says that this many cases cover all pairs
-
-
-@pytest.fixture(scope="module")
-def sample():
-    """Return the first cases whose models need no slow imports, because one of the others can take a minute."""
-    cases = (case for case in generate(seed=0) if not case["model"].imports)
-    return list(islice(cases, SAMPLE))
+SAMPLE = [Case.parse(name) for name in samples.CI + samples.FULL]
+ROUND = 700  # CONTRIBUTING.md says that this many cases cover all pairs
 
 
 @pytest.fixture(scope="module")
-def judge(sample, tmp_path_factory):
-    with judging(tmp_path_factory.mktemp("generated"), sample) as judge:
+def judge(request, tmp_path_factory):
+    """Return a judge that imports only what the selected cases need."""
+    selected = [item for item in request.session.items if item.parent is request.node and "case" in item.fixturenames]
+    with judging(tmp_path_factory.mktemp("generated"), [item.callspec.params["case"] for item in selected]) as judge:
         yield judge
 
 
 @pytest.mark.ci
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("number", range(SAMPLE))
-def test_a_generated_case_passes_its_oracles(number, sample, judge):
-    case = sample[number]
+@pytest.mark.parametrize("case", rest_full(SAMPLE, keep=len(samples.CI)), ids=str)
+def test_a_generated_case_passes_its_oracles(case, judge):
     try:
-        assert judge.judge(case), "No oracle can judge this case."
+        passed = judge.judge(case)
     except Exception as error:
         error.add_note(f"Repeat it with: {case.command}")
         raise
+    assert passed != ["rejected"], "A rejected case does not test its entries."
+    assert (passed == ["flagged"]) == bool(case["model"].fault)
+
+
+def test_every_entry_is_in_the_ci_or_full_tier():
+    missing = set(LIST_OF).difference(*(case.entries for case in SAMPLE))
+    assert not missing, f"Add {missing} to a case in samples.py."
 
 
 @pytest.mark.ci
@@ -106,3 +109,15 @@ def test_the_tally_notices_a_wrong_epoch(batches):
     oracles.check_epochs([[1, 4], [0, 3], [2], [0, 1]], epochs, size=2, may_shrink=False)
     with pytest.raises(AssertionError):
         oracles.check_epochs(batches, epochs, size=2, may_shrink=False)
+
+
+@pytest.mark.parametrize("wrong", [100.0, 100.007, float("nan")])
+def test_the_error_bound_notices_a_wrong_change_of_one_tensor(wrong):
+    def weights(large, small):
+        return {"large": torch.tensor(large), "small": torch.tensor(small)}
+
+    first = weights(0.0, 100.0)
+    expected = weights(5.0, 100.01)
+    oracles.check_close(weights(5.2, 100.0105), expected, first, tolerance=0.1)
+    with pytest.raises(AssertionError, match="small"):
+        oracles.check_close(weights(5.0, wrong), expected, first, tolerance=0.1)
