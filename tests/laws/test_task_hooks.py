@@ -83,6 +83,8 @@ class Constrained(Recipe):
         first.zero_()
         model[2].down.weight.mul_(0.9)
         second.clamp_(-0.1, 0.1)
+        model[0].down.bias.mul_(0.9).add_(0.01)
+        model[1].down.bias += torch.linspace(0, 0.1, len(second))
         if self.progress.step > 2:
             model.gain = model.gain * self.progress.step / self.progress.total_steps
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -87,9 +87,9 @@ class FlatBuffers:
                 p.grad = view.copy_(p.grad.detach())
 
         return [
-            params[name].register_post_accumulate_grad_hook(partial(move, view))
+            register_gradient_hook(params[name], partial(move, view))
             for name, view in self.views.items()
-            if params[name].requires_grad and params[name].stride() == view.stride()
+            if params[name].stride() == view.stride()
         ]
 
     def scale_float16(self, name: str, headroom: float) -> None:
@@ -168,6 +168,15 @@ class FlatBuffers:
         return {}
 
     def load(self, resume: Resume) -> None: ...
+
+
+def register_gradient_hook(p: Tensor, hook: Callable[[Tensor], None]) -> RemovableHandle:
+    """Call ``hook`` whenever a gradient of ``p`` has been accumulated, even if ``p`` is frozen until a later step."""
+    requires_grad = p.requires_grad
+    p.requires_grad_(True)
+    handle: RemovableHandle = p.register_post_accumulate_grad_hook(hook)  # type: ignore[no-untyped-call]
+    p.requires_grad_(requires_grad)
+    return handle
 
 
 def owns_storage(p: Tensor) -> bool:

@@ -63,6 +63,8 @@ class WorkerModel:
     has_local_means = False
     #: The factor by which this worker's float16 gradients are too small, because the true values might overflow.
     float16_headroom = 1.0
+    #: Why ``after_update`` cannot use the optimizer's state, with a remedy. It is empty if it can.
+    why_state_hidden = ""
 
     def __init__(self, ctx: Context) -> None:
         self.ctx = ctx
@@ -195,6 +197,9 @@ class Exchange(ABC):  # noqa: B024  (a pattern overrides what it needs; doing no
 
     def parameters(self, step: int) -> None:
         """The former name of ``after_step``, which patterns written for earlier releases override."""
+
+    def compare_replicas(self, is_last: bool) -> None:
+        """Compare the workers' models after the task's ``after_update``, if they should be equal and a check is due."""
 
     def check_task(self, method: str) -> None:
         """Raise an error if the task has modified memory that this worker shares with other workers.

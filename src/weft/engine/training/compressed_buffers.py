@@ -77,6 +77,10 @@ def take_momentum(replica: WorkerModel) -> Momentum | None:
     if momentum is None:
         return None
     set_momentum(replica.optimizer.param_groups, 0.0)
+    replica.why_state_hidden = (
+        "the momentum is not there, because this run applies it before it compresses or combines the gradients. Use "
+        "-o compress=none and -o combine=mean"
+    )
     return Momentum(*momentum)
 
 

@@ -39,6 +39,7 @@ from weft.errors import TaskError
 
 if TYPE_CHECKING:
     from weft.engine.checks.divergence import DivergenceCheck
+    from weft.engine.checks.equal_replicas import ReplicaComparison
     from weft.engine.context import Resume
 
 
@@ -150,6 +151,7 @@ class GradientAllReduce(Exchange):
         self.took_momentum = False
         self._gradient_hooks: list[RemovableHandle] = []
         self.divergence_check: DivergenceCheck | None = None  # set if all ranks should make identical updates
+        self.comparison: ReplicaComparison | None = None  # set if all ranks should have the same model
         #: Whether NCCL sums the gradients where they are, without the host waiting for it.
         self.is_on_stream = link.queue is not None and compress == NONE and isinstance(replica, Replica)
         replica.averaging_link = link
@@ -206,6 +208,11 @@ class GradientAllReduce(Exchange):
     def _local_values(self, update: Update) -> list[Tensor]:
         """Return tensors that are all finite exactly if this rank's own gradients are."""
         return update.tensors()
+
+    def compare_replicas(self, is_last: bool) -> None:
+        if self.comparison is not None and self.comparison.is_due(is_last):
+            self.flush()
+            self.comparison.compare()
 
     def flush(self) -> None:
         if self.link.queue is not None:  # whatever reads the parameters next would wait without a timeout

@@ -88,6 +88,7 @@ def run(ctx: Context, replica: Replica, exchange: Exchange) -> Iterator[SafePoin
             ended = has_ended(ctx, replica)
             if ended or exchange.stop:
                 exchange.flush()
+            exchange.compare_replicas(is_last=ended or exchange.stop)
 
             traffic.end(report)
             memory.end(report, replica.step, is_last=ended or exchange.stop)

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -47,6 +47,7 @@ from weft.engine.step.joint_training_data import JointTrainingData
 from weft.engine.step.step_timer import GpuStepTimer
 from weft.engine.step.training_data import TrainingData
 from weft.engine.step_options import AUTOCAST_DTYPES
+from weft.engine.training.hook_access import GradientsOnDemand, guarding_state
 from weft.engine.update import Transform, Update, apply_all
 from weft.errors import TaskError
 from weft.machine.resource_usage import PeakMemory
@@ -317,6 +318,27 @@ class Replica(WorkerModel):
         if self.total_examples >= self.ctx.config.batch:  # a short batch's times are not comparable
             self.report.balance = self.data.rebalance(seconds)
 
+    # What after_update sees
+
+    @contextmanager
+    def showing_update(self) -> Iterator[None]:
+        gradient_of = self._overflowed_gradient if self.scaler.has_overflow else self._applied_gradient
+        with self._showing_optimizer(), GradientsOnDemand(self.params, gradient_of):
+            yield
+
+    def _applied_gradient(self, name: str) -> Tensor | None:
+        """Return the gradient that the optimizer has used, in memory that the next exchange does not overwrite."""
+        gradient = self.params[name].grad
+        return gradient if gradient is None or gradient._base is None else gradient.clone()
+
+    def _overflowed_gradient(self, name: str) -> Tensor | None:
+        """Return NaN on all workers, because their gradients were not exchanged, and only some may have overflowed."""
+        p = self.params[name]
+        return torch.full_like(p, torch.nan) if p.requires_grad else None
+
+    def _showing_optimizer(self) -> AbstractContextManager[Any]:
+        return guarding_state(self.optimizer, self.why_state_hidden) if self.why_state_hidden else nullcontext()
+
     # Checkpoints
 
     @property
@@ -325,7 +347,7 @@ class Replica(WorkerModel):
 
     def state(self) -> dict[str, Any]:
         """Return the checkpoint state that rank 0 saves for all workers. All ranks must call this together."""
-        return self.training_state.gather()
+        return self.training_state.gather(records_digests=self.saves_common_state)
 
     def meta(self) -> dict[str, Any]:
         return self.training_state.meta()

@@ -25,7 +25,7 @@ from weft.codecs.spec import NONE
 from weft.comm.async_all_reduce import AsyncAllReduce, OverlappedTime
 from weft.comm.link import WORLD, Link
 from weft.engine.gradients.collected_gradients import collect_gradients
-from weft.engine.gradients.flat_buffers import FlatBuffers, largest_magnitude
+from weft.engine.gradients.flat_buffers import FlatBuffers, largest_magnitude, register_gradient_hook
 from weft.engine.step.exchange import WorkerModel
 from weft.engine.training.compressed_buffers import CompressedBuffers, send_payloads
 from weft.engine.training.gradient_all_reduce import GradientAllReduce
@@ -60,8 +60,7 @@ class BucketSender:
         self.first_step: int | None = None
         self.num_early = len(flat.buckets) - 1
         self.hooks = {
-            name: replica.params[name].register_post_accumulate_grad_hook(partial(self._on_gradient, name))
-            for name in flat.views
+            name: register_gradient_hook(replica.params[name], partial(self._on_gradient, name)) for name in flat.views
         }
 
     def remove_hooks(self) -> None:

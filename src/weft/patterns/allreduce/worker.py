@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from weft.engine.checks.divergence import DivergenceCheck
+from weft.engine.checks.equal_replicas import ReplicaComparison
 from weft.engine.context import Context
 from weft.engine.step.exchange import Exchange
 from weft.engine.training.gradient_all_reduce import GradientAllReduce
@@ -79,4 +80,5 @@ def make_exchange(replica: Replica, pattern: AllReduce) -> Exchange:
     # Workers that share the optimizer step also share one copy of the parameters.
     has_copy = not isinstance(exchange, SharedStepAllReduce)
     exchange.divergence_check = DivergenceCheck(replica, has_copy=has_copy)
+    exchange.comparison = ReplicaComparison(replica)
     return exchange

@@ -17,8 +17,9 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from functools import partial
-from typing import Any, cast
+from typing import Any, NoReturn, cast
 
 import torch
 
@@ -32,6 +33,7 @@ from weft.engine.inspection.rng_state import seed_everything
 from weft.engine.optimizers.optimizer_state import options_of
 from weft.engine.step.forward_backward import Precision
 from weft.engine.step.step_timer import StepTimer
+from weft.engine.training.hook_access import guarding_state, no_gradient_error
 from weft.engine.training.replica import Replica
 from weft.engine.update import Dense, Update
 from weft.patterns.federated.aggregation import ClientWeights, client_weights
@@ -91,6 +93,7 @@ class FederatedReplica(Replica):
     """A worker's copy of the server model, together with the clients that the worker simulates."""
 
     why_buffers_fixed = "the buffers that clients send were determined before training"
+    why_state_hidden = "each client starts each round with a fresh optimizer. Use --pattern localsgd to keep its state"
 
     def __init__(self, ctx: Context) -> None:
         self.pattern = pattern = cast(Federated, ctx.pattern)
@@ -218,6 +221,12 @@ class FederatedReplica(Replica):
             method=self.ctx.facts.federated.per_example_method,
             mechanism_of=lambda client: mechanism_of(budget.plan_of(client)),
         )
+
+    def _applied_gradient(self, name: str) -> NoReturn:
+        raise no_gradient_error(name, "a federated round combines the clients' weights, and has no gradient")
+
+    def _showing_optimizer(self) -> AbstractContextManager[Any]:
+        return guarding_state(self.training.optimizer, self.why_state_hidden)
 
     def _load(self, indices: Indices) -> Any:
         """Load the batch with these indices, and count the time as data loading."""

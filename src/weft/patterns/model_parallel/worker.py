@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from weft.engine.checks.divergence import DivergenceCheck
+from weft.engine.checks.equal_replicas import ReplicaComparison
 from weft.engine.context import Context
 from weft.engine.step.exchange import Exchange
 from weft.engine.update import gradient_transforms
@@ -20,4 +21,5 @@ def make_replica(ctx: Context, pattern: SplitPattern, kind: type[SplitReplica] =
 def make_exchange(replica: SplitReplica, pattern: SplitPattern) -> Exchange:
     mean = SplitMean(replica, replica.mesh_position)
     mean.divergence_check = DivergenceCheck(replica, has_copy=False)
+    mean.comparison = ReplicaComparison(replica, shard_copies=mean.copies)
     return mean

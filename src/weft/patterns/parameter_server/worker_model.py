@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import dataclasses
-from typing import Any, cast
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, NoReturn, cast
 
 import torch
 from torch import Tensor
@@ -19,6 +21,7 @@ from weft.engine.feed.data_feed import Feed, SampledFeed, Split, make_feed
 from weft.engine.feed.loading.epochs import Epochs
 from weft.engine.inspection.rng_state import seed_everything
 from weft.engine.step.forward_backward import ForwardBackward, Precision
+from weft.engine.training.hook_access import no_gradient_error
 from weft.engine.training.replica import Replica
 from weft.engine.update import Update
 from weft.errors import Incompatible, TaskError
@@ -93,11 +96,14 @@ class WorkerPasses(ForwardBackward):
         except AttributeError as error:
             if error.obj is not self.task:
                 raise
-            task_name = type(self.task).__name__
-            raise TaskError(
-                f"{task_name}.loss needs self.{error.name}, which is not set on workers, because only servers call "
-                "optimizer() and schedule(). Set it in __init__() or model(), or use --pattern allreduce."
-            ) from error
+            raise server_attribute_error(error, "loss") from error
+
+
+def server_attribute_error(error: AttributeError, method: str) -> TaskError:
+    return TaskError(
+        f"{type(error.obj).__name__}.{method} needs self.{error.name}, which is not set on workers, because only "
+        "servers call optimizer() and schedule(). Set it in __init__() or model(), or use --pattern allreduce."
+    )
 
 
 class WorkerReplica(Replica):
@@ -124,6 +130,8 @@ class WorkerReplica(Replica):
             self.epoch = ctx.resume.meta["sampler"]["epoch"]
             self.publish_progress()
             self.hooks.load(ctx.resume)
+            if ctx.rank == 0 and ctx.resume.is_stored:
+                self.hooks.lost_state.verify(ctx.resume)
         self._updates = self.step  # that the task knows about
 
     def catch_up(self, version: int) -> None:
@@ -133,6 +141,18 @@ class WorkerReplica(Replica):
             self.step = self._updates
             self.publish_progress()
             self.hooks.after_update()
+
+    def _applied_gradient(self, name: str) -> NoReturn:
+        raise no_gradient_error(name, "only the servers have the gradient of an update")
+
+    @contextmanager
+    def _showing_optimizer(self) -> Iterator[None]:
+        try:
+            yield
+        except AttributeError as error:
+            if error.obj is not self.task:
+                raise
+            raise server_attribute_error(error, "after_update") from error
 
     def on_parameters(self, version: int, is_exact: bool) -> None:
         """Record the witness of the run's final parameters, or verify that of the restored ones.

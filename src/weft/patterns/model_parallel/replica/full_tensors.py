@@ -71,6 +71,7 @@ class FullTensorSemantics(TorchFunctionMode):
         return results
 
     def _call(self, func: Any, args: Any, kwargs: Any) -> Any:
+        given = args
         inputs = tensors_of((args, kwargs))
         if any(self._aliases.get(each, each) is None for each in inputs):
             raise Incompatible(
@@ -91,6 +92,8 @@ class FullTensorSemantics(TorchFunctionMode):
             if copy._version != version:
                 source, _ = self._sources[copy.untyped_storage()]
                 source.copy_(distributed_like(viewed_by(copy, source), source))
+                if args and result is copy is args[0]:
+                    result = given[0]  # ``module.bias += x`` assigns the result to the module
         if copies and func is Tensor.numpy:
             result.flags.writeable = False  # a write would not reach the shards
         return result
@@ -126,9 +129,15 @@ class WritableParameters(BorrowedParameters):
             )
         if func in FLAGS:
             return func(*args, **(kwargs or {}))
-        return super().__torch_function__(func, types, args, kwargs)
+        self._originals: dict[Tensor, Tensor] = {}  # by their copies in this call
+        result = super().__torch_function__(func, types, args, kwargs)
+        # An in-place operation must return the parameter on every stage, so that all of them borrow it again.
+        return self._originals.get(result, result) if isinstance(result, Tensor) else result
 
     def _borrow(self, tensor: Tensor) -> Tensor:
         with torch._C.DisableTorchFunction():
             copy = super()._borrow(tensor)
-        return copy if tensor.is_meta else tensor
+        if not tensor.is_meta:
+            return tensor
+        self._originals[copy] = tensor
+        return copy

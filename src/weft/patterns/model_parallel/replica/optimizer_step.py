@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
@@ -16,7 +16,7 @@ from weft.engine.optimizers.combined_optimizer import build_optimizer
 from weft.engine.optimizers.elementwise_optimizers import ELEMENTWISE, PER_PARAMETER, is_per_element
 from weft.engine.optimizers.parameter_replacement import optimizer_parameters, replaced_parameters
 from weft.engine.update import tensor_norms
-from weft.patterns.model_parallel.dtensors import ReadFullValues, distributed_like, local, num_copies
+from weft.patterns.model_parallel.dtensors import ReadFullValues, distributed_like, local, num_copies, placed_like
 from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
 from weft.task import Task
 
@@ -54,20 +54,48 @@ class OptimizerShards:
         self.optimizer = optimizer
         self.are_plain = world > 1 and type(optimizer) in ELEMENTWISE
         self.params = {n: nn.Parameter(local(p.detach())) for n, p in params.items()} if self.are_plain else params
+        self._shard_of: dict[Tensor, Tensor] = {p: self.params[name] for name, p in params.items()}
+        self._param_of = {shard: p for p, shard in self._shard_of.items()}
+        self._wrappers: dict[Tensor, Tensor] = {}  # the DTensors of the local state, which are slow to create
         if self.are_plain:
-            self._rebind_optimizer(params)
+            self._rebind(self._shard_of, lambda value, p: local(value))
 
-    def _rebind_optimizer(self, params: Mapping[str, nn.Parameter]) -> None:
-        """Point the optimizer and its existing state at the plain tensors."""
-        names = {id(p): n for n, p in params.items()}
+    def _rebind(self, replacements: Mapping[Tensor, Tensor], convert: Callable[[Tensor, Tensor], Tensor]) -> None:
+        """Replace the optimizer's parameters, and each tensor of their state with ``convert(tensor, old_param)``."""
         for group in self.optimizer.param_groups:
-            group["params"] = [self.params[names[id(p)]] for p in group["params"]]
-        states = {names[id(p)]: state for p, state in self.optimizer.state.items()}
-        self.optimizer.state.clear()
-        for name, state in states.items():
-            self.optimizer.state[self.params[name]] = {
-                key: local(value) if is_per_element(key, value) else value for key, value in state.items()
-            }
+            group["params"] = [replacements.get(p, p) for p in group["params"]]
+        states = self.optimizer.state
+        for p in [p for p in states if p in replacements]:
+            state = states.pop(p)
+            state.update({key: convert(value, p) for key, value in state.items() if is_per_element(key, value)})
+            states[replacements[p]] = state
+
+    @contextmanager
+    def keyed_by_model(self) -> Iterator[None]:
+        """Let the optimizer hold the model's own parameters in this context, with state that is sharded like them."""
+        originals: dict[Tensor, Tensor] = {}
+
+        def wrap(value: Tensor, shard: Tensor) -> Tensor:
+            wrapper = self._wrappers.get(value, value)
+            if wrapper is value and self.are_plain and value.shape == shard.shape:
+                wrapper = placed_like(value, self._param_of[shard])
+            originals[wrapper] = value
+            return wrapper
+
+        def unwrap(value: Tensor, p: Tensor) -> Tensor:
+            if value in originals:
+                return originals[value]
+            if not isinstance(value, DTensor) and value.shape == p.shape:  # the hook has assigned a full tensor
+                value = distributed_like(value, p).clone()
+            return local(value) if self.are_plain else value
+
+        self._rebind(self._param_of, wrap)
+        try:
+            yield
+        finally:
+            self._rebind(self._shard_of, unwrap)
+            if self.are_plain:
+                self._wrappers = {value: wrapper for wrapper, value in originals.items()}
 
     def clear_gradients(self) -> None:
         if self.are_plain:

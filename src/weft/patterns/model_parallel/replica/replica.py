@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from contextlib import ExitStack, closing, nullcontext
+from contextlib import AbstractContextManager, ExitStack, closing, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from weft.comm.link import Link, all_gather_object
+from weft.engine.attributes.lost_state import DIGESTS
 from weft.engine.evaluation.validation import Validation
 from weft.engine.feed.shared_batches import SharedBatches
 from weft.engine.model.batch_placement import place_model
@@ -20,12 +21,14 @@ from weft.engine.state.model_state import ModelState, first_names
 from weft.engine.state.task_hooks import TaskHooks
 from weft.engine.step.forward_backward import ForwardBackward, Precision
 from weft.engine.step.global_batch.batch_norm import convert_batch_norms
+from weft.engine.training.hook_access import guarding_state
 from weft.engine.training.replica import Replica
 from weft.engine.update import Update
 from weft.errors import TaskError
 from weft.machine.resource_usage import release_large_blocks, retain_freed_memory
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.device_mesh import DATA, PIPELINE, SHARDED, TENSOR
+from weft.patterns.model_parallel.dtensors import local, placed_like
 from weft.patterns.model_parallel.pipeline.executor import PipelineExecutor
 from weft.patterns.model_parallel.pipeline.schedule.schedules import find
 from weft.patterns.model_parallel.pipeline.schedule_choice import AUTO, CHANNEL, ChosenPipeline
@@ -241,7 +244,38 @@ class SplitReplica(Replica):
         if self.pipeline is not None and configs.configs:  # only the last stage runs the loss to its end
             by_rank = all_gather_object(self.mesh_position.link_on(PIPELINE), configs.changes())
             configs.elsewhere = [by_rank[rank] for rank in self.pipeline.program.placement]
-        return super().state()
+        state = super().state()
+        if self.pipeline is not None:
+            self._add_stage_digests(state)
+        return state
+
+    def _add_stage_digests(self, state: dict[str, Any]) -> None:
+        """Add a record for each stage of rank 0's pipeline, because a module changes only where it runs."""
+        if any(index for axis, index in self.mesh_position.place.items() if axis != PIPELINE):
+            return
+        own = state[DIGESTS] if self.saves_common_state else self.hooks.lost_state.record()
+        by_rank = all_gather_object(self.mesh_position.link_on(PIPELINE), own)
+        state[DIGESTS] = [record for records in by_rank for record in records]
+
+    # What after_update sees
+
+    def _applied_gradient(self, name: str) -> Tensor | None:
+        gradient = self.optimizer_shards.params[name].grad
+        if gradient is None:
+            return None
+        shard = local(gradient)
+        if self.layout.data > 1:  # the next exchange may reuse this memory
+            shard = shard.clone()
+        return placed_like(shard, self.params[name])
+
+    def _showing_optimizer(self) -> AbstractContextManager[Any]:
+        if self.pipeline is None:
+            return self.optimizer_shards.keyed_by_model()
+        why = (
+            "a pipeline stage cannot look up the model's parameters there, because it has only its own state. Loop "
+            "over optimizer.state.values(), or use --pattern sharded"
+        )
+        return guarding_state(self.optimizer, why, allowed=set(self.optimizer_shards.params.values()))
 
     # Gradients
 

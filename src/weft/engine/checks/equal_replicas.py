@@ -1,0 +1,104 @@
+"""Comparison of the tensors that no exchange keeps equal: persistent buffers and frozen parameters."""
+
+from __future__ import annotations
+
+import math
+
+import torch
+from torch import Tensor
+
+from weft.comm.link import Link, SoloLink
+from weft.engine.checks.divergence import TOLERANCE_EPS
+from weft.engine.model.running_buffers import saved_buffers
+from weft.engine.step.exchange import WorkerModel
+from weft.utils.name_lists import abbreviate_names
+from weft.verification import Check, is_due
+
+SAMPLES = 1024  # the most elements that are sampled from a tensor
+MAX_TOLERANCE = 0.01  # in half precision, TOLERANCE_EPS would hide almost any difference
+
+
+class ReplicaComparison:
+    """Warns if the workers' copies of a tensor differ at the end of a step.
+
+    Each worker computes an interval around its checksum of each tensor. The copies are equal if the intervals overlap.
+
+    Args:
+        shard_copies: For a split model, the link between the workers that hold the same shards.
+    """
+
+    def __init__(self, worker: WorkerModel, shard_copies: Link | None = None) -> None:
+        self.worker = worker
+        self.shard_copies = shard_copies or SoloLink()
+        self.first_step = worker.step
+        # A plain sum would miss changes that cancel out, such as those that balance a router's bias.
+        self.weights = torch.arange(1, SAMPLES + 1, dtype=torch.float64, device="cpu").square().sin()
+
+        facts = worker.ctx.facts
+        names = saved_buffers(worker.model) | {p.name for p in facts.params if not p.trainable}
+        if "after_update" not in facts.hooks:
+            names -= worker.running.keys()  # the step has just synchronized them
+        elif shard_copies is not None:
+            names |= set(worker.names)  # DivergenceCheck does not sample a split model
+        self.names = sorted(names) if worker.link.world > 1 else []
+
+    def is_due(self, is_last: bool) -> bool:
+        return bool(self.names) and (is_last or is_due(self.worker.step - self.first_step))
+
+    def compare(self) -> None:
+        """Compare the copies, and report the outcome. All ranks must call this together."""
+        worker = self.worker
+        bounds = self._own_bounds()
+        of_full_tensors, of_shards = bounds
+        worker.link.all_reduce([of_full_tensors], op="max")
+        self.shard_copies.all_reduce([of_shards], op="max")
+
+        lower, negated_upper = bounds.unbind(-1)
+        are_disjoint = (lower > -negated_upper).any(0).tolist()
+        differing = [name for name, differs in zip(self.names, are_disjoint, strict=True) if differs]
+        if differing:
+            worker.ctx.verifier.mismatch(Check.EQUAL_REPLICAS, describe_mismatch(differing, worker.step))
+        elif of_full_tensors.isfinite().any() or of_shards.isfinite().any():
+            worker.ctx.verifier.passed(Check.EQUAL_REPLICAS)
+
+    def _own_bounds(self) -> Tensor:
+        """Return each tensor's lower and negated upper bound, or -inf if this worker has nothing to compare."""
+        model = self.worker.model
+        tensors = dict((*model.named_parameters(), *model.named_buffers()))
+        shape = (2, len(self.names), 2)  # (full or sharded, tensor, bound)
+        bounds = torch.full(shape, -math.inf, dtype=torch.float64, device="cpu")
+        for index, name in enumerate(self.names):
+            tensor = tensors.get(name)
+            is_shard = not all(each.is_replicate() for each in getattr(tensor, "placements", ()))
+            if tensor is None or tensor.is_meta or (is_shard and self.shard_copies.world == 1):
+                continue
+            try:
+                checksum, tolerance = self._checksum(getattr(tensor, "_local_tensor", tensor))
+            except Exception as error:  # a quantized tensor may support only a few operations
+                why = f"the values of {name!r} could not be read ({type(error).__name__})"
+                self.worker.ctx.verifier.skipped(Check.EQUAL_REPLICAS, why)
+            else:
+                bounds[int(is_shard), index] = bounds.new_tensor([checksum - tolerance, -checksum - tolerance])
+        return bounds
+
+    def _checksum(self, tensor: Tensor) -> tuple[float, float]:
+        """Return a weighted sum of some elements, and by how much rounding may have changed it."""
+        values = tensor.detach()
+        if values.is_sparse:
+            values = values._values()
+        if values.is_complex():
+            values = torch.view_as_real(values)
+        stride = math.ceil(values.numel() / SAMPLES) | 1  # an even stride might stay in one column
+        sample = values.reshape(-1)[::stride].cpu().double().nan_to_num(0.0, 0.0, 0.0)
+        epsilon = torch.finfo(values.dtype if values.is_floating_point() else torch.float64).eps
+        tolerance = min(TOLERANCE_EPS * epsilon, MAX_TOLERANCE) * float(sample.norm())
+        return float(sample @ self.weights[: len(sample)]), tolerance
+
+
+def describe_mismatch(names: list[str], step: int) -> str:
+    return (
+        f"After step {step}, the workers have different values in {abbreviate_names(names)}. They therefore train "
+        "different models, of which only one is saved. Whatever after_update or loss writes there must be the same on "
+        "all workers. For a statistic of the batch, use weft.gather in loss, or write it to a floating-point buffer in "
+        "the forward pass, which Weft averages before after_update."
+    )

@@ -1,0 +1,101 @@
+"""Control over the gradients and the optimizer state that a task's ``after_update`` reaches."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator, Mapping, MutableMapping
+from contextlib import contextmanager
+from typing import Any
+
+from torch import Tensor
+from torch.optim import Optimizer
+from torch.overrides import TorchFunctionMode
+
+from weft.engine.optimizers.combined_optimizer import CombinedOptimizer
+from weft.errors import Incompatible
+
+GET_GRAD = Tensor.grad.__get__  # type: ignore[union-attr]
+
+
+class GradientsOnDemand(TorchFunctionMode):
+    """A mode that sets a parameter's ``grad`` to ``gradient_of(name)`` when it is first read."""
+
+    def __init__(self, params: Mapping[str, Tensor], gradient_of: Callable[[str], Tensor | None]) -> None:
+        super().__init__()
+        self._unread = {id(p): name for name, p in params.items()}
+        self._gradient_of = gradient_of
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func == GET_GRAD and id(args[0]) in self._unread:
+            name = self._unread.pop(id(args[0]))
+            args[0].grad = self._gradient_of(name)
+        return func(*args, **(kwargs or {}))
+
+
+def no_gradient_error(name: str, why: str) -> Incompatible:
+    return Incompatible(
+        f"after_update reads the gradient of {name!r}, but {why}. Compare the weights with a copy from the previous "
+        "call instead, or use --pattern allreduce."
+    )
+
+
+class GuardedState(MutableMapping[Tensor, Any]):
+    """A view of an optimizer's state that raises an error where it would mislead. See ``guarding_state``."""
+
+    def __init__(self, state: MutableMapping[Tensor, Any], why: str, allowed: Collection[Tensor] | None) -> None:
+        self._state = state
+        self._why = why
+        self._allowed = allowed
+
+    def checked(self, *params: Any) -> MutableMapping[Tensor, Any]:
+        """Return the real state, if the hook may use it and look up ``params``."""
+        if self._allowed is None or any(p not in self._allowed for p in params):
+            raise Incompatible(f"after_update uses optimizer.state, but {self._why}.")
+        return self._state
+
+    def __getitem__(self, p: Tensor) -> Any:
+        return self.checked(p)[p]
+
+    def __setitem__(self, p: Tensor, value: Any) -> None:
+        self.checked(p)[p] = value
+
+    def __delitem__(self, p: Tensor) -> None:
+        del self.checked(p)[p]
+
+    def __iter__(self) -> Iterator[Tensor]:
+        return iter(self.checked())
+
+    def __len__(self) -> int:
+        return len(self.checked())
+
+    # The inherited versions of these methods would add entries to the state, which is a defaultdict.
+
+    def __contains__(self, p: object) -> bool:
+        return p in self.checked(p)
+
+    def get(self, p: Tensor, default: Any = None) -> Any:
+        return self.checked(p).get(p, default)
+
+
+@contextmanager
+def guarding_state(optimizer: Optimizer, why: str, allowed: Collection[Tensor] | None = None) -> Iterator[None]:
+    """Raise Incompatible if ``optimizer.state`` is used in this context.
+
+    Args:
+        why: The reason and the remedy, for the message.
+        allowed: If given, only lookups of other parameters are rejected.
+    """
+    state = optimizer.state
+    guard = GuardedState(state, why, allowed)
+    holders: list[Any] = [optimizer]
+    if isinstance(optimizer, CombinedOptimizer):
+        holders += optimizer.parts
+    for holder in holders:
+        holder.state = guard
+    try:
+        yield
+        if any(holder.state is not guard for holder in holders):  # assigning a new state is also a use
+            guard.checked()
+    finally:
+        for holder in holders:
+            if holder.state is guard:
+                holder.state = state
