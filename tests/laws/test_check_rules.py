@@ -5,7 +5,7 @@ import traceback
 
 import pytest
 import torch
-from tests.laws.test_lengths import PerExample, capped
+from tests.laws.test_lengths import PerExample
 from tests.support.recipes import STEPS, Recipe, assert_equals_plain_loop, resume, run
 
 from weft.errors import MemberFailed
@@ -28,6 +28,11 @@ def kinds_of(folder):
 
 
 class Tight(PerExample):
+    def data(self):
+        longest = max(self.rows(), key=len)
+        rows = [longest] + [longest[k % 10 :][: 2 + k % 2] for k in range(399)]
+        return rows, rows[1:5]
+
     def loss(self, model, batch):
         if model.training and batch.numel() > TOKENS and not is_called_from("preflight/trial.py"):
             raise torch.OutOfMemoryError("no room")
@@ -35,7 +40,7 @@ class Tight(PerExample):
 
 
 def test_checks_respect_micro_tokens(tmp_path):
-    run(Tight, "sharded", tmp_path, steps=4, workers=2, **capped("sharded", TOKENS))
+    run(Tight, "sharded", tmp_path, steps=4, workers=2, batch=16, pattern_options={"micro_tokens": TOKENS})
     result, _ = resume(tmp_path)
     assert {"split_loss", "grouped_loss", "witness_loss"} <= set(result.verified["checked"])
     assert "no room" not in str(result.verified)

@@ -470,13 +470,13 @@ def test_the_plan_suggests_the_method(tmp_path):
 
 class UnmaskedLater(OftenRechecked, PerExampleDropout):
     def loss(self, model, batch):
-        is_unmasked = self.progress.step == 5  # a step that the preflight does not try
+        is_unmasked = self.progress.step == 1  # a step that the preflight does not try
         return super().loss(model, batch) * (1 + is_unmasked * batch.shape[1])
 
 
 @pytest.mark.parametrize("name", ["single", "sharded", "pipeline"])
 def test_a_recheck_finds_a_later_dependence(tmp_path, name):
-    with pytest.raises(MemberFailed, match=r"At step 6, .* depends on the padding"):
+    with pytest.raises(MemberFailed, match=r"At step 2, .* depends on the padding"):
         run(UnmaskedLater, name, tmp_path)
 
 
