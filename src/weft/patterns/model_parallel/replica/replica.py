@@ -202,7 +202,10 @@ class SplitReplica(Replica):
                 "affected.",
             )
         elif find(chosen.program.schedule).splits_backward and not facts.flow.has_side_gradients:
-            self.ctx.verifier.passed(Check.SPLIT_BACKWARD)
+            if facts.why_split_unchecked:
+                self.ctx.verifier.skipped(Check.SPLIT_BACKWARD, facts.why_split_unchecked)
+            else:
+                self.ctx.verifier.passed(Check.SPLIT_BACKWARD)
 
     def _batch_links(self) -> list[Link]:
         return [self.mesh_position.link_on(SHARDED), self.mesh_position.link_on(DATA)]
