@@ -18,12 +18,12 @@ from weft.engine.preflight.phases.batch_division import check_batch_division
 from weft.engine.preflight.phases.checks import DESTRUCTIVE_CHECKS, CheckRunner
 from weft.engine.preflight.phases.pattern_checks import check_pattern, check_schedule_metric
 from weft.engine.preflight.phases.setup import prepare_data, prepare_model, prepare_optimizer
-from weft.engine.preflight.phases.state import Trial
 from weft.engine.preflight.phases.timing import add_timings
 from weft.engine.preflight.phases.training import setup_warnings, try_training
 from weft.engine.preflight.request import PreflightRequest
 from weft.engine.preflight.sampling import check_sampler_allowed
 from weft.engine.preflight.task_hooks import find_hooks
+from weft.engine.preflight.trial_state import Trial
 from weft.errors import Incompatible
 from weft.task_support.progress import read_fields
 

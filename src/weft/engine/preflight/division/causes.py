@@ -14,7 +14,7 @@ from weft.engine.pattern import Pattern
 from weft.engine.preflight.division.examples import Division, has_rows
 from weft.engine.preflight.division.passes import Comparison, Passes
 from weft.engine.preflight.outcome import Cause, Failed
-from weft.engine.preflight.phases.state import Trial
+from weft.engine.preflight.trial_state import Trial
 
 TOLERANCE = 0.01  # of a part's share in a mean
 COUPLED = "Each worker and micro-batch computes it on its own part of the batch, so the result depends on their number."

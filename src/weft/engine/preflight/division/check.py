@@ -32,9 +32,9 @@ from weft.engine.preflight.outcome import (
     attempt,
     worst_outcome,
 )
-from weft.engine.preflight.phases.state import Trial
 from weft.engine.preflight.probes.grouping import has_batch_norm
 from weft.engine.preflight.step_cost import LIGHT_BYTES
+from weft.engine.preflight.trial_state import Trial
 from weft.engine.side_effects import preserve_model_state, undoing_side_effects
 from weft.engine.tolerances import base_tolerance
 from weft.task import Task

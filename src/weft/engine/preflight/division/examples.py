@@ -20,9 +20,9 @@ from weft.engine.feed.batches import count_examples
 from weft.engine.feed.loading.grouper import lengths_of
 from weft.engine.preflight.data import probe_examples, probe_source
 from weft.engine.preflight.division.rare_examples import rare_and_common, scan_weight_hints, weight_hints
-from weft.engine.preflight.phases.state import Trial
 from weft.engine.preflight.probes.batches import spread_indices
 from weft.engine.preflight.probes.private_data import ProbeLoader
+from weft.engine.preflight.trial_state import Trial
 
 CANDIDATES = 16
 

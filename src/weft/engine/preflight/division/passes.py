@@ -19,8 +19,8 @@ from weft.engine.preflight.division.examples import Division, ExamplePool
 from weft.engine.preflight.division.random_layers import finding_random_layers
 from weft.engine.preflight.division.routers import RouterFinder
 from weft.engine.preflight.mixed_precision import Float32Forward, is_half
-from weft.engine.preflight.phases.state import Trial
 from weft.engine.preflight.probes.global_batch import GatherCalls
+from weft.engine.preflight.trial_state import Trial
 from weft.engine.side_effects import discard_buffer_writes, preserve_attributes, preserve_gradients, undoing
 from weft.engine.step.global_batch.gather import gathering
 

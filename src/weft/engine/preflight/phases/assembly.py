@@ -12,8 +12,8 @@ from weft.engine.optimizers.elementwise_optimizers import ELEMENTWISE
 from weft.engine.preflight.optimizer import has_momentum, lr_at, momentum_before
 from weft.engine.preflight.phases.batch_division import DivisionFindings
 from weft.engine.preflight.phases.setup import ModelSetup, OptimizerSetup
-from weft.engine.preflight.phases.state import Trial
 from weft.engine.preflight.phases.training import TrainingFindings
+from weft.engine.preflight.trial_state import Trial
 from weft.machine.linux import processor_name
 from weft.machine.resource_limits import memory_limits
 from weft.task import Parameters

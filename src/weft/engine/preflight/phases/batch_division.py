@@ -10,8 +10,8 @@ from weft.engine.inspection.fingerprints import fingerprint
 from weft.engine.preflight.division.causes import coupling_warning
 from weft.engine.preflight.outcome import PASSED, finding_of, shows_coupling
 from weft.engine.preflight.phases.checks import WORKER_CHECKS, CheckRunner, DividedBatch
-from weft.engine.preflight.phases.state import Trial
 from weft.engine.preflight.probes.batches import min_batch_size
+from weft.engine.preflight.trial_state import Trial
 from weft.task_support.progress import read_fields
 from weft.utils.run_origin import ProbeResults
 from weft.verification import Check

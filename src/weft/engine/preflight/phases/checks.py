@@ -24,13 +24,13 @@ from weft.engine.preflight.outcome import (
     Outcome,
     attempt,
 )
-from weft.engine.preflight.phases.state import Trial
 from weft.engine.preflight.probes.batch_state import probe_batch_state
 from weft.engine.preflight.probes.batches import MAX_PROBE
 from weft.engine.preflight.probes.buffer_averaging import probe_buffer_averaging, probe_microbatch_buffers
 from weft.engine.preflight.probes.metrics import probe_metrics
 from weft.engine.preflight.probes.private_data import ProbeLoader
 from weft.engine.preflight.probes.written_parameters import probe_parameter_writes
+from weft.engine.preflight.trial_state import Trial
 from weft.engine.preflight.trial_step import probe_repeated_writes
 from weft.verification import Check as Name
 

@@ -10,8 +10,8 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from weft.engine.facts import Facts
 from weft.engine.preflight.optimizer import monitored_metric
 from weft.engine.preflight.phases.checks import MICROBATCH_CHECKS, CheckRunner
-from weft.engine.preflight.phases.state import Trial
 from weft.engine.preflight.step_cost import is_light
+from weft.engine.preflight.trial_state import Trial
 from weft.engine.preflight.tried_task import TriedTask
 
 

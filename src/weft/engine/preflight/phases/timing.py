@@ -11,9 +11,9 @@ from torch import nn
 from weft.codecs.spec import AUTO
 from weft.engine.facts import Facts
 from weft.engine.preflight.abridgement import Abridgement
-from weft.engine.preflight.phases.state import Trial
 from weft.engine.preflight.step_cost import measure_step_cost
 from weft.engine.preflight.trial_optimizer import TrialOptimizer
+from weft.engine.preflight.trial_state import Trial
 from weft.engine.step.step_timer import synchronized_time
 from weft.task import Task
 

@@ -17,7 +17,6 @@ from weft.engine.preflight.mixed_precision import half_precision_warnings
 from weft.engine.preflight.model import eval_mode_warning, microbatch_size
 from weft.engine.preflight.optimizer import check_without_optimizer
 from weft.engine.preflight.phases.setup import ModelSetup, OptimizerSetup
-from weft.engine.preflight.phases.state import Threads, Trial
 from weft.engine.preflight.probes.batches import SINGLE_EXAMPLE_ERROR, min_batch_size
 from weft.engine.preflight.probes.global_batch import GatherCalls, check_gather
 from weft.engine.preflight.probes.grouping import GroupingProbe
@@ -26,6 +25,7 @@ from weft.engine.preflight.probes.private_data import carried_data
 from weft.engine.preflight.step_cost import LIGHT_BYTES
 from weft.engine.preflight.task_hooks import drop_hook, tested_name_warnings, try_after_update
 from weft.engine.preflight.trial_optimizer import TrialOptimizer
+from weft.engine.preflight.trial_state import Threads, Trial
 from weft.engine.preflight.trial_step import TrialStep
 from weft.engine.step.global_batch.gather import gathering
 from weft.machine.allocator import reuse_memory_between_steps
