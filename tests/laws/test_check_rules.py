@@ -5,7 +5,7 @@ import traceback
 
 import pytest
 import torch
-from tests.laws.test_lengths import PerExample
+from tests.laws.test_lengths import OftenRechecked, PerExample
 from tests.support.recipes import STEPS, Recipe, assert_equals_plain_loop, resume, run
 
 from weft.errors import MemberFailed
@@ -27,12 +27,7 @@ def kinds_of(folder):
     return [event.kind for event in read_events(folder / "events.jsonl")]
 
 
-class Tight(PerExample):
-    def data(self):
-        longest = max(self.rows(), key=len)
-        rows = [longest] + [longest[k % 10 :][: 2 + k % 2] for k in range(399)]
-        return rows, rows[1:5]
-
+class Tight(OftenRechecked, PerExample):
     def loss(self, model, batch):
         if model.training and batch.numel() > TOKENS and not is_called_from("preflight/trial.py"):
             raise torch.OutOfMemoryError("no room")
