@@ -174,7 +174,7 @@ def register_gradient_hook(p: Tensor, hook: Callable[[Tensor], None]) -> Removab
     """Call ``hook`` whenever a gradient of ``p`` has been accumulated, even if ``p`` is frozen until a later step."""
     requires_grad = p.requires_grad
     p.requires_grad_(True)
-    handle: RemovableHandle = p.register_post_accumulate_grad_hook(hook)  # type: ignore[no-untyped-call]
+    handle: RemovableHandle = p.register_post_accumulate_grad_hook(hook)
     p.requires_grad_(requires_grad)
     return handle
 
