@@ -155,7 +155,7 @@ class Findings:
     def rewind(self, step: int) -> None:
         """Forget the differences that cannot have affected the first ``step`` updates."""
         for (check, outcome), (found_at, _) in list(self._found.items()):
-            if outcome in ("differed", "not_restored") and found_at >= step:
+            if outcome in ("differed", "not_restored") and found_at >= step and check != Check.DIVIDED_BATCH:
                 del self._found[check, outcome]
 
     def rows(self) -> list[tuple[str, str, int, str]]:

@@ -164,7 +164,6 @@ class Unused(Regression):
 
 @pytest.mark.smoke
 @pytest.mark.usefixtures("everything_is_large")
-@pytest.mark.warns("depends on which examples are together")
 def test_residual_of_an_unused_parameter_is_not_lost(tmp_path: Path) -> None:
     """Values that are sent in a step that does not use the parameter must return to the residual."""
     held: list[Any] = []

@@ -134,17 +134,38 @@ def test_preflight_of_a_large_model_shows_gradients_and_state(tmp_path):
     ("task", "name", "message"),
     [
         (ReadsGradients, "pipeline", "only one stage"),
-        (ReadsGradients, "ps", "only the servers have the gradient"),
-        (ReadsGradients, "federated", "has no gradient"),
-        (ResetsMomentum, "pipeline", "only its own state"),
         (ResetsMomentum, "ps", "after_update needs self.stepper"),
-        (ResetsMomentum, "federated", "fresh optimizer"),
-        (ResetsMomentum, "robust", "the momentum is not there"),
     ],
 )
 def test_what_a_pattern_cannot_show_is_rejected(tmp_path, task, name, message):
     with pytest.raises(weft.WeftError, match=message):
         run(task, name, tmp_path)
+
+
+class LooksAtGradients(Recipe):
+    def after_update(self, model):
+        print(sum(p.grad.norm() for p in model.parameters() if p.grad is not None))
+
+
+class ClearsGradients(Recipe):
+    def after_update(self, model):
+        model.zero_grad()
+
+
+@pytest.mark.parametrize(
+    ("task", "name", "message"),
+    [
+        (LooksAtGradients, "ps", "only the servers have the gradient"),
+        (LooksAtGradients, "federated", "has no gradient"),
+        (ClearsGradients, "ps", ""),
+        (ResetsMomentum, "pipeline", "only its own state"),
+        (ResetsMomentum, "federated", "fresh optimizer"),
+        (ResetsMomentum, "robust", "the momentum is not there"),
+    ],
+)
+def test_a_misleading_value_warns_once(tmp_path, task, name, message):
+    warnings = [text for text in run(task, name, tmp_path)[1].warnings if text.startswith("after_update")]
+    assert [message in text for text in warnings] == [True] * bool(message)
 
 
 class FrozenByLoss(Recipe):

@@ -21,7 +21,7 @@ from torch.utils.data import Dataset
 
 from weft.engine.attributes.attribute_state import Location
 from weft.engine.inspection.fingerprints import LARGE, fingerprint
-from weft.engine.inspection.object_parts import children_of, hooks_of, refill, remove_child, set_child
+from weft.engine.inspection.object_parts import assign, children_of, hooks_of, refill, remove_child, set_child
 from weft.engine.inspection.references import references_of
 from weft.engine.inspection.rng_state import GENERATORS, generator_state, preserve_host_rng, set_generator_state
 from weft.engine.inspection.traversal import ATOMS, MAX_ITEMS, Limits, Node, Traversal, is_opaque
@@ -90,7 +90,7 @@ def discard_buffer_writes(model: nn.Module) -> contextlib.AbstractContextManager
 def preserve_attributes(places: Sequence[Location]) -> Iterator[list[Any]]:
     """Yield copies of the attribute values at ``places``, and restore the attributes from them on exit."""
     values = [clone_if_tensor(place.value) for place in places]
-    undos = [partial(set_child, place.holder, place.key, value) for place, value in zip(places, values, strict=True)]
+    undos = [partial(assign, place.holder, place.key, value) for place, value in zip(places, values, strict=True)]
     with undoing(undos):
         yield values
 

@@ -88,9 +88,58 @@ class TwoMeans(losses.Weighted):
         return {}
 
 
+class RecordedSum(losses.Summed):
+    def loss(self, model, batch):
+        loss = super().loss(model, batch)
+        self.history.append(loss.item())
+        return loss
+
+    def model(self):
+        self.history = []
+        return super().model()
+
+
+class LongestFirst(lengths.Ungrouped):
+    num_examples = weft.Task.num_examples
+
+    def rows(self):
+        return [torch.randint(1, 9, (length,)) for length in [9] * 8 + [2, 3, 4, 5, 6, 7, 8, 8]]
+
+    def train_sampler(self, dataset):
+        return [list(range(8)), list(range(8, 16))]
+
+
+class AuxiliaryHead(nn.Sequential):
+    def forward(self, x):
+        output = self[0](F.dropout(x, 0.1, self.training))
+        return output + 3 * output.abs().sum() if self.training else output
+
+
+class SumOnlyInTraining(Regression):
+    def model(self):
+        return AuxiliaryHead(nn.Linear(6, 1))
+
+
+class ViewsFromCollate(Regression):
+    def collate(self, examples):
+        x, _ = default_collate(examples)
+        return x + torch.randn_like(x), torch.arange(len(x))
+
+    def loss(self, model, batch):
+        output = model(batch[0])
+        return F.cross_entropy(output @ output.T, batch[1])
+
+    def evaluate(self, model, batch):
+        return {}
+
+
 @pytest.mark.parametrize(
     ("task", "said"),
     [
+        (RecordedSum, SUM),
+        (LongestFirst, "Define num_examples"),
+        (SumOnlyInTraining, "which examples are together"),
+        (ViewsFromCollate, "which examples are together"),
         (AugmentedSum, SUM),
         (TransformedAndWeighted, "Define num_examples"),
         (NoisySum, SUM),
@@ -163,6 +212,19 @@ def test_a_bucket_sampler_trains_like_a_plain_loop(tmp_path, name):
     assert not result.verified["not_checked"]
 
 
+class AdjacentGroups(Regression):
+    def train_sampler(self, dataset):
+        return torch.arange(48).view(2, 24).tolist()
+
+    def loss(self, model, batch):
+        return torch.cat([group.log_softmax(0) for group in model(batch[0]).split(6)]).mean()
+
+
+def test_a_samplers_groups_are_flagged_only_if_the_run_cuts_them():
+    assert "smaller parts" in facts_of(AdjacentGroups(), workers=2).unchecked["divided_batch"]
+    assert facts_of(AdjacentGroups(), workers=3).about_loss
+
+
 class Zero(Regression):
     def loss(self, model, batch):
         return 0 * super().loss(model, batch)
@@ -187,7 +249,7 @@ def test_the_result_says_why_it_cannot_tell(tmp_path, task, reason):
 
 def test_an_error_in_any_check_is_recorded(monkeypatch):
     monkeypatch.setattr(checks.MetricSums, "run", lambda *_: 1 / 0)
-    assert facts_of(Regression()).unchecked == {"metric_sums": "The check raised ZeroDivisionError."}
+    assert facts_of(Regression()).unchecked == {"metric_sums": "The check raised ZeroDivisionError (division by zero)."}
 
 
 class HeavyTailed(Regression):

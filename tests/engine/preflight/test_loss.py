@@ -478,7 +478,8 @@ def test_freezing_a_parameter_of_a_split_model_is_rejected(pattern: weft.Pattern
 def test_the_warning_reaches_the_caller_and_the_event_log(tmp_path: Path) -> None:
     settings: dict[str, Any] = {"cluster": "inprocess", "workers": 2, "batch": 16, "steps": 1}
     with pytest.warns(UserWarning, match="Summed.loss is a sum over the examples") as caught:
-        weft.run(Summed(), run_dir=tmp_path / "run", **settings)
+        result = weft.run(Summed(), run_dir=tmp_path / "run", **settings)
+    assert result.verified["differed"] == {"divided_batch": str(caught[0].message)}
     assert [warning.filename for warning in caught] == [__file__], "once, and at the program's own line"
     told = [event.values["text"] for event in read_events(tmp_path / "run" / "events.jsonl") if event.kind == "warning"]
     assert told == [str(caught[0].message)]

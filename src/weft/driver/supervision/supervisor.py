@@ -123,6 +123,8 @@ def log_plan(prepared: Prepared, log: RunLog) -> None:
     verifier = Verifier(log.emit)
     if prepared.facts.is_divisible:
         verifier.passed(Check.DIVIDED_BATCH)
+    elif prepared.facts.about_loss in prepared.warnings:  # the log does not repeat that warning
+        verifier.mismatch(Check.DIVIDED_BATCH, prepared.facts.about_loss)
     for name, why in prepared.facts.unchecked.items():
         verifier.skipped(Check(name), why)
     if prepared.equal:

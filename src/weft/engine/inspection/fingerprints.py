@@ -91,6 +91,8 @@ def pickled_parts(value: Any) -> Any:
 
 def checksum(tensor: Tensor) -> int:
     """Return a CRC of all the tensor's values."""
+    if tensor.numel() <= 1:  # quantization observers resize such buffers, which a view from NumPy would prevent
+        tensor = tensor.clone()
     return zlib.crc32(as_bytes(tensor.detach().to_dense().cpu().contiguous()))
 
 

@@ -40,7 +40,7 @@ class ParameterWatcher:
                 f"Step {step} unfreezes parameter {name!r} of {self.who}'s model. It was frozen when model() "
                 "returned, so the optimizer does not have it and would never update it. Leave requires_grad=True in "
                 "model(), and freeze the parameter in loss() for as long as needed: "
-                f"model.{name.rpartition('.')[0] or name}.requires_grad_(should_train)."
+                f"model.get_parameter({name!r}).requires_grad_(should_train)."
             )
         unused = sum(p.grad is None for p in self.trained.values())
         if unused > self.unused:

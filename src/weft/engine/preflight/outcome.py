@@ -6,12 +6,15 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from enum import Enum, auto
 
+from weft.utils.tracebacks import one_line
+
 
 class Cause(Enum):
     """The cause of a failed check, as far as the run's plan depends on it."""
 
     COUPLING = auto()  # the loss depends on which examples are together in a batch
     ROUTERS = auto()  # so do the gradients of the routers in a mixture of experts
+    GATHERING = auto()  # the loss misreads the rows that ``weft.gather`` returns
     OTHER = auto()
 
 
@@ -47,12 +50,13 @@ RANDOM_LOSS = Inconclusive("the loss is random, so only a large error would show
 RANDOM_COLLATE = Inconclusive("building a batch samples random numbers, so a batch differs from its parts")
 
 
-def attempt(probe: Callable[[], Outcome]) -> Outcome:
+def attempt(probe: Callable[[], Outcome], is_private: bool) -> Outcome:
     """Run a probe. An error makes it inconclusive, because the task need not support what a probe does."""
     try:
         return probe()
     except Exception as error:
-        return Inconclusive(f"the check raised {type(error).__name__}")  # the message may quote private data
+        detail = "" if is_private else f" ({one_line(error)})"  # it may quote data
+        return Inconclusive(f"the check raised {type(error).__name__}{detail}")
 
 
 def worst_outcome(outcomes: Iterable[Outcome]) -> Outcome:

@@ -81,6 +81,7 @@ def probe_sampler(task: Task, data: Data, pattern: Pattern, config: Config, has_
             "cannot be converted to steps. Use --steps, or give the sampler a __len__."
         )
 
+    max_size = max(sizes)
     full_sizes = sizes[:-1] or sizes
     batch = round(statistics.fmean(full_sizes)) if source.yields_batches else config.batch
     local_batches = pattern.workload.num_local_batches(config.workers)
@@ -89,8 +90,8 @@ def probe_sampler(task: Task, data: Data, pattern: Pattern, config: Config, has_
             f"The batches of {source.name} have {batch} example(s) on average, but each is divided into "
             f"{local_batches} local batches. Yield larger batches, or use fewer workers."
         )
-    batches.sort(key=lambda indices: (len(indices) < batch, abs(len(indices) - batch)))
-    data.sampled.extend(batches[:MAX_BATCHES])
+    batches = sorted((each for each in batches if len(each) >= min(batch, max_size)), key=len)
+    data.sampled.extend(batches[:: math.ceil(len(batches) / MAX_BATCHES)])
     length = f"{format_range(epoch_steps)} per epoch" if epoch_steps else "in epochs of unknown length"
     data.notes.append(f"{source.name} chooses batches of {format_range(sizes)} examples, {length}.")
     sampling = Sampling(batch=batch, epoch_steps=epoch_steps)

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import inspect
+import traceback
 from collections.abc import Callable, Collection, Iterator, Mapping, MutableMapping
 from contextlib import contextmanager
+from functools import cache
 from typing import Any
 
 from torch import Tensor
 from torch.optim import Optimizer
 from torch.overrides import TorchFunctionMode
 
+from weft.engine.context import Context
+from weft.engine.feed.data_feed import report_once
 from weft.engine.optimizers.combined_optimizer import CombinedOptimizer
-from weft.errors import Incompatible
 
 GET_GRAD = Tensor.grad.__get__  # type: ignore[union-attr]
 
@@ -27,29 +31,35 @@ class GradientsOnDemand(TorchFunctionMode):
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if func == GET_GRAD and id(args[0]) in self._unread:
             name = self._unread.pop(id(args[0]))
-            args[0].grad = self._gradient_of(name)
+            callers = traceback.walk_stack(inspect.currentframe())
+            if all(frame.f_code.co_name != "zero_grad" for frame, _ in callers):  # which only discards it
+                args[0].grad = self._gradient_of(name)
         return func(*args, **(kwargs or {}))
 
 
-def no_gradient_error(name: str, why: str) -> Incompatible:
-    return Incompatible(
-        f"after_update reads the gradient of {name!r}, but {why}. Compare the weights with a copy from the previous "
-        "call instead, or use --pattern allreduce."
+def warn_of_gradient(ctx: Context, why: str) -> None:
+    """Warn instead of stopping the run, because the hook may only log the gradient."""
+    report_once(
+        ctx,
+        f"after_update reads a gradient, but {why}. Compare the weights with a copy from the previous call instead, "
+        "or use --pattern allreduce.",
     )
 
 
 class GuardedState(MutableMapping[Tensor, Any]):
-    """A view of an optimizer's state that raises an error where it would mislead. See ``guarding_state``."""
+    """A view of an optimizer's state that warns where it would mislead. See ``guarding_state``."""
 
-    def __init__(self, state: MutableMapping[Tensor, Any], why: str, allowed: Collection[Tensor] | None) -> None:
+    def __init__(
+        self, state: MutableMapping[Tensor, Any], warn: Callable[[], None], allowed: Collection[Tensor] | None
+    ) -> None:
         self._state = state
-        self._why = why
+        self._warn = warn
         self._allowed = allowed
 
     def checked(self, *params: Any) -> MutableMapping[Tensor, Any]:
-        """Return the real state, if the hook may use it and look up ``params``."""
+        """Return the real state, and warn unless the hook may use it and look up ``params``."""
         if self._allowed is None or any(p not in self._allowed for p in params):
-            raise Incompatible(f"after_update uses optimizer.state, but {self._why}.")
+            self._warn()
         return self._state
 
     def __getitem__(self, p: Tensor) -> Any:
@@ -77,15 +87,18 @@ class GuardedState(MutableMapping[Tensor, Any]):
 
 
 @contextmanager
-def guarding_state(optimizer: Optimizer, why: str, allowed: Collection[Tensor] | None = None) -> Iterator[None]:
-    """Raise Incompatible if ``optimizer.state`` is used in this context.
+def guarding_state(
+    ctx: Context, optimizer: Optimizer, why: str, allowed: Collection[Tensor] | None = None
+) -> Iterator[None]:
+    """Warn if ``optimizer.state`` is used in this context.
 
     Args:
         why: The reason and the remedy, for the message.
-        allowed: If given, only lookups of other parameters are rejected.
+        allowed: If given, only lookups of other parameters count.
     """
     state = optimizer.state
-    guard = GuardedState(state, why, allowed)
+    warn = cache(lambda: report_once(ctx, f"after_update uses optimizer.state, but {why}."))
+    guard = GuardedState(state, warn, allowed)
     holders: list[Any] = [optimizer]
     if isinstance(optimizer, CombinedOptimizer):
         holders += optimizer.parts

@@ -337,7 +337,9 @@ class Replica(WorkerModel):
         return torch.full_like(p, torch.nan) if p.requires_grad else None
 
     def _showing_optimizer(self) -> AbstractContextManager[Any]:
-        return guarding_state(self.optimizer, self.why_state_hidden) if self.why_state_hidden else nullcontext()
+        return (
+            guarding_state(self.ctx, self.optimizer, self.why_state_hidden) if self.why_state_hidden else nullcontext()
+        )
 
     # Checkpoints
 

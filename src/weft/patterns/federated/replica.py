@@ -19,9 +19,10 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
-from typing import Any, NoReturn, cast
+from typing import Any, cast
 
 import torch
+from torch import Tensor
 
 from weft.data.partition import Indices
 from weft.engine.context import Context
@@ -33,7 +34,7 @@ from weft.engine.inspection.rng_state import seed_everything
 from weft.engine.optimizers.optimizer_state import options_of
 from weft.engine.step.forward_backward import Precision
 from weft.engine.step.step_timer import StepTimer
-from weft.engine.training.hook_access import guarding_state, no_gradient_error
+from weft.engine.training.hook_access import guarding_state, warn_of_gradient
 from weft.engine.training.replica import Replica
 from weft.engine.update import Dense, Update
 from weft.patterns.federated.aggregation import ClientWeights, client_weights
@@ -222,11 +223,12 @@ class FederatedReplica(Replica):
             mechanism_of=lambda client: mechanism_of(budget.plan_of(client)),
         )
 
-    def _applied_gradient(self, name: str) -> NoReturn:
-        raise no_gradient_error(name, "a federated round combines the clients' weights, and has no gradient")
+    def _applied_gradient(self, name: str) -> Tensor | None:
+        warn_of_gradient(self.ctx, "a federated round combines the clients' weights, and has no gradient")
+        return self.params[name].grad
 
     def _showing_optimizer(self) -> AbstractContextManager[Any]:
-        return guarding_state(self.training.optimizer, self.why_state_hidden)
+        return guarding_state(self.ctx, self.training.optimizer, self.why_state_hidden)
 
     def _load(self, indices: Indices) -> Any:
         """Load the batch with these indices, and count the time as data loading."""

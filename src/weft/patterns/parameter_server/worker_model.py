@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any, NoReturn, cast
+from typing import Any, cast
 
 import torch
 from torch import Tensor
@@ -21,7 +21,7 @@ from weft.engine.feed.data_feed import Feed, SampledFeed, Split, make_feed
 from weft.engine.feed.loading.epochs import Epochs
 from weft.engine.inspection.rng_state import seed_everything
 from weft.engine.step.forward_backward import ForwardBackward, Precision
-from weft.engine.training.hook_access import no_gradient_error
+from weft.engine.training.hook_access import warn_of_gradient
 from weft.engine.training.replica import Replica
 from weft.engine.update import Update
 from weft.errors import Incompatible, TaskError
@@ -142,8 +142,9 @@ class WorkerReplica(Replica):
             self.publish_progress()
             self.hooks.after_update()
 
-    def _applied_gradient(self, name: str) -> NoReturn:
-        raise no_gradient_error(name, "only the servers have the gradient of an update")
+    def _applied_gradient(self, name: str) -> Tensor | None:
+        warn_of_gradient(self.ctx, "only the servers have the gradient of an update")
+        return self.params[name].grad
 
     @contextmanager
     def _showing_optimizer(self) -> Iterator[None]:

@@ -54,7 +54,8 @@ def from_values(trial: Trial, found: Comparison, noise: float) -> Failed:
             f"{trial.name}.loss calls weft.gather, but is {found.mean_loss:.6g} on two workers and "
             f"{found.whole.loss:.6g} on one. The result has all rows of one worker before those of the next, so a "
             "worker's own rows are not the first ones. Gather each view and its labels separately, and return the "
-            "mean over all rows."
+            "mean over all rows.",
+            Cause.GATHERING,
         )
     return coupling(trial.name, found)
 

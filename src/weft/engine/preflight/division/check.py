@@ -53,13 +53,20 @@ CRITICAL_T = {8: 10.0, 16: 6.2, 32: 5.0}
 
 
 class DivisionCheck:
-    """Compares a few batches with their parts. ``limit`` is the most examples that the run trains on at once."""
+    """Compares a few batches with their parts.
 
-    def __init__(self, trial: Trial, pool: ExamplePool, limit: int) -> None:
+    Args:
+        limit: The most examples that the run trains on at once.
+        chooses_sizes: Whether Weft may choose other sizes for the parts of a batch.
+    """
+
+    def __init__(self, trial: Trial, pool: ExamplePool, limit: int, chooses_sizes: bool) -> None:
+        self.has_fixed_parts = bool(trial.data.sampled) and not (chooses_sizes or pool.lengths or pool.is_sliced)
         self.trial = trial
         self.pool = pool
         self.passes = Passes(trial, pool)
         self.limit = MAX_EXAMPLES if pool.tokens else limit  # the pool counts the tokens
+        self.size = max(2, min(self.limit, MAX_EXAMPLES))
         self.is_light = MAX_EXAMPLES * trial.step.activation_bytes / trial.microbatch <= LIGHT_BYTES
         self.why_no_gradient = ""
         if trial.step.side_effects.writes_parameter or hooked_parameter(trial.model):
@@ -109,11 +116,35 @@ class DivisionCheck:
             self.passes.in_eval_mode = in_eval_mode
             if isinstance(exact, Failed) and (exact.cause is Cause.OTHER or self.pool.lengths):
                 return exact
+        elif outcome == PASSED and self.passes.skipping and not self.trial.is_private:
+            return self._check_skipped_code()
+        elif isinstance(outcome, Failed) and outcome.cause is not Cause.OTHER and self._own_parts_agree():
+            return Inconclusive("the run's parts of one batch agree with it, but smaller parts do not")
         return outcome
+
+    def _check_skipped_code(self) -> Outcome:
+        """Look for a large error in what random modules compute only in training mode, such as an auxiliary loss."""
+        passes = self.passes
+        passes.in_eval_mode -= passes.skipping
+        passes.keeps_random_layers = True
+        outcome = self._judge_noise(next(self.pool.divisions(self.size)))
+        passes.keeps_random_layers = False
+        return outcome if isinstance(outcome, Failed) else PASSED
+
+    def _own_parts_agree(self) -> bool:
+        """Compare two whole micro-batches, because a sampler may yield groups of examples that the run never cuts."""
+        batch = self.trial.config.batch
+        is_even = self.pool.size == batch and batch % self.limit == 0
+        if not (self.has_fixed_parts and is_even and (self.is_light or self.trial.validation)):
+            return False
+        examples = tuple(range(2 * self.limit))
+        division = Division(examples[: self.limit], examples[self.limit :])
+        backward = self.trial.step.activation_bytes <= LIGHT_BYTES and not self.why_no_gradient
+        return attempt(partial(self._judge, division, backward, True), is_private=False) == PASSED
 
     def _check_divisions(self, measures_noise: bool = True) -> Outcome:
         """Compare gradients until one division passes. For the others, the losses are enough to show a weight."""
-        size = max(2, min(self.limit, MAX_EXAMPLES))
+        size = self.size
         divisions = list(self.pool.divisions(size))
         if size < MIN_EXAMPLES and (self.is_light or self.trial.validation):  # forward passes, as in a validation
             divisions += self.pool.divisions(min(EVAL_BATCH_FACTOR * self.limit, MAX_EXAMPLES))
@@ -124,7 +155,7 @@ class DivisionCheck:
             if not is_small and self.passes.operations.computes_gradients:
                 break
             backward = is_small and measures_noise and PASSED not in outcomes and not self.why_no_gradient
-            outcome = attempt(partial(self._judge, division, backward, measures_noise))
+            outcome = attempt(partial(self._judge, division, backward, measures_noise), self.trial.is_private)
             if isinstance(outcome, Failed) or outcome == RANDOM_LOSS:
                 return outcome
             if is_small:

@@ -18,7 +18,7 @@ from torch.utils._pytree import tree_leaves, tree_map
 from weft.data.partition import Indices
 from weft.engine.feed.batches import count_examples
 from weft.engine.feed.loading.grouper import lengths_of
-from weft.engine.preflight.data import probe_examples, probe_source
+from weft.engine.preflight.data import Data, probe_examples, probe_source
 from weft.engine.preflight.division.rare_examples import rare_and_common, scan_weight_hints, weight_hints
 from weft.engine.preflight.probes.batches import spread_indices
 from weft.engine.preflight.probes.private_data import ProbeLoader
@@ -46,15 +46,15 @@ class ExamplePool:
         is_sliced: Whether ``collate`` is random, so that batches are cut from the rows of a single one.
     """
 
-    def __init__(self, trial: Trial, loader: ProbeLoader) -> None:
+    def __init__(self, trial: Trial, data: Data, loader: ProbeLoader) -> None:
         self.trial = trial
         self.place = loader.place
-        self.load, self.size = probe_source(trial.data, loader)
+        self.load, self.size = probe_source(data, loader)
         self.tokens = trial.pattern.step_options.micro_tokens
         self.lengths: dict[int, int] = {}  # empty unless the run groups examples by length
         chosen = spread_indices(self.size, min(self.size, CANDIDATES))
         if trial.grouping.grouping is not None:
-            lengths = lengths_of(trial.task, probe_examples(trial.data, loader, chosen))
+            lengths = lengths_of(trial.task, probe_examples(data, loader, chosen))
             self.lengths = dict(zip(chosen.tolist(), lengths.tolist(), strict=True))
         self.candidates = [k for k in np.random.default_rng(0).permutation(chosen).tolist() if self.fits([k, k])]
         self.is_sliced = False
@@ -89,16 +89,8 @@ class ExamplePool:
 
     def divisions(self, size: int) -> Iterator[Division]:
         """Yield divisions of at most ``size`` examples, whose parts are as different as possible."""
-        if self.trial.data.sampled and not (self.lengths or self.is_sliced):
-            # Adjacent examples stay together, because a sampler may yield them in pairs.
-            half = min(size, self.size) // 2
-            order = tuple(range(self.size))
-            boundary = max(half, self.size // max(2, self.trial.num_local_batches))
-            yield Division(order[boundary - half : boundary], order[boundary : boundary + half])
-            yield Division(order[:half], order[-half:])
-        else:
-            for pair in dict.fromkeys(self._unlike_pairs):
-                yield self._around(*pair, size)
+        for pair in dict.fromkeys(self._unlike_pairs):
+            yield self._around(*pair, size)
 
     def _around(self, one: int, other: int, size: int) -> Division:
         """Add candidates to a pair. The parts get different sizes, which exposes a wrong weight."""
@@ -121,10 +113,10 @@ class ExamplePool:
         uncounted = (k for k in counts if not counts[k])
 
         pairs: list[tuple[int, int]] = []
-        if not (self.is_sliced or self.tokens or self.trial.data.sampled):
+        if not (self.is_sliced or self.tokens):
             with suppress(Exception):  # training reports a bad example, if it ever loads it
-                hints = weight_hints(self.trial.data.train) or scan_weight_hints(self.load, self.size)
-                pairs += rare_and_common(hints)
+                hints = [] if self.trial.data.sampled else weight_hints(self.trial.data.train)
+                pairs += rare_and_common(hints or scan_weight_hints(self.load, self.size))
         if len(counted) > 1 and (not pairs or self.lengths or len(set(counts.values())) > 1):
             pairs.insert(0, (counted[0], counted[-1]))
         return [*pairs, *zip(uncounted, counted[:1], strict=False)]
@@ -141,4 +133,7 @@ class ExamplePool:
 def has_rows(batch: Any, count: int) -> bool:
     """Return True if ``batch`` consists of tensors with one row for each of its ``count`` examples."""
     leaves = tree_leaves(batch.data if isinstance(batch, UserDict) else batch)
-    return all(isinstance(leaf, Tensor) and not leaf.is_nested and leaf.shape[:1] == (count,) for leaf in leaves)
+    if not all(isinstance(leaf, Tensor) and not leaf.is_nested and leaf.shape[:1] == (count,) for leaf in leaves):
+        return False
+    positions = list(range(count))  # as targets or as a permutation, they would point outside of a part
+    return not any(leaf.dim() == 1 and sorted(leaf.tolist()) == positions for leaf in leaves)

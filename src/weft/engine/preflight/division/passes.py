@@ -81,9 +81,11 @@ class Operations(TorchFunctionMode):
     has_half_precision = False
     normalizes = False  # with a function that may reject a single example
     computes_gradients = False
+    count = 0  # in the latest pass
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
+        self.count += 1
         if func in (F.cross_entropy, F.nll_loss) and kwargs.get("reduction", "mean") == "mean":
             weight = kwargs.get("weight")
             by_number = not args[1].is_floating_point()  # with probability targets, torch averages over examples
@@ -101,6 +103,8 @@ class Passes:
     Attributes:
         in_eval_mode: The modules whose own ``training`` flag is off during a pass.
         sampling: Where the latest pass has used random numbers. See ``finding_random_layers``.
+        skipping: The modules in eval mode that may then skip more than dropout.
+        keeps_random_layers: Whether no further modules leave training mode.
         upcasts: Whether forward passes compute 16-bit operations in float32.
     """
 
@@ -110,6 +114,8 @@ class Passes:
         self.in_eval_mode: set[nn.Module] = {m for m in trial.model.modules() if isinstance(m, KNOWN_LAYERS)}
         self.sampling: set[nn.Module | None] = set()
         self.upcasts = False
+        self.skipping: set[nn.Module] = set()
+        self.keeps_random_layers = False
         self.operations = Operations()
         self.routers: set[str] = set()
 
@@ -127,10 +133,14 @@ class Passes:
         """Run one pass, and repeat it without the random layers that it reveals."""
         result = self.run_batch(self.pool.batch(examples), backward, rows)
         layers = {module for module in self.sampling if module is not None} - self.in_eval_mode
-        if layers:
+        if layers and not self.keeps_random_layers:
+            count = self.operations.count
             self.in_eval_mode |= layers
             with suppress(Exception):
-                return self.run(examples, backward, rows)
+                result = self.run(examples, backward, rows)
+                if self.operations.count != count:
+                    self.skipping |= {layer for layer in layers if layer._modules}
+                return result
             self.in_eval_mode -= layers  # a detector returns no loss in eval mode
             self.sampling = {None}
         return result
@@ -139,6 +149,7 @@ class Passes:
         trial = self.trial
         weight = count_examples(trial.task, batch)
         calls = GatherCalls(rows)
+        self.operations.count = 0
         with self._isolated(), gathering(calls):
             with (
                 nullcontext() if backward or self.operations.computes_gradients else discarding_activations(),

@@ -23,6 +23,7 @@ from weft.engine.preflight.outcome import (
     Inconclusive,
     Outcome,
     attempt,
+    worst_outcome,
 )
 from weft.engine.preflight.probes.batch_state import probe_batch_state
 from weft.engine.preflight.probes.batches import MAX_PROBE
@@ -84,7 +85,7 @@ class CheckRunner:
         findings = []
         for check in checks:
             if check.applies(self.trial, self):
-                outcome = attempt(partial(check.run, self.trial, self))
+                outcome = attempt(partial(check.run, self.trial, self), self.trial.is_private)
                 self.outcomes[check.name] = outcome
                 if isinstance(outcome, Failed):
                     findings.append(outcome.finding)
@@ -112,9 +113,13 @@ class DividedBatch(Check):
     def run(self, trial: Trial, runner: CheckRunner) -> Outcome:
         if trial.is_private and runner.loader.is_random():
             return RANDOM_COLLATE
-        check = DivisionCheck(trial, ExamplePool(trial, runner.loader), runner.limit)
-        outcome = check.run()
-        runner.may_normalize = outcome != PASSED or check.passes.operations.normalizes
+        sources = [trial.data]
+        if len(trial.data.sampled) > 1:  # in a sampler's first batch, all examples may have the maximum length
+            sources.append(trial.data._replace(sampled=trial.data.sampled[-1:]))
+        pools = (ExamplePool(trial, data, runner.loader) for data in sources)
+        checks = [DivisionCheck(trial, pool, runner.limit, runner.chooses_sizes) for pool in pools]
+        outcome = worst_outcome(check.run() for check in checks)
+        runner.may_normalize = outcome != PASSED or any(check.passes.operations.normalizes for check in checks)
         return outcome
 
 

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from weft.engine.attributes.attribute_state import Location
-from weft.engine.inspection.object_parts import set_child
+from weft.engine.inspection.object_parts import assign
 from weft.engine.inspection.rng_state import seed_everything
 from weft.engine.model.precision import full_precision
 from weft.engine.preflight.outcome import PASSED, TOO_FEW_EXAMPLES, Failed, Outcome
@@ -53,7 +53,7 @@ def batch_dependent_attributes(
     def after(batch: Any, values: Sequence[Any]) -> list[Any]:
         """Compute the loss of ``batch`` with the attributes set to ``values``. Return [loss, *new values]."""
         for place, value in zip(changed, values, strict=True):
-            set_child(place.holder, place.key, clone_if_tensor(value))
+            assign(place.holder, place.key, clone_if_tensor(value))
         with preserve_model_state(model):
             seed_everything(0)
             loss = task.loss(model, batch)

@@ -278,7 +278,7 @@ class SplitReplica(Replica):
             "a pipeline stage cannot look up the model's parameters there, because it has only its own state. Loop "
             "over optimizer.state.values(), or use --pattern sharded"
         )
-        return guarding_state(self.optimizer, why, allowed=set(self.optimizer_shards.params.values()))
+        return guarding_state(self.ctx, self.optimizer, why, allowed=set(self.optimizer_shards.params.values()))
 
     # Gradients
 
