@@ -15,7 +15,7 @@ unexport PYTHONDONTWRITEBYTECODE
 EXTRAS_demo := tasks
 EXTRAS_sites := tasks,sites
 EXTRAS_test := test
-EXTRAS_dev := dev,tensorboard,mlflow,wandb,pretrained,prometheus
+EXTRAS_dev := dev,examples,tensorboard,mlflow,wandb,pretrained,prometheus
 
 .venv/.installed-%: pyproject.toml constraints.txt
 	test -x $(BIN)/python || $(PYTHON) -m venv .venv
