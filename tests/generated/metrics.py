@@ -14,6 +14,8 @@ from tests.generated.models import Plain
 
 from weft.data import Shards
 
+BUILT_IN = ("train_loss", "train_loss_scale")
+
 
 class Logging:
     def loss(self, model, batch):
@@ -66,7 +68,7 @@ class PlainMetrics:
         if not self.rows:
             return []
         for row, expected in zip(history, self.rows, strict=True):
-            logged = {name: row[name] for name in row if name.startswith("train_") and name != "train_loss"}
+            logged = {name: row[name] for name in row if name.startswith("train_") and name not in BUILT_IN}
             assert logged == pytest.approx(expected, rel=1e-9), f"Step {row['step']} logged {logged}, not {expected}."
 
         sets = self.task.validation_ids()

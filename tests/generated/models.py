@@ -162,6 +162,9 @@ class SinglePrecision(Plain):
         logits = model(tokens)
         return logits.float() * {torch.float32: 1.0, torch.bfloat16: 0.5, torch.float16: 0.25}[logits.dtype]
 
+    def reload(self, run_dir):
+        return super().reload(run_dir).float()
+
 
 class SummedLoss(Plain):
     def loss(self, model, batch):

@@ -34,6 +34,7 @@ FULL = [
     "new_head,weighted_sampler,adam,change_options",
     "teacher,hf_table,hf.take,tensor,accumulate3,lengths,clip,to_pipeline,step10,named_sets",
     "stochastic_depth,augmented,sharded,loaders2,recompute,kill",
+    "layerdrop,mesh_pipeline,workers4,accumulate3,lengths,no_validation",
     "custom_backward,pipeline,autocast_fp16,recompute",
     "derived,wds_ordered,wds.listed,wds.detshuffle,divided,localsgd_1,accumulate3,lengths,copy,step10",
     "tally,hf_table,hf.interleave,hf.skip,hf.repeat_forever,sharded,workers3,accumulate3,lengths,kill",

@@ -148,6 +148,7 @@ class PipelineFacts(msgspec.Struct, frozen=True, kw_only=True):
     flow: DataFlow = msgspec.field(default_factory=DataFlow)
     invalid: dict[str, str] = {}  # the blocks after which no stage can end, with the reason
     why_not_staged: str = ""  # why validation cannot pass through the stages; empty if it can
+    runs_in_eval_mode: bool = False  # a validation batch has passed through the stages
     loss_aside: bool = False  # Task.evaluate returns no loss, so the loss needs a separate pass
     examples: int = 0  # the micro-batch size of the measurement
     microbatches: int = 0  # per local batch

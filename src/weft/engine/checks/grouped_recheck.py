@@ -69,8 +69,8 @@ def measure(passes: ForwardBackward, data: GroupedTrainingData, datasets: Datase
     why_not = why_not_repeatable(ctx)
     if facts.loading.unsaved or data.shared.is_sending:
         why_not = "Loading the same examples twice gives different values."
-    elif facts.grouping.has_dropout and facts.pipeline is not None and facts.pipeline.why_not_staged:
-        why_not = "The pipeline's stages cannot run in eval mode."
+    elif facts.grouping.has_dropout and facts.pipeline is not None and not facts.pipeline.runs_in_eval_mode:
+        why_not = "The check needs eval mode, but no validation set has shown that the stages can run in it."
 
     # The ranks of a split model run the loss only if all of them have their batches.
     batches = []

@@ -81,6 +81,7 @@ def learn(
             flow=flow,
             invalid=invalid,
             why_not_staged=why_not_staged,
+            runs_in_eval_mode=bool(evaluations) and not why_not_staged,
             loss_aside=loss_aside,
             unsplit=unsplit or split_error,
             is_split_wrong=bool(split_error),
