@@ -224,7 +224,7 @@ class RandomLoss(Plain):
     [
         (LiveData(), {}, {"next_examples", "witness_loss"}),
         (RandomLoss(), {}, {"witness_loss"}),
-        (Plain(), {"dropout": 0.5}, {"next_examples", "witness_loss"}),
+        (Plain(), {"dropout": 0.5}, {"next_examples", "restored_attributes", "witness_loss"}),
     ],
     ids=["live data", "random loss", "changed option"],
 )
