@@ -612,7 +612,7 @@ BERT = ("transformers.models.bert.modeling_bert",)
 PEFT = ("transformers.models.gpt2.modeling_gpt2", "peft", "bitsandbytes")  # peft imports it late
 #: Where no call of the loss can see the global batch (docs/recipes.md).
 NO_GLOBAL_BATCH = ("accumulate3", "mesh_pipeline", "ps", "localsgd", "gossip", "federated", "custom")
-NO_GATHER = dict.fromkeys(NO_GLOBAL_BATCH, "calls weft.gather")
+NO_GATHER = dict.fromkeys(NO_GLOBAL_BATCH, "calls weft.gather") | {"overlap": "overlap=on is not supported"}
 HOOK_LIMIT = "Pattern 'ps' cannot call after_update.*train_sampler"
 
 MODELS = [
