@@ -169,6 +169,19 @@ def why_no_hook(task: Any, name: str) -> str:
     return ""
 
 
+def own_members(task: Any) -> dict[str, Any]:
+    """Return the attributes of the task, and of the classes that the user wrote for it."""
+    holders = [*reversed(_user_classes(type(task))), task]
+    return {name: member for holder in holders for name, member in vars(holder).items()}
+
+
+def uncalled_methods(task: Any) -> list[str]:
+    """Return the public methods that the task adds to ``Task``, and that none of its methods reaches through ``self``."""
+    members = own_members(task)
+    used = {name for method in members for kind, name in _uses_of_self(type(task), method) if kind == "LOAD"}
+    return [name for name, member in members.items() if callable(member) and name[0] != "_" and name not in used]
+
+
 def _own_method(task: Any, name: str) -> Callable[..., Any] | None:
     """Return the method that one of the user's classes defines, unless an attribute hides it."""
     if name in getattr(task, "__dict__", ()):

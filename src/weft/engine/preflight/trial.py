@@ -20,6 +20,7 @@ from weft.engine.preflight.phases.pattern_checks import check_pattern, check_sch
 from weft.engine.preflight.phases.setup import prepare_data, prepare_model, prepare_optimizer
 from weft.engine.preflight.phases.timing import add_timings
 from weft.engine.preflight.phases.training import setup_warnings, try_training
+from weft.engine.preflight.probes.own_collectives import recording_group_queries
 from weft.engine.preflight.request import PreflightRequest
 from weft.engine.preflight.sampling import check_sampler_allowed
 from weft.engine.preflight.task_hooks import find_hooks
@@ -53,9 +54,11 @@ def preflight(request: PreflightRequest) -> Facts:
 def collect_facts(trial: Trial) -> Facts:
     """Run the phases of the preflight on local data."""
     prepare_data(trial)
-    model = prepare_model(trial)
+    with recording_group_queries(trial.asking_at_build):
+        model = prepare_model(trial)
     optimizer = prepare_optimizer(trial)
-    training = try_training(trial, model, optimizer)
+    with recording_group_queries(trial.asking_in_training):
+        training = try_training(trial, model, optimizer)
 
     warnings = setup_warnings(trial, model)
     checks = CheckRunner(trial)

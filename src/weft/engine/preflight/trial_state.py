@@ -88,6 +88,9 @@ class Trial:
         )
         self.device = torch.device("cpu") if builder.uses_cpu else self.worker_device
         self.hooks_called_by_task = set[str]()
+        # The packages that ask whether torch.distributed is initialized.
+        self.asking_at_build = set[str]()
+        self.asking_in_training = set[str]()
 
     @property
     def local_batch(self) -> int:

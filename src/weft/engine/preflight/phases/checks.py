@@ -29,6 +29,7 @@ from weft.engine.preflight.probes.batch_state import probe_batch_state
 from weft.engine.preflight.probes.batches import MAX_PROBE
 from weft.engine.preflight.probes.buffer_averaging import probe_buffer_averaging, probe_microbatch_buffers
 from weft.engine.preflight.probes.metrics import probe_metrics
+from weft.engine.preflight.probes.own_collectives import judge_with_group, judge_without_group, layer_from
 from weft.engine.preflight.probes.private_data import ProbeLoader
 from weft.engine.preflight.probes.written_parameters import probe_parameter_writes
 from weft.engine.preflight.trial_state import Trial
@@ -155,12 +156,18 @@ class BufferAveraging(Check):
 
     name = Name.BUFFER_AVERAGING
 
-    def applies(self, trial: Trial, runner: CheckRunner) -> bool:
-        return trial.num_local_batches > 1 and not trial.loss_gathers
-
     def run(self, trial: Trial, runner: CheckRunner) -> Outcome:
+        buffers = trial.written_buffers
+        workers = trial.config.workers
+        in_training = layer_from(trial.asking_in_training, trial.model, buffers)
+        if in_training and trial.pattern.capabilities.splits_model and workers > 1:
+            return judge_with_group(in_training, shares_batches=trial.num_local_batches < workers)
+        if trial.num_local_batches == 1 or trial.loss_gathers:
+            return PASSED
         with runner.saving_memory():
-            return probe_buffer_averaging(trial.task, trial.model, *runner.source, trial.written_buffers, runner.limit)
+            outcome = probe_buffer_averaging(trial.task, trial.model, *runner.source, buffers, runner.limit)
+        layer = in_training or layer_from(trial.asking_at_build, trial.model, buffers)
+        return judge_without_group(layer, outcome, bool(in_training)) if layer else outcome
 
 
 class MicrobatchBuffers(Check):

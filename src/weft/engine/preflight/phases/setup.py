@@ -32,6 +32,7 @@ from weft.engine.preflight.sampling import probe_sampler
 from weft.engine.preflight.task_hooks import find_hooks, initial_state, settle_sampler
 from weft.engine.preflight.trial_state import Trial
 from weft.engine.preflight.trial_step import describe_moved_parameter
+from weft.engine.preflight.unused_methods import near_miss_warnings, unused_method_notes
 from weft.engine.step.global_batch.batch_norm import convert_batch_norms
 from weft.task import Parameters
 from weft.task_support.members import recording_sampler_calls, watching_after_update
@@ -73,6 +74,7 @@ def prepare_data(trial: Trial) -> None:
     assign_device(task, trial.device)
     set_progress(task, step=0, epoch=0)
     trial.hooks, trial.hook_warnings = find_hooks(task, pattern, config)
+    trial.hook_warnings += near_miss_warnings(task)
 
     report_status("Loading the data")
     seed_everything(key_int(config.seed, "data"))
@@ -80,6 +82,7 @@ def prepare_data(trial: Trial) -> None:
     with recording_sampler_calls(task) as sampled:
         data = load_data(task, pattern, config, trial.request.known_indexes, is_spread)
     trial.data = data
+    data.notes.extend(unused_method_notes(task, pattern, has_validation=data.test is not None))
     trial.samples = [] if data.indexes else samples_of(data.train, data.first)  # shards are checked by their index
 
     trial.hook_warnings += settle_sampler(task, trial.hooks, sampled, data.train, config)
