@@ -176,7 +176,7 @@ def own_members(task: Any) -> dict[str, Any]:
 
 
 def uncalled_methods(task: Any) -> list[str]:
-    """Return the public methods that the task adds to ``Task``, and that none of its methods reaches through ``self``."""
+    """Return the task's own public methods that none of its methods reaches through ``self``."""
     members = own_members(task)
     used = {name for method in members for kind, name in _uses_of_self(type(task), method) if kind == "LOAD"}
     return [name for name, member in members.items() if callable(member) and name[0] != "_" and name not in used]

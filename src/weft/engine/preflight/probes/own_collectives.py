@@ -11,12 +11,13 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 
 import torch
-import torch.distributed as dist
+import torch.distributed as dist  # noqa: TID251  (only observed)
 from torch import nn
 
 from weft.engine.preflight.outcome import PASSED, Failed, Inconclusive, Outcome
 from weft.errors import Incompatible
 
+FRAMEWORKS = {"torch", "transformers"}  # they ask for other reasons, such as logging
 NO_GROUP_ERROR = "Default process group has not been initialized"
 KEEP_BATCHES = (
     "Use --pattern tensor or --workers 1, which keep each batch together, or run a DDP script with weft launch."
@@ -55,7 +56,7 @@ def package_of(module_name: str) -> str:
 def layer_from(packages: Collection[str], model: nn.Module, buffers: Collection[str]) -> str:
     """Return the class name of a layer from one of ``packages`` that has one of ``buffers``, or ""."""
     owners = (type(model.get_submodule(name.rpartition(".")[0])) for name in sorted(buffers))
-    return next((kind.__name__ for kind in owners if package_of(kind.__module__) in {*packages} - {"torch"}), "")
+    return next((kind.__name__ for kind in owners if package_of(kind.__module__) in {*packages} - FRAMEWORKS), "")
 
 
 def judge_with_group(layer: str, shares_batches: bool) -> Outcome:
