@@ -53,7 +53,7 @@ def check_kill(task, folder, options=None, *, truth=None, **settings):
     truth = truth or run_example(task, folder / "undisturbed", options, **settings)
     faults = [kill(rank=truth.world - 1, step=3)]
     killed = run_example(task, folder / "killed", options, save_every=2, restarts=1, faults=faults, **settings)
-    assert events_of(killed.run_dir, "recovery")
+    assert events_of(killed.run_dir, "restarted")
     assert max_abs_difference(final_parameters(killed.run_dir), final_parameters(truth.run_dir)) == 0
     assert killed.metrics == truth.metrics
     return truth
