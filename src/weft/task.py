@@ -78,6 +78,29 @@ class Shared:
         object.__setattr__(self, "names", names)
 
 
+@dataclass(frozen=True, eq=False)
+class PerExample:
+    """Values from ``Task.evaluate`` that Weft collects for each example, instead of adding them up.
+
+    ``Task.summarise`` gets those of the whole validation set, in the dataset's order and on the CPU. The values of all
+    sets together may take 512 MiB. Real sites and private runs reject them, because they must not leave a client.
+
+    Args:
+        values: A tensor or array with one row per example, a list with one item per example, or a dict of such
+            columns. An item may be a string, a number, a tensor of any shape, or a list or dict of these.
+
+    Example:
+        def evaluate(self, model, batch):
+            x, y = batch
+            return {"scores": weft.PerExample(model(x)[:, 0]), "labels": weft.PerExample(y)}
+
+        def summarise(self, totals):
+            return {"auc": roc_auc_score(totals["labels"], totals["scores"])}
+    """
+
+    values: Any
+
+
 class Parameters(list["torch.nn.Parameter"]):
     """A list of the trainable parameters, in model order, that also provides their names."""
 
@@ -402,7 +425,7 @@ class Task(ABC):
             return first_length(batch)
         return count
 
-    def evaluate(self, model: torch.nn.Module, batch: Any) -> Mapping[str, tuple[float | torch.Tensor, float]]:
+    def evaluate(self, model: torch.nn.Module, batch: Any) -> Mapping[str, Any]:
         """Compute sums and counts for the validation metrics of one batch.
 
         Weft adds them up over all batches and workers. The model is in eval mode, and writes to its buffers are
@@ -415,6 +438,8 @@ class Task(ABC):
         Returns:
             A (sum, count) pair for each metric name. A sum may be a tensor of any fixed shape, which ``summarise`` must
             then reduce to a number. "loss" is added if it is missing, and is the only metric by default.
+            A ``weft.PerExample`` in place of a pair passes a value for each example to ``summarise``.
+            ``"loss": None`` declares that there is no validation loss, so validation does not call ``loss``.
 
         Example:
             def evaluate(self, model, batch):
@@ -424,16 +449,17 @@ class Task(ABC):
         n = self.num_examples(batch)
         return {"loss": (self.loss(model, batch) * n, n)}
 
-    def summarise(self, totals: dict[str, tuple[torch.Tensor, float]]) -> dict[str, float | torch.Tensor]:
+    def summarise(self, totals: dict[str, Any]) -> dict[str, float | torch.Tensor]:
         """Compute the final metrics from the totals of ``evaluate``.
 
         By default, each sum is divided by its count. Override this for metrics that are not means over examples, such
-        as ranking metrics. The method is also called once before training, with the totals of one or two examples, so
-        return NaN where a metric is undefined.
+        as ranking metrics. The method is also called before training, with the totals of a few examples, so return NaN
+        where a metric is undefined.
 
         Args:
             totals: The (sum, count) pairs over the whole validation set, by name. The sums are float64 CPU tensors, and
-                are identical on all workers.
+                are identical on all workers. The entry of a ``weft.PerExample`` is the tensor, list or dict for all
+                examples, in the dataset's order. The default implementation skips such entries.
 
         Returns:
             A number for each metric name. The mean loss is added if "loss" is missing.
@@ -443,7 +469,8 @@ class Task(ABC):
                 histogram, _ = totals.pop("scores")
                 return super().summarise(totals) | {"average_precision": average_precision(histogram)}
         """
-        return {name: total / count if count else math.nan for name, (total, count) in totals.items()}
+        pairs = {name: pair for name, pair in totals.items() if isinstance(pair, tuple)}
+        return {name: total / count if count else math.nan for name, (total, count) in pairs.items()}
 
     def picture(self, model: torch.nn.Module) -> torch.Tensor | None:
         """Render an image of the model's output for the run's report.

@@ -36,7 +36,7 @@ def call(
     observer: OutputReceiver,
     entry: str,
     payload: dict[str, Any],
-    doing: str = "in its first step",
+    doing: str = "in the checks before training",
     who: str = "preflight",
 ) -> dict[str, Any]:
     """Run ``entry`` in one temporary worker and return its merged messages. Raise an error if the worker fails.

@@ -14,6 +14,10 @@ from weft.task import Task
 KNOWN_GOALS: dict[str, Literal["min", "max"]] = {"accuracy": "max", "loss": "min"}
 NO_VALIDATION = "the task's data() returns no validation set"
 
+# The entries of ``Task.evaluate`` that are not sums have these empty shapes among those of the sums.
+NO_LOSS = (0,)  # "loss": None
+PER_EXAMPLE = (0, 0)  # weft.PerExample
+
 T = TypeVar("T")
 
 
@@ -31,6 +35,11 @@ def by_set(sums: Mapping[str, T]) -> dict[str, dict[str, T]]:
         set_name, _, name = key.partition("/")
         sets.setdefault(set_name, {})[name] = value
     return sets
+
+
+def declares_no_loss(shapes: Mapping[str, tuple[int, ...]]) -> bool:
+    """Return True if ``Task.evaluate`` returns ``"loss": None``, so that ``loss`` may not work in eval mode."""
+    return any(of_set["loss"] == NO_LOSS for of_set in by_set(shapes).values())
 
 
 def of_first_set(metrics: Mapping[str, T], sums: Mapping[str, object]) -> dict[str, T]:

@@ -33,6 +33,7 @@ from weft.engine.preflight.request import PreflightRequest
 from weft.engine.preflight.sampling import check_no_sampler
 from weft.engine.preflight.task_hooks import check_no_after_update
 from weft.engine.preflight.trial import preflight
+from weft.engine.preflight.trial_evaluation import reject_per_example
 from weft.engine.state.model_state import first_names
 from weft.engine.step.exchange import trainable
 from weft.engine.training.replica import late_buffer_error
@@ -175,6 +176,7 @@ class SiteTrainer:
         check_no_after_update(task)
         with TaskLog().recording(0.0 if self.pattern.privacy else 1.0) as log:
             facts = preflight(PreflightRequest(task, Federated(clients=1, stack="off", **pattern_options), config))
+        reject_per_example(task, facts.sums, "at a real site")
         self._logged_in_trial = {name for name, _, _ in log.entries}
         known = [*facts.metric_goals, TRAIN_LOSS, *(PREFIX + name for name in sorted(self._logged_in_trial))]
         for metric in file.share_metrics:

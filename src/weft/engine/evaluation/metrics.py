@@ -3,19 +3,41 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
+import msgspec
 import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from weft.comm.link import Link
-from weft.engine.metric_goals import by_set, qualified
+from weft.data.partition import Indices
+from weft.engine.evaluation import per_example
+from weft.engine.metric_goals import NO_LOSS, PER_EXAMPLE, by_set, qualified
 from weft.engine.model.batch_placement import set_modes
-from weft.errors import TaskError
-from weft.task import Task
+from weft.errors import TaskError, WeftError
+from weft.task import PerExample, Task
+
+#: The sum and the count of each metric, or its values for each example.
+MetricSums = Mapping[str, tuple[Tensor, float] | PerExample]
+
+IN_LOSS = (
+    "loss in eval mode to compute the validation loss. If the model has no loss in eval mode, return "
+    '{"loss": None, ...} from evaluate'
+)
+
+
+@contextmanager
+def naming_phase(task: Task, call: str) -> Iterator[None]:
+    """Add a note to an error of the task's code that says which ``call`` has raised it."""
+    try:
+        yield
+    except Exception as error:
+        if not isinstance(error, WeftError):
+            error.add_note(f"This happened during validation, when Weft called {type(task).__name__}.{call}.")
+        raise
 
 
 @contextmanager
@@ -67,15 +89,17 @@ def has_modes(optimizer: Any) -> bool:
     return callable(getattr(optimizer, "train", None)) and callable(getattr(optimizer, "eval", None))
 
 
-def evaluate_batch(task: Task, model: nn.Module, batch: Any) -> dict[str, tuple[Tensor, float]]:
+def evaluate_batch(task: Task, model: nn.Module, batch: Any) -> MetricSums:
     """Run ``Task.evaluate`` on ``batch``, and return a (sum, count) pair for each metric.
 
     The sums are float64 CPU tensors. If the task reports no "loss" metric, it is computed with ``Task.loss``.
     """
-    return validate_sums(task, batch, task.evaluate(model, batch), lambda: task.loss(model, batch))
+    with naming_phase(task, IN_LOSS if type(task).evaluate is Task.evaluate else "evaluate in eval mode"):
+        parts = task.evaluate(model, batch)
+    return validate_sums(task, batch, parts, lambda: task.loss(model, batch))
 
 
-def first_evaluation(task: Task, model: nn.Module, batch: Any) -> tuple[dict[str, tuple[Tensor, float]], bool]:
+def first_evaluation(task: Task, model: nn.Module, batch: Any) -> tuple[MetricSums, bool]:
     """Evaluate ``batch``, and retry with gradients enabled if the task turns out to need them.
 
     Return the result of ``evaluate_batch`` and whether gradients were needed.
@@ -90,7 +114,7 @@ def first_evaluation(task: Task, model: nn.Module, batch: Any) -> tuple[dict[str
         return evaluate_batch(task, model, batch), True
 
 
-def validate_sums(task: Task, batch: Any, parts: Any, loss: Callable[[], Any]) -> dict[str, tuple[Tensor, float]]:
+def validate_sums(task: Task, batch: Any, parts: Any, loss: Callable[[], Any]) -> MetricSums:
     """Validate ``parts``, the result of ``Task.evaluate``, and convert its sums to float64 CPU tensors.
 
     If ``parts`` has no "loss" entry, ``loss()`` is called to add one.
@@ -103,9 +127,17 @@ def validate_sums(task: Task, batch: Any, parts: Any, loss: Callable[[], Any]) -
         )
     if "loss" not in parts:
         n = task.num_examples(batch)
-        parts = {"loss": (loss() * n, n), **parts}
-    checked: dict[str, tuple[Tensor, float]] = {}
+        with naming_phase(task, IN_LOSS):
+            parts = {"loss": (loss() * n, n), **parts}
+    elif parts["loss"] is None:
+        parts = {**parts, "loss": (torch.zeros(NO_LOSS), 0)}
+    elif isinstance(parts["loss"], PerExample):
+        raise TaskError(f"{method} returned a weft.PerExample as 'loss', which must be a sum. Give it another name.")
+    checked: dict[str, tuple[Tensor, float] | PerExample] = {}
     for name, pair in parts.items():
+        if isinstance(pair, PerExample):
+            checked[name] = PerExample(per_example.to_plain(pair.values, describe_values(task, name)))
+            continue
         try:
             if not isinstance(pair, tuple | list):  # a tensor with two elements would unpack too
                 raise TypeError(type(pair).__name__)
@@ -117,15 +149,31 @@ def validate_sums(task: Task, batch: Any, parts: Any, loss: Callable[[], Any]) -
         except (TypeError, ValueError, RuntimeError) as error:
             raise TaskError(
                 f"{method} returned {pair!r} for the metric {name!r}. Return a pair (sum over the batch, count), so "
-                "that the workers' results can be added. The sum is a number or a tensor, and the count is a number."
+                "that the workers' results can be added. The sum is a number or a tensor, and the count is a number. "
+                "To pass a value for each example to summarise, return weft.PerExample(values)."
             ) from error
     return checked
+
+
+def describe_values(task: Task, name: str) -> str:
+    return f"The weft.PerExample {name!r} of {type(task).__name__}.evaluate"
+
+
+def shapes_of(parts: MetricSums) -> dict[str, tuple[int, ...]]:
+    return {name: PER_EXAMPLE if isinstance(part, PerExample) else tuple(part[0].shape) for name, part in parts.items()}
+
+
+def describe_shape(shape: tuple[int, ...]) -> str:
+    if shape == NO_LOSS:
+        return "None"
+    return "a weft.PerExample" if shape == PER_EXAMPLE else f"a sum of shape {shape}"
 
 
 class MetricTotals:
     """Accumulates the results of ``evaluate_batch`` over the validation sets.
 
     All sums and counts are stored in one flat tensor, so that a single collective can combine them across ranks.
+    The values of each ``PerExample`` are kept in ``collected``, as serialized batches.
     """
 
     def __init__(self, task: Task, shapes: Mapping[str, tuple[int, ...]]) -> None:
@@ -136,8 +184,12 @@ class MetricTotals:
         *sums, counts = self.flat.split([*sizes, len(sizes)])
         self.sums = {name: flat.view(shape) for (name, shape), flat in zip(shapes.items(), sums, strict=True)}
         self.counts = dict(zip(shapes, counts, strict=True))
+        self.shapes = shapes
+        self.collected: dict[str, list[bytes]] = {name: [] for name, shape in shapes.items() if shape == PER_EXAMPLE}
+        self.collected_bytes = 0
 
-    def add(self, parts: Mapping[str, tuple[Tensor, float]], set_name: str = "") -> None:
+    def add(self, parts: MetricSums, set_name: str = "", indices: Indices | None = None) -> None:
+        """Add the results of one batch. A ``PerExample`` needs the ``indices`` of its examples in the set."""
         parts = qualified(set_name, parts)
         if unexpected := parts.keys() - self.sums.keys():
             raise TaskError(
@@ -145,42 +197,79 @@ class MetricTotals:
                 f"names for every batch (the first had {', '.join(self.sums)}), with a count of 0 where a metric does "
                 "not apply."
             )
-        for name, (total, count) in parts.items():
-            if total.shape != (mine := self.sums[name]).shape:
+        for name, shape in shapes_of(parts).items():
+            if shape != self.shapes[name]:
                 raise TaskError(
-                    f"{self.who}.evaluate returned a sum of shape {tuple(total.shape)} for the metric {name!r}. For "
-                    f"the first batch, the shape was {tuple(mine.shape)}. Return the same shape for every batch, "
-                    "summed over its examples."
+                    f"{self.who}.evaluate returned {describe_shape(shape)} for the metric {name!r}. For the first "
+                    f"batch, it returned {describe_shape(self.shapes[name])}. Return the same shape for every batch, "
+                    "summed over its examples. To pass a value for each example to summarise, return "
+                    f"weft.PerExample(values) instead of a pair."
                 )
-            mine += total
-            self.counts[name] += count
+        for name in self.collected.keys() - parts.keys():
+            if not set_name or name.startswith(f"{set_name}/"):
+                raise TaskError(f"{describe_values(self.task, name)} is missing for some batches. Return it for all.")
+
+        for name, part in parts.items():
+            if isinstance(part, PerExample):
+                assert indices is not None
+                per_example.check_length(part.values, len(indices), describe_values(self.task, name))
+                self.collect({name: [per_example.pack_batch(indices, part.values)]})
+            else:
+                total, count = part
+                self.sums[name] += total
+                self.counts[name] += count
+
+    def collect(self, collected: Mapping[str, list[bytes]]) -> None:
+        for name, batches in collected.items():
+            self.collected[name] += batches
+            self.collected_bytes += sum(map(len, batches))
+        per_example.check_size(self.collected_bytes, self.who)
+
+    def pack_collected(self) -> bytes:
+        return msgspec.msgpack.encode(self.collected) if self.collected else b""
+
+    def replace_collected(self, packed: Iterable[memoryview]) -> None:
+        """Replace the collected values with the results of all workers' ``pack_collected``."""
+        self.collected = {name: [] for name in self.collected}
+        self.collected_bytes = 0
+        for each in filter(len, packed):
+            self.collect(msgspec.msgpack.decode(each, type=dict[str, list[bytes]]))
 
     def join(self, link: Link, device: torch.device) -> None:
-        """Sum the totals over all ranks, in rank order, so that every rank gets the same result."""
+        """Combine the totals of all ranks, in rank order, so that every rank gets the same result."""
         if self.sums:
             self.flat.copy_(torch.stack(link.all_gather(self.flat.to(device))).sum(0))
+        if self.collected:
+            packed = torch.frombuffer(bytearray(self.pack_collected()), dtype=torch.uint8)
+            self.replace_collected(each.cpu().numpy().data for each in link.all_gather(packed))
 
     def summary(self) -> dict[str, float]:
         """Return the final metrics of all validation sets."""
-        totals = {name: (total.clone(), float(self.counts[name])) for name, total in self.sums.items()}
+        totals: dict[str, Any] = {name: (total.clone(), float(self.counts[name])) for name, total in self.sums.items()}
+        for name, batches in self.collected.items():
+            totals[name] = per_example.in_dataset_order(batches, describe_values(self.task, name))
         metrics: dict[str, float] = {}
         for set_name, set_totals in by_set(totals).items():
             summary = self._summarize_set(set_totals)
-            if set_name:
+            if set_name and "loss" in summary:
                 metrics.setdefault("loss", summary["loss"])
             metrics |= qualified(set_name, summary)
         return metrics
 
-    def _summarize_set(self, totals: dict[str, tuple[Tensor, float]]) -> dict[str, float]:
+    def _summarize_set(self, totals: dict[str, Any]) -> dict[str, float]:
         """Return the metrics from ``Task.summarise``, and add the mean loss if they do not include "loss"."""
         loss, count = totals["loss"]
-        metrics = self.task.summarise(totals)
+        has_loss = loss.shape != NO_LOSS
+        if not has_loss:
+            del totals["loss"]
+        with naming_phase(self.task, "summarise"):
+            metrics = self.task.summarise(totals)
         if not isinstance(metrics, Mapping):
             raise TaskError(
                 f"{self.who}.summarise returned a value of type {type(metrics).__name__}. Return a dict of numbers, "
                 f"such as {{'r2': 0.5}}."
             )
-        if "loss" not in metrics:
+        if has_loss and "loss" not in metrics:
             metrics = {"loss": loss / count if count else math.nan, **metrics}
         return {name: self._number(name, value) for name, value in metrics.items()}
 

@@ -4,18 +4,17 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
-from torch import Tensor
 
 from weft.data.partition import Indices
 from weft.data.sampler import part_of
 from weft.data.seeding import key_int
 from weft.engine.context import Context
-from weft.engine.evaluation.metrics import MetricTotals, evaluate_batch, evaluating
+from weft.engine.evaluation.metrics import MetricSums, MetricTotals, evaluate_batch, evaluating
 from weft.engine.evaluation.pictures import emit_picture
 from weft.engine.feed.batches import SPARE_BATCH_SIZE
 from weft.engine.feed.data_feed import report_once
@@ -27,16 +26,13 @@ from weft.engine.feed.validation_sets import (
     sets_of,
 )
 from weft.engine.inspection.rng_state import preserve_host_rng, seed_torch
-from weft.engine.metric_goals import by_set
+from weft.engine.metric_goals import by_set, qualified
 from weft.engine.model.running_buffers import discard_writes
 from weft.engine.step.exchange import WorkerModel
 from weft.engine.step.forward_backward import Precision
 from weft.errors import TaskError
 
 EVAL_BATCH_FACTOR = 4  # evaluation batches are this many times larger, because they store no activations
-
-#: The sum and the count of each metric.
-MetricSums = Mapping[str, tuple[Tensor, float]]
 
 
 class Part(NamedTuple):
@@ -130,10 +126,19 @@ class Validation:
         """Return the validation metrics. All ranks call this together and get the same values."""
         link = self.worker.link
         link.barrier()  # let rank 0 finish saving before the task's evaluation can raise
-        totals = self.evaluate_part(self._part, self._num_parts)
-        totals.join(link, self.ctx.device)
-        self.draw()
-        return totals.summary()
+        metrics: dict[str, float] = {}
+        shapes = by_set(self.ctx.facts.sums)
+        if not self.sets:
+            self.draw()
+        for data in self.sets:
+            totals = MetricTotals(self.ctx.task, qualified(data.name, shapes[data.name]))
+            self._evaluate_set(data, self._part, self._num_parts, totals)
+            totals.join(link, self.ctx.device)
+            if data is self.sets[-1]:
+                self.draw()  # a picture may show state that summarise clears
+            for name, value in totals.summary().items():
+                metrics.setdefault(name, value)  # "loss" is the first set's
+        return metrics
 
     def check(self) -> None:
         """Check early that evaluation works. All ranks call this after their first step."""
@@ -146,21 +151,21 @@ class Validation:
     def evaluate_part(self, part: int, num_parts: int) -> MetricTotals:
         """Split each validation set into ``num_parts`` parts, and return the metric totals of one of them."""
         totals = MetricTotals(self.ctx.task, self.ctx.facts.sums)
+        for data in self.sets:
+            self._evaluate_set(data, part, num_parts, totals)
+        return totals
+
+    def _evaluate_set(self, data: ValidationSet, part: int, num_parts: int, totals: MetricTotals) -> None:
         group = self.worker.batch_group
         divide = self._divide_global_batches if self.ctx.facts.global_batch.gathers else self._divide
-        for data in self.sets:
-            local_part = divide(data, part, num_parts)
-            with self.evaluation_mode(), contextlib.closing(data.loaders):
-                for number, batch in enumerate(data.load(local_part)):
-                    indices = local_part.examples(number)
-                    with (
-                        self.precision(),
-                        group.computing(len(indices) > 0) if group.gathers else contextlib.nullcontext(),
-                    ):
-                        sums = self.evaluate_batch(batch)
-                    if len(indices):
-                        totals.add(sums, data.name)
-        return totals
+        local_part = divide(data, part, num_parts)
+        with self.evaluation_mode(), contextlib.closing(data.loaders):
+            for number, batch in enumerate(data.load(local_part)):
+                has_examples = bool(local_part.examples(number))
+                with self.precision(), group.computing(has_examples) if group.gathers else contextlib.nullcontext():
+                    sums = self.evaluate_batch(batch)
+                if has_examples and sums:  # only one rank of a split model has results
+                    totals.add(sums, data.name, local_part.to_load(number))
 
     def evaluate_batch(self, batch: Any) -> MetricSums:
         return evaluate_batch(self.ctx.task, self.worker.model, batch)

@@ -20,8 +20,8 @@ from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.data import Data
 from weft.engine.preflight.model import ModelBuilder
 from weft.engine.preflight.probes.grouping import GroupingProbe
-from weft.engine.preflight.probes.metrics import EvaluationFindings
 from weft.engine.preflight.request import PreflightRequest
+from weft.engine.preflight.trial_evaluation import EvaluationFindings
 from weft.engine.preflight.trial_optimizer import TrialOptimizer
 from weft.engine.preflight.trial_step import StepFindings
 from weft.machine.resource_limits import memory_left

@@ -83,6 +83,7 @@ class Ask(ProtocolMessage, frozen=True):
     done: Done | None = None
     part: int | None = None
     number: int = 0  # identifies the evaluation
+    collected_bytes: int = 0  # of the values of weft.PerExample, which follow the sums
 
 
 class TrainOrder(ProtocolMessage, frozen=True, tag="train"):

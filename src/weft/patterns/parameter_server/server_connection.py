@@ -265,7 +265,8 @@ class ServerConnection:
     def ask(self, result: m.Done | EvaluationResult | None) -> m.Order:
         """Report the ``result`` of the previous order to the coordinator, and wait for the next order."""
         if isinstance(result, EvaluationResult):
-            self.send(self.view.lead, m.Ask(self.epoch, None, result.part, result.number), [result.sums])
+            ask = m.Ask(self.epoch, None, result.part, result.number, len(result.collected))
+            self.send(self.view.lead, ask, [memoryview(bytearray(result.sums) + result.collected)])
         elif result is None or len(self.layouts) > 1:  # a single server takes the push as the request
             self.send(self.view.lead, m.Ask(self.epoch, result))
         if self.is_leaving():  # the finished work is reported, and other workers take over the rest
@@ -353,6 +354,7 @@ class EvaluationResult(NamedTuple):
     number: int
     part: int
     sums: memoryview
+    collected: bytes = b""  # the values of weft.PerExample
 
 
 class ViewChanged(Exception):

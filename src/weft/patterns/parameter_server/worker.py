@@ -192,6 +192,7 @@ def work(ctx: Context) -> Iterator[SafePoint]:
                         number=order.number,
                         part=order.part,
                         sums=bytes_of(totals.flat),
+                        collected=totals.pack_collected(),
                     )
                     continue
 

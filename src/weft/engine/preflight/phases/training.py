@@ -20,10 +20,10 @@ from weft.engine.preflight.phases.setup import ModelSetup, OptimizerSetup
 from weft.engine.preflight.probes.batches import SINGLE_EXAMPLE_ERROR, min_batch_size
 from weft.engine.preflight.probes.global_batch import GatherCalls, check_gather
 from weft.engine.preflight.probes.grouping import GroupingProbe
-from weft.engine.preflight.probes.metrics import check_picture, trial_evaluation
 from weft.engine.preflight.probes.private_data import carried_data
 from weft.engine.preflight.step_cost import LIGHT_BYTES
 from weft.engine.preflight.task_hooks import drop_hook, tested_name_warnings, try_after_update
+from weft.engine.preflight.trial_evaluation import check_picture, trial_evaluation
 from weft.engine.preflight.trial_optimizer import TrialOptimizer
 from weft.engine.preflight.trial_state import Threads, Trial
 from weft.engine.preflight.trial_step import TrialStep
@@ -136,7 +136,7 @@ def try_step(trial: Trial, buffers: BufferWriteDetector) -> None:
 def try_evaluation(trial: Trial) -> None:
     gathered = GatherCalls()
     with gathering(gathered):
-        trial.evaluation = trial_evaluation(trial.task, trial.pattern, trial.model, trial.params, trial.validation)
+        trial.evaluation = trial_evaluation(trial)
     trial.gathers = trial.loss_gathers or bool(gathered)
     if trial.gathers:
         check_gather(trial.task, trial.pattern, trial.config)
@@ -163,6 +163,7 @@ def setup_warnings(trial: Trial, model_setup: ModelSetup) -> list[str]:
     warnings = [
         *model_setup.warnings,
         *trial.hook_warnings,
+        trial.evaluation.warning,
         *tested_name_warnings(trial.task),
         eval_mode_warning(model, name),
         gradient_hook_warning(model, name, trial.num_local_batches),

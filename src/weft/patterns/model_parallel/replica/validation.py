@@ -6,8 +6,8 @@ from typing import Any
 
 import torch
 
-from weft.engine.evaluation.metrics import validate_sums
-from weft.engine.evaluation.validation import MetricSums, Validation, ValidationSet
+from weft.engine.evaluation.metrics import MetricSums, validate_sums
+from weft.engine.evaluation.validation import Validation, ValidationSet
 from weft.engine.inspection.rng_state import preserve_host_rng
 from weft.errors import Incompatible, WeftError
 from weft.patterns.model_parallel.device_mesh import SHARDED
@@ -68,7 +68,9 @@ class SplitValidation(Validation):
             parts = super().evaluate_batch(batch)
         else:
             parts = self._evaluate_in_stages(self.pipeline, batch)
-        gathered = {n: (full_tensor(total), count) for n, (total, count) in parts.items()}
+        gathered = {
+            name: (full_tensor(part[0]), part[1]) if isinstance(part, tuple) else part for name, part in parts.items()
+        }
         return gathered if self.position.reports else {}  # count each local batch only once
 
     def _evaluate_in_stages(self, pipeline: PipelineExecutor, batch: Any) -> MetricSums:

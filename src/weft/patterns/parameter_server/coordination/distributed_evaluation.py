@@ -6,7 +6,6 @@ from collections.abc import Sequence
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
 
 from weft.engine.evaluation.metrics import MetricTotals
 
@@ -18,7 +17,7 @@ class DistributedEvaluation:
         self.totals = totals
         self.number = 0  # counts evaluations, to recognize late results of an earlier one
         self.workers: dict[int, int | None] = {}  # the worker of each part, or None if it is unassigned
-        self.sums: dict[int, NDArray[np.float64]] = {}  # by part
+        self.sums: dict[int, memoryview] = {}  # each part's sums, followed by its collected values
 
     def begin(self, parts: int) -> None:
         """Start a new evaluation with ``parts`` parts."""
@@ -41,7 +40,7 @@ class DistributedEvaluation:
     def add(self, number: int, part: int, payload: Sequence[memoryview]) -> None:
         """Record a worker's metric sums for one part. Duplicates and results of earlier evaluations are ignored."""
         if number == self.number and part in self.workers:
-            self.sums.setdefault(part, np.frombuffer(payload[0], np.float64))
+            self.sums.setdefault(part, payload[0])
 
     def free(self, worker: int) -> None:
         """Unassign the worker's unfinished parts."""
@@ -64,6 +63,10 @@ class DistributedEvaluation:
 
     def metrics(self) -> dict[str, float]:
         """Return the task's metrics. All parts must be finished."""
-        self.totals.flat.copy_(torch.from_numpy(np.sum([self.sums[part] for part in sorted(self.sums)], axis=0)))
+        flat = self.totals.flat
+        payloads = [self.sums[part] for part in sorted(self.sums)]
+        sums = [np.frombuffer(payload, np.float64, len(flat)) for payload in payloads]
+        flat.copy_(torch.from_numpy(np.sum(sums, axis=0)))
+        self.totals.replace_collected(payload[flat.nbytes :] for payload in payloads)
         self.workers = {}
         return self.totals.summary()

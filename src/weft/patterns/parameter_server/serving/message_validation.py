@@ -8,6 +8,7 @@ from typing import cast
 
 from weft.engine.context import Context
 from weft.engine.evaluation.metrics import MetricTotals
+from weft.engine.evaluation.per_example import MAX_COLLECTED_BYTES
 from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.compression import ShardCompressor
 from weft.patterns.parameter_server.membership import View
@@ -50,7 +51,9 @@ class MessageValidator:
         held = ctx.facts.param_bytes + ctx.facts.optimizer.state_bytes + ctx.facts.running_bytes
         self.most_state_bytes = 2 * held + (1 << 20)
         self.max_task_bytes = max_state_bytes(ctx.facts) if ctx.facts.saves_task_state else 0
-        self.metrics_bytes = MetricTotals(ctx.task, ctx.facts.sums).flat.nbytes
+        totals = MetricTotals(ctx.task, ctx.facts.sums)
+        self.metrics_bytes = totals.flat.nbytes
+        self.max_collected_bytes = 2 * MAX_COLLECTED_BYTES if totals.collected else 0  # with room for the framing
 
     def problem(self, message: m.Any, sender: int, payload_bytes: int) -> str:
         """Check the sender, fields and payload size of a message, without using the server's current state."""
@@ -93,7 +96,7 @@ class MessageValidator:
         if isinstance(message, m.TaskState):
             return min(message.nbytes, self.max_task_bytes)
         if isinstance(message, m.Ask) and message.part is not None:
-            return self.metrics_bytes
+            return self.metrics_bytes + min(max(0, message.collected_bytes), self.max_collected_bytes)
         return 0
 
     def problem_in_view(self, message: m.Any, sender: int, server: int, view: View) -> str:

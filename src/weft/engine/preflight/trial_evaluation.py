@@ -1,0 +1,196 @@
+"""Tries the validation before training: with two batch sizes, and at the progress of the last step."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+from torch import nn
+
+from weft.engine.attributes.attribute_state import AttributeState
+from weft.engine.evaluation.metrics import MetricTotals, describe_values, evaluating, first_evaluation, shapes_of
+from weft.engine.evaluation.per_example import check_size
+from weft.engine.evaluation.pictures import has_picture, picture_of
+from weft.engine.evaluation.validation import EVAL_BATCH_FACTOR
+from weft.engine.metric_goals import PER_EXAMPLE, goals_of, qualified
+from weft.engine.preflight.trial_step import snapshot, written
+from weft.engine.side_effects import preserve_model_state, undoing_side_effects
+from weft.errors import Incompatible, TaskError, WeftError
+from weft.task import Task
+from weft.task_support.progress import progress_at, read_fields
+from weft.utils.status import report_status
+from weft.utils.tracebacks import one_line
+
+if TYPE_CHECKING:
+    from weft.engine.preflight.trial_state import Trial
+
+FIRST_SIZE = 2
+SECOND_SIZE = EVAL_BATCH_FACTOR  # it divides the size of a run's full validation batches
+GROWTH = 8  # of the number of examples, while summarise fails
+
+
+class EvaluationFindings(NamedTuple):
+    """The findings from a task's first evaluation."""
+
+    shapes: dict[str, tuple[int, ...]]  # the shape of each sum, by name
+    with_gradients: bool  # the task computes gradients during evaluation
+    writes: str  # describes a write to a parameter, or is empty
+    goals: dict[str, str]  # the direction in which each metric improves (see ``goals_of``)
+    changed_attributes: list[str]  # the task's attributes that the evaluation changes
+    has_state: bool  # it changes attributes of the task or of the model
+    batches: list[Any]  # a small one from each validation set
+    warning: str  # about an error at the last step's progress, or empty
+
+
+class TrialSet:
+    """Evaluates the first examples of one validation set, beginning with one small batch."""
+
+    def __init__(self, trial: Trial, name: str) -> None:
+        self.trial = trial
+        self.name = name
+        self.loader = trial.validation[name]
+        self.size = len(self.loader.dataset)
+        self.num_evaluated = min(self.size, FIRST_SIZE)
+        indices = np.arange(self.num_evaluated)
+        self.batch = self.loader(indices)
+        sums, self.with_gradients = first_evaluation(trial.task, trial.model, self.batch)
+        self.shapes = qualified(name, shapes_of(sums))
+        self.totals = MetricTotals(trial.task, self.shapes)
+        self.totals.add(sums, name, indices)
+
+    def try_second_size(self) -> None:
+        if self.size >= FIRST_SIZE + SECOND_SIZE:
+            self._evaluate_until(FIRST_SIZE + SECOND_SIZE, SECOND_SIZE)
+        elif self.size > FIRST_SIZE:
+            self.restart()
+
+    def restart(self) -> None:
+        """Replace the totals with those of one batch."""
+        self.totals = MetricTotals(self.trial.task, self.shapes)
+        self.num_evaluated = 0
+        self._evaluate_until(min(self.size, SECOND_SIZE), SECOND_SIZE)
+
+    def estimate_bytes(self) -> float:
+        """Estimate the size of the whole set's ``PerExample`` values."""
+        return self.totals.collected_bytes * self.size / max(1, self.num_evaluated)
+
+    def summarize(self) -> dict[str, float]:
+        """Return the metrics. Add examples while those of a ``PerExample`` fail, as an AUC does without all classes."""
+        while True:
+            try:
+                return quiet_summary(self.totals)
+            except (WeftError, AttributeError, ImportError, NameError, TypeError):  # more examples would not help
+                raise
+            except Exception:
+                if not self.totals.collected or self.num_evaluated == self.size:
+                    raise
+            end = min(self.size, GROWTH * self.num_evaluated)
+            report_status(f"Evaluating {end:,} examples, because summarise fails with {self.num_evaluated:,}")
+            self._evaluate_until(end, EVAL_BATCH_FACTOR * self.trial.microbatch)
+
+    def _evaluate_until(self, end: int, batch_size: int) -> None:
+        examples = np.arange(self.num_evaluated, end)
+        for indices in np.split(examples, range(batch_size, len(examples) - 1, batch_size)):
+            sums, _ = first_evaluation(self.trial.task, self.trial.model, self.loader(indices))
+            self.totals.add(sums, self.name, indices)
+        self.num_evaluated = end
+
+
+def quiet_summary(totals: MetricTotals) -> dict[str, float]:
+    """Summarize a few examples, without the warnings of libraries about metrics that are undefined for so few."""
+    with warnings.catch_warnings(action="ignore"):
+        return totals.summary()
+
+
+def trial_evaluation(trial: Trial) -> EvaluationFindings:
+    """Evaluate and summarize a few examples of each validation set."""
+    task = trial.task
+    before = snapshot(trial.params)
+    sets: list[TrialSet] = []
+    changed: list[list[str]] = []
+    metrics: dict[str, float] = {}
+    for name in trial.validation:
+        attributes = AttributeState(task, trial.model)
+        data = TrialSet(trial, name)
+        sets.append(data)
+        changed += [path.split(".") for path in attributes.changed()]
+        check_supported(trial, data)
+        data.try_second_size()
+        check_size(sum(each.estimate_bytes() for each in sets), trial.name)
+        metrics |= data.summarize()
+
+    return EvaluationFindings(
+        shapes={name: shape for data in sets for name, shape in data.shapes.items()},
+        with_gradients=any(data.with_gradients for data in sets),
+        writes=next((f"{trial.name}.evaluate writes to parameter {n}" for n in written(trial.params, before)), ""),
+        goals=goals_of(task, metrics, trial.validation),
+        changed_attributes=list(dict.fromkeys(f"self.{path[1]}" for path in changed if path[0] == "self")),
+        has_state=bool(changed),
+        batches=[data.batch for data in sets],
+        warning=check_last_step(trial, sets) if sets and read_fields(task) else "",
+    )
+
+
+def check_supported(trial: Trial, data: TrialSet) -> None:
+    if data.with_gradients and trial.pattern.capabilities.splits_model:
+        raise Incompatible(
+            f"{trial.name}.evaluate computes gradients itself, which is not supported when the model is split across "
+            "workers. Use --pattern allreduce."
+        )
+    if trial.is_private:
+        reject_per_example(trial.task, data.shapes, "in a private run")
+    if data.totals.collected and getattr(trial.task.summarise, "__func__", None) is Task.summarise:
+        name = next(iter(data.totals.collected))
+        raise TaskError(
+            f"{describe_values(trial.task, name)} would be unused, because the task does not define summarise (with an "
+            "s). Define summarise(self, totals), and compute a metric from the values there."
+        )
+
+
+def reject_per_example(task: Task, shapes: Mapping[str, tuple[int, ...]], where: str) -> None:
+    for name, shape in shapes.items():
+        if shape == PER_EXAMPLE:
+            raise Incompatible(
+                f"{describe_values(task, name)} is not allowed {where}, because the values of single examples must not "
+                "leave a client. Return sums instead, such as a histogram of the scores for an AUC."
+            )
+
+
+def check_last_step(trial: Trial, sets: list[TrialSet]) -> str:
+    """Evaluate at the progress of the final validation. Raise TaskError if it must fail, or return a warning if it may.
+
+    An error is not proof, because a late validation may use state that only training creates.
+    """
+    last = trial.total_updates
+    error = error_at(trial, sets, last)
+    if error is None:
+        return ""
+    cause = type(error).__name__ if trial.is_private else f"{type(error).__name__}: {one_line(error)}"
+    text = (
+        f"A trial of the final validation of {trial.name} failed ({cause}). That validation follows the last update, "
+        f"so it sees progress.step == progress.total_steps ({last})."
+    )
+    may_differ = "after_update" in trial.hooks or trial.step.changed_attributes or trial.config.stop_early
+    if isinstance(error, IndexError | ZeroDivisionError) and not may_differ and error_at(trial, sets, last - 1) is None:
+        raise TaskError(f"{text} Allow for that, as in table[min(self.progress.step, len(table) - 1)].") from error
+    return f"{text} Correct the task, unless the cause is state that training has yet to create."
+
+
+def error_at(trial: Trial, sets: list[TrialSet], step: int) -> Exception | None:
+    with progress_at(trial.task, **trial.progress_of(step)), undoing_side_effects(trial.task, trial.model):
+        try:
+            for data in sets:
+                data.restart()
+                data.summarize()
+        except Exception as error:
+            return error
+    return None
+
+
+def check_picture(task: Task, model: nn.Module) -> None:
+    """Render the task's picture once, because the first evaluation may come only after training."""
+    if has_picture(task):
+        with preserve_model_state(model), evaluating(model):
+            picture_of(task, model)
