@@ -48,6 +48,7 @@ if TYPE_CHECKING:
     from weft.scripts.api import attach as attach
     from weft.scripts.api import patch_ddp as patch_ddp
     from weft.task import Defaults as Defaults
+    from weft.task import PerEpoch as PerEpoch
     from weft.task import PerExample as PerExample
     from weft.task import Shared as Shared
     from weft.task import Task as Task
@@ -76,6 +77,7 @@ _HOMES = {
     "Outer": "weft.engine.optimizers.outer_optimizer",
     "ParameterServer": "weft.patterns.parameter_server.pattern",
     "PerExample": "weft.task",
+    "PerEpoch": "weft.task",
     "Personal": "weft.patterns.federated.options",
     "Pipeline": "weft.patterns.model_parallel.pipeline_pattern",
     "Privacy": "weft.patterns.federated.privacy_options",

@@ -170,6 +170,11 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
             return self.sampling.epoch_steps[0]
         return -(-num_examples // self.batch)
 
+    def epoch_lengths(self, num_examples: int | None) -> Sampling:
+        """Return the planned lengths of the epochs, with or without a sampler."""
+        steps = [self.steps_per_epoch(num_examples)] if num_examples else []
+        return self.sampling or Sampling(batch=self.batch, epoch_steps=steps)
+
     def total_steps(self, num_examples: int | None) -> int:
         """Return the length of the run in steps. ``num_examples`` may be None only if ``steps`` is set."""
         if self.steps is not None:

@@ -70,6 +70,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     links: list[LinkPlan]
     step: StepPlan | None = None  # None if the pattern does not predict its step time
     checkpoints: str  # the checkpoint policy, as text
+    learning_rate: str = ""  # its values at the start, the peak and the end, as text; empty if unknown
     advice: str = ""  # shown first if fewer workers are predicted to be faster
     period: int = 1  # steps between two points at which all replicas are equal
     fitting: dict[str, Any] = {}  # options that suit a run of this length better than the defaults

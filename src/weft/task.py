@@ -101,6 +101,24 @@ class PerExample:
     values: Any
 
 
+@dataclass(frozen=True)
+class PerEpoch:
+    """A declaration that a scheduler steps after each epoch, instead of after every update.
+
+    Return it from ``Task.schedule``. Under ``federated``, each round counts as an epoch.
+
+    Args:
+        scheduler: A scheduler whose settings count epochs.
+
+    Example:
+        def schedule(self, optimizer, total_steps):
+            cosine = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, T_max=self.progress.total_epochs)
+            return weft.PerEpoch(cosine)
+    """
+
+    scheduler: torch.optim.lr_scheduler.LRScheduler
+
+
 class Parameters(list["torch.nn.Parameter"]):
     """A list of the trainable parameters, in model order, that also provides their names."""
 
@@ -273,11 +291,11 @@ class Task(ABC):
 
     def schedule(
         self, optimizer: torch.optim.Optimizer, total_steps: int
-    ) -> torch.optim.lr_scheduler.LRScheduler | None:
+    ) -> torch.optim.lr_scheduler.LRScheduler | PerEpoch | None:
         """Create the learning rate scheduler.
 
-        The scheduler is stepped after every update. A ``ReduceLROnPlateau`` is instead stepped after every evaluation
-        (``--eval-every``), with the value of ``schedule_metric``.
+        The scheduler is stepped after every update, or after each epoch if you return ``weft.PerEpoch(scheduler)``. A
+        ``ReduceLROnPlateau`` is stepped after every evaluation (``--eval-every``), with ``schedule_metric``.
 
         Args:
             optimizer: The task's optimizer. Several are combined into one that has all their parameter groups, in

@@ -7,6 +7,7 @@ import torch.
 
 from __future__ import annotations
 
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -292,6 +293,13 @@ class Workload(Aspect[P_co]):
             return self.fixed_updates
         batches = config.total_steps(facts.train_examples)
         return max(1, round(batches * config.batch / self.examples_per_update(facts, config)))
+
+    def total_epochs(self, updates: int, examples: int | None, config: Config) -> int | None:
+        """Return ``Progress.total_epochs`` for a run of ``updates`` updates, or None if that is unknown."""
+        if self.is_federated:
+            return updates
+        epochs = config.epoch_lengths(examples).epochs_in(updates)
+        return None if epochs is None else math.ceil(epochs)
 
     def epochs_in(self, updates: int, examples: int, facts: Facts, config: Config) -> float | None:
         """Return the epochs that ``updates`` updates make over ``examples`` examples, or None if that is unknown."""

@@ -16,8 +16,9 @@ from typing import Any
 from weft.errors import CheckpointError, ConfigError, UnknownName, reject_urls
 from weft.finished_run.huggingface_export import FolderWriter, described_models
 from weft.finished_run.tensor_files import check_dense, write_safetensors, write_torch
-from weft.job.trained_model import best_step, check_model_complete, pick_checkpoint, stored_model
+from weft.job.trained_model import best_step, check_model_complete, pick_checkpoint
 from weft.resilience.checkpoint import writing
+from weft.resilience.checkpoint.store import stored_model
 from weft.storage.atomic import temporary_path
 from weft.storage.run_folder import RunFolder
 from weft.version import __version__

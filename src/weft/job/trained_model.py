@@ -22,6 +22,7 @@ from weft.job.task_loading import load_task, mark_private
 from weft.patterns import registry
 from weft.resilience import checkpoint
 from weft.resilience.checkpoint import Checkpoint
+from weft.resilience.checkpoint.store import stored_model
 from weft.resilience.inventory import current_checkpoints
 from weft.resilience.scoreboard import Best, Scores
 from weft.storage.run_folder import FINISHED, RunFolder, finished_steps
@@ -89,17 +90,20 @@ def new_model(folder: RunFolder, task: Task | TaskRef, seed: int, loaded: Checkp
             if not task.pickled and os.path.isdir(begun_in := folder.origin().surroundings.folder):
                 at_end.enter_context(contextlib.chdir(begun_in))  # the task's paths are relative to that folder
             task = load_task(task)
-        if earlier_pattern(folder).workload.has_private_data:
+        workload = earlier_pattern(folder).workload
+        if workload.has_private_data:
             mark_private(task)
-        set_progress(task, is_training=False, step=0, epoch=0, total_steps=folder.origin().record.steps or loaded.step)
+        position = loaded.meta.get("sampler", {})
+        total_steps = folder.origin().record.steps or loaded.step
+        total_epochs = workload.total_epochs(total_steps, position.get("num_examples"), folder.config())
+        set_progress(task, is_training=False, step=0, epoch=0, total_steps=total_steps, total_epochs=total_epochs)
         seed_everything(key_int(seed, "data"))
         task.data()
         seed_everything(key_int(seed, "init"))
         model = task.model()
 
     # The model may keep the progress, which the task's next model must not change.
-    has_rounds = earlier_pattern(folder).workload.is_federated
-    epoch = loaded.step if has_rounds else loaded.meta.get("sampler", {}).get("epoch", 0)
+    epoch = loaded.step if workload.is_federated else position.get("epoch", 0)
     set_progress(task, is_training=False, step=loaded.step, epoch=epoch)
     del vars(task)[PROGRESS_ATTR]
     return model
@@ -166,8 +170,3 @@ def pick_checkpoint(folder: RunFolder, step: int | None) -> tuple[Checkpoint, li
 def model_of(loaded: Checkpoint) -> dict[str, Any]:
     """Read the model's state dict into memory."""
     return dict(checkpoint.materialize(stored_model(loaded)))
-
-
-def stored_model(loaded: Checkpoint) -> dict[str, Any]:
-    state: Any = loaded.parts[COMMON_PART]
-    return dict(state["model"])

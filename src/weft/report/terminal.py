@@ -94,7 +94,8 @@ def render_plan(plan: Plan, brief: bool = False) -> RenderableType:
         *_memory_facts(plan, brief),
         *_step_facts(plan),
     ]
-    training: Rows = [("length", plan_length(plan)), ("checkpoints", plan.checkpoints)]
+    rate: Rows = [("lr", plan.learning_rate)] if plan.learning_rate else []
+    training: Rows = [("length", plan_length(plan)), *rate, ("checkpoints", plan.checkpoints)]
     notes: Rows = [("note", note) for note in plan.notes]
     if brief:
         if plan.choices:

@@ -24,6 +24,7 @@ from weft.errors import BucketError, CheckpointError
 from weft.job.spec import LOST_PARENT, SNAPSHOT, AttemptStart, Job
 from weft.patterns import registry
 from weft.resilience import checkpoint
+from weft.resilience.checkpoint.store import stored_model
 from weft.resilience.checkpoint_files import folder_store
 from weft.resilience.checkpoint_folder import checked_manifest
 from weft.storage.bucket import BucketPath, Location
@@ -168,7 +169,7 @@ def initial_weights(job: Job, rank: int, emit: Callable[..., None]) -> Mapping[s
             raise
         emit("warning", text=LOST_PARENT, once=True)
         return None
-    return dict(loaded.parts[COMMON_PART]["model"])
+    return stored_model(loaded)
 
 
 def joiner_resume(begun: AttemptStart) -> Resume | None:

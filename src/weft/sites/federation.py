@@ -105,7 +105,7 @@ class Federation:
         self.task = task
         self.warn_once = functools.cache(warn)
         self.quorum = quorum_of(pattern, len(names), quorum)
-        set_progress(task, total_steps=pattern.rounds)
+        set_progress(task, total_steps=pattern.rounds, total_epochs=pattern.rounds)
         self.model = make_model(task, seed, dtype)
         self.params = trainable(self.model)
         # This optimizer never steps, but holds the sites' hyperparameters.

@@ -17,8 +17,10 @@ from weft.engine.inspection.rng_state import seed_everything
 from weft.engine.metric_goals import KNOWN_GOALS, goals_of
 from weft.engine.model.batch_placement import enter_training, place_model
 from weft.engine.optimizers.combined_optimizer import build_optimizer
+from weft.engine.optimizers.epoch_schedule import scheduler_of
 from weft.engine.optimizers.hyperparameters import record_hyperparameters
 from weft.engine.optimizers.optimizer_state import dtype_name
+from weft.engine.preflight.learning_rates import ROUNDS, RunLength, forecast_rates, largest_rate
 from weft.engine.preflight.model import check_complex, check_lazy, trainable
 from weft.engine.preflight.optimizer import check_optimizer, check_schedule, monitored_metric
 from weft.errors import ConfigError, TaskError
@@ -28,6 +30,7 @@ from weft.patterns.federated.deployed import DeployedFederated, quorum_of
 from weft.resilience.scoreboard import KEEP_BEST, STOP_EARLY, parse_criterion
 from weft.sites.messages import TensorInfo
 from weft.task import Parameters, Task
+from weft.task_support.progress import set_progress
 from weft.tasks.identity import identity_of
 from weft.utils.digests import hex_digest
 
@@ -97,6 +100,7 @@ def facts_without_data(task: Task, pattern: DeployedFederated, config: Config) -
     sites = list(read_roster(Path(pattern.sites.roster), Identity.read(Path(pattern.sites.key)).party))
     quorum_of(pattern, len(sites), pattern.sites.quorum)
     name = type(task).__name__
+    set_progress(task, total_steps=pattern.rounds, total_epochs=pattern.rounds)
     model = make_model(task, config.seed, config.dtype)
     params = trainable(model, name)
     optimizer = build_optimizer(task, Parameters(params))
@@ -108,6 +112,8 @@ def facts_without_data(task: Task, pattern: DeployedFederated, config: Config) -
     if pattern.privacy.level == "client":
         mechanism = pattern.privacy.budget.calibrate(pattern.client_rate(len(sites)), pattern.rounds)
         noise = [NoisePlan(*mechanism, pattern.rounds)]
+    length = RunLength(pattern.rounds, ROUNDS)
+    rates, warning = forecast_rates(task, Parameters(params), length, scheduler_of(schedule), largest_rate(optimizer))
     return Facts(
         params=[
             ParamFact(n, tuple(p.shape), dtype_name(p), p.nbytes, n in params, False)
@@ -121,6 +127,8 @@ def facts_without_data(task: Task, pattern: DeployedFederated, config: Config) -
         metric_goals=goals,
         schedule_metric=monitored_metric(task, mode, goals),
         notes={},
+        learning_rate=rates,
+        warnings=[warning] if warning else [],
         record=record_hyperparameters(optimizer, schedule),
         device="cpu",
         why_device="the server only aggregates",

@@ -94,7 +94,7 @@ class SiteTrainer:
         data = load_site_data(ref, data_seed, file)
         task, train, test, self.schemas = data
         self.task = task
-        set_progress(task, total_steps=pattern.rounds)
+        set_progress(task, total_steps=pattern.rounds, total_epochs=pattern.rounds)
         seed_everything(key_int(offer.seed, "init"))
         device = torch.device(facts.device)
         name = type(task).__name__

@@ -10,12 +10,13 @@ from typing import Any
 from weft.errors import TaskError
 
 PROGRESS_ATTR = "_weft_progress"
+LENGTH_FIELDS = frozenset({"total_steps", "total_epochs"})
 
 
 class Progress:
     """A read-only view of how far training has come. A model or dataset that keeps it sees the current values.
 
-    Under ``federated``, all three values count rounds.
+    Under ``federated``, all values count rounds.
 
     Example:
         def loss(self, model, batch):
@@ -24,7 +25,7 @@ class Progress:
     """
 
     def __init__(self) -> None:
-        self._values: dict[str, Any] = {"step": 0, "epoch": 0, "total_steps": 1}
+        self._values: dict[str, Any] = {"step": 0, "epoch": 0, "total_steps": 1, "total_epochs": 1}
         self._read_fields: set[str] = set()
         self._pid = 0  # of the process that trains
 
@@ -42,6 +43,16 @@ class Progress:
     def total_steps(self) -> int:
         """The number of updates in the run. It is known once ``data`` has returned, and is 1 outside a run."""
         return self._read("total_steps")
+
+    @property
+    def total_epochs(self) -> int:
+        """The number of epochs in the run, including a partial last one. It is known once ``data`` has returned."""
+        if self._values["total_epochs"] is None:
+            raise TaskError(
+                "progress.total_epochs is not known, because the training set or its sampler has no length. Give it "
+                "a __len__ method, or use progress.total_steps."
+            )
+        return self._read("total_epochs")
 
     def _read(self, name: str) -> int:
         if self._pid not in (0, os.getpid()):
@@ -75,15 +86,20 @@ def set_progress(task: Any, is_training: bool = True, **values: int | None) -> N
 
 
 @contextmanager
-def progress_at(task: Any, **values: int) -> Iterator[None]:
+def progress_at(task: Any, **values: int | None) -> Iterator[None]:
     """Show other values for a while, in any process. Reading them does not count for ``read_fields``."""
     progress = progress_of(task)
     before = dict(vars(progress))
-    vars(progress).update(_values=values, _read_fields=set(), _pid=0)
+    vars(progress).update(_values=progress._values | values, _read_fields=set(), _pid=0)
     try:
         yield
     finally:
         vars(progress).update(before)
+
+
+def current_step(task: Any) -> int:
+    """Return ``task.progress.step`` without adding it to ``read_fields``."""
+    return int(progress_of(task)._values["step"])
 
 
 def read_fields(task: Any) -> set[str]:

@@ -83,6 +83,7 @@ def make_plan(
         step=step,
         advice=advise(pattern, facts, config, transport, total_steps, step),
         checkpoints=checkpoints,
+        learning_rate=facts.learning_rate,
         choices=choices | pattern.resolver.choices(facts, config, transport),
         notes=[
             *pattern.notes(facts, config),

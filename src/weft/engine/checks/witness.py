@@ -36,7 +36,7 @@ from weft.engine.tolerances import base_tolerance, least_precise
 from weft.errors import CommError
 from weft.resilience.failure_policy import BrokenCheck
 from weft.task import Task
-from weft.task_support.progress import read_fields
+from weft.task_support.progress import LENGTH_FIELDS, read_fields
 from weft.utils.run_origin import Sample
 from weft.verification import Check, Verifier
 
@@ -111,7 +111,7 @@ def recording_witness(replica: WitnessSource, feed: Feed) -> Iterator[None]:
             raise BrokenCheck(Check.WITNESS_LOSS, witness.why_no_loss) from error
         ctx.verifier.skipped(Check.WITNESS_LOSS, witness.why_no_loss)
     finally:
-        if "total_steps" in read_fields(ctx.task):
+        if LENGTH_FIELDS & read_fields(ctx.task):
             witness.total_steps = ctx.total_steps
         if is_reporter:
             ctx.emit("witness", **msgspec.to_builtins(witness))

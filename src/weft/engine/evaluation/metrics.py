@@ -17,6 +17,7 @@ from weft.data.partition import Indices
 from weft.engine.evaluation import per_example
 from weft.engine.metric_goals import NO_LOSS, PER_EXAMPLE, by_set, qualified
 from weft.engine.model.batch_placement import set_modes
+from weft.engine.optimizers.optimizer_modes import evaluation_weights
 from weft.errors import TaskError, WeftError
 from weft.task import PerExample, Task
 
@@ -51,16 +52,12 @@ def evaluating(model: nn.Module, gradients: bool = False, optimizer: Any = None)
     modes = [(module, module.training) for module in model.modules()]
     with hiding_meta_device(model):
         model.eval()
-    if has_modes(optimizer):
-        optimizer.eval()
     try:
-        with torch.set_grad_enabled(gradients):
+        with evaluation_weights(optimizer), torch.set_grad_enabled(gradients):
             yield
     finally:
         with hiding_meta_device(model):
             set_modes(modes)
-        if has_modes(optimizer):
-            optimizer.train()
 
 
 def hiding_meta_device(model: nn.Module) -> AbstractContextManager[Any]:
@@ -83,10 +80,6 @@ class MetaDeviceOverride(TorchFunctionMode):
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         return self.device if func == Tensor.device.__get__ and args[0].is_meta else func(*args, **(kwargs or {}))
-
-
-def has_modes(optimizer: Any) -> bool:
-    return callable(getattr(optimizer, "train", None)) and callable(getattr(optimizer, "eval", None))
 
 
 def evaluate_batch(task: Task, model: nn.Module, batch: Any) -> MetricSums:

@@ -7,15 +7,18 @@ from typing import Any, cast
 
 from torch.optim import Optimizer
 
+from weft.engine.optimizers.optimizer_modes import has_modes
 from weft.errors import TaskError
 from weft.task import Parameters, Task
 
 
 def build_optimizer(task: Task, params: Parameters) -> Optimizer:
-    """Call ``task.optimizer``, and combine the optimizers if it returns several."""
-    result = task.optimizer(params)
+    """Call ``task.optimizer``, combine the optimizers if it returns several, and enter training mode."""
+    result: Any = task.optimizer(params)
     if isinstance(result, list | tuple) and result and all(isinstance(part, Optimizer) for part in result):
-        return CombinedOptimizer(result) if len(result) > 1 else result[0]
+        result = CombinedOptimizer(result) if len(result) > 1 else result[0]
+    if has_modes(result):
+        result.train()  # schedule-free optimizers start in eval mode
     return cast(Optimizer, result)  # the preflight rejects anything else
 
 

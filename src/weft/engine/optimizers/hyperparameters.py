@@ -11,12 +11,14 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from weft.config import COMMON_PART
 from weft.engine.context import Resume
+from weft.engine.optimizers.epoch_schedule import scheduler_of
 from weft.engine.optimizers.metric_schedule import MetricSchedule
 from weft.engine.optimizers.optimizer_state import inner_optimizers, options_of
+from weft.task import PerEpoch
 from weft.utils.run_record import SCHEDULER, RunRecord, plain_value
 
 
-def record_hyperparameters(optimizer: Optimizer, schedule: LRScheduler | None) -> RunRecord:
+def record_hyperparameters(optimizer: Optimizer, schedule: LRScheduler | PerEpoch | None) -> RunRecord:
     """Return a record of an optimizer and a scheduler that have not stepped yet."""
     groups = options_of(optimizer)
     for group in groups:
@@ -32,8 +34,12 @@ def record_hyperparameters(optimizer: Optimizer, schedule: LRScheduler | None) -
 
     if schedule is None:
         return RunRecord(optimizer=recorded)
-    settings = json.dumps(schedule.state_dict(), skipkeys=True, default=plain_value)
-    return RunRecord(optimizer=recorded, scheduler=f"{type(schedule).__name__} {zlib.crc32(settings.encode()):08x}")
+    scheduler = scheduler_of(schedule)
+    unit = " per epoch" if isinstance(schedule, PerEpoch) else ""
+    settings = json.dumps(scheduler.state_dict(), skipkeys=True, default=plain_value)
+    return RunRecord(
+        optimizer=recorded, scheduler=f"{type(scheduler).__name__} {zlib.crc32(settings.encode()):08x}{unit}"
+    )
 
 
 def adopt_hyperparameters(resume: Resume, optimizer: Optimizer, schedule: Any) -> None:

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import torch
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
+from weft.engine.optimizers.epoch_schedule import EpochSchedule, declared_schedule
 from weft.errors import CheckpointError
 from weft.resilience.scoreboard import Scores
-from weft.task import Task
+from weft.task import PerEpoch, Task
 
 
 class MetricSchedule:
@@ -44,13 +45,21 @@ class MetricSchedule:
             group["lr"] = rate
 
 
-def make_schedule(task: Task, optimizer: torch.optim.Optimizer, total_steps: int, metric: str) -> Any:
+def make_schedule(
+    task: Task,
+    optimizer: torch.optim.Optimizer,
+    total_steps: int,
+    metric: str,
+    completed_epochs: Callable[[], int] | None = None,
+) -> Any:
     """Create the task's scheduler, or return None if it has none.
 
     The caller can step the result after every update. A ReduceLROnPlateau is wrapped in a MetricSchedule, which ignores
-    those calls and monitors ``metric`` instead.
+    those calls and monitors ``metric`` instead. A ``PerEpoch`` becomes an EpochSchedule with ``completed_epochs``.
     """
-    schedule = task.schedule(optimizer, total_steps)
+    schedule = declared_schedule(task, optimizer, total_steps)
+    if isinstance(schedule, PerEpoch):
+        return EpochSchedule(schedule.scheduler, completed_epochs)
     return MetricSchedule(schedule, metric) if isinstance(schedule, ReduceLROnPlateau) else schedule
 
 

@@ -44,7 +44,7 @@ from weft.engine.inspection.object_parts import has_state_dict
 from weft.engine.pattern import Pattern
 from weft.errors import ConfigError, DataError, Incompatible, TaskError
 from weft.task import Task
-from weft.task_support.progress import read_fields
+from weft.task_support.progress import LENGTH_FIELDS, read_fields
 
 ASSIGNMENT_BYTES = 24  # the least memory per example while the examples are assigned to their owners
 INFERRED_TYPES = (
@@ -144,10 +144,10 @@ def load_data(task: Task, pattern: Pattern, config: Config, known: Mapping[str, 
 def check_data_call(task: Task, pair: Any) -> None:
     """Raise TaskError if ``Task.data`` has read the run's length, or if its result is not a pair."""
     name = type(task).__name__
-    if "total_steps" in read_fields(task):
+    if field := max(LENGTH_FIELDS & read_fields(task), default=""):
         raise TaskError(
-            f"{name} reads progress.total_steps before data() has returned, but the run's length depends on the data. "
-            "Keep self.progress itself, and read total_steps where you use it."
+            f"{name} reads progress.{field} before data() has returned, but the run's length depends on the data. "
+            f"Keep self.progress itself, and read {field} where you use it."
         )
     if not (isinstance(pair, tuple | list) and len(pair) == 2):
         raise TaskError(

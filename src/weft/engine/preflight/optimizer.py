@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Collection, Iterator, Mapping
-from copy import copy
-from itertools import islice
 from typing import Any
 
 import torch
@@ -13,23 +10,23 @@ from torch import nn
 
 from weft.engine.attributes.attribute_state import AttributeState
 from weft.engine.attributes.state_warnings import omitted_state_warning, unsavable_state_warning
-from weft.engine.evaluation.metrics import has_modes
 from weft.engine.inspection.fingerprints import fingerprint, sampled
 from weft.engine.inspection.object_parts import inspectable_children
 from weft.engine.inspection.traversal import ATOMS, ATTRIBUTE_LIMITS, Traversal, children, is_opaque
 from weft.engine.metric_goals import NO_VALIDATION
 from weft.engine.model.config_changes import outside_configs
 from weft.engine.model.parameters import describe_foreign_parameter
-from weft.engine.optimizers.combined_optimizer import CombinedOptimizer, build_optimizer
+from weft.engine.optimizers.combined_optimizer import CombinedOptimizer
 from weft.engine.optimizers.elementwise_optimizers import has_hooks
+from weft.engine.optimizers.optimizer_modes import has_modes
 from weft.engine.optimizers.optimizer_state import custom_entries, inner_optimizers
 from weft.engine.optimizers.parameter_replacement import foreign_parameters_message
 from weft.engine.pattern import Pattern
+from weft.engine.preflight.learning_rates import DryRun, RunLength
 from weft.engine.side_effects import preserve_model_state
 from weft.engine.training.compressed_buffers import momentum_of, set_momentum
 from weft.errors import Incompatible, TaskError
-from weft.task import Parameters, Task
-from weft.task_support.progress import progress_at
+from weft.task import Parameters, PerEpoch, Task
 
 
 def check_optimizer(optimizer: Any, params: dict[str, nn.Parameter], name: str) -> None:
@@ -58,6 +55,15 @@ def check_optimizer(optimizer: Any, params: dict[str, nn.Parameter], name: str) 
 
 
 def check_schedule(schedule: Any, name: str) -> None:
+    if isinstance(schedule, PerEpoch):
+        schedule = schedule.scheduler
+        if schedule is None:
+            raise TaskError(f"{name}.schedule returned weft.PerEpoch(None). Pass it a scheduler, or return None.")
+        if isinstance(schedule, torch.optim.lr_scheduler.ReduceLROnPlateau):
+            raise TaskError(
+                f"{name}.schedule wraps ReduceLROnPlateau in weft.PerEpoch, but that scheduler steps after each "
+                "evaluation. Return it without weft.PerEpoch, and choose the interval with --eval-every."
+            )
     if schedule is not None and not isinstance(schedule, torch.optim.lr_scheduler.LRScheduler):
         raise TaskError(f"{name}.schedule returned {type(schedule).__name__}. Return a torch LRScheduler, or None.")
 
@@ -193,7 +199,7 @@ def momentum_before(
     params: Parameters,
     pattern: Pattern,
     optimizer: torch.optim.Optimizer,
-    total_steps: int,
+    length: RunLength,
     sparse: bool,
 ) -> tuple[float, bool] | str:
     """Check whether the optimizer's momentum can be applied to the gradients before they are exchanged.
@@ -206,7 +212,7 @@ def momentum_before(
         return "clip_norm would clip the momentum, which is larger than the gradient"
     momentum = plain_momentum(optimizer)
     if not isinstance(momentum, str) and pattern.resolver.needs_momentum:
-        if (schedule := scheduler_setting_momentum(task, params, momentum[0] / 2, total_steps)) is not None:
+        if (schedule := scheduler_setting_momentum(task, params, momentum[0] / 2, length)) is not None:
             return f"{schedule} changes the momentum during the run"
     return momentum
 
@@ -235,55 +241,19 @@ def plain_momentum(optimizer: torch.optim.Optimizer) -> tuple[float, bool] | str
     return factor, type(optimizer) is not torch.optim.SGD
 
 
-def scheduler_setting_momentum(task: Task, params: Parameters, other: float, total_steps: int) -> str | None:
+def scheduler_setting_momentum(task: Task, params: Parameters, other: float, length: RunLength) -> str | None:
     """Return the class name of the task's scheduler if it changes the momentum, or None.
 
     The test sets the momentum to ``other``, steps the scheduler through the run, and checks whether that value is
     overwritten.
     """
-    for step, optimizer, schedule in scheduled(task, params, total_steps):
+    run = DryRun(task, params, length)
+    for step in run:
         if step == 0:
-            set_momentum(optimizer.param_groups, other)
-        elif any(momentum_of(group) != other for group in optimizer.param_groups):
-            return type(schedule).__name__
+            set_momentum(run.optimizer.param_groups, other)
+        elif any(momentum_of(group) != other for group in run.optimizer.param_groups):
+            return type(run.scheduler).__name__
     return None
-
-
-def find_lr_drop(task: Task, params: Parameters, total_steps: int) -> int | None:
-    """Return the first step whose learning rate is at most half of the peak so far, or None if there is none."""
-    highest = 0.0
-    for step, optimizer, _ in scheduled(task, params, total_steps):
-        rate = float(optimizer.param_groups[0]["lr"])
-        if rate <= highest / 2:
-            return step
-        highest = max(highest, rate)
-    return None
-
-
-def lr_at(task: Task, params: Parameters, total_steps: int, step: int) -> float | None:
-    """Return the learning rate after ``step`` updates, or None if no step-based scheduler sets one."""
-    for _, optimizer, _ in islice(scheduled(copy(task), params, total_steps), step, None):
-        return float(optimizer.param_groups[0]["lr"])
-    return None
-
-
-def scheduled(
-    task: Task, params: Parameters, total_steps: int
-) -> Iterator[tuple[int, torch.optim.Optimizer, torch.optim.lr_scheduler.LRScheduler]]:
-    """Create a new optimizer and scheduler, and step the scheduler through the run without training.
-
-    Yield (step, optimizer, scheduler) before each update. Nothing is yielded unless the task has a step-based
-    scheduler.
-    """
-    optimizer = build_optimizer(task, params)
-    schedule = task.schedule(optimizer, total_steps)
-    if schedule is None or isinstance(schedule, torch.optim.lr_scheduler.ReduceLROnPlateau):
-        return
-    for step in range(total_steps):
-        yield step, optimizer, schedule
-        with warnings.catch_warnings(), progress_at(task, step=step + 1, epoch=0, total_steps=total_steps):
-            warnings.simplefilter("ignore")  # torch warns that optimizer.step() was not called
-            schedule.step()
 
 
 class StepSideEffects:

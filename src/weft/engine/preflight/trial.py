@@ -13,7 +13,7 @@ from weft.engine.facts import Facts
 from weft.engine.model.task_device import explaining_device_errors
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.model import ModelBuilder, restored_on_error
-from weft.engine.preflight.phases.assembly import add_resumed_lr, assemble_facts
+from weft.engine.preflight.phases.assembly import add_learning_rate, add_resumed_lr, assemble_facts
 from weft.engine.preflight.phases.batch_division import check_batch_division
 from weft.engine.preflight.phases.checks import DESTRUCTIVE_CHECKS, CheckRunner
 from weft.engine.preflight.phases.pattern_checks import check_pattern, check_schedule_metric
@@ -73,7 +73,7 @@ def collect_facts(trial: Trial) -> Facts:
     facts = add_resumed_lr(trial, optimizer, facts)
     facts.warnings.extend(checks.run(DESTRUCTIVE_CHECKS))
     facts.unchecked.update(checks.unchecked())
-    return facts
+    return add_learning_rate(trial, optimizer, facts)
 
 
 def pattern_hook(pattern: Pattern, name: str) -> Any:

@@ -18,6 +18,7 @@ from weft.engine.model.devices import choose_device
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.data import Data
+from weft.engine.preflight.learning_rates import ROUNDS, RunLength
 from weft.engine.preflight.model import ModelBuilder
 from weft.engine.preflight.probes.grouping import GroupingProbe
 from weft.engine.preflight.request import PreflightRequest
@@ -99,6 +100,11 @@ class Trial:
     @property
     def total_updates(self) -> int:
         return self.pattern.workload.fixed_updates or self.total_steps
+
+    @property
+    def length(self) -> RunLength:
+        has_rounds = self.pattern.workload.is_federated
+        return RunLength(self.total_updates, ROUNDS if has_rounds else self.config.epoch_lengths(self.data.num_train))
 
     def progress_of(self, step: int) -> dict[str, int]:
         """Return the fields of ``Task.progress`` after ``step`` updates."""

@@ -10,6 +10,7 @@ from torch import nn
 
 from weft.engine.attributes.extra_state import place_extra_state
 from weft.engine.model.quantized_layers import load_scales, quantized_layers, scales_of
+from weft.engine.optimizers.optimizer_modes import evaluation_weights
 from weft.engine.optimizers.optimizer_state import load_optimizer_state_by_name
 from weft.engine.step.exchange import WorkerModel
 from weft.resilience.checkpoint import materialize
@@ -29,6 +30,18 @@ class ModelState:
 
     def state_dict(self) -> dict[str, Any]:
         return retie_weights(self.worker.model.state_dict(), self.first_names)
+
+    def evaluated_state(self) -> dict[str, Any]:
+        """Return copies of the tensors with the optimizer in eval mode, except for the frozen parameters."""
+        frozen = {param.name for param in self.worker.ctx.facts.params if not param.trainable}
+        with evaluation_weights(self.worker.optimizer):
+            tensors = {
+                name: value
+                for name, value in self.state_dict().items()
+                if isinstance(value, torch.Tensor) and self.first_names.get(name) not in frozen
+            }
+            copies = {tensor: tensor.to("cpu", copy=True) for tensor in set(tensors.values())}
+        return {name: copies[tensor] for name, tensor in tensors.items()}
 
     def load(self, state: Mapping[str, Any], only_matching: bool = False) -> None:
         load_weights(self.worker.model, state, self.worker.ctx.device, only_matching)

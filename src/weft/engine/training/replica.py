@@ -33,6 +33,7 @@ from weft.engine.model.parameters import ParameterWatcher
 from weft.engine.model.precision import autocast_to
 from weft.engine.model.task_device import assign_device, place_modules
 from weft.engine.optimizers.combined_optimizer import build_optimizer
+from weft.engine.optimizers.epoch_schedule import enter_epoch, scheduler_of
 from weft.engine.optimizers.metric_schedule import make_schedule
 from weft.engine.optimizers.optimizer_state import optimizer_state_by_name
 from weft.engine.state.model_state import ModelState, first_names
@@ -110,7 +111,8 @@ class Replica(WorkerModel):
 
         # Open the datasets.
         assign_device(task, ctx.device)
-        set_progress(task, step=0, epoch=0, total_steps=ctx.total_steps)
+        total_epochs = ctx.pattern.workload.total_epochs(ctx.total_steps, ctx.facts.train_examples, ctx.config)
+        set_progress(task, step=0, epoch=0, total_steps=ctx.total_steps, total_epochs=total_epochs)
         seed_everything(key_int(self.seed, "data"))
         training_set, validation_set = ctx.data or task.data()
         validation_set = read_streams(validation_set, self.seed)
@@ -151,7 +153,9 @@ class Replica(WorkerModel):
         self.data = data_class(self, training_set, relabel, accumulate, self.computes_jointly or is_joint)
         self.passes.data = self.data
         if ctx.pattern.capabilities.saves_attributes:  # after train_sampler, which may set attributes
-            attributes = AttributeState(task, self.model, self.optimizer, self.schedule, self.hooks.has_state)
+            attributes = AttributeState(
+                task, self.model, self.optimizer, scheduler_of(self.schedule), self.hooks.has_state
+            )
             self.attributes = SavedAttributes(ctx, attributes)
         self.validation = self._make_validation(validation_set, precision)
         self.datasets = DatasetState.of(task, self.data.dataset, self.validation.dataset)
@@ -199,7 +203,8 @@ class Replica(WorkerModel):
 
     def _make_schedule(self) -> Any:
         ctx = self.ctx
-        return make_schedule(self.task, self.optimizer, ctx.total_steps, ctx.facts.schedule_metric)
+        completed_epochs = None if ctx.pattern.workload.is_federated else lambda: self.epoch
+        return make_schedule(self.task, self.optimizer, ctx.total_steps, ctx.facts.schedule_metric, completed_epochs)
 
     def _make_passes(self, precision: Precision) -> ForwardBackward:
         return ForwardBackward(self, precision)
@@ -228,6 +233,7 @@ class Replica(WorkerModel):
         self.epoch_ended = draw.last
         self.epoch = draw.epoch + draw.last
         set_progress(self.task, step=self.step, epoch=draw.epoch)
+        enter_epoch(self.schedule, draw.epoch)
         if self.averaged_over == 1:
             self.total_examples = float(len(draw.indices))
         else:

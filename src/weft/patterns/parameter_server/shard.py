@@ -38,7 +38,7 @@ from weft.patterns.parameter_server.tensor_layout import IndexedRows, ShardLayou
 from weft.resilience.checkpoint import check_same_model
 from weft.resilience.checkpoint.same_model import fixed_shape
 from weft.task import Parameters
-from weft.task_support.progress import set_progress
+from weft.task_support.progress import current_step, set_progress
 
 BLOCK = 1 << 18  # elements per block, so that aggregation stays in the CPU cache
 
@@ -93,7 +93,9 @@ class FullModel:
         self.seed = config.seed
         self.step_draws = ctx.facts.optimizer.is_random
         self.schedule_metric = ctx.facts.schedule_metric
-        set_progress(self.task, step=0, epoch=0, total_steps=ctx.total_steps)
+        self.steps_per_epoch = config.steps_per_epoch(ctx.facts.train_examples or 1)
+        total_epochs = ctx.pattern.workload.total_epochs(ctx.total_steps, ctx.facts.train_examples, config)
+        set_progress(self.task, step=0, epoch=0, total_steps=ctx.total_steps, total_epochs=total_epochs)
         seed_everything(key_int(config.seed, "data"))
         self.train, _ = self.task.data()  # as on workers, because model() may depend on it
         seed_everything(key_int(config.seed, "init"))
@@ -118,6 +120,10 @@ class FullModel:
         verify_weights(self.verifier, self.model.state_dict(), saved, self.first_names)
         self._has_saved_weights = True
 
+    def _completed_epochs(self) -> int:
+        """Count epochs by the updates of the shard that is stepping, because servers do not see the data."""
+        return current_step(self.task) // self.steps_per_epoch
+
     def finish_restore(self) -> None:
         """Free the checkpoint. Later shards get their state from other servers."""
         self._load_saved_weights()
@@ -127,7 +133,7 @@ class FullModel:
         """Create the task's optimizer and scheduler for ``params``, and load their saved state when resuming."""
         set_progress(self.task, step=0, epoch=None)
         optimizer = build_optimizer(self.task, Parameters(params))
-        schedule = make_schedule(self.task, optimizer, self.total_steps, self.schedule_metric)
+        schedule = make_schedule(self.task, optimizer, self.total_steps, self.schedule_metric, self._completed_epochs)
         names = {id(p): n for n, p in params.items()}
         if any(id(p) not in names for group in optimizer.param_groups for p in group["params"]):
             raise Incompatible(

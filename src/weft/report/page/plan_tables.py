@@ -32,6 +32,7 @@ def _answers(plan: Plan) -> Markup:
         ("parameters", plan_size(plan)),
         ("length", plan_length(plan)),
         ("examples", plan_examples(plan)),
+        *([("learning rate", plan.learning_rate)] if plan.learning_rate else []),
         ("checkpoints", plan.checkpoints),
         *plan.choices.items(),
         *(("note", text) for text in plan.notes),

@@ -14,6 +14,7 @@ import msgspec
 import torch
 
 from weft.comm.link import Link, SoloLink
+from weft.config import COMMON_PART
 from weft.errors import CheckpointError, ConfigError
 from weft.resilience.checkpoint.joint_save import together, write_and_commit
 from weft.resilience.checkpoint.state import DTYPE_OF, Json, State, decode, decode_with, encode, encode_meta
@@ -36,7 +37,7 @@ from weft.storage.bucket import Location
 from weft.storage.stores import Store
 
 #: The keys of a part whose size grows with the model.
-LARGE_STATE = ("model", "optimizer", "optimizers", "exchange", "local", "compress", "task_state")
+LARGE_STATE = ("model", "optimizer", "optimizers", "exchange", "local", "compress", "task_state", "evaluated")
 
 
 @dataclass(frozen=True)
@@ -222,3 +223,9 @@ def load_from(
     wanted = [each for each in readers if not each.part.has_slices and (only is None or each.part.name in only)]
     parts = {reader.part.name: load_part(reader) for reader in wanted}
     return Checkpoint(path, manifest.step, manifest.world, decode(manifest.meta, {}), parts)
+
+
+def stored_model(loaded: Checkpoint) -> dict[str, Any]:
+    """Return the model's state dict as it is evaluated. A schedule-free optimizer trains with other weights."""
+    state: Any = loaded.parts[COMMON_PART]
+    return {**state["model"], **state.get("evaluated", {})}

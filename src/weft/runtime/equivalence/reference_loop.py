@@ -32,6 +32,7 @@ from weft.engine.inspection.rng_state import (
 from weft.engine.model.devices import worker_device
 from weft.engine.model.task_device import assign_device, build_model
 from weft.engine.optimizers.combined_optimizer import build_optimizer
+from weft.engine.optimizers.epoch_schedule import enter_epoch
 from weft.engine.optimizers.metric_schedule import make_schedule
 from weft.engine.step.exchange import trainable
 from weft.engine.step.global_batch.batch_norm import convert_batch_norms
@@ -53,7 +54,9 @@ class ReferenceLoop:
         self.task = task
         self.device = worker_device(request.facts, 0)
         assign_device(task, self.device)
-        set_progress(task, total_steps=request.total_steps)
+        workload = registry.build(config.pattern, config.pattern_options).workload
+        total_epochs = workload.total_epochs(request.total_steps, request.facts.train_examples, config)
+        set_progress(task, total_steps=request.total_steps, total_epochs=total_epochs)
         self.after_update = find_hook(task, "after_update") if "after_update" in request.facts.hooks else None
         seed_everything(key_int(config.seed, "data"))
         train, _ = task.data()
@@ -62,9 +65,11 @@ class ReferenceLoop:
         convert_batch_norms(task, self.model, request.facts.global_batch)
         self.params = trainable(self.model)
         self.optimizer = build_optimizer(task, Parameters(self.params))
-        self.schedule = make_schedule(task, self.optimizer, request.total_steps, request.facts.schedule_metric)
+        self.schedule = make_schedule(
+            task, self.optimizer, request.total_steps, request.facts.schedule_metric, lambda: self.completed_epochs
+        )
         self.attributes = AttributeState(task, self.model)
-        self.world = registry.build(config.pattern, config.pattern_options).workload.num_local_batches(config.workers)
+        self.world = workload.num_local_batches(config.workers)
         self.facts = request.facts
         self.step = 0
         self.has_divided = False  # a global batch has been computed in several parts
@@ -104,6 +109,7 @@ class ReferenceLoop:
         """Sample the next global batch, and split it as the workers do."""
         draws = [feed.next() for feed in self.feeds]
         set_progress(self.task, epoch=draws[0].epoch)
+        enter_epoch(self.schedule, draws[0].epoch)
         self.completed_epochs = draws[0].epoch + draws[0].last
         drawn = [draw.indices for draw in draws]
         if len(drawn) < self.world:

@@ -9,7 +9,8 @@ from weft.engine.attributes.state_warnings import iterator_warning
 from weft.engine.checks.host_loss import loss_rounding
 from weft.engine.facts import BufferFact, Facts, FederatedFacts, OptimizerFacts, ParamFact
 from weft.engine.optimizers.elementwise_optimizers import ELEMENTWISE
-from weft.engine.preflight.optimizer import has_momentum, lr_at, momentum_before
+from weft.engine.preflight.learning_rates import DryRun, RunLength, forecast_rates, lr_at
+from weft.engine.preflight.optimizer import has_momentum, momentum_before
 from weft.engine.preflight.phases.batch_division import DivisionFindings
 from weft.engine.preflight.phases.setup import ModelSetup, OptimizerSetup
 from weft.engine.preflight.phases.training import TrainingFindings
@@ -32,7 +33,7 @@ def assemble_facts(
     step = trial.step
     evaluation = trial.evaluation
     momentum = momentum_before(
-        trial.task, Parameters(trial.params), trial.pattern, trial.optimizer, trial.total_steps, bool(step.sparse)
+        trial.task, Parameters(trial.params), trial.pattern, trial.optimizer, trial.length, bool(step.sparse)
     )
     trial.abridgement.measure_time_ratio(lambda: trial.task.loss(trial.model, trial.batch))
     unsaved = [step.unsaved, training.unsaved_by_hook, trial.loading.unsaved, iterator_warning(trial.task)]
@@ -132,6 +133,20 @@ def optimizer_facts(
     )
 
 
+def final_length(trial: Trial, facts: Facts) -> RunLength:
+    """Return the run's length. The number of federated rounds may depend on the facts."""
+    return trial.length._replace(steps=trial.pattern.workload.total_updates(facts, trial.config))
+
+
+def add_learning_rate(trial: Trial, setup: OptimizerSetup, facts: Facts) -> Facts:
+    """Add the course of the learning rate. Call this last, because a custom scheduler may change the model."""
+    length = final_length(trial, facts)
+    text, warning = forecast_rates(trial.task, Parameters(trial.params), length, trial.schedule, setup.largest_lr)
+    if warning:
+        facts.warnings.append(warning)
+    return replace(facts, learning_rate=text)
+
+
 def add_resumed_lr(trial: Trial, setup: OptimizerSetup, facts: Facts) -> Facts:
     """Add the learning rate that the task would have at the step from which the run resumes."""
     resume_step = trial.request.resume_step
@@ -139,6 +154,5 @@ def add_resumed_lr(trial: Trial, setup: OptimizerSetup, facts: Facts) -> Facts:
         return facts
     lr = setup.lr
     if trial.schedule is not None:
-        total_updates = trial.pattern.workload.total_updates(facts, trial.config)
-        lr = lr_at(trial.task, Parameters(trial.params), total_updates, resume_step)
+        lr = lr_at(DryRun(trial.task, Parameters(trial.params), final_length(trial, facts)), resume_step)
     return replace(facts, optimizer=replace(facts.optimizer, resumed_lr=lr))

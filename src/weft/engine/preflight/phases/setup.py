@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
+from torch.utils.data import IterableDataset
+
 from weft.data.seeding import key_int
 from weft.engine.facts import GlobalBatchFacts, ShardingFacts
 from weft.engine.inspection.fingerprints import initial_fingerprints
@@ -12,18 +14,19 @@ from weft.engine.model.config_changes import ConfigChanges
 from weft.engine.model.parameters import check_not_compiled
 from weft.engine.model.task_device import assign_device
 from weft.engine.optimizers.combined_optimizer import build_optimizer
+from weft.engine.optimizers.epoch_schedule import declared_schedule, scheduler_of
 from weft.engine.optimizers.hyperparameters import record_hyperparameters
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.block_options import prepare_blocks
 from weft.engine.preflight.data import load_data
 from weft.engine.preflight.data_samples import samples_of
+from weft.engine.preflight.learning_rates import DryRun, find_lr_drop, largest_rate
 from weft.engine.preflight.mixed_precision import autocasting, check_master_weights
 from weft.engine.preflight.model import make_model, trainable
 from weft.engine.preflight.optimizer import (
     check_optimizer,
     check_schedule,
     find_copied_model,
-    find_lr_drop,
     held_parameters,
 )
 from weft.engine.preflight.probes.added_parameters import why_not as why_not_settled
@@ -34,7 +37,8 @@ from weft.engine.preflight.trial_state import Trial
 from weft.engine.preflight.trial_step import describe_moved_parameter
 from weft.engine.preflight.unused_methods import near_miss_warnings, unused_method_notes
 from weft.engine.step.global_batch.batch_norm import convert_batch_norms
-from weft.task import Parameters
+from weft.errors import Incompatible
+from weft.task import Parameters, PerEpoch
 from weft.task_support.members import recording_sampler_calls, watching_after_update
 from weft.task_support.progress import set_progress
 from weft.utils.run_record import RunRecord, plain_value
@@ -61,6 +65,7 @@ class OptimizerSetup(NamedTuple):
     record: RunRecord
     initial_state: str
     lr: Any
+    largest_lr: float | None
     why_unsupported: str  # an error message, over which the errors of the trial step and the pattern take precedence
     lr_drop_step: int | None
 
@@ -86,9 +91,12 @@ def prepare_data(trial: Trial) -> None:
     trial.samples = [] if data.indexes else samples_of(data.train, data.first)  # shards are checked by their index
 
     trial.hook_warnings += settle_sampler(task, trial.hooks, sampled, data.train, config)
+    # The sampler sees an estimate, because it determines the length of an epoch.
+    estimate = pattern.workload.total_epochs(config.total_steps(data.num_train), data.num_train, config)
+    set_progress(task, total_epochs=estimate)
     trial.config = probe_sampler(task, data, pattern, config, has_sampler="train_sampler" in trial.hooks)
     trial.total_steps = trial.config.total_steps(data.num_train)
-    set_progress(task, total_steps=trial.total_updates)
+    set_progress(task, total_steps=trial.total_updates, total_epochs=trial.length.epochs)
 
 
 def prepare_model(trial: Trial) -> ModelSetup:
@@ -147,16 +155,38 @@ def prepare_optimizer(trial: Trial) -> OptimizerSetup:
     copied_model = find_copied_model(task, trial.model, held, has_hook)
 
     # A federated run may have more rounds than total_steps.
-    trial.schedule = task.schedule(trial.optimizer, max(trial.total_steps, 100))
-    check_schedule(trial.schedule, trial.name)
+    schedule = declared_schedule(task, trial.optimizer, max(trial.total_steps, 100))
+    check_schedule(schedule, trial.name)
+    if isinstance(schedule, PerEpoch):
+        check_epochs_known(trial)
+    trial.schedule = scheduler_of(schedule)
     needs_lr_drop = trial.pattern.resolver.needs_lr_drop
     return OptimizerSetup(
         earlier_attributes=earlier_attributes,
         moves_parameter=moves_parameter,
         copied_model=copied_model,
-        record=record_hyperparameters(trial.optimizer, trial.schedule),
+        record=record_hyperparameters(trial.optimizer, schedule),
         initial_state=initial_state(task, trial.hooks),
         lr=plain_value(trial.optimizer.param_groups[0].get("lr")),
-        why_unsupported=why_not_settled(task, params, trial.optimizer, trial.pattern, trial.total_steps),
-        lr_drop_step=find_lr_drop(task, Parameters(params), trial.total_steps) if needs_lr_drop else None,
+        largest_lr=largest_rate(trial.optimizer),
+        why_unsupported=why_not_settled(task, params, trial.optimizer, trial.pattern, trial.length),
+        lr_drop_step=find_lr_drop(DryRun(task, Parameters(params), trial.length)) if needs_lr_drop else None,
     )
+
+
+def check_epochs_known(trial: Trial) -> None:
+    """Raise Incompatible if the pattern must know in advance when a ``PerEpoch`` scheduler steps, but cannot."""
+    pattern = trial.pattern
+    is_unknown = trial.length.epochs is None
+    if is_unknown and pattern.resolver.needs_lr_drop:
+        raise Incompatible(
+            f"start=lr_drop cannot find the step of the drop, because {trial.name}.schedule returns weft.PerEpoch and "
+            "the length of an epoch is unknown. Set start to a number of steps."
+        )
+    may_vary = is_unknown or trial.config.sampling is not None or isinstance(trial.data.train, IterableDataset)
+    if may_vary and not pattern.capabilities.workers_run_optimizer:
+        raise Incompatible(
+            f"Pattern {pattern.name!r} does not support weft.PerEpoch with a stream or a train_sampler, because its "
+            "servers do not see where such an epoch ends. Return a scheduler that counts updates, or use --pattern "
+            "allreduce."
+        )

@@ -7,7 +7,6 @@ A single trial step cannot reveal this. Instead, the check steps the scheduler i
 from __future__ import annotations
 
 from collections.abc import Mapping
-from copy import copy
 from inspect import unwrap
 from types import CodeType
 from typing import Any
@@ -16,7 +15,7 @@ import torch
 from torch import nn
 
 from weft.engine.pattern import Pattern
-from weft.engine.preflight.optimizer import scheduled
+from weft.engine.preflight.learning_rates import DryRun, RunLength
 from weft.task import Parameters, Task
 
 MAX_STEPS = 100_000  # how far a scheduler is run ahead; workers detect a later addition when it happens
@@ -28,7 +27,7 @@ def why_not(
     params: Mapping[str, nn.Parameter],
     optimizer: torch.optim.Optimizer,
     pattern: Pattern,
-    total_steps: int,
+    length: RunLength,
 ) -> str:
     """Return an error message if the task adds parameters to its optimizer mid-run and ``pattern`` cannot handle it.
 
@@ -42,7 +41,7 @@ def why_not(
     name = type(task).__name__
     names = names_in(task, "loss")
     adds = f"{name}.loss adds parameters to the optimizer during training ({ADD})" if ADD in names else ""
-    if is_settled and not adds and (addition := step_that_adds_parameters(task, params, total_steps)) is not None:
+    if is_settled and not adds and (addition := step_that_adds_parameters(task, params, length)) is not None:
         step, kind = addition
         adds = f"{name}'s schedule ({kind}) adds parameters to the optimizer after step {step} ({ADD})"
     if adds:
@@ -55,24 +54,25 @@ def why_not(
 
 
 def step_that_adds_parameters(
-    task: Task, params: Mapping[str, nn.Parameter], total_steps: int
+    task: Task, params: Mapping[str, nn.Parameter], length: RunLength
 ) -> tuple[int, str] | None:
     """Step a custom scheduler in advance to find out whether it adds parameters to the optimizer.
 
     Return the step at which it does so and the scheduler's class name, or None if no parameters are added within
-    ``total_steps`` or ``MAX_STEPS``.
+    the run or ``MAX_STEPS``.
     """
     held = 0
     kind = ""
-    # Use a copy, because a task may store its optimizer.
-    for step, optimizer, schedule in scheduled(copy(task), Parameters(params), total_steps + 1):
-        now = sum(len(group["params"]) for group in optimizer.param_groups)
+    run = DryRun(task, Parameters(params), length._replace(steps=length.steps + 1))
+    schedule = run.scheduler
+    for index, step in enumerate(run):
+        now = sum(len(group["params"]) for group in run.optimizer.param_groups)
         if step and now != held:
             return step, kind
         held = now
         kind = type(schedule).__name__
         every = (schedule, *getattr(schedule, "_schedulers", ()))
-        if step == MAX_STEPS or all(type(each).__module__.startswith("torch.") for each in every):
+        if index == MAX_STEPS or all(type(each).__module__.startswith("torch.") for each in every):
             break
     return None
 
