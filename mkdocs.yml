@@ -82,6 +82,7 @@ nav:
   - Models and data:
       - Pretrained models: pretrained.md
       - Recipes: recipes.md
+      - Validation metrics: metrics.md
       - Data: data.md
       - Samplers: samplers.md
       - Grouping by length: lengths.md

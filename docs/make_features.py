@@ -102,6 +102,7 @@ FEATURES: dict[str, Check] = {
     "[`weft join` from other machines](faults.md)": lambda p: p.capabilities.is_elastic,
     "[`--loaders`](loaders.md)": accepts(loaders=1),
     "[`--partition shards`](streams.md)": accepts(partition="shards"),
+    "[`weft.PerExample`](metrics.md)": lambda p: "Simulated" if p.workload.is_federated else True,
     "[Samplers](samplers.md)": lambda p: not p.workload.is_federated,
     "[Grouping by length](lengths.md)": lambda p: p.capabilities.groups_by_length,
     "[`weft.gather`, `SyncBatchNorm`](recipes.md)": lambda p: not why_no_global_batch(p, config_of(p)),

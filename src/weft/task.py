@@ -119,6 +119,13 @@ class PerEpoch:
     scheduler: torch.optim.lr_scheduler.LRScheduler
 
 
+def _is_pair(total: Any) -> bool:
+    """Return True for a sum with its count, and False for the collected values of a ``PerExample``."""
+    if isinstance(total, list) and len(total) == 2:  # a task may rebuild a pair as a list
+        return hasattr(total[0], "shape") and isinstance(total[1], int | float)
+    return isinstance(total, tuple)
+
+
 class Parameters(list["torch.nn.Parameter"]):
     """A list of the trainable parameters, in model order, that also provides their names."""
 
@@ -487,7 +494,7 @@ class Task(ABC):
                 histogram, _ = totals.pop("scores")
                 return super().summarise(totals) | {"average_precision": average_precision(histogram)}
         """
-        pairs = {name: pair for name, pair in totals.items() if isinstance(pair, tuple)}
+        pairs = {name: pair for name, pair in totals.items() if _is_pair(pair)}
         return {name: total / count if count else math.nan for name, (total, count) in pairs.items()}
 
     def picture(self, model: torch.nn.Module) -> torch.Tensor | None:

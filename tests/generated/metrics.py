@@ -10,8 +10,9 @@ import numpy as np
 import pytest
 import torch
 from tests.generated.entries import Setting
-from tests.generated.models import Plain
+from tests.generated.models import Plain, tokens_of
 
+import weft
 from weft.data import Shards
 
 BUILT_IN = ("train_loss", "train_loss_scale")
@@ -42,6 +43,24 @@ class WithNamedSets(Logging):
 
     def validation_ids(self) -> dict[str, list[int]]:
         return {"listed": list(range(20, 25)), "files": np.load(Path(self.folder, "0.npy")).tolist()}
+
+
+class WithPerExample(WithNamedSets):
+    def scores(self, model, ids):
+        return self.logits(model, tokens_of(ids)).flatten(1)[:, 0]
+
+    def evaluate(self, model, batch):
+        names = [str(each) for each in batch["id"].tolist()]
+        return {"rows": weft.PerExample({"name": names, "score": self.scores(model, batch["id"])})}
+
+    def summarise(self, totals):
+        rows = totals["rows"]
+        return {"ids": ordered_sum(map(int, rows["name"])), "scores": ordered_sum(rows["score"].tolist())}
+
+
+def ordered_sum(values) -> float:
+    """Return a number that changes if a value is missing, repeated or out of place."""
+    return sum(position * value for position, value in enumerate(values, 1))
 
 
 class PlainMetrics:
@@ -79,11 +98,16 @@ class PlainMetrics:
                 ids
             )
             assert history[-1][f"{name}/loss"] == pytest.approx(loss, rel=1e-9), f"{name}/loss is not {loss}."
+            if isinstance(self.task, WithPerExample):
+                scores = torch.cat([self.task.scores(self.model, each) for each in batches]).tolist()
+                assert history[-1][f"{name}/ids"] == ordered_sum(ids), f"The examples of {name} are out of order."
+                assert history[-1][f"{name}/scores"] == pytest.approx(ordered_sum(scores), rel=1e-7)
         return ["metrics"]
 
 
 METRICS = [
     Setting("only_loss", ()),
     Setting("named_sets", (WithNamedSets,)),
+    Setting("per_example", (WithPerExample,)),
     Setting("no_validation", (WithoutValidation,)),
 ]

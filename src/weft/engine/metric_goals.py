@@ -48,6 +48,11 @@ def of_first_set(metrics: Mapping[str, T], sums: Mapping[str, object]) -> dict[s
     return {name: value for name, value in metrics.items() if not name.startswith(others)}
 
 
+def ranking_metric(goals: Mapping[str, str]) -> str:
+    """Return the metric that identifies the worst clients: the loss, or else the first with a direction, or ""."""
+    return "loss" if "loss" in goals else next(filter(goals.get, goals), "")
+
+
 def goals_of(task: Task, metrics: Iterable[str], sets: Collection[str] = ()) -> dict[str, str]:
     """Map each name in ``metrics`` to the direction in which it improves ("min" or "max"), most important first.
 

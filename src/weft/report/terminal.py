@@ -559,7 +559,8 @@ def _metric_rows(result: Mapping[str, Any], summary: Summary, plan: Plan) -> Row
     metrics = {"loss": loss} | {k: v for k, v in result.items() if k not in RESULT_KEYS and isinstance(v, int | float)}
     if summary.latest(PrivacyPayload):
         metrics.pop("epsilon", None)
-    if math.isnan(loss) and not (plan.test_examples or plan.metric_goals):  # the task has no validation set
+    has_loss = "loss" in plan.metric_goals if plan.metric_goals else bool(plan.test_examples)
+    if math.isnan(loss) and not has_loss:
         del metrics["loss"]
     rows: Rows = [("validation", Text(format_metrics(metrics) or "none", "bold"))]
     if notes:

@@ -313,7 +313,7 @@ class SiteTrainer:
         totals = MetricTotals(self.task, self.facts.sums)
         for set_name, batches in self.test_batches.items():
             examples = np.arange(len(batches.dataset))
-            for sums in evaluate_examples(self.training, self.facts, self.buffers, batches, examples):
+            for sums, _ in evaluate_examples(self.training, self.facts, self.buffers, batches, examples):
                 totals.add(sums, set_name)
         return Metrics({name: self.metrics.pack(name, totals, self._examples_of(name)) for name in self.metrics.inputs})
 

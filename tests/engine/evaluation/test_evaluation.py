@@ -131,7 +131,7 @@ def test_invalid_metrics_are_rejected_before_training(
 
 def test_a_sum_that_changes_its_shape_is_named() -> None:
     totals = MetricTotals(Spread(), {"histogram": (10,)})
-    with pytest.raises(TaskError, match=r"sum of shape \(9,\) for the metric 'histogram'.*shape was \(10,\)"):
+    with pytest.raises(TaskError, match=r"sum of shape \(9,\) for the metric 'histogram'.*shape \(10,\)"):
         totals.add({"histogram": (torch.ones(9), 9.0)})
     with pytest.raises(TaskError, match=r"sum of shape \(\) for the metric 'histogram'"):  # would broadcast
         totals.add({"histogram": (torch.ones(()), 9.0)})

@@ -14,6 +14,7 @@ from weft.engine.checks.grouped_loss import Examples, checking, describe_depende
 from weft.engine.checks.split_loss import why_not_repeatable
 from weft.engine.feed.batches import count_examples
 from weft.engine.feed.loading.dataset_state import DatasetState
+from weft.engine.metric_goals import declares_no_loss
 from weft.engine.model.rounding import rounding_allowance
 from weft.engine.step.forward_backward import ForwardBackward
 from weft.engine.step.grouped_data import GroupedTrainingData, reduced
@@ -69,6 +70,8 @@ def measure(passes: ForwardBackward, data: GroupedTrainingData, datasets: Datase
     why_not = why_not_repeatable(ctx)
     if facts.loading.unsaved or data.shared.is_sending:
         why_not = "Loading the same examples twice gives different values."
+    elif facts.grouping.has_dropout and declares_no_loss(facts.sums):
+        why_not = "The check needs eval mode, in which the task has no loss."
     elif facts.grouping.has_dropout and facts.pipeline is not None and not facts.pipeline.runs_in_eval_mode:
         why_not = "The check needs eval mode, but no validation set has shown that the stages can run in it."
 

@@ -9,12 +9,17 @@ import msgspec
 import numpy as np
 import torch
 from torch import Tensor
+from torch.utils._pytree import register_pytree_node
 
 from weft.data.partition import Indices
 from weft.errors import TaskError
+from weft.task import PerExample
 
 MAX_COLLECTED_BYTES = 512 << 20  # serialized, for all validation sets together
 TENSOR_CODE = 1  # the MessagePack extension type of a tensor
+
+# A pipeline must find the tensors in the result of ``Task.evaluate``, to send them to the last stage.
+register_pytree_node(PerExample, lambda each: ([each.values], None), lambda values, _: PerExample(*values))
 
 
 def to_plain(value: Any, subject: str) -> Any:

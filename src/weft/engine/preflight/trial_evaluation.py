@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Mapping
+from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 from torch import nn
 
+from weft.data.partition import Indices
 from weft.engine.attributes.attribute_state import AttributeState
 from weft.engine.evaluation.metrics import MetricTotals, describe_values, evaluating, first_evaluation, shapes_of
 from weft.engine.evaluation.per_example import check_size
@@ -61,16 +63,17 @@ class TrialSet:
         self.totals.add(sums, name, indices)
 
     def try_second_size(self) -> None:
-        if self.size >= FIRST_SIZE + SECOND_SIZE:
+        """Evaluate a larger batch. Only a ``PerExample`` joins the totals, to show that it can be concatenated."""
+        if self.totals.collected and self.size >= FIRST_SIZE + SECOND_SIZE:
             self._evaluate_until(FIRST_SIZE + SECOND_SIZE, SECOND_SIZE)
         elif self.size > FIRST_SIZE:
-            self.restart()
+            self._evaluate(np.arange(min(self.size, SECOND_SIZE)), MetricTotals(self.trial.task, self.shapes))
 
     def restart(self) -> None:
-        """Replace the totals with those of one batch."""
+        """Replace the totals with those of a new evaluation of the first batch."""
         self.totals = MetricTotals(self.trial.task, self.shapes)
         self.num_evaluated = 0
-        self._evaluate_until(min(self.size, SECOND_SIZE), SECOND_SIZE)
+        self._evaluate_until(min(self.size, FIRST_SIZE), FIRST_SIZE)
 
     def estimate_bytes(self) -> float:
         """Estimate the size of the whole set's ``PerExample`` values."""
@@ -93,9 +96,12 @@ class TrialSet:
     def _evaluate_until(self, end: int, batch_size: int) -> None:
         examples = np.arange(self.num_evaluated, end)
         for indices in np.split(examples, range(batch_size, len(examples) - 1, batch_size)):
-            sums, _ = first_evaluation(self.trial.task, self.trial.model, self.loader(indices))
-            self.totals.add(sums, self.name, indices)
+            self._evaluate(indices, self.totals)
         self.num_evaluated = end
+
+    def _evaluate(self, indices: Indices, totals: MetricTotals) -> None:
+        sums, _ = first_evaluation(self.trial.task, self.trial.model, self.loader(indices))
+        totals.add(sums, self.name, indices)
 
 
 def quiet_summary(totals: MetricTotals) -> dict[str, float]:
@@ -117,7 +123,8 @@ def trial_evaluation(trial: Trial) -> EvaluationFindings:
         sets.append(data)
         changed += [path.split(".") for path in attributes.changed()]
         check_supported(trial, data)
-        data.try_second_size()
+        with undoing_side_effects(task, trial.model) if changed else nullcontext():
+            data.try_second_size()
         check_size(sum(each.estimate_bytes() for each in sets), trial.name)
         metrics |= data.summarize()
 

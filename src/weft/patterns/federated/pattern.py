@@ -48,7 +48,7 @@ from weft.engine.aspects import (
 )
 from weft.engine.facts import Facts
 from weft.engine.gradients.compression_plan import TOO_SMALL, CompressionPlan
-from weft.engine.metric_goals import by_set, of_first_set
+from weft.engine.metric_goals import by_set, of_first_set, ranking_metric
 from weft.engine.option_checks import USE_SCHEDULE
 from weft.engine.pattern import CommGroup, Role
 from weft.engine.report_sections import Section
@@ -135,6 +135,8 @@ class Federated(FederatedOptions):
         if facts.federated.evaluated_clients and self.personal.rule != "none" and not self.personal.parts:
             prefixes += ["personal_", "personal_worst_"]
         of_clients = of_first_set(facts.metric_goals, facts.sums)
+        if not ranking_metric(of_clients):
+            prefixes = [prefix for prefix in prefixes if "worst" not in prefix]
         return facts.metric_goals | {prefix + name: goal for prefix in prefixes for name, goal in of_clients.items()}
 
     def check(self, facts: Facts, config: Config) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import warnings
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
@@ -12,11 +13,11 @@ from torch import Tensor
 
 from weft.data.partition import Indices
 from weft.data.seeding import keyed
-from weft.engine.evaluation.metrics import MetricTotals, evaluate_batch, evaluating
-from weft.engine.evaluation.validation import EVAL_BATCH_FACTOR, MetricSums
+from weft.engine.evaluation.metrics import MetricSums, MetricTotals, evaluate_batch, evaluating
+from weft.engine.evaluation.validation import EVAL_BATCH_FACTOR
 from weft.engine.facts import Facts
 from weft.engine.inspection.rng_state import preserve_host_rng
-from weft.engine.metric_goals import of_first_set
+from weft.engine.metric_goals import of_first_set, ranking_metric
 from weft.engine.model.running_buffers import ModelBuffers, discard_writes
 from weft.engine.optimizers.optimizer_state import options_of
 from weft.engine.training.replica import Replica
@@ -62,20 +63,27 @@ class ClientEvaluation:
         the result also has the metrics of the personalized models. If some layers stay on the clients, only the
         personalized models are evaluated.
         """
-        names = list(of_first_set(dict.fromkeys(names), self.replica.ctx.facts.sums))
+        facts = self.replica.ctx.facts
+        names = list(of_first_set(dict.fromkeys(names), facts.sums))
+        goals = of_first_set(facts.metric_goals, facts.sums)
+        ranked_by = ranking_metric(goals)
         clients = self._chosen()
-        of_global, of_personal, personal_totals = self._evaluate_clients(clients, len(names))
+        of_global, of_personal, personal_totals = self._evaluate_clients(clients, names)
         prefix = "" if self.rule.parts else "personal_"
         result = {}
         if of_personal[:, 0].any():
-            result = {prefix + name: value for name, value in personal_totals.summary().items()}
+            result = {prefix + name: value for name, value in self._summarize(personal_totals, names).items()}
         per_client = []
         for rows, kind in ((of_global, ""), (of_personal, prefix)):
             each = rows[rows[:, 0] > 0][:, 1:]
             per_client.append(dict(zip(names, each.T.tolist(), strict=True)) if len(each) else {})
-            if len(each):
-                losses = each[:, names.index("loss")].nan_to_num(math.inf)
-                worst = losses.argsort(descending=True)[: -(-len(each) // 10)]
+            if len(each) and ranked_by:
+                costs = each[:, names.index(ranked_by)]
+                if ranked_by == "loss":
+                    costs = costs.nan_to_num(math.inf)
+                else:  # NaN means that the metric is undefined for the client
+                    costs = (-costs if goals[ranked_by] == "max" else costs).nan_to_num(-math.inf)
+                worst = costs.argsort(descending=True)[: -(-len(each) // 10)]
                 means = each[worst].nanmean(0).tolist()
                 result |= {f"{kind}worst_{name}": mean for name, mean in zip(names, means, strict=True)}
         if self.replica.ctx.rank == 0:
@@ -90,7 +98,7 @@ class ClientEvaluation:
         rng = keyed(self.replica.seed, "judged")
         return sorted(rng.choice(clients, MAX_EVALUATED, replace=False).tolist())
 
-    def _evaluate_clients(self, clients: Sequence[int], num_metrics: int) -> tuple[Tensor, Tensor, MetricTotals]:
+    def _evaluate_clients(self, clients: Sequence[int], names: Sequence[str]) -> tuple[Tensor, Tensor, MetricTotals]:
         """Evaluate the global model and the personalized model of each client, and gather the results from all workers.
 
         Returns:
@@ -100,32 +108,52 @@ class ClientEvaluation:
         """
         replica = self.replica
         global_model = self.training.global_model
-        scores = torch.zeros(2, len(clients), 1 + num_metrics, dtype=torch.float64)
+        scores = torch.zeros(2, len(clients), 1 + len(names), dtype=torch.float64)
         personal_totals = MetricTotals(replica.task, self.shapes)
         global_model.set_start()
         for row, client in enumerate(clients):
             if client % replica.ctx.world != replica.ctx.rank:
                 continue
             if not self.rule.parts:
-                scores[0, row] = torch.tensor([1.0, *self._evaluate_model(client).summary().values()])
+                scores[0, row] = self._row_of(self._evaluate_model(client), names)
             if self.rule.rule != "none" and self._personalize_model(client):
                 totals = self._evaluate_model(client)
                 personal_totals.flat += totals.flat
-                scores[1, row] = torch.tensor([1.0, *totals.summary().values()])
+                personal_totals.collect(totals.collected)
+                scores[1, row] = self._row_of(totals, names)
                 global_model.restore()
         scores = torch.stack(replica.link.all_gather(scores.to(replica.ctx.device))).sum(0).cpu()
         personal_totals.join(replica.link, replica.ctx.device)
         return scores[0], scores[1], personal_totals
+
+    def _row_of(self, totals: MetricTotals, names: Sequence[str]) -> Tensor:
+        metrics = self._summarize(totals, names)
+        return torch.tensor([1.0, *(metrics.get(name, math.nan) for name in names)])
+
+    def _summarize(self, totals: MetricTotals, names: Sequence[str]) -> dict[str, float]:
+        """Return the metrics of some clients. Those of a ``PerExample`` may be undefined, as an AUC of one class is."""
+        if not totals.collected:
+            return totals.summary()
+        try:
+            with warnings.catch_warnings(action="ignore"):
+                return totals.summary()
+        except Exception as error:  # summarise has just succeeded on the whole set
+            text = (
+                f"{totals.who}.summarise raises {type(error).__name__} for the examples of some clients, so their "
+                "metrics are NaN. Return NaN from summarise for each metric that is undefined."
+            )
+            self.replica.ctx.emit("warning", text=text, once=True)
+            return dict.fromkeys(names, math.nan)
 
     def _evaluate_model(self, client: int) -> MetricTotals:
         """Evaluate the worker's current model on the client's validation examples."""
         replica = self.replica
         data = replica.validation.sets[0]
         totals = MetricTotals(replica.task, self.shapes)
-        for sums in evaluate_examples(
+        for sums, indices in evaluate_examples(
             self.training, replica.ctx.facts, replica.buffers, data.batches, self.validation[client]
         ):
-            totals.add(sums, data.name)
+            totals.add(sums, data.name, indices)
         return totals
 
     def _personalize_model(self, client: int) -> bool:
@@ -146,10 +174,10 @@ class ClientEvaluation:
 
 def evaluate_examples(
     training: ClientTrainer, facts: Facts, buffers: ModelBuffers, load: Callable[[Indices], Any], examples: Indices
-) -> Iterator[MetricSums]:
-    """Yield the sums of each batch of some validation ``examples``, without changing the model's ``buffers``."""
+) -> Iterator[tuple[MetricSums, Indices]]:
+    """Yield the sums and indices of each batch of ``examples``, without changing the model's ``buffers``."""
     size = EVAL_BATCH_FACTOR * training.batch
     batches = np.split(examples, range(size, len(examples) - facts.least_examples + 1, size))
     with discard_writes(buffers.running_places), evaluating(training.model, facts.evaluates_with_gradients):
         for indices in batches:
-            yield evaluate_batch(training.task, training.model, load(indices))
+            yield evaluate_batch(training.task, training.model, load(indices)), indices

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import itertools
+import zlib
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
+from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
@@ -156,7 +159,7 @@ class DryRun:
                         else:
                             grads = full_backward(outputs, grads, inputs)
 
-        values = [torch.as_tensor(each).detach().cpu().double().flatten() for each in tree_leaves(result)]
+        values = [as_numbers(each) for each in tree_leaves(result)]
         samples = {
             name: p.grad.to_dense().flatten()[:: p.numel() // SAMPLE_SIZE | 1].clone()
             for name, p in staged.model.named_parameters()
@@ -167,3 +170,12 @@ class DryRun:
     def _holding(self, items: range) -> AbstractContextManager[None]:
         elsewhere = {name for name, used in self.uses.items() if not any(item in items for item in used)}
         return replaced_parameters(self.staged.model, meta_parameters(self.staged.model, elsewhere))
+
+
+def as_numbers(value: Any) -> Tensor:
+    """Return a vector by which to compare one value of a result. Text is compared by its checksum."""
+    if isinstance(value, Mapping):
+        return torch.cat([torch.empty(0), *map(as_numbers, tree_leaves(dict(value)))])
+    if value is None or isinstance(value, str | bytes) or (isinstance(value, np.ndarray) and value.dtype.kind in "OSU"):
+        value = zlib.crc32(repr(value).encode())
+    return torch.as_tensor(value).detach().cpu().double().flatten()
