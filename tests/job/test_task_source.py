@@ -103,6 +103,11 @@ def test_a_task_may_derive_from_one_in_another_file(folder: Path, file: str, sou
     assert task_names(source, file) == names
 
 
+def test_the_default_of_several_tasks_is_named_after_the_file(folder: Path) -> None:
+    (folder / "slow_sine.py").write_text("from sine import Sine\nclass Fast(Sine): ...\nclass SlowSine(Sine): ...")
+    assert make_task_ref("slow_sine.py", {}).target.endswith("slow_sine.py:SlowSine")
+
+
 @pytest.mark.parametrize(
     ("task", "kind", "words"),
     [

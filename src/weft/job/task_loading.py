@@ -75,10 +75,11 @@ def load_class(target: str) -> type:
 
 
 def find_class(task: str) -> str:
-    """Find the only task class in a file or module, and return its target, such as "path/to/file.py:Mine".
+    """Find the task class in a file or module, and return its target, such as "path/to/file.py:Mine".
 
     The source is parsed but not executed. Returns "" if ``task`` is the name of a module that does not exist or defines
-    no task. Raises TaskError if ``task`` is a file that defines no task, or if several tasks are defined.
+    no task. Raises TaskError if ``task`` is a file that defines no task, or several of which none is named after
+    the file, as ``FineTune`` is in fine_tune.py.
     """
     place = task.removesuffix(":")
     path = TASK_IMPORTER.check_file(place) if place.endswith(".py") else source_of(place)
@@ -97,6 +98,7 @@ def find_class(task: str) -> str:
             f"{place!r} defines no task. Add a subclass of weft.Task, such as class Mine(weft.Task). If it is a "
             f"script with its own training loop, use {weft_command('launch', place)} (see docs/scripts.md)."
         )
+    names = [name for name in names if name.lower() == path.stem.replace("_", "").lower()] or names
     if len(names) > 1:
         example = weft_command("run", f"{place}:{names[0]}")
         raise TaskError(f"{place!r} defines {len(names)} tasks: {', '.join(names)}. Select one, as in {example}")
