@@ -106,7 +106,12 @@ FEATURES: dict[str, Check] = {
     "[Samplers](samplers.md)": lambda p: not p.workload.is_federated,
     "[Grouping by length](lengths.md)": lambda p: p.capabilities.groups_by_length,
     "[`weft.gather`, `SyncBatchNorm`](recipes.md)": lambda p: not why_no_global_batch(p, config_of(p)),
-    "Schedule-free optimizers": lambda p: p.capabilities.supports_optimizer_modes,
+    "[`weft.PerEpoch`](recipes.md#schedulers-that-count-epochs)": lambda p: (
+        "Per round" if p.workload.is_federated else True
+    ),
+    "[Schedule-free optimizers](recipes.md#schedule-free-optimizers)": lambda p: (
+        p.capabilities.supports_optimizer_modes
+    ),
 }
 
 

@@ -108,6 +108,10 @@ class Plain(weft.Task):
         # It does not depend on the length, so an extended run equals an undisturbed one.
         return torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 0.9**step)
 
+    def plain_schedule(self, optimizer):
+        """Return the scheduler that the plain loop steps after every update."""
+        return self.schedule(optimizer, STEPS)
+
     def catch_up(self, model: nn.Module) -> None:
         """Set what ``after_update`` has set so far. Only the plain loop calls this, after it has rebuilt the task."""
 
@@ -194,6 +198,14 @@ class Padded(Plain):
 
     def num_examples(self, batch):
         return int(length_of(batch["id"]).sum())
+
+
+class DecaysPerEpoch(Plain):
+    def schedule(self, optimizer, total_steps):
+        return weft.PerEpoch(torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.3))
+
+    def plain_schedule(self, optimizer):
+        return torch.optim.lr_scheduler.StepLR(optimizer, 8, 0.3)  # the steps in an epoch
 
 
 class Tied(Plain):
@@ -625,6 +637,13 @@ MODELS = [
         SummedLoss,
         fault="is a sum over the examples",
         only={"source": ("augmented",), "metrics": ("only_loss",)},
+    ),
+    Model(  # docs/recipes.md#schedulers-that-count-epochs
+        "per_epoch",
+        DecaysPerEpoch,
+        only={"source": ("map_style", "set_epoch", "weighted_sampler")},
+        never=("federated",),
+        rejected={"ps": "does not support weft.PerEpoch"},
     ),
     Model("tied", Tied),
     Model("frozen", Frozen),

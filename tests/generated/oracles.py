@@ -48,7 +48,7 @@ def train_plainly(
         model = task.model()
         model.load_state_dict(first_weights)
         optimizer = task.optimizer([parameter for parameter in model.parameters() if parameter.requires_grad])
-        schedule = task.schedule(optimizer, STEPS)
+        schedule = task.plain_schedule(optimizer)
         for _ in range(done):
             optimizer.step()  # without gradients
             schedule.step()

@@ -30,6 +30,8 @@ class EpochSchedule:
 
     def advance_to(self, epoch: int) -> None:
         while self.epoch < epoch:
+            # After a resume, this may precede the first update, about which torch would warn.
+            self.scheduler.optimizer._opt_called = True  # type: ignore[attr-defined]
             self.scheduler.step()
             self.epoch += 1
 

@@ -8,6 +8,7 @@ from torch.utils.data import IterableDataset
 
 from weft.data.seeding import key_int
 from weft.engine.facts import GlobalBatchFacts, ShardingFacts
+from weft.engine.feed.loading.epochs import has_set_epoch, parts_of
 from weft.engine.inspection.fingerprints import initial_fingerprints
 from weft.engine.inspection.rng_state import seed_everything
 from weft.engine.model.config_changes import ConfigChanges
@@ -183,10 +184,13 @@ def check_epochs_known(trial: Trial) -> None:
             f"start=lr_drop cannot find the step of the drop, because {trial.name}.schedule returns weft.PerEpoch and "
             "the length of an epoch is unknown. Set start to a number of steps."
         )
-    may_vary = is_unknown or trial.config.sampling is not None or isinstance(trial.data.train, IterableDataset)
-    if may_vary and not pattern.capabilities.workers_run_optimizer:
+    if pattern.capabilities.workers_run_optimizer:
+        return
+    train = trial.data.train
+    is_stream = is_unknown or isinstance(train, IterableDataset)
+    if is_stream or trial.config.sampling is not None or any(map(has_set_epoch, parts_of(train, set()))):
         raise Incompatible(
-            f"Pattern {pattern.name!r} does not support weft.PerEpoch with a stream or a train_sampler, because its "
-            "servers do not see where such an epoch ends. Return a scheduler that counts updates, or use --pattern "
-            "allreduce."
+            f"Pattern {pattern.name!r} does not support weft.PerEpoch with a stream, a train_sampler or set_epoch, "
+            "because its servers do not see where such an epoch ends. Return a scheduler that counts updates, or use "
+            "--pattern allreduce."
         )
