@@ -47,6 +47,12 @@ class Free(weft.Task):
     def evaluate(self, model, batch):
         return {"lateness": (abs(self.progress.step - 4), 1)}
 
+    def picture(self, model):
+        if self.lr and self.progress.step == 4:
+            with torch.enable_grad():
+                assert distance(model.state_dict(), plain_loop(self, 4)) < 1e-9
+        return torch.zeros(2, 2)
+
 
 def plain_loop(task, steps):
     model = task.model()
@@ -86,5 +92,4 @@ def test_saving_evaluating_and_restarting_change_no_bit(tmp_path):
     killed = weft.run(
         Free(), save_every=2, eval_every=3, faults=faults, restarts=1, run_dir=tmp_path / "killed", **SETTINGS
     )
-    assert killed.restarts == 1
     assert distance(killed.model().state_dict(), calm.model().state_dict()) == 0

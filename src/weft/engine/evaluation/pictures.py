@@ -21,10 +21,10 @@ def has_picture(task: Task) -> bool:
     return type(task).picture is not Task.picture
 
 
-def emit_picture(ctx: Context, task: Task, model: nn.Module) -> None:
+def emit_picture(ctx: Context, task: Task, model: nn.Module, optimizer: torch.optim.Optimizer | None = None) -> None:
     """Emit a "picture" event if the task defines ``picture``."""
     if has_picture(task):
-        with evaluating(model):
+        with evaluating(model, optimizer=optimizer):
             ctx.emit("picture", png=picture_of(task, model))
 
 

@@ -143,10 +143,14 @@ class Validation:
     def check(self) -> None:
         """Check early that evaluation works. All ranks call this after their first step."""
 
+    @property
+    def _switched_optimizer(self) -> Any:
+        return self.worker.optimizer if self.ctx.pattern.capabilities.supports_optimizer_modes else None
+
     def draw(self) -> None:
         """Emit the task's picture for the report."""
         if self.ctx.rank == 0:
-            emit_picture(self.ctx, self.ctx.task, self.worker.model)
+            emit_picture(self.ctx, self.ctx.task, self.worker.model, self._switched_optimizer)
 
     def evaluate_part(self, part: int, num_parts: int) -> MetricTotals:
         """Split each validation set into ``num_parts`` parts, and return the metric totals of one of them."""
@@ -176,12 +180,9 @@ class Validation:
         ctx = self.ctx
         worker = self.worker
         seed_torch(key_int(worker.seed, "evaluate"))
-        optimizer = None
-        if ctx.pattern.capabilities.supports_optimizer_modes:
-            optimizer = worker.optimizer
         with (
             discard_writes(worker.buffers.running_places),
-            evaluating(worker.model, ctx.facts.evaluates_with_gradients, optimizer),
+            evaluating(worker.model, ctx.facts.evaluates_with_gradients, self._switched_optimizer),
         ):
             yield
 
