@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 import torch
 from tests.generated.entries import Setting
-from tests.generated.models import Plain, tokens_of
+from tests.generated.models import Plain
 
 import weft
 from weft.data import Shards
@@ -46,16 +46,15 @@ class WithNamedSets(Logging):
 
 
 class WithPerExample(WithNamedSets):
-    def scores(self, model, ids):
-        return self.logits(model, tokens_of(ids)).flatten(1)[:, 0]
+    """Collects values that every model has. Each identifies its example."""
 
     def evaluate(self, model, batch):
         names = [str(each) for each in batch["id"].tolist()]
-        return {"rows": weft.PerExample({"name": names, "score": self.scores(model, batch["id"])})}
+        return {"rows": weft.PerExample({"name": names, "id": batch["id"]})}
 
     def summarise(self, totals):
         rows = totals["rows"]
-        return {"ids": ordered_sum(map(int, rows["name"])), "scores": ordered_sum(rows["score"].tolist())}
+        return {"names": ordered_sum(map(int, rows["name"])), "ids": ordered_sum(rows["id"].tolist())}
 
 
 def ordered_sum(values) -> float:
@@ -99,9 +98,8 @@ class PlainMetrics:
             )
             assert history[-1][f"{name}/loss"] == pytest.approx(loss, rel=1e-9), f"{name}/loss is not {loss}."
             if isinstance(self.task, WithPerExample):
-                scores = torch.cat([self.task.scores(self.model, each) for each in batches]).tolist()
-                assert history[-1][f"{name}/ids"] == ordered_sum(ids), f"The examples of {name} are out of order."
-                assert history[-1][f"{name}/scores"] == pytest.approx(ordered_sum(scores), rel=1e-7)
+                for metric in (f"{name}/names", f"{name}/ids"):
+                    assert history[-1][metric] == ordered_sum(ids), f"{metric} shows other examples or another order."
         return ["metrics"]
 
 

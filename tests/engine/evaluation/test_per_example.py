@@ -278,7 +278,7 @@ def test_a_real_site_rejects_values_per_example(tmp_path):
             consortium.start_site(name, task=ScoringClinic)
         consortium.serve(weft.Federated(rounds=1), ScoringClinic())
         assert not consortium.present
-        assert "not allowed at a real site" in consortium.log("east")
+        assert "not allowed at a real site" in str(consortium.sites["east"].failure)
 
 
 def test_a_real_site_needs_no_validation_loss(tmp_path):

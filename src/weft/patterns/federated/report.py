@@ -65,7 +65,7 @@ def about_clients(options: FederatedOptions, values: Mapping[str, Any] | None) -
     charts = []
     rows = []
     arms = {"global model": values["metrics"], f"{options.personal}": values["personal"]}
-    for name in next(metrics for metrics in arms.values() if metrics):
+    for name in values["metrics"] or values["personal"]:
         lines = []
         for arm, metrics in arms.items():
             if each := sorted(x for x in metrics.get(name, ()) if x is not None):
