@@ -4,10 +4,11 @@
 
 With `--data coco`, it reads coco/annotations/instances_train.json and the images in coco/train/, and likewise for val.
 The names may have a suffix, as in train2017. Photos need a pretrained model, as in `-t model=FOLDER -t size=512`.
+Many checkpoints on the hub, such as facebook/detr-resnet-50, also need the timm package.
 
-Weft warns that this loss depends on how the batch is divided. DETR averages its box losses over boxes and its class loss
-over weighted queries, so no single weight per worker is right for both. As with DistributedDataParallel, several workers
-therefore get a slightly different gradient than one.
+Weft warns about this loss, because it depends on how the batch is divided. DETR averages its box losses over boxes and
+its class loss over weighted queries, so no `num_examples` is right for both. As with DistributedDataParallel, several
+workers therefore get a slightly different gradient than one.
 """
 
 import contextlib

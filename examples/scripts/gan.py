@@ -26,8 +26,8 @@ LATENT = 16
 parser = argparse.ArgumentParser()
 parser.add_argument("--data", help="a folder of images; default: scikit-learn's handwritten digits")
 parser.add_argument("--size", type=int, default=8)
-parser.add_argument("--lr", type=float, default=1e-3)
-parser.add_argument("--epochs", type=int, default=80)
+parser.add_argument("--lr", type=float, default=5e-4)
+parser.add_argument("--epochs", type=int, default=50)
 args = parser.parse_args()
 
 
@@ -45,7 +45,10 @@ def load_images():
 
 
 def mlp(inputs, outputs):
-    return [nn.Linear(inputs, 128), nn.LeakyReLU(0.2), nn.Linear(128, 128), nn.LeakyReLU(0.2), nn.Linear(128, outputs)]
+    layers = []
+    for features in (inputs, 128):
+        layers += [nn.Linear(features, 128), nn.LayerNorm(128), nn.LeakyReLU(0.2)]
+    return [*layers, nn.Linear(128, outputs)]
 
 
 def frechet_distance(real, generated):
