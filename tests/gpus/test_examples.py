@@ -12,6 +12,7 @@ import torch
 from safetensors.torch import load_model
 from tests.scripts.ddp import test_frameworks as frameworks
 from tests.scripts.test_guide import SHORT, trained
+from tests.support import gallery_files
 from tests.support.new_process import in_new_process
 from tests.support.pretrained import save_model, save_texts
 from tests.support.reference import distance
@@ -47,6 +48,7 @@ RUNS = {
     "recommend": {},
     "image_folder.py": {"task_options": {"data": "shapes"}, "loaders": 2},
     "fine_tune.py": {"task_options": {"model": "bert", "data": "texts.csv"}},
+    **{name: {"task_options": options, "batch": 4} for name, options in gallery_files.OPTIONS.items()},
     "flower/digits_task.py": {"pattern": weft.Federated(rounds=2), "steps": None},
     "sites/tumors.py": {"pattern": weft.Federated(rounds=2), "steps": None},
 }
@@ -67,7 +69,8 @@ def on_gpus(test):
 
 def test_every_task_and_example_file_is_listed():
     files = {str(path.relative_to(EXAMPLES)) for path in EXAMPLES.rglob("*.py")}
-    assert {*RUNS, *PROGRAMS, *WITHOUT_TENSORS} == {*TASKS, *files}
+    runs = {name.partition(":")[0] for name in RUNS}
+    assert {*runs, *PROGRAMS, *WITHOUT_TENSORS} == {*TASKS, *files}
 
 
 def check_run(folder):
@@ -81,7 +84,7 @@ def check_run(folder):
 @pytest.mark.parametrize("name", rest_soak(RUNS, keep=7))
 def test_task_trains_on_gpus_and_exports(tmp_path, monkeypatch, name):
     monkeypatch.chdir(tmp_path)
-    if name == "fine_tune.py":
+    if name == "fine_tune.py" or name in gallery_files.OPTIONS:
         monkeypatch.setenv("HF_HUB_OFFLINE", "1")
         monkeypatch.setenv("USE_HUB_KERNELS", "NO")  # on GPUs, transformers would download kernels
         pytest.importorskip("peft")
@@ -89,6 +92,8 @@ def test_task_trains_on_gpus_and_exports(tmp_path, monkeypatch, name):
         save_texts(Path("texts.csv"))
     if name == "image_folder.py":
         runpy.run_path(EXAMPLES / name)["write_sample"]("shapes", per_class=30)
+    if name in gallery_files.OPTIONS:
+        gallery_files.write_files()
     if name == "sites/tumors.py":
         runpy.run_path(EXAMPLES / "sites" / "make_data.py")
     task = name if name in TASKS else str(EXAMPLES / name)
