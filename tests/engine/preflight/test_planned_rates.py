@@ -1,5 +1,7 @@
 """The plan's learning rates, and the warning about a scheduler that seems to count epochs."""
 
+import pkgutil
+
 import pytest
 import torch
 from tests.support.preflight import facts_of
@@ -10,6 +12,7 @@ from weft.config import Sampling
 from weft.engine.preflight import learning_rates
 from weft.engine.preflight.learning_rates import DryRun, RunLength
 from weft.task import Parameters
+from weft.tasks import TASKS
 
 pytestmark = pytest.mark.full
 
@@ -108,3 +111,12 @@ def test_sampled_rates_equal_a_plain_loop(monkeypatch, make):
 )
 def test_the_drop_follows_the_warmup_and_counts_updates(make, step):
     assert learning_rates.find_lr_drop(dry_run(make, 90)) == step
+
+
+@pytest.mark.parametrize("name", TASKS)
+def test_no_built_in_task_gets_the_warning(name):
+    task = pkgutil.resolve_name(TASKS[name].target)()
+    for steps in (20, 300, 5000):
+        run = dry_run(task.schedule, steps)
+        if run.scheduler is not None:
+            assert not learning_rates.early_decay_warning(run, learning_rates.sample_rates(run))
