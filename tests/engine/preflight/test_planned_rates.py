@@ -115,7 +115,8 @@ def test_the_drop_follows_the_warmup_and_counts_updates(make, step):
 
 @pytest.mark.parametrize("name", TASKS)
 def test_no_built_in_task_gets_the_warning(name):
-    task = pkgutil.resolve_name(TASKS[name].target)()
+    options = {"data": __file__} if name == "text" else {}
+    task = pkgutil.resolve_name(TASKS[name].target)(**options)
     for steps in (20, 300, 5000):
         run = dry_run(task.schedule, steps)
         if run.scheduler is not None:
