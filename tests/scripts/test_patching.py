@@ -2,7 +2,7 @@
 
 import torch.distributed as dist
 
-from weft.scripts.patching import Patches
+from weft.user_code.patching import Patches
 
 
 def test_undo_restores_a_native_method():

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
-from weft.scripts.file_changes import CHANGES, changed_paths, is_within
+from weft.user_code.file_changes import CHANGES, changed_paths, is_within
 from weft.utils.digests import hex_digest
 
 MAX_BYTES = 16 << 20  # a larger file is compared by evenly spaced blocks

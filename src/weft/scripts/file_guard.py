@@ -14,7 +14,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from weft.scripts.file_changes import CHANGES, changed_paths, exempt_folders, is_within
+from weft.user_code.file_changes import CHANGES, changed_paths, exempt_folders, is_within
 
 ENTRIES = "journal.jsonl"
 

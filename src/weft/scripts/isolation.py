@@ -24,8 +24,8 @@ from typing import Any
 
 from weft.errors import Incompatible
 from weft.machine.linux import replace_link
-from weft.scripts.file_changes import CHANGES, changed_paths, entry_path, exempt_folders, is_within, watch_files
-from weft.scripts.patching import Patches
+from weft.user_code.file_changes import CHANGES, changed_paths, entry_path, exempt_folders, is_within, watch_files
+from weft.user_code.patching import Patches
 
 MIRROR = ".mirror"
 #: Small files in the working directory and in output folders are copied up front, which also protects them from

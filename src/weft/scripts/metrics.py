@@ -12,8 +12,8 @@ from types import ModuleType
 from typing import Any
 
 from weft.errors import ConfigError
-from weft.scripts.patching import Patches
 from weft.user_code.import_watch import when_imported
+from weft.user_code.patching import Patches
 
 Log = Callable[[dict[str, float]], None]
 

@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any, Protocol
 from weft.errors import ConfigError, DeadlineExceeded, Mismatch, PeerLost, WeftError, to_wire
 from weft.scripts.argument_files import ArgumentFiles
 from weft.scripts.hints import DECIDE_TOGETHER, hint_for, line_of_script
-from weft.scripts.patching import Patches
 from weft.scripts.spec import ScriptRequest, ScriptSpec, say
+from weft.user_code.patching import Patches
 from weft.utils.tracebacks import is_own
 
 if TYPE_CHECKING:

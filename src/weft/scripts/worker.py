@@ -16,12 +16,12 @@ import msgspec
 from weft.clusters.forked_process import ForkedProcessHandle
 from weft.clusters.network_interfaces import interface_of, listen_on_free_port
 from weft.scripts.argument_files import ArgumentFiles
-from weft.scripts.file_changes import watch_files
 from weft.scripts.file_guard import FileGuard
 from weft.scripts.isolation import Mirror
 from weft.scripts.metrics import capture_output, parse_metric
 from weft.scripts.process import Process, this_process
 from weft.scripts.spec import ScriptSpec, thread_variables
+from weft.user_code.file_changes import watch_files
 from weft.user_code.import_watch import when_imported
 from weft.user_code.pinned_sources import PinnedLoader
 

@@ -17,7 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils._pytree import tree_leaves
 
 from weft.scripts.ddp.interception import eager
-from weft.scripts.patching import Patches
+from weft.user_code.patching import Patches
 
 #: The prefixes of the methods of ``ProcessGroup`` that may wait for other ranks.
 COLLECTIVES = ("all", "barrier", "broadcast", "gather", "monitored_barrier", "reduce", "scatter")

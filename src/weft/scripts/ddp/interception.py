@@ -27,9 +27,9 @@ from weft.clusters.base import resolve
 from weft.errors import Incompatible
 from weft.internals.ddp import MANUAL_FINALIZATION, UNMODIFIED_SCRIPTS
 from weft.scripts.metrics import capture_framework_logs
-from weft.scripts.patching import Patches
 from weft.scripts.process import Process, this_process
 from weft.user_code.import_watch import when_imported
+from weft.user_code.patching import Patches
 
 #: Methods of the wrapper that conflict with Weft's hook, and what a script does with each.
 OWN_COMMUNICATION = {

@@ -29,9 +29,9 @@ from weft.scripts.launch.node_attempt import NodeAttempt
 from weft.scripts.launch.supervisor import stop_message
 from weft.scripts.launch.torchrun_options import parse_options
 from weft.scripts.node_handle import GATEWAY
-from weft.scripts.patching import Patches
 from weft.scripts.request import make_config, open_folder
 from weft.scripts.spec import ScriptRequest, ScriptSpec, say, thread_variables
+from weft.user_code.patching import Patches
 from weft.utils.tracebacks import PACKAGE, one_line
 
 RECOVERY_RESTARTS = 3  # all nodes must give up together, so they cannot decide by the kind of failure

@@ -27,7 +27,7 @@ from weft.scripts.ddp.recovery.framework import Framework, class_names, named_ca
 from weft.scripts.ddp.recovery.live_state import is_storable
 from weft.scripts.ddp.recovery.recovery import Recovery
 from weft.scripts.ddp.recovery.training_call import TrainingCall
-from weft.scripts.patching import Patches
+from weft.user_code.patching import Patches
 
 FILE = "lightning.ckpt"
 TENSOR = "weft-tensor:"  # with an index, this stands in that file for a tensor that Weft stores

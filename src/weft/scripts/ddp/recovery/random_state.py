@@ -12,7 +12,7 @@ from torch import Tensor
 from torch.utils.data import dataloader
 
 from weft.engine.inspection.rng_state import host_rng_state, set_host_rng_state
-from weft.scripts.patching import Patches
+from weft.user_code.patching import Patches
 
 RandomState = dict[str, Tensor]
 

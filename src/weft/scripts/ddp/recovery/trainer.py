@@ -25,7 +25,7 @@ from weft.scripts.ddp.recovery.checkpoints import Restored
 from weft.scripts.ddp.recovery.framework import Framework, class_names, named_callbacks
 from weft.scripts.ddp.recovery.recovery import Recovery
 from weft.scripts.ddp.recovery.training_call import TrainingCall
-from weft.scripts.patching import Patches
+from weft.user_code.patching import Patches
 from weft.utils.name_lists import abbreviate_names
 
 STATE = "trainer_state.json"

@@ -27,10 +27,10 @@ from weft.scripts.ddp.recovery.live_state import LiveState, is_storable
 from weft.scripts.ddp.recovery.outputs import Outputs, flush_events
 from weft.scripts.ddp.recovery.random_state import LoaderDraws, random_state, set_random_state
 from weft.scripts.ddp.recovery.recovery import Recovery, write_call
-from weft.scripts.patching import Patches
 from weft.scripts.recorder import describe_pattern
 from weft.scripts.request import has_settings
 from weft.scripts.spec import say
+from weft.user_code.patching import Patches
 from weft.utils.name_lists import abbreviate_names
 from weft.verification import Check, Verifier, is_due
 

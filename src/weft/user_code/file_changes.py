@@ -13,8 +13,8 @@ from collections.abc import Callable, Iterator
 from types import ModuleType
 from typing import Any
 
-from weft.scripts.patching import Patches
 from weft.user_code.import_watch import when_imported
+from weft.user_code.patching import Patches
 
 CACHE_VARIABLES = (
     *("XDG_CACHE_HOME", "XDG_CONFIG_HOME", "HF_HOME", "HF_HUB_CACHE", "HF_DATASETS_CACHE", "TORCH_HOME"),
