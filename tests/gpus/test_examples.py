@@ -4,6 +4,7 @@ import json
 import math
 import runpy
 import shutil
+import subprocess
 from functools import partial
 from pathlib import Path
 
@@ -47,6 +48,9 @@ RUNS = {
     "wordvec": {},
     "recommend": {},
     "image_folder.py": {"task_options": {"data": "shapes"}, "loaders": 2},
+    "detection.py": {"batch": 8},
+    "segmentation.py": {},
+    "diffusion.py": {"task_options": {"width": 8, "sampling_steps": 1}},
     "fine_tune.py": {"task_options": {"model": "bert", "data": "texts.csv"}},
     **{name: {"task_options": options, "batch": 4} for name, options in gallery_files.OPTIONS.items()},
     "flower/digits_task.py": {"pattern": weft.Federated(rounds=2), "steps": None},
@@ -56,6 +60,7 @@ RUNS = {
 PROGRAMS = {
     "elastic_averaging.py",  # in tests/patterns/custom/
     "hospitals.py",
+    "scripts/gan.py",
     "flower/digits_app.py",
     *(f"scripts/{name}_{when}.py" for name in SHORT for when in ("before", "after")),
     *(f"unmodified/with_{kind}.py" for kind in frameworks.KINDS),
@@ -94,6 +99,9 @@ def test_task_trains_on_gpus_and_exports(tmp_path, monkeypatch, name):
         runpy.run_path(EXAMPLES / name)["write_sample"]("shapes", per_class=30)
     if name in gallery_files.OPTIONS:
         gallery_files.write_files()
+    if name in ("detection.py", "diffusion.py"):
+        monkeypatch.setenv("USE_HUB_KERNELS", "NO")
+        pytest.importorskip("diffusers")
     if name == "sites/tumors.py":
         runpy.run_path(EXAMPLES / "sites" / "make_data.py")
     task = name if name in TASKS else str(EXAMPLES / name)
@@ -101,8 +109,9 @@ def test_task_trains_on_gpus_and_exports(tmp_path, monkeypatch, name):
     check_run("run")
     events = list(read_events(Path("run", "events.jsonl")))
     assert {event.member for event in events if "peak_gpu_bytes" in event.values} == {0, 1}
-    assert any(event.kind == "picture" for event in events) == (name == "field")
-    assert all(map(math.isfinite, [result.loss, *result.metrics.values()]))
+    assert any(event.kind == "picture" for event in events) == (name in ("field", "diffusion.py"))
+    assert all(map(math.isfinite, result.metrics.values()))
+    assert math.isfinite(result.loss) or name == "detection.py"  # which has no validation loss
     load_model(result.model(), weft.export("run").path)
 
 
@@ -151,6 +160,14 @@ def check_guide_scripts(folder):
 @pytest.mark.soak
 def test_the_attached_scripts(tmp_path):
     in_new_process(check_guide_scripts, tmp_path)
+
+
+@on_gpus
+@pytest.mark.soak
+def test_the_gan(tmp_path):
+    command = [*frameworks.LAUNCH, "--workers=2", "--run-dir=run", EXAMPLES / "scripts" / "gan.py", "--epochs=1"]
+    subprocess.run(command, cwd=tmp_path, check=True, timeout=280)
+    check_run(tmp_path / "run")
 
 
 @on_gpus
