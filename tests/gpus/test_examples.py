@@ -89,6 +89,8 @@ def check_run(folder):
 @pytest.mark.parametrize("name", rest_soak(RUNS, keep=7))
 def test_task_trains_on_gpus_and_exports(tmp_path, monkeypatch, name):
     monkeypatch.chdir(tmp_path)
+    if name == "graphs.py" and torch.__version__.endswith("+cpu"):
+        pytest.xfail("torch_geometric calls torch.__config__.show(), which the GPU simulator does not support")
     if name == "fine_tune.py" or name in gallery_files.OPTIONS:
         monkeypatch.setenv("HF_HUB_OFFLINE", "1")
         monkeypatch.setenv("USE_HUB_KERNELS", "NO")  # on GPUs, transformers would download kernels
