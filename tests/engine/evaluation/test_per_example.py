@@ -178,7 +178,6 @@ class Returning(Base):
         (lambda x: x[:, 0], "weft.PerExample"),
         (lambda x: weft.PerExample(x.flatten()), "length 6 for a batch of 2"),
         (lambda x: weft.PerExample({"mean": x.mean()}), "column 'mean', is a single value"),
-        (lambda x: weft.PerExample(x @ x.T), "pass a list"),
         (lambda x: weft.PerExample([object()] * len(x)), "type object"),
         (lambda x: weft.PerExample(torch.zeros(len(x), 11 << 20, dtype=torch.uint8)), "583 MiB. The limit is 512"),
     ],
@@ -289,3 +288,41 @@ def test_a_real_site_needs_no_validation_loss(tmp_path):
         consortium.train(1)
         metrics = server.evaluate(consortium.ask, consortium.present)
     assert metrics["target"] == pytest.approx(Clinic().data()[1].tensors[1].mean().item())
+
+
+def test_rows_may_be_squeezed_or_differ_in_length():
+    scalar = torch.tensor(3.0)
+    per_example.check_length(scalar, 1, "")
+    for first, expected in [(torch.ones(2), [1, 1, 3]), (torch.ones(2, 2), [[1, 1], [1, 1], [3]])]:
+        last = scalar if first.dim() == 1 else scalar[None]
+        batches = [per_example.pack_batch(np.array([2]), last), per_example.pack_batch(np.arange(2), first)]
+        assert [row.tolist() for row in per_example.in_dataset_order(batches, "")] == expected
+
+
+def test_trials_of_the_last_step_leave_its_files_alone(tmp_path):
+    file = tmp_path / "final.pt"
+    file.write_text("trained")
+
+    class Saving(Base):
+        def loss(self, model, batch):
+            if self.progress.step >= self.progress.total_steps - 1:
+                torch.save(model.state_dict(), file)
+            return super().loss(model, batch)
+
+    assert not facts_of(Saving(), steps=9).warnings
+    assert file.read_bytes() == b"trained"
+
+
+def test_an_optimizer_whose_train_only_undoes_eval_is_accepted():
+    class Swapping(torch.optim.SGD):
+        def eval(self):
+            self.backup = []
+
+        def train(self):
+            del self.backup
+
+    class Averaged(Base):
+        def optimizer(self, params):
+            return Swapping(params, lr=0.1)
+
+    assert facts_of(Averaged()).optimizer.name == "Swapping"

@@ -62,6 +62,8 @@ def dry_run(make, steps):
         (lambda o, n: weft.PerEpoch(lr.StepLR(o, 3)), 90, "0.001 at the end (StepLR, stepped per epoch)", ""),
         (warm_cosine, 10**9, "0.01 at the start, 0.1 at the peak, 0.002 at the end", ""),
         (lambda o, n: lr.MultiplicativeLR(o, lambda step: 1.0), 10**9, "not computed beyond it", ""),
+        (lambda o, n: warm_cosine(o, 20), 200, "stepped per update", "oscillates"),
+        (lambda o, n: weft.PerEpoch(lr.OneCycleLR(o, 0.1, n)), 90, "stepped per epoch", "only 9 times"),
     ],
 )
 def test_description_and_warning(make, steps, text, warning):
@@ -69,6 +71,11 @@ def test_description_and_warning(make, steps, text, warning):
     assert text in facts.learning_rate
     assert len(facts.warnings) == bool(warning)
     assert all(warning in each and "weft.PerEpoch" in each for each in facts.warnings)
+
+
+def test_a_scheduler_that_ends_too_early_is_reported():
+    (warning,) = facts_of(Scheduled(lambda o, n: lr.OneCycleLR(o, 0.1, 80)), steps=90).warnings
+    assert "OneCycleLR failed after step 81 of 90" in warning
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ from tests.support.preflight import facts_of
 from tests.support.reference import Regression
 
 import weft
-from weft.engine.preflight.unused_methods import near_miss_warnings
+from weft.engine.preflight.probes.unused_methods import near_miss_warnings
 
 
 @pytest.mark.parametrize(

@@ -59,6 +59,8 @@ def check_length(values: Any, num_examples: int, subject: str) -> None:
         for key, column in values.items():
             check_length(column, num_examples, f"{subject}, column {key!r},")
         return
+    if isinstance(values, Tensor) and values.dim() == 0 and num_examples == 1:
+        values.unsqueeze_(0)  # squeeze() has removed the batch dimension too
     has_entries = isinstance(values, list) or (isinstance(values, Tensor) and values.dim() > 0)
     if not has_entries or len(values) != num_examples:
         found = f"has length {len(values)}" if has_entries else "is a single value"
@@ -96,11 +98,11 @@ def _concatenate(batches: Sequence[Any], order: Indices, subject: str) -> Any:
     if others:
         raise TaskError(
             f"{subject} is {first} for one batch and {others[0]} for another, so they cannot be concatenated. Return "
-            "the same structure for every batch. If the shapes vary, pass a list, as in weft.PerExample(list(tensor))."
+            "the same structure for every batch."
         )
     if isinstance(batches[0], dict):
         return {key: _concatenate([batch[key] for batch in batches], order, subject) for key in batches[0]}
-    if isinstance(batches[0], Tensor):
+    if isinstance(batches[0], Tensor) and len({batch.shape[1:] for batch in batches}) == 1:
         return torch.cat(list(batches))[torch.from_numpy(order)]
     items = [item for batch in batches for item in batch]
     return [items[position] for position in order]
@@ -109,7 +111,7 @@ def _concatenate(batches: Sequence[Any], order: Indices, subject: str) -> Any:
 def _describe(values: Any) -> str:
     if isinstance(values, dict):
         return f"a dict with the keys {sorted(values, key=str)}"
-    return f"a tensor with rows of shape {tuple(values.shape[1:])}" if isinstance(values, Tensor) else "a list"
+    return f"a tensor with {values.dim()} dimension(s)" if isinstance(values, Tensor) else "a list"
 
 
 def _encode_tensor(tensor: Tensor) -> msgspec.msgpack.Ext:

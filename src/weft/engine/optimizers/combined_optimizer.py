@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any, cast
 
 from torch.optim import Optimizer
@@ -18,7 +19,9 @@ def build_optimizer(task: Task, params: Parameters) -> Optimizer:
     if isinstance(result, list | tuple) and result and all(isinstance(part, Optimizer) for part in result):
         result = CombinedOptimizer(result) if len(result) > 1 else result[0]
     if has_modes(result):
-        result.train()  # schedule-free optimizers start in eval mode
+        # Schedule-free optimizers start in eval mode. For others, train() may work only after eval().
+        with suppress(Exception):
+            result.train()
     return cast(Optimizer, result)  # the preflight rejects anything else
 
 

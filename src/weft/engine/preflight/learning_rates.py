@@ -19,6 +19,7 @@ from weft.engine.optimizers.combined_optimizer import build_optimizer
 from weft.engine.optimizers.epoch_schedule import scheduler_of
 from weft.task import Parameters, PerEpoch, Task
 from weft.task_support.progress import progress_at
+from weft.utils.tracebacks import one_line
 
 MAX_STEPPED = 10_000  # the plan samples the rest of a longer schedule
 MAX_STEPPING_S = 2.0  # a custom scheduler may be slow
@@ -66,6 +67,7 @@ class DryRun:
     def __init__(self, task: Task, params: Parameters, length: RunLength) -> None:
         self.task = copy(task)  # a task may store its optimizer
         self.length = length
+        self.error: Exception | None = None  # that has ended ``sample_rates``
         self._epochs = length.epochs
         with self._at(0):
             self.optimizer = build_optimizer(self.task, params)
@@ -146,7 +148,7 @@ def sample_rates(run: DryRun) -> dict[int, float]:
     """Return the largest learning rate by the number of preceding updates, as far as it is cheap to compute."""
     rates = {}
     deadline = time.monotonic() + MAX_STEPPING_S
-    with suppress(Exception):  # the scheduler may need what training computes
+    try:
         for step in run:
             rates[step] = largest_rate(run.optimizer) or 0.0
             if len(rates) == MAX_STEPPED or time.monotonic() > deadline:
@@ -156,6 +158,8 @@ def sample_rates(run: DryRun) -> dict[int, float]:
                 if not run.seek(index):
                     break
                 rates[run.step_of(index)] = largest_rate(run.optimizer) or 0.0
+    except Exception as error:
+        run.error = error
     return rates
 
 
@@ -188,7 +192,33 @@ def forecast_rates(
     last = max(rates)
     end = "the end" if last == run.step_of(run.count - 1) else f"step {last + 1:,}, and not computed beyond it"
     text = f"{rates[0]:.3g} at the start, {max(rates.values()):.3g} at the peak, {rates[last]:.3g} at {end} {how}"
-    return text, early_decay_warning(run, rates)
+    if run.error is not None and type(scheduler) in (*SEEKABLE, lr_scheduler.SequentialLR):  # others may need training
+        return text, (
+            f"In a trial, {name} failed after step {last + 1:,} of {length.steps:,} ({one_line(run.error)}), which "
+            "would end the run. Derive the scheduler's settings from total_steps."
+        )
+    return text, early_decay_warning(run, rates) or slow_schedule_warning(run)
+
+
+def declared_lengths(scheduler: Any, *attributes: str) -> set[int]:
+    """Return the lengths that a scheduler or its last phase has in ``attributes``, with and without earlier phases."""
+    start = 0
+    if type(scheduler) is lr_scheduler.SequentialLR:
+        start = max(scheduler._milestones, default=0)
+        scheduler = scheduler._schedulers[-1]
+    lengths = (getattr(scheduler, name, None) for name in attributes)
+    return {length + offset for length in lengths if isinstance(length, int) for offset in (0, start)}
+
+
+def slow_schedule_warning(run: DryRun) -> str:
+    """Return a warning if a scheduler counts updates but is stepped once per epoch, or ""."""
+    steps = run.length.steps
+    if run.count == steps or steps not in declared_lengths(run.scheduler, "T_max", "total_steps", "total_iters"):
+        return ""
+    return (
+        f"{type(run.scheduler).__name__} is set up for {steps:,} steps, but weft.PerEpoch steps it only {run.count:,} "
+        "times. Remove weft.PerEpoch, or use self.progress.total_epochs instead of total_steps."
+    )
 
 
 def early_decay_warning(run: DryRun, rates: dict[int, float]) -> str:
@@ -202,7 +232,7 @@ def early_decay_warning(run: DryRun, rates: dict[int, float]) -> str:
     # A cosine does not stay at its minimum.
     floor = VANISHED * max(rates.values())
     useful_steps = max((step + 1 for step, rate in rates.items() if rate > floor), default=0)
-    if isinstance(run.scheduler, lr_scheduler.CosineAnnealingLR) and run.scheduler.T_max == epochs <= EARLY * steps:
+    if epochs in declared_lengths(run.scheduler, "T_max") and epochs <= EARLY * steps:
         problem = f"reaches its minimum after {epochs:,} of {steps:,} steps, and then oscillates"
     elif 0 < useful_steps <= EARLY * max(rates):
         problem = f"stays at 1% of its peak or less after {useful_steps:,} of {steps:,} steps"

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Mapping
 from contextlib import nullcontext
-from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 from torch import nn
@@ -17,33 +15,21 @@ from weft.engine.evaluation.per_example import check_size
 from weft.engine.evaluation.pictures import has_picture, picture_of
 from weft.engine.evaluation.validation import EVAL_BATCH_FACTOR
 from weft.engine.metric_goals import PER_EXAMPLE, goals_of, qualified
+from weft.engine.preflight.later_steps import FileProtected, at_later_step
+from weft.engine.preflight.probes.metrics import quiet_summary
+from weft.engine.preflight.trial_state import Trial
 from weft.engine.preflight.trial_step import snapshot, written
+from weft.engine.preflight.tried_task import EvaluationFindings
 from weft.engine.side_effects import preserve_model_state, undoing_side_effects
 from weft.errors import Incompatible, TaskError, WeftError
 from weft.task import Task
-from weft.task_support.progress import progress_at, read_fields
+from weft.task_support.progress import read_fields
 from weft.utils.status import report_status
 from weft.utils.tracebacks import one_line
-
-if TYPE_CHECKING:
-    from weft.engine.preflight.trial_state import Trial
 
 FIRST_SIZE = 2
 SECOND_SIZE = EVAL_BATCH_FACTOR  # it divides the size of a run's full validation batches
 GROWTH = 8  # of the number of examples, while summarise fails
-
-
-class EvaluationFindings(NamedTuple):
-    """The findings from a task's first evaluation."""
-
-    shapes: dict[str, tuple[int, ...]]  # the shape of each sum, by name
-    with_gradients: bool  # the task computes gradients during evaluation
-    writes: str  # describes a write to a parameter, or is empty
-    goals: dict[str, str]  # the direction in which each metric improves (see ``goals_of``)
-    changed_attributes: list[str]  # the task's attributes that the evaluation changes
-    has_state: bool  # it changes attributes of the task or of the model
-    batches: list[Any]  # a small one from each validation set
-    warning: str  # about an error at the last step's progress, or empty
 
 
 class TrialSet:
@@ -102,12 +88,6 @@ class TrialSet:
     def _evaluate(self, indices: Indices, totals: MetricTotals) -> None:
         sums, _ = first_evaluation(self.trial.task, self.trial.model, self.loader(indices))
         totals.add(sums, self.name, indices)
-
-
-def quiet_summary(totals: MetricTotals) -> dict[str, float]:
-    """Summarize a few examples, without the warnings of libraries about metrics that are undefined for so few."""
-    with warnings.catch_warnings(action="ignore"):
-        return totals.summary()
 
 
 def trial_evaluation(trial: Trial) -> EvaluationFindings:
@@ -186,11 +166,13 @@ def check_last_step(trial: Trial, sets: list[TrialSet]) -> str:
 
 
 def error_at(trial: Trial, sets: list[TrialSet], step: int) -> Exception | None:
-    with progress_at(trial.task, **trial.progress_of(step)), undoing_side_effects(trial.task, trial.model):
+    with at_later_step(trial.task, trial.model, trial.progress_of(step)):
         try:
             for data in sets:
                 data.restart()
                 data.summarize()
+        except FileProtected:  # only the real final validation may save its output
+            return None
         except Exception as error:
             return error
     return None

@@ -22,9 +22,9 @@ from weft.engine.preflight.learning_rates import ROUNDS, RunLength
 from weft.engine.preflight.model import ModelBuilder
 from weft.engine.preflight.probes.grouping import GroupingProbe
 from weft.engine.preflight.request import PreflightRequest
-from weft.engine.preflight.trial_evaluation import EvaluationFindings
 from weft.engine.preflight.trial_optimizer import TrialOptimizer
 from weft.engine.preflight.trial_step import StepFindings
+from weft.engine.preflight.tried_task import EvaluationFindings
 from weft.machine.resource_limits import memory_left
 from weft.task import Task
 from weft.utils.run_origin import Sample

@@ -1,4 +1,4 @@
-"""The objects that the preflight passes to a pattern's own checks (``Pattern.preflight``)."""
+"""The objects that the preflight passes to its probes, and to a pattern's own checks (``Pattern.preflight``)."""
 
 from __future__ import annotations
 
@@ -29,3 +29,16 @@ class TriedTask(NamedTuple):
     has_sparse_gradients: bool
     writes: str  # describes a write to a parameter by the task, or is empty
     microbatch: int  # the batch size for measurements, which are then scaled to a local batch
+
+
+class EvaluationFindings(NamedTuple):
+    """The findings from a task's first evaluation."""
+
+    shapes: dict[str, tuple[int, ...]]  # the shape of each sum, by name
+    with_gradients: bool  # the task computes gradients during evaluation
+    writes: str  # describes a write to a parameter, or is empty
+    goals: dict[str, str]  # the direction in which each metric improves (see ``goals_of``)
+    changed_attributes: list[str]  # the task's attributes that the evaluation changes
+    has_state: bool  # it changes attributes of the task or of the model
+    batches: list[Any]  # a small one from each validation set
+    warning: str  # about an error at the last step's progress, or empty

@@ -137,10 +137,10 @@ def undefined(name: str, size: int) -> Failed:
 
 def class_weights(name: str) -> Failed:
     return Failed(
-        f"{name}.loss is a class-weighted mean, so it divides by the sum of the weights in a batch. But workers and "
-        "micro-batches are weighted by their number of examples. Define num_examples(self, batch) to return that sum "
-        "(float(weight[targets].sum())), or divide by the number of examples: cross_entropy(..., weight=weight, "
-        "reduction='sum') / len(targets)."
+        f"{name}.loss has a class-weighted mean, which divides by the sum of the weights in a batch. But workers and "
+        "micro-batches are weighted by their number of examples. If that is the loss's only term, define "
+        "num_examples(self, batch) to return that sum (float(weight[targets].sum())). Otherwise, divide each term by "
+        "the number of examples (reduction='sum', then / len(targets)), or accept the difference, which DDP has too."
     )
 
 

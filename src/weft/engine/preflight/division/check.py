@@ -20,6 +20,7 @@ from weft.engine.model.rounding import rounding_allowance, rounding_tolerance
 from weft.engine.preflight.division import causes
 from weft.engine.preflight.division.examples import Division, ExamplePool
 from weft.engine.preflight.division.passes import Comparison, Passes, difference, norm
+from weft.engine.preflight.later_steps import at_later_step
 from weft.engine.preflight.outcome import (
     PASSED,
     RANDOM_COLLATE,
@@ -35,10 +36,10 @@ from weft.engine.preflight.outcome import (
 from weft.engine.preflight.probes.grouping import has_batch_norm
 from weft.engine.preflight.step_cost import LIGHT_BYTES
 from weft.engine.preflight.trial_state import Trial
-from weft.engine.side_effects import preserve_model_state, undoing_side_effects
+from weft.engine.side_effects import preserve_model_state
 from weft.engine.tolerances import base_tolerance
 from weft.task import Task
-from weft.task_support.progress import progress_at, read_fields
+from weft.task_support.progress import read_fields
 
 MAX_EXAMPLES = 8  # in a batch
 MIN_EXAMPLES = 4  # in a batch that is likely to expose a mistake
@@ -100,7 +101,7 @@ class DivisionCheck:
         if not read_fields(trial.task) & {"step", "epoch"}:
             return
         for step in sorted({trial.total_updates // 2, trial.total_updates - 1} - {0}):
-            with progress_at(trial.task, **trial.progress_of(step)), undoing_side_effects(trial.task, trial.model):
+            with at_later_step(trial.task, trial.model, trial.progress_of(step)):
                 outcome = self._check_step()
             if isinstance(outcome, Failed):
                 outcome = replace(outcome, finding=f"{outcome.finding} Weft found this at progress.step = {step}.")

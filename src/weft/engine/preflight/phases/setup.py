@@ -32,11 +32,11 @@ from weft.engine.preflight.optimizer import (
 )
 from weft.engine.preflight.probes.added_parameters import why_not as why_not_settled
 from weft.engine.preflight.probes.global_batch import plan_batch_norm
+from weft.engine.preflight.probes.unused_methods import near_miss_warnings, unused_method_notes
 from weft.engine.preflight.sampling import probe_sampler
 from weft.engine.preflight.task_hooks import find_hooks, initial_state, settle_sampler
 from weft.engine.preflight.trial_state import Trial
 from weft.engine.preflight.trial_step import describe_moved_parameter
-from weft.engine.preflight.unused_methods import near_miss_warnings, unused_method_notes
 from weft.engine.step.global_batch.batch_norm import convert_batch_norms
 from weft.errors import Incompatible
 from weft.task import Parameters, PerEpoch

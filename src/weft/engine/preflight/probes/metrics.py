@@ -6,6 +6,7 @@ They must not depend on state stored in the task, or on how the validation set i
 from __future__ import annotations
 
 import math
+import warnings
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -20,7 +21,7 @@ from weft.engine.metric_goals import by_set
 from weft.engine.model.precision import full_precision
 from weft.engine.preflight.outcome import PASSED, TOO_FEW_EXAMPLES, Failed, Inconclusive, Outcome, worst_outcome
 from weft.engine.preflight.probes.batches import MAX_PROBE
-from weft.engine.preflight.trial_evaluation import EvaluationFindings, quiet_summary
+from weft.engine.preflight.tried_task import EvaluationFindings
 from weft.task import Task
 from weft.utils.name_lists import abbreviate_names
 
@@ -114,6 +115,12 @@ def probe_metric_batching(
         "positives, false negatives), and compute the metric from their sums in summarise. For a metric that needs all "
         "predictions, return them as weft.PerExample(values)."
     )
+
+
+def quiet_summary(totals: MetricTotals) -> dict[str, float]:
+    """Summarize a few examples, without the warnings of libraries about metrics that are undefined for so few."""
+    with warnings.catch_warnings(action="ignore"):
+        return totals.summary()
 
 
 def is_near(one: float, other: float) -> bool:
