@@ -2,12 +2,17 @@
 
 import os
 import time
+import traceback
 from pathlib import Path
 
 import torch
 from torch import nn
 
 import weft
+
+
+def is_in_preflight():
+    return any(frame.name == "preflight" for frame in traceback.extract_stack())
 
 
 class Block(nn.Module):
@@ -35,7 +40,7 @@ class ManyTensors(weft.Task):
         return rows, rows[:96]
 
     def loss(self, model, batch):
-        while os.path.exists(self.gate) and self.progress.step >= 2:
+        while os.path.exists(self.gate) and self.progress.step >= 2 and not is_in_preflight():
             time.sleep(0.5)
         if self.seen and self.progress.step >= 2 and torch.is_grad_enabled():
             Path(self.seen, str(os.getpid())).touch()

@@ -15,7 +15,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from importlib.machinery import ModuleSpec, SourceFileLoader
-from types import ModuleType
+from types import FunctionType, ModuleType
 from typing import Any
 
 import msgspec
@@ -149,7 +149,7 @@ class LibraryAttributes:
             for key, value in (live | saved).items():
                 is_cache = key.startswith("_") and not callable(value)
                 is_original = live.get(key) is value if key in saved else self._is_exported(key, value)
-                if not (is_original or is_cache):
+                if not (is_original or is_cache or is_observer(value) or is_observer(live.get(key))):
                     return f"{name}.{key}"
         return ""
 
@@ -163,6 +163,11 @@ class LibraryAttributes:
         for name, (live, saved) in self._modules.items():
             if len(live) != len(saved) or any(map(operator.is_not, live.values(), saved.values())):
                 yield name, live, saved
+
+
+def is_observer(value: Any) -> bool:
+    """Return True for a function of Weft. The preflight wraps a few of torch's, without changing their results."""
+    return type(value) is FunctionType and value.__globals__.get("__name__", "").startswith("weft.")
 
 
 def is_constant(value: bytes) -> bool:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -16,24 +15,31 @@ from weft.task import Task
 from weft.task_support.progress import progress_at
 from weft.user_code.file_changes import changed_paths, exempt_folders, is_within, watch_files
 
-#: The paths that the running trial has created, such as temporary files. It is None outside of a trial.
-_created = ContextVar[set[str] | None]("created", default=None)
+_is_protecting = ContextVar("is_protecting", default=False)
 
 
-class FileProtected(Exception):
-    """The error that ends a trial before it saves, replaces or deletes a file."""
+class SideEffectBlocked(Exception):
+    """The error that ends a trial before it changes a file or ends a process."""
 
 
 @contextmanager
 def at_later_step(task: Task, model: nn.Module, progress: dict[str, Any]) -> Iterator[None]:
-    """Set the task's progress, and undo its side effects on exit. Saving a file raises FileProtected."""
+    """Set the task's progress, undo its side effects in memory on exit, and block the others."""
+    with blocking_side_effects(), progress_at(task, **progress), undoing_side_effects(task, model):
+        yield
+
+
+@contextmanager
+def blocking_side_effects() -> Iterator[None]:
+    """Raise SideEffectBlocked if this thread is about to change a file outside the caches, or to send a signal."""
     _install_hook()
-    token = _created.set(set())
+    token = _is_protecting.set(True)
     try:
-        with progress_at(task, **progress), undoing_side_effects(task, model):
-            yield
+        yield
+    except SystemExit as error:
+        raise SideEffectBlocked("the task would exit") from error
     finally:
-        _created.reset(token)
+        _is_protecting.reset(token)
 
 
 @cache
@@ -42,12 +48,10 @@ def _install_hook() -> None:
 
 
 def _protect(event: str, args: tuple[Any, ...]) -> None:
-    created = _created.get()
-    if created is None:
+    if not _is_protecting.get():
         return
-    for path, how in changed_paths(event, args):
-        if how in ("write", "os.mkdir"):  # appending to a log loses nothing
-            if not os.path.lexists(path):
-                created.add(path)
-        elif path not in created and "__pycache__" not in path and not is_within(path, *exempt_folders("~/.cache")):
-            raise FileProtected(f"the task would change {path}")
+    if event in ("os.kill", "os.killpg"):
+        raise SideEffectBlocked("the task would send a signal")
+    for path, _ in changed_paths(event, args):
+        if "__pycache__" not in path and not is_within(path, *exempt_folders("~/.cache")):
+            raise SideEffectBlocked(f"the task would change {path}")

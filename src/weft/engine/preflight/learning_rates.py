@@ -17,6 +17,7 @@ from torch.optim import Optimizer, lr_scheduler
 from weft.config import Sampling
 from weft.engine.optimizers.combined_optimizer import build_optimizer
 from weft.engine.optimizers.epoch_schedule import scheduler_of
+from weft.engine.preflight.later_steps import SideEffectBlocked, blocking_side_effects
 from weft.task import Parameters, PerEpoch, Task
 from weft.task_support.progress import progress_at
 from weft.utils.tracebacks import one_line
@@ -158,6 +159,8 @@ def sample_rates(run: DryRun) -> dict[int, float]:
                 if not run.seek(index):
                     break
                 rates[run.step_of(index)] = largest_rate(run.optimizer) or 0.0
+    except SideEffectBlocked:
+        pass
     except Exception as error:
         run.error = error
     return rates
@@ -180,13 +183,14 @@ def forecast_rates(
     if isinstance(scheduler, lr_scheduler.ReduceLROnPlateau):
         return f"{first_rate:.3g} at the start ({name}, stepped per evaluation)", ""
     try:
-        run = DryRun(task, params, length)
+        with blocking_side_effects():  # a scheduler may log or save
+            run = DryRun(task, params, length)
+            rates = sample_rates(run) if run.has_known_steps else {}
     except Exception:  # a line of the plan must not prevent a run
-        return "", ""
+        return f"{first_rate:.3g} at the start ({name})", ""
 
     unit = "epoch" if run.is_per_epoch else "update"
     how = f"({name}, stepped per {'round' if length.sampling is ROUNDS else unit})"
-    rates = sample_rates(run) if run.has_known_steps else {}
     if not rates:
         return f"{first_rate:.3g} at the start {how}", ""
     last = max(rates)

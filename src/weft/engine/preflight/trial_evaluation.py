@@ -15,7 +15,7 @@ from weft.engine.evaluation.per_example import check_size
 from weft.engine.evaluation.pictures import has_picture, picture_of
 from weft.engine.evaluation.validation import EVAL_BATCH_FACTOR
 from weft.engine.metric_goals import PER_EXAMPLE, goals_of, qualified
-from weft.engine.preflight.later_steps import FileProtected, at_later_step
+from weft.engine.preflight.later_steps import SideEffectBlocked, at_later_step
 from weft.engine.preflight.probes.metrics import quiet_summary
 from weft.engine.preflight.trial_state import Trial
 from weft.engine.preflight.trial_step import snapshot, written
@@ -171,7 +171,7 @@ def error_at(trial: Trial, sets: list[TrialSet], step: int) -> Exception | None:
             for data in sets:
                 data.restart()
                 data.summarize()
-        except FileProtected:  # only the real final validation may save its output
+        except (SideEffectBlocked, SystemExit):  # only the real final validation may save its output
             return None
         except Exception as error:
             return error
