@@ -133,7 +133,9 @@ def test_preflight_distinguishes_gradient_errors_from_tf32_rounding(error, own_p
     config = make_config(task := Convolution(error), "allreduce", "local", {}, {}, 46, 2, partition="shuffle", steps=2)
     facts = preflight(PreflightRequest(task, weft.AllReduce(), config))
     assert bool(facts.warnings) == bool(error)
-    assert {size for size, may_round in seen if may_round} <= {1, 2, 4, 23}, "only the trial steps, which compare nothing"
+    assert {size for size, may_round in seen if may_round} <= {1, 2, 4, 23}, (
+        "only the trial steps, which compare nothing"
+    )
     assert torch.backends.cudnn.allow_tf32
     assert torch.get_float32_matmul_precision() == "high"
 
