@@ -27,7 +27,7 @@ import weft
 from weft.data import Schema, Shards
 
 PACKAGES = ("networkx", "numpy", "rich", "sympy")  # all are installed with Weft
-WORDS = ("apple", "bird", "book", "cloud", "door", "fish", "house", "moon", "river", "ship", "stone", "tree")
+WORDS = "apple bird book cloud door fish house moon river ship stone tree"
 RATES = {"all": 1e-4, "head": 1e-2, "lora": 2e-3}
 
 transformers.logging.disable_progress_bar()
@@ -201,7 +201,7 @@ def instructions(count=120):
     """Yield (prompt, completion) pairs about lists of words."""
     rng = random.Random(0)
     for _ in range(count):
-        words = rng.sample(WORDS, rng.randint(3, 7))
+        words = rng.sample(WORDS.split(), rng.randint(3, 7))
         answers = {"First word": words[0], "Last word": words[-1], "Add commas": ", ".join(words)}
         request = rng.choice(list(answers))
         yield f"{request}: {' '.join(words)}", answers[request]

@@ -270,7 +270,7 @@ def test_nan_gradient_is_distinguished_from_a_nan_loss() -> None:
 def test_inconsistent_metric_is_named_and_the_checkpoint_is_kept(tmp_path: Path) -> None:
     class Moody(Regression):
         def evaluate(self, model: nn.Module, batch: Any) -> dict[str, Any]:
-            return {"odd" if len(batch[0]) > 2 else "even": (1.0, 1)}
+            return {"odd" if len(batch[0]) > 4 else "even": (1.0, 1)}
 
     with pytest.raises(MemberFailed, match=r"metric 'odd' for some batches only"):
         run(Moody(), steps=3, workers=2, run_dir=tmp_path / "run")

@@ -194,7 +194,18 @@ def test_loss_that_depends_on_the_workers_warns(tmp_path, task):
 
 class Late(GlobalMean):
     def loss(self, model, batch):
+        return (GlobalMean if self.progress.step == 4 else Recipe).loss(self, model, batch)
+
+
+class GathersUntilTheEnd(GlobalMean):
+    def loss(self, model, batch):
         return (GlobalMean if self.progress.step > 3 else Recipe).loss(self, model, batch)
+
+
+def test_the_trial_of_the_final_validation_finds_a_late_gather(tmp_path):
+    result, messages = run(GathersUntilTheEnd, "allreduce", tmp_path)
+    assert_equals_plain_loop(result, GathersUntilTheEnd())
+    assert not messages.warnings
 
 
 class Unpadded(Recipe):

@@ -157,7 +157,7 @@ def test_equivalence_holds_with_other_settings(tmp_path: Path, settings: dict[st
             id="shared step",
             marks=pytest.mark.smoke,
         ),
-        pytest.param(Dropout(), 2, {"pattern": AllReduce(overlap="on"), "link": "tcp", "port": 47110}, id="overlap"),
+        pytest.param(Dropout(), 2, {"pattern": AllReduce(overlap="on"), "link": "tcp", "port": 27110}, id="overlap"),
         pytest.param(Dropout("adamw"), 2, {"pattern": Sharded()}, id="sharded with dropout", marks=pytest.mark.ci),
         pytest.param(
             Regression("adamw"), 4, {"pattern": Sharded(replicas=2, accumulate=2, clip_norm=0.01)}, id="sharded"

@@ -122,7 +122,9 @@ class Passes:
     def compare(self, division: Division, backward: bool = False) -> Comparison:
         """Run a batch and its parts. For a loss that gathers, each part gets the rows that both parts contribute."""
         if not self.trial.loss_gathers:
-            return Comparison(*(self.run(examples, backward) for examples in (*division, division.whole)))
+            found = Comparison(*(self.run(examples, backward) for examples in (*division, division.whole)))
+            if not (found.whole.gathered and self.trial.gathers):  # a loss may begin to gather at a later step
+                return found
         whole = self.run(division.whole)
         contributions = [self.run(part, rows=whole.gathered).gathered for part in division]
         rows = [torch.cat(tensors) for tensors in zip(*contributions, strict=True)]
