@@ -62,7 +62,7 @@ def from_values(trial: Trial, found: Comparison, noise: float) -> Failed:
 
 def is_sum(found: Comparison, noise: float) -> bool:
     first, second, whole = (each.loss for each in found)
-    return abs(whole - first - second) <= noise < min(abs(first), abs(second))
+    return abs(whole - first - second) <= noise < abs(found.error) and first * second > 0
 
 
 def depends_on_padding(passes: Passes, division: Division, found: Comparison, rounding: float) -> bool:

@@ -206,7 +206,9 @@ class DivisionCheck:
             if count in CRITICAL_T:
                 standard_error = statistics.stdev(each.error for each in samples) / math.sqrt(count)
                 if abs(mean.error) > CRITICAL_T[count] * standard_error:
-                    return causes.from_values(self.trial, mean, noise=3 * standard_error)
+                    from_sum = (each.whole.loss - each.first.loss - each.second.loss for each in samples)
+                    noise = 4 * statistics.stdev(from_sum) / math.sqrt(count)
+                    return causes.from_values(self.trial, mean, noise)
         return RANDOM_LOSS
 
     def _judge_loss(self, division: Division, found: Comparison) -> Outcome:
