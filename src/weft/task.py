@@ -365,7 +365,7 @@ class Task(ABC):
         Args:
             model: The updated model. Under ``allreduce`` and the model-parallel patterns, its parameters and buffers
                 may be written in place, with the same values on all workers. ``p.grad`` is the gradient of the update,
-                but reading it is an error under ``pipeline``, ``ps`` and ``federated``.
+                but reading it is an error under ``pipeline``, and gives a warning under ``ps`` and ``federated``.
 
         Example:
             def after_update(self, model):

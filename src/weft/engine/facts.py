@@ -318,7 +318,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     gathered_in_half: list[str] = []  # the float32 parameters that FSDP gathers in gather_dtype
     gather_dtype: str = "bfloat16"
     schedule_metric: str = ""  # the validation metric that the task's scheduler monitors, if any
-    learning_rate: str = ""  # its course, for the plan
+    learning_rate: str = ""  # the plan's description of the learning rate schedule
     notes: dict[str, float]
     device: str
     why_device: str = ""  # for the plan

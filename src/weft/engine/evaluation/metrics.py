@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
@@ -248,6 +249,11 @@ class MetricTotals:
                 metrics.setdefault("loss", summary["loss"])
             metrics |= qualified(set_name, summary)
         return metrics
+
+    def quiet_summary(self) -> dict[str, float]:
+        """Return ``summary()`` and suppress warnings, because a metric may be undefined for only a few examples."""
+        with warnings.catch_warnings(action="ignore"):
+            return self.summary()
 
     def _summarize_set(self, totals: dict[str, Any]) -> dict[str, float]:
         """Return the metrics from ``Task.summarise``, and add the mean loss if they do not include "loss"."""

@@ -1,4 +1,4 @@
-"""Shows a task a later step than the first, while protecting the files that it writes at that step of a real run."""
+"""Context managers that simulate a later training step, and block the task's file writes and signals meanwhile."""
 
 from __future__ import annotations
 

@@ -16,7 +16,6 @@ from weft.engine.evaluation.pictures import has_picture, picture_of
 from weft.engine.evaluation.validation import EVAL_BATCH_FACTOR
 from weft.engine.metric_goals import PER_EXAMPLE, goals_of, qualified
 from weft.engine.preflight.later_steps import SideEffectBlocked, at_later_step
-from weft.engine.preflight.probes.metrics import quiet_summary
 from weft.engine.preflight.trial_state import Trial
 from weft.engine.preflight.trial_step import snapshot, written
 from weft.engine.preflight.tried_task import EvaluationFindings
@@ -69,7 +68,7 @@ class TrialSet:
         """Return the metrics. Add examples while those of a ``PerExample`` fail, as an AUC does without all classes."""
         while True:
             try:
-                return quiet_summary(self.totals)
+                return self.totals.quiet_summary()
             except (WeftError, AttributeError, ImportError, NameError, TypeError):  # more examples would not help
                 raise
             except Exception:

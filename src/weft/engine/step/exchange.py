@@ -130,7 +130,7 @@ class WorkerModel:
     def showing_update(self) -> AbstractContextManager[Any]:
         """Return the context in which ``after_update`` finds gradients and optimizer state as in a plain loop.
 
-        Where a pattern cannot provide them, using them in this context raises Incompatible.
+        Where a pattern cannot provide them, using them in this context gives a warning or an error.
         """
         return nullcontext()
 

@@ -144,7 +144,7 @@ class DivisionCheck:
         return attempt(partial(self._judge, division, backward, True), is_private=False) == PASSED
 
     def _check_divisions(self, measures_noise: bool = True) -> Outcome:
-        """Compare gradients until one division passes. For the others, the losses are enough to show a weight."""
+        """Compare gradients until one division passes. For the remaining divisions, compare only the losses."""
         size = self.size
         divisions = list(self.pool.divisions(size))
         if size < MIN_EXAMPLES and (self.is_light or self.trial.validation):  # forward passes, as in a validation

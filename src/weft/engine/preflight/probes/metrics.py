@@ -6,7 +6,6 @@ They must not depend on state stored in the task, or on how the validation set i
 from __future__ import annotations
 
 import math
-import warnings
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -68,9 +67,9 @@ def probe_metric_state(
     with evaluating(model, gradients):
         totals = MetricTotals(task, shapes)
         totals.add(evaluate_batch(task, model, first[0]), indices=first[1])
-        alone = quiet_summary(totals)
+        alone = totals.quiet_summary()
         evaluate_batch(task, model, second[0])
-        beside = quiet_summary(totals)
+        beside = totals.quiet_summary()
     name = next((n for n in alone if not is_same(alone[n], beside.get(n, math.nan))), "")
     if not name:
         return PASSED
@@ -98,7 +97,7 @@ def probe_metric_batching(
         totals = MetricTotals(task, shapes)
         for batch, indices in batches:
             totals.add(evaluate_batch(task, model, batch), indices=indices)
-        return quiet_summary(totals)
+        return totals.quiet_summary()
 
     first, second, both = parts
     with evaluating(model, gradients):
@@ -115,12 +114,6 @@ def probe_metric_batching(
         "positives, false negatives), and compute the metric from their sums in summarise. For a metric that needs all "
         "predictions, return them as weft.PerExample(values)."
     )
-
-
-def quiet_summary(totals: MetricTotals) -> dict[str, float]:
-    """Summarize a few examples, without the warnings of libraries about metrics that are undefined for so few."""
-    with warnings.catch_warnings(action="ignore"):
-        return totals.summary()
 
 
 def is_near(one: float, other: float) -> bool:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import warnings
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
@@ -135,8 +134,7 @@ class ClientEvaluation:
         if not totals.collected:
             return totals.summary()
         try:
-            with warnings.catch_warnings(action="ignore"):
-                return totals.summary()
+            return totals.quiet_summary()
         except Exception as error:  # summarise has just succeeded on the whole set
             text = (
                 f"{totals.who}.summarise raises {type(error).__name__} for the examples of some clients, so their "
