@@ -51,6 +51,7 @@ class Failure:
     lost: str = ""  # why that host no longer counts as reachable, if that is the failure
     gpu: int | None = None  # its GPU on that host
     is_shared: bool = False  # all workers stalled in the same way, so this one is not to blame
+    is_oom_kill: bool = False  # the counter of its cgroup attributes the SIGKILL to a lack of memory
 
     @property
     def process_name(self) -> str:
