@@ -17,6 +17,7 @@ from weft.engine.preflight.phases.assembly import add_learning_rate, add_resumed
 from weft.engine.preflight.phases.batch_division import check_batch_division
 from weft.engine.preflight.phases.checks import DESTRUCTIVE_CHECKS, CheckRunner
 from weft.engine.preflight.phases.pattern_checks import check_pattern, check_schedule_metric
+from weft.engine.preflight.phases.privacy import find_carried_data
 from weft.engine.preflight.phases.setup import prepare_data, prepare_model, prepare_optimizer
 from weft.engine.preflight.phases.timing import add_timings
 from weft.engine.preflight.phases.training import setup_warnings, try_training
@@ -54,6 +55,7 @@ def preflight(request: PreflightRequest) -> Facts:
 def collect_facts(trial: Trial) -> Facts:
     """Run the phases of the preflight on local data."""
     prepare_data(trial)
+    trial.carries_data = find_carried_data(trial)
     with recording_group_queries(trial.asking_at_build):
         model = prepare_model(trial)
     optimizer = prepare_optimizer(trial)

@@ -45,6 +45,8 @@ class Trial:
     samples: list[Sample]
     total_steps: int
 
+    carries_data: str  # the result of ``find_carried_data``
+
     # Set by ``prepare_model``.
     model: nn.Module
     params: dict[str, nn.Parameter]  # the trainable ones

@@ -185,6 +185,11 @@ class TrialStep:
                 f"{self.name}.loss calls backward() itself, so autocast=fp16 cannot scale those gradients. Return "
                 "the sum of all losses, and let Weft call backward()."
             )
+        if calls_backward and self.pattern.workload.is_federated and self.pattern.step_options.accumulates:
+            raise Incompatible(
+                f"{self.name}.loss calls backward() itself, so those gradients are not weighted correctly across "
+                "micro-batches. Return the sum of all losses and let Weft call backward(), or use accumulate=1."
+            )
         if calls_backward and "loss" not in self.pattern.capabilities.step_may_read:
             if is_split or self.pattern.step_options.accumulates:
                 raise Incompatible(

@@ -91,7 +91,7 @@ def assemble_facts(
             step.side_effects,
             writes_parameter=trial.parameter_write,
             moves_parameter=optimizer.moves_parameter,
-            carries_data=training.carries_data,
+            carries_data=trial.carries_data,
         ),
         sharding=model.sharding,
     )

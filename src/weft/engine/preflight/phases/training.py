@@ -11,7 +11,7 @@ from weft.engine.feed.batches import BatchLoader
 from weft.engine.model.parameters import gradient_hook_warning, max_norm_warning
 from weft.engine.model.running_buffers import BufferWriteDetector
 from weft.engine.preflight.block_options import recomputed_bytes
-from weft.engine.preflight.data import describe_stream, drop_small_clients, probe_source
+from weft.engine.preflight.data import describe_stream, drop_small_clients
 from weft.engine.preflight.loading import probe_loading
 from weft.engine.preflight.mixed_precision import half_precision_warnings
 from weft.engine.preflight.model import eval_mode_warning, microbatch_size
@@ -20,7 +20,6 @@ from weft.engine.preflight.phases.setup import ModelSetup, OptimizerSetup
 from weft.engine.preflight.probes.batches import SINGLE_EXAMPLE_ERROR, min_batch_size
 from weft.engine.preflight.probes.global_batch import GatherCalls, check_gather
 from weft.engine.preflight.probes.grouping import GroupingProbe
-from weft.engine.preflight.probes.private_data import carried_data
 from weft.engine.preflight.step_cost import LIGHT_BYTES
 from weft.engine.preflight.task_hooks import drop_hook, tested_name_warnings, try_after_update
 from weft.engine.preflight.trial_evaluation import check_picture, trial_evaluation
@@ -36,7 +35,6 @@ from weft.utils.status import report_status
 class TrainingFindings(NamedTuple):
     """The findings of ``try_training`` that no check needs."""
 
-    carries_data: str  # see ``carried_data``
     config_changes: dict[str, Any]
     recomputed_bytes: int  # for one micro-batch
     unsaved_by_hook: str  # a warning if ``after_update`` changes state that checkpoints omit
@@ -49,10 +47,6 @@ def try_training(trial: Trial, model_setup: ModelSetup, optimizer_setup: Optimiz
     model = trial.model
     report_status("Checking the task with a trial step")
     plan_batches(trial)
-    carries_data = ""
-    if trial.is_private:
-        rebuild = partial(trial.builder.rebuild, device=trial.device, casting=trial.casting)
-        carries_data = carried_data(task, rebuild, *probe_source(trial.data, trial.batches))
 
     # Take one step.
     buffers = BufferWriteDetector(model, trial.name)
@@ -81,7 +75,7 @@ def try_training(trial: Trial, model_setup: ModelSetup, optimizer_setup: Optimiz
 
     torch.set_num_threads(trial.threads.timed)
     try_loading(trial)
-    return TrainingFindings(carries_data, config_changes, recomputed, unsaved_by_hook)
+    return TrainingFindings(config_changes, recomputed, unsaved_by_hook)
 
 
 def plan_batches(trial: Trial) -> None:

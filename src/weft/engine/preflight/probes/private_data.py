@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-import copy
-from collections.abc import Callable
+import gc
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import numpy as np
@@ -27,6 +28,7 @@ from weft.task import Task
 ROUNDING_EPS = 100  # the tolerance, in machine epsilons
 PART = 4  # examples in each half of a probe batch
 IGNORE_INDEX = -100  # the target that torch's losses skip
+SMALL_MODEL_BYTES = 1 << 20  # a smaller model is not worth the time of a garbage collection
 
 
 class ProbeLoader(PrivateBatchLoader):
@@ -60,25 +62,44 @@ class ProbeLoader(PrivateBatchLoader):
         return first != second
 
 
-def carried_data(task: Task, build: Callable[[Task], nn.Module], load: LoadBatch, examples: int) -> str:
+def free_models(model_bytes: int) -> None:
+    """Free the discarded models of this size that reference cycles keep alive. Call this before building another."""
+    if model_bytes > SMALL_MODEL_BYTES:
+        gc.collect()
+
+
+@contextmanager
+def restoring_attributes(task: Task) -> Iterator[None]:
+    """Undo the assignments to the task's attributes, which may refer to a temporary model."""
+    attributes = dict(vars(task))
+    try:
+        yield
+    finally:
+        vars(task).clear()
+        vars(task).update(attributes)
+
+
+def carried_data(task: Task, build: Callable[[], nn.Module], load: LoadBatch, examples: int) -> str:
     """Return the path of an attribute in which the loss stores something that depends on the batch, or "".
 
-    Two batches each run on a new model and a shallow copy of the task, because an attribute may
+    Two batches each run on a new model and the task's current attributes, because an attribute may
     be set only by the first call. Call this before the task's loss has run.
     """
 
-    def stored_after(batch: Any) -> dict[str, Any]:
-        seed_everything(0)
-        twin = copy.copy(task)
-        model = build(twin)
-        attributes = AttributeState(twin, model)
-        twin.loss(model, batch)
-        return attributes.changed_values()
+    def stored_after(indices: Indices) -> dict[str, Any]:
+        with restoring_attributes(task):
+            seed_everything(0)
+            model = build()
+            batch = load(indices)
+            seed_everything(0)
+            attributes = AttributeState(task, model)
+            task.loss(model, batch)
+            return attributes.changed_values()
 
     with preserve_cpu_rng():
         chosen = spread_indices(examples, 2 * PART)
-        first = stored_after(load(chosen[::2]))
-        second = stored_after(load(chosen[1::2]))
+        first = stored_after(chosen[::2])
+        second = stored_after(chosen[1::2])
     return next((path for path in first | second if first.get(path) != second.get(path)), "")
 
 
