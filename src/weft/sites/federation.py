@@ -29,6 +29,7 @@ from weft.patterns.federated.pattern import Federated
 from weft.patterns.federated.rounds import draw_clients
 from weft.patterns.federated.secure_updates import SecureUpdates
 from weft.patterns.federated.server import FederatedServer
+from weft.patterns.federated.settings import MEMORY_OPTIONS, FederatedOptions
 from weft.privacy.accounting import Mechanism
 from weft.privacy.secure_sum.messages import Advertise, SecureRequest
 from weft.privacy.secure_sum.primitives import RingVector, Terms
@@ -113,6 +114,9 @@ class Federation:
         self.optimizer._opt_called = True  # type: ignore[attr-defined]  # or the scheduler would warn about that
         self.schedule = make_schedule(task, self.optimizer, pattern.rounds, schedule_metric)
         options = {name: value for name, value in registry.options_of(pattern).items() if name != "sites"}
+        for name in MEMORY_OPTIONS:
+            if options[name] == getattr(FederatedOptions, name):
+                del options[name]  # a site of an earlier release declines an option that it does not know
         model = describe_model(self.model)
         search = encodings.Search(task, self.model)
         self._has_adapters = bool(search.adapters)

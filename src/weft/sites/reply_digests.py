@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 
 from weft.sites.messages import Offer, Train, encode
+from weft.sites.site_file import OWN_OPTIONS
 from weft.sites.site_trainer import SiteTrainer
 from weft.tasks.identity import equivalent_digests
 from weft.utils.digests import hex_digest
@@ -41,5 +42,7 @@ def _offers_v1(offer: Offer) -> Iterator[dict[str, Any]]:
     """Yield the offer in the form of protocol 1, once for each digest that its task has had."""
     fields = msgspec.to_builtins(offer)
     del fields["encodings"]
+    for name in OWN_OPTIONS:  # a resume may change them, and the codec's residuals must survive that
+        fields["options"].pop(name, None)
     for task in equivalent_digests(offer.task):
         yield fields | {"version": 1, "task": task}

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +14,7 @@ import msgspec
 import safetensors.torch
 import torch
 
-from weft.errors import ConfigError
+from weft.errors import ConfigError, TaskError
 from weft.job.references import make_task_ref
 from weft.patterns.federated.deployed import check_deployable
 from weft.patterns.federated.pattern import Federated
@@ -86,6 +88,7 @@ class Site:
         self.trainer: SiteTrainer | None = None
         self.failure: Exception | None = None
         self._run = ""
+        self._pattern = Federated()  # of the latest offer, with the site's own options
         self._round: int | None = None  # counted from 1
         self._masking = SiteMasking(file, self.state, log)
         self._notes: list[str] = []  # about the accepted offer
@@ -98,7 +101,8 @@ class Site:
     def answer(self, request: Request) -> bytes:
         """Return the encoded answer to a request. Errors become a refusal, whose text contains none of the data."""
         try:
-            body = self._handle(request)
+            with self.explaining_memory_errors():
+                body = self._handle(request)
         except (OutOfBudget, ProtocolViolation) as error:
             self.log(f"declined: {error.message}")
             body = Declined(error.message, isinstance(error, OutOfBudget))
@@ -109,6 +113,18 @@ class Site:
         data = messages.encode(answer)
         self.state.record(self._run, self._round, type(body).__name__, data, self._details(answer))
         return data
+
+    @contextmanager
+    def explaining_memory_errors(self) -> Iterator[None]:
+        """Turn a failed allocation into a TaskError with remedies. It may depend on the data, so it is never sent."""
+        try:
+            yield
+        except (MemoryError, RuntimeError) as error:
+            if not isinstance(error, MemoryError | torch.OutOfMemoryError) and "can't allocate memory" not in str(
+                error
+            ):
+                raise
+            raise TaskError(f"The site ran out of memory. {_memory_advice(self._pattern)}\n{error}") from error
 
     def _handle(self, request: Request) -> Any:
         if isinstance(request, Offer):
@@ -170,6 +186,7 @@ class Site:
             raise Refused("The server's number of rounds, batch size or number of sites is invalid.")
         if why := self.file.why_refused(pattern, offer.sites):
             raise Refused(why)
+        self._pattern = pattern = replace(pattern, **self.file.own_options)
         split_path = self.state.folder / DATA_SPLIT
         split = DataSplit.for_run(split_path, offer, self.state.ledger, self.file.budget is not None)
         trainer = SiteTrainer(self.file, self.ref, pattern, offer, split.seed if split else offer.seed)
@@ -286,6 +303,18 @@ class Site:
             details |= self._masking.details
         details.pop("round", None)
         return details | ({"epsilon": answer.epsilon} if answer.epsilon else {})
+
+
+def _memory_advice(pattern: Federated) -> str:
+    if pattern.privacy:
+        return (
+            "A private run supports neither accumulate nor recompute. Ask the server's operator for a smaller --batch."
+        )
+    options = pattern.step_options
+    settings = f"accumulate = {2 * options.accumulate} or more"
+    if not options.recompute:
+        settings += ", or recompute = true,"
+    return f"To keep fewer activations, set {settings} in the site file, and start the site again."
 
 
 def _answers(reply: StoredReply, trainer: SiteTrainer, request: Train) -> bool:

@@ -22,6 +22,7 @@ from weft.storage.run_folder import LEDGER
 MAX_BYTES = 1 << 20
 DEFAULT_DELTA = 1e-5
 PATHS = ("task", "server_key", "key", "roster", "state", "model_dir")
+OWN_OPTIONS = ("accumulate", "recompute")  # the pattern's options that a site may set for itself
 
 
 @dataclass(frozen=True)
@@ -49,10 +50,19 @@ class SiteFile:
     min_update_examples: int = 1
     max_unused_updates: int = 3
     model_dir: str = ""
+    accumulate: int | None = None
+    recompute: bool | None = None
 
     def __post_init__(self) -> None:
         for name in ("wait_s", "threads", "min_examples", "min_update_examples", "max_unused_updates"):
             check_positive(name, getattr(self, name))
+        if self.accumulate is not None:
+            check_positive("accumulate", self.accumulate)
+        if self.saves_memory and self.budget is not None:
+            raise ConfigError(
+                "privacy_epsilon demands private runs, which support neither accumulate nor recompute. Remove these "
+                "two settings, and ask for a smaller --batch to save memory."
+            )
         if self.wait_s == math.inf:
             raise ConfigError("wait_s=inf is invalid. Use a number of seconds.")
         if self.device not in ("auto", "cpu", "cuda"):
@@ -85,9 +95,9 @@ class SiteFile:
         except (tomllib.TOMLDecodeError, RecursionError) as error:
             raise ConfigError(f"{str(path)!r} is not valid TOML: {error}.") from error
         for key, value in table.items():
-            if isinstance(value, bool):
+            if isinstance(value, bool) and key != "recompute":
                 raise ConfigError(
-                    f"{key} = {str(value).lower()} in {path.name} is invalid. No key takes true or false."
+                    f"{key} = {str(value).lower()} in {path.name} is invalid. Only recompute takes true or false."
                 )
             if key in PATHS and isinstance(value, str):
                 reject_urls(**{key: value})
@@ -106,6 +116,15 @@ class SiteFile:
         if self.privacy_epsilon is None:
             return None
         return Budget(self.privacy_epsilon, DEFAULT_DELTA if self.privacy_delta is None else self.privacy_delta)
+
+    @property
+    def own_options(self) -> dict[str, Any]:
+        """The options that replace the server's at this site."""
+        return {name: getattr(self, name) for name in OWN_OPTIONS if getattr(self, name) is not None}
+
+    @property
+    def saves_memory(self) -> bool:
+        return bool(self.recompute) or self.accumulate not in (None, 1)
 
     @property
     def knows_other_sites(self) -> bool:
@@ -134,6 +153,11 @@ class SiteFile:
             return (
                 f"The site demands example-level privacy, but the server asks for privacy={options.privacy}. Start "
                 f"the server with -o privacy=example -o privacy.epsilon={self.budget.epsilon:g} or less."
+            )
+        if options.privacy and self.saves_memory:
+            return (
+                f"The site file sets accumulate or recompute, which privacy={options.privacy} does not support. Remove "
+                "them, and start the server with a smaller --batch to save memory."
             )
         if options.secure and not self.roster:
             return "The server asks for secure aggregation, but the site file has no `roster` of the other sites' keys."

@@ -75,7 +75,7 @@ def opened(path: Path, log: Say) -> Iterator[tuple[Site, Dialer]]:
     file = SiteFile.read(path)
     with contextlib.chdir(path.absolute().parent), task_errors():
         dialer = Dialer(file, path.name)
-        with contextlib.closing(Site(file, log)) as site:
+        with contextlib.closing(Site(file, log)) as site, site.explaining_memory_errors():
             yield site, dialer
 
 

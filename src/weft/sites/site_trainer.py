@@ -22,6 +22,7 @@ from weft.engine.feed.validation_sets import (
     sets_of,
 )
 from weft.engine.inspection.rng_state import seed_everything
+from weft.engine.model.block_forward import wrap_blocks
 from weft.engine.model.parameters import ParameterWatcher
 from weft.engine.model.running_buffers import ModelBuffers
 from weft.engine.model.task_device import build_model
@@ -29,6 +30,7 @@ from weft.engine.optimizers.combined_optimizer import build_optimizer
 from weft.engine.optimizers.optimizer_state import options_of
 from weft.engine.preflight.data import INFERRED_TYPES
 from weft.engine.preflight.data_samples import samples_of
+from weft.engine.preflight.probes.private_data import free_models
 from weft.engine.preflight.request import PreflightRequest
 from weft.engine.preflight.sampling import check_no_sampler
 from weft.engine.preflight.task_hooks import check_no_after_update
@@ -36,13 +38,13 @@ from weft.engine.preflight.trial import preflight
 from weft.engine.preflight.trial_evaluation import reject_per_example
 from weft.engine.state.model_state import first_names
 from weft.engine.step.exchange import trainable
-from weft.engine.training.replica import late_buffer_error
+from weft.engine.training.replica import late_buffer_error, precision_for
 from weft.errors import UnknownName, WeftError
 from weft.job.task_loading import load_task
 from weft.patterns.federated.client.client import Client
 from weft.patterns.federated.client.client_evaluation import evaluate_examples
 from weft.patterns.federated.client.dp_sgd import with_dp_sgd
-from weft.patterns.federated.client.local_training import ClientTrainer
+from weft.patterns.federated.client.local_training import ClientTrainer, count_microbatches
 from weft.patterns.federated.client.upload import UploadChain
 from weft.patterns.federated.client_updates import ClientUpdates
 from weft.patterns.federated.compression import make_compression
@@ -91,6 +93,7 @@ class SiteTrainer:
         self.pattern = pattern
         self.offer = offer
         self.facts = facts = self._preflight(ref, load_site_data(ref, data_seed, file))
+        free_models(facts.param_bytes)
         data = load_site_data(ref, data_seed, file)
         task, train, test, self.schemas = data
         self.task = task
@@ -103,6 +106,8 @@ class SiteTrainer:
         running = [buffer.name for buffer in facts.running]
         self._check_model(running)
         self.agreement = self._compare_encodings(data)
+        options = pattern.step_options
+        wrap_blocks(task, self.model, options.block_options)
         self.withheld = self._withheld_tensors(running)
         self.batches = (PrivateBatchLoader if pattern.privacy else BatchLoader)(train, task, device, facts.casting)
         self._epoch_warnings: list[str] = []
@@ -147,6 +152,8 @@ class SiteTrainer:
             optimizer=optimizer,
             load=self._load,
             batch=offer.batch,
+            accumulate=options.accumulate,
+            precision=precision_for(options.autocast, device),
             seed=offer.seed,
             least_examples=facts.least_examples,
             check_writes=self._check_writes,
@@ -165,12 +172,18 @@ class SiteTrainer:
         task = data.task
         self.samples = samples_of(data.train)
         object.__setattr__(task, "data", lambda: (data.train, data.test))
-        pattern_options = {
-            name: getattr(self.pattern, name) for name in ("rounds", "local_epochs", "local_steps", "privacy")
-        }
+        names = ("rounds", "local_epochs", "local_steps", "privacy", "recompute", "autocast")
+        pattern_options = {name: getattr(self.pattern, name) for name in names}
         batch = min(offer.batch, len(data.train))
+        pattern_options["accumulate"] = count_microbatches(batch, offer.batch, self.pattern.step_options.accumulate)
         config = Config(
-            task=ref, pattern="federated", batch=batch, seed=offer.seed, dtype=offer.dtype, device=file.device
+            task=ref,
+            pattern="federated",
+            batch=batch,
+            seed=offer.seed,
+            dtype=offer.dtype,
+            device=file.device,
+            casts_under_autocast=True,
         )
         check_no_sampler(task)
         check_no_after_update(task)

@@ -111,6 +111,7 @@ class DeployedFederated(Federated):
         for name in ("workers", "partition", "attack"):
             if (value := getattr(config, name)) != getattr(Config(task=config.task, pattern=""), name):
                 raise Incompatible(f"{name}={value} applies only to a simulation, not to real sites. Remove it.")
+        self._check_step_options(config)
         quorum_of(self, len(facts.federated.sites), self.sites.quorum)
 
     def notes(self, facts: Facts, config: Config) -> list[str]:

@@ -49,7 +49,7 @@ from weft.engine.aspects import (
 from weft.engine.facts import Facts
 from weft.engine.gradients.compression_plan import TOO_SMALL, CompressionPlan
 from weft.engine.metric_goals import by_set, of_first_set, ranking_metric
-from weft.engine.option_checks import USE_SCHEDULE
+from weft.engine.option_checks import USE_SCHEDULE, check_autocast
 from weft.engine.pattern import CommGroup, Role
 from weft.engine.report_sections import Section
 from weft.errors import ConfigError, Incompatible, TaskError
@@ -100,6 +100,9 @@ class Federated(FederatedOptions):
         personal: The personalization method, as a ``Personal`` or a preset name.
         privacy: Differential privacy, as a ``Privacy``, "example" or "client".
         secure: Secure aggregation, as a ``Secure`` or a bool.
+        accumulate: The number of micro-batches per step of a client. More micro-batches use less memory.
+        recompute: Whether to apply activation checkpointing to each block, which uses less memory and more time.
+        autocast: "bf16" for mixed precision, or "none".
 
     Raises:
         ConfigError: If an option is invalid or conflicts with another one.
@@ -146,6 +149,7 @@ class Federated(FederatedOptions):
                 f"{facts.side_effects.sets_optimizer_option}, but each client starts its round with a fresh "
                 f"optimizer: {USE_SCHEDULE}"
             )
+        self._check_step_options(config)
         self._check_round_size(facts, config)
         self._check_attackers(config, num)
         if sparse := [p.name for p in facts.params if p.sparse]:
@@ -166,6 +170,15 @@ class Federated(FederatedOptions):
                 f"per round, so some workers would be idle. Lower --workers to {per_round} or fewer."
             )
         privacy_plan.check_task(self, facts, config)
+
+    def _check_step_options(self, config: Config) -> None:
+        options = self.step_options
+        check_autocast(options.autocast, config.dtype)
+        if options.accumulate > config.batch:
+            raise ConfigError(
+                f"accumulate={options.accumulate} is larger than a client's batch size of {config.batch}. Use a larger "
+                f"--batch, or set accumulate to at most {config.batch}."
+            )
 
     def _check_round_size(self, facts: Facts, config: Config) -> None:
         """Check that the task has enough clients for a round, and that enough of them report."""
@@ -232,6 +245,8 @@ class Federated(FederatedOptions):
         """Return the reason why a run of ``rounds`` rounds trains clients sequentially, or "" if it vectorizes them."""
         if self.stack == "off":
             return "as requested"
+        if self.memory_option:
+            return f"{self.memory_option} trains one client at a time to save memory"
         if self.secure:
             return "secure aggregation runs its protocol with each client"
         if self.privacy.level == "example":
@@ -315,11 +330,13 @@ class FederatedCosts(CostModel[Federated]):
             else -(-pattern.max_stacked_clients(facts) // workers)
         )
         client_bytes = 2 * trained if stacked > 1 else trained
+        activations = (facts.activation_bytes + facts.recomputed_bytes) // pattern.step_options.accumulate
         result = {
             "parameters": facts.param_bytes + trained,  # the model and the starting point
             "gradients": 2 * trained if workers > 1 else trained,  # this worker's sum and the all-reduced sum
             "optimizer": kept * trained,
-            "clients": stacked * (client_bytes + facts.optimizer.state_bytes + facts.activation_bytes),
+            "clients": stacked * (client_bytes + facts.optimizer.state_bytes),
+            "activations": stacked * activations,
             "buffers": 2 * sum(b.nbytes for b in facts.buffers),
         }
         if pattern.combine.robust:

@@ -59,7 +59,7 @@ def learn(pattern: Federated, tried: TriedTask, facts: Facts) -> Facts:
         learned = replace(
             learned, why_not_vectorized="the loss is traced only once, but may change with the task's progress or state"
         )
-    elif wanted and not pattern.secure and pattern.privacy.level != "example":
+    elif wanted and not pattern.memory_option and not pattern.secure and pattern.privacy.level != "example":
         # Imported lazily, because it takes a second.
         from weft.patterns.federated.client.vectorized import why_not_vectorizable
 

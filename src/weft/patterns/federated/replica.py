@@ -98,7 +98,13 @@ class FederatedReplica(Replica):
 
     def __init__(self, ctx: Context) -> None:
         self.pattern = pattern = cast(Federated, ctx.pattern)
-        super().__init__(ctx, relabel=partial(flip_attackers_labels, ctx))
+        options = pattern.step_options
+        super().__init__(
+            ctx,
+            accumulate=options.accumulate,
+            autocast=options.autocast,
+            relabel=partial(flip_attackers_labels, ctx),
+        )
         self.timer = StepTimer(ctx.spans)  # a round has no phases that a GPU could time
         facts = ctx.facts
         if self.step:
@@ -209,6 +215,8 @@ class FederatedReplica(Replica):
             optimizer=self.optimizer,
             load=self._load,
             batch=self.ctx.config.batch,
+            accumulate=self.pattern.step_options.accumulate,
+            precision=self.passes.precision,
             seed=self.seed,
             least_examples=self.ctx.facts.least_examples,
             check_writes=self.check_task_writes,

@@ -9,6 +9,7 @@ from typing import Any, Literal
 from weft.aggregate.combine import Combine
 from weft.codecs.spec import AUTO, NONE, STANDALONE_CODECS, parse
 from weft.engine.pattern import Pattern
+from weft.engine.step_options import BLOCK_OPTIONS
 from weft.errors import ConfigError, Incompatible, UnknownName
 from weft.patterns.federated.device_simulation import Devices
 from weft.patterns.federated.options import Personal, Server
@@ -25,6 +26,7 @@ NESTED: dict[str, Any] = {
     "privacy": Privacy,
     "secure": Secure,
 }
+MEMORY_OPTIONS = ("accumulate", "recompute", "autocast")  # they lower the memory of a client's step
 ROUNDS = 10  # the minimum number of rounds that the suggested options aim for
 
 
@@ -88,9 +90,13 @@ class FederatedOptions(Pattern):
     secure: Secure = option_field(
         Secure(), "Secure aggregation: the server learns only the sum. Set secure.threshold= and secure.range=."
     )
+    accumulate: int = option_field(1, "Number of micro-batches per step of a client. More use less memory.")
+    recompute: bool = option_field(False, BLOCK_OPTIONS["recompute"])
+    autocast: Literal["none", "bf16"] = option_field("none", "Mixed precision with torch.autocast.")
 
     def __post_init__(self) -> None:
         self._resolve_presets()
+        self._check_memory_options()
         self._check_protection()
         self._check_counts()
         if self.prox and self.normalise:
@@ -121,6 +127,25 @@ class FederatedOptions(Pattern):
                 if preset not in kind.presets:
                     raise UnknownName.of(f"{name} of federated", preset, kind.presets)
                 object.__setattr__(self, name, kind.presets[preset])
+
+    def _check_memory_options(self) -> None:
+        if self.accumulate < 1:
+            raise ConfigError(f"accumulate={self.accumulate} is invalid. Use 1 (no accumulation) or more.")
+        if self.autocast not in ("none", "bf16"):
+            raise Incompatible(
+                f"autocast={self.autocast} is not supported in federated training, where clients do not scale the "
+                "loss. Use autocast=bf16 or autocast=none."
+            )
+        if self.memory_option and self.stack == "on":
+            raise Incompatible(
+                f"{self.memory_option} trains one client at a time to save memory, but stack=on trains many at once. "
+                "Remove one of the two options."
+            )
+        if self.memory_option and self.privacy:
+            raise Incompatible(
+                f"{self.memory_option} is not supported with privacy={self.privacy}, because the checks of a private "
+                "run do not cover it. Remove the option, and use a smaller --batch to save memory."
+            )
 
     def _check_counts(self) -> None:
         minimums = {"clients": 0, "sample": 0, "buffer": 0, "rounds": 0, "local_epochs": 1, "local_steps": 0}
@@ -232,6 +257,14 @@ class FederatedOptions(Pattern):
                 )
         if per_client and self.secure.range != Secure.range:
             raise Incompatible("secure.range has no effect with privacy=client, where privacy.clip sets it. Remove it.")
+
+    @property
+    def memory_option(self) -> str:
+        """The first of the ``MEMORY_OPTIONS`` that is turned on, with its value, or ""."""
+        for name in MEMORY_OPTIONS:
+            if (value := getattr(self.step_options, name)) != getattr(FederatedOptions, name):
+                return f"{name}={value}"
+        return ""
 
     @property
     def protection(self) -> str:

@@ -174,8 +174,11 @@ def evaluate_examples(
     training: ClientTrainer, facts: Facts, buffers: ModelBuffers, load: Callable[[Indices], Any], examples: Indices
 ) -> Iterator[tuple[MetricSums, Indices]]:
     """Yield the sums and indices of each batch of ``examples``, without changing the model's ``buffers``."""
-    size = EVAL_BATCH_FACTOR * training.batch
+    size = EVAL_BATCH_FACTOR * math.ceil(training.batch / training.accumulate)
     batches = np.split(examples, range(size, len(examples) - facts.least_examples + 1, size))
     with discard_writes(buffers.running_places), evaluating(training.model, facts.evaluates_with_gradients):
         for indices in batches:
-            yield evaluate_batch(training.task, training.model, load(indices)), indices
+            batch = load(indices)
+            with training.precision():
+                sums = evaluate_batch(training.task, training.model, batch)
+            yield sums, indices

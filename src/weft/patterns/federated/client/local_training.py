@@ -15,8 +15,11 @@ from weft.data.partition import Indices
 from weft.data.seeding import key_int, shuffled
 from weft.engine.feed.batches import check_loss, count_examples
 from weft.engine.inspection.rng_state import seed_everything
+from weft.engine.model.precision import initial_gradient
 from weft.engine.optimizers.combined_optimizer import build_optimizer
 from weft.engine.optimizers.elementwise_optimizers import ELEMENTWISE, has_hooks
+from weft.engine.step.forward_backward import LocalLoss, Precision
+from weft.engine.step.training_data import MIN_BATCH_WITH_STATISTICS, split_microbatches
 from weft.patterns.federated.client.control_variates import DriftCorrection
 from weft.patterns.federated.global_model import GlobalModel
 from weft.patterns.federated.rounds import RoundRequest
@@ -33,6 +36,11 @@ class LocalResult(NamedTuple):
     logged: LoggedSums = {}  # a name that every step has logged has the weight 1
 
 
+def count_microbatches(examples: int, batch: int, accumulate: int) -> int:
+    """Return the number of micro-batches for ``examples`` examples, if a full ``batch`` has ``accumulate`` of them."""
+    return min(examples, accumulate, -(-accumulate * examples // batch))
+
+
 @dataclass(kw_only=True)
 class ClientTrainer:
     """A trainer that runs a model on one client's examples, with a fresh optimizer state per client.
@@ -43,6 +51,8 @@ class ClientTrainer:
         optimizer: The task's optimizer for ``model``. Its hyperparameters are restored after each client.
         load: Loads the batch with the given example indices.
         batch: The batch size.
+        accumulate: The number of micro-batches in a full batch.
+        precision: Returns the context for a forward pass, such as autocast.
         least_examples: The smallest batch that the model accepts.
         check_writes: Raises an error if the task has replaced a parameter or written to a new buffer.
     """
@@ -53,6 +63,8 @@ class ClientTrainer:
     optimizer: torch.optim.Optimizer
     load: Callable[[Indices], Any]
     batch: int
+    accumulate: int
+    precision: Precision
     seed: int
     least_examples: int
     check_writes: Callable[[], None]
@@ -92,20 +104,46 @@ class ClientTrainer:
         seen = 0
         log = TaskLog()
         for indices in self._batches(client, examples, request):
-            batch = self.load(indices)
             seen += len(indices)
+            local = self._compute_gradients(indices, log)
+            if not local.weight:
+                continue
+            step()
+            loss_sum += local.total
+            weight += local.weight
+        return LocalResult(loss_sum / weight if weight else 0.0, weight / seen, log.sums(weight))
+
+    def _compute_gradients(self, indices: Indices, log: TaskLog) -> LocalLoss:
+        """Set the gradients to those of the batch's mean loss, with one micro-batch in memory at a time."""
+        params = self.global_model.params
+        for p in params:
+            p.grad = None
+
+        loss_sum = 0.0
+        weight = 0.0
+        expected_weight = 0.0  # the batch's weight is known only at the end, so the first micro-batch predicts it
+        for microbatch in self._split(indices):
+            batch = self.load(microbatch)
             if not (n := count_examples(self.task, batch)):
                 continue
-            for p in self.global_model.params:
-                p.grad = None
-            with log.recording(n):
+            expected_weight = expected_weight or n * (len(indices) / len(microbatch))
+            with self.precision(), log.recording(n):
                 loss = self.task.loss(self.model, batch)
             check_loss(loss, self.task)
-            loss.backward()
-            step()
-            loss_sum = loss_sum + loss.item() * n
-            weight = weight + n
-        return LocalResult(loss_sum / weight if weight else 0.0, weight / seen, log.sums(weight))
+            loss.backward(initial_gradient(loss, n / expected_weight))
+            loss_sum += loss.item() * n
+            weight += n
+
+        if weight != expected_weight:
+            for p in params:
+                if p.grad is not None:
+                    p.grad.mul_(expected_weight / weight)
+        return LocalLoss(loss_sum, weight)
+
+    def _split(self, indices: Indices) -> list[Indices]:
+        count = count_microbatches(len(indices), self.batch, self.accumulate)
+        min_size = MIN_BATCH_WITH_STATISTICS if self.global_model.buffers else self.least_examples
+        return [each for each in split_microbatches(indices, count, min_size) if len(each)]
 
     def _step(self, optimizer: torch.optim.Optimizer, pull: float, corrections: DriftCorrection | None) -> None:
         if pull or corrections is not None:
