@@ -279,11 +279,11 @@ def step_cases(pattern: str, given: str = "", prefix: str = "") -> Iterator[Case
     """Yield the cases of the options that shape one worker's step."""
     yield case(pattern, f"{prefix}clip_norm=0.01", new_parameters, given)
     yield case(pattern, f"{prefix}autocast=bf16", in_bfloat16, given)
+    yield case(pattern, f"{prefix}recompute=true", grows(block_calls), given)
     if pattern != "pipeline":
         yield case(pattern, f"{prefix}accumulate=2", shrinks(largest_forward), given)
     if pattern not in ("ps", "gossip"):
         yield case(pattern, f"{prefix}micro_tokens=10", becomes(largest_forward, 2), given, WithLengths)
-        yield case(pattern, f"{prefix}recompute=true", grows(block_calls), given)
         yield case(pattern, f"{prefix}compile=true", becomes(has_compiled_block), given)
 
 
@@ -405,6 +405,9 @@ OPTION_CASES = [
     federated("buffer=2", new_parameters, SILOS),
     federated("stragglers=0.5", both(shrinks(in_rounds("reported")), new_parameters)),
     federated("partial=true", both(grows(in_rounds("reported")), new_parameters), "stragglers=0.5"),
+    case("federated", "accumulate=2", shrinks(largest_forward)),
+    case("federated", "recompute=true", grows(block_calls)),
+    case("federated", "autocast=bf16", in_bfloat16),
     case("federated", "stack=on", shrinks(model_calls)),
     federated("compress=topk:0.1", both(shrinks(in_rounds("sent")), new_parameters), task=Probed),
     case("federated", "compress_values=bf16", both(shrinks(in_rounds("received")), new_parameters)),
