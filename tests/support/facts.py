@@ -86,4 +86,4 @@ def limit_free_memory(patch: pytest.MonkeyPatch, nbytes: int) -> None:
     def limited(pattern: Any, facts: Facts, *rest: Any) -> Any:
         return shortage_of(pattern, msgspec.structs.replace(facts, memory_left=nbytes), *rest)
 
-    patch.setattr("weft.driver.planning.prepare.shortage_of", limited)
+    patch.setattr("weft.driver.planning.choices.shortage_of", limited)

@@ -377,7 +377,7 @@ class Looks(SilentObserver):
 def test_explain_runs_no_trial_unless_asked(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     called = list[Any]()
     monkeypatch.setattr(schedule_trial, "try_out", lambda *a: called.append(a) or [[1.0]])
-    monkeypatch.setattr(importlib.import_module("weft.driver.planning.prepare"), "pays", lambda *_: True)
+    monkeypatch.setattr(importlib.import_module("weft.driver.planning.choices"), "pays", lambda *_: True)
     cases: list[tuple[Any, int]] = [("auto", 0), ("always", 1)]
     for tries, times in cases:
         pattern = Pipeline(schedule="1f1b", trial=tries)
@@ -397,7 +397,7 @@ def test_resume_decides_on_a_trial_by_the_remaining_steps(tmp_path: Path, monkey
     left = 10_000_000
     seen = list[int]()
     monkeypatch.setattr(
-        importlib.import_module("weft.driver.planning.prepare"),
+        importlib.import_module("weft.driver.planning.choices"),
         "pays",
         lambda resolved, links_of, steps: seen.append(steps),
     )

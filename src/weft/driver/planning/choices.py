@@ -1,0 +1,115 @@
+"""Resolves a run's "auto" settings from the facts of its preflight."""
+
+from __future__ import annotations
+
+import dataclasses
+from dataclasses import dataclass
+
+import msgspec
+
+from weft.clusters.base import Session
+from weft.config import CHECKED_STEPS, Config
+from weft.driver.newest_checkpoint import NewestCheckpoint, check_pattern_switch
+from weft.driver.planning.auto_choices import Resolved, resolve
+from weft.driver.planning.evaluations import with_evaluations
+from weft.driver.planning.memory import Shortage, host_memory_of, shortage_of
+from weft.driver.planning.schedule_trial import decide, pays
+from weft.driver.planning.transport import TransportChoice, choose_transport
+from weft.engine.facts import Facts
+from weft.errors import ConfigError
+from weft.job import validation
+from weft.job.equivalence_plan import describe_check
+from weft.patterns import registry
+from weft.report.exporters import Observer
+
+
+@dataclass(frozen=True)
+class Choices:
+    """The resolved settings of a run. ``descriptions`` and ``notes`` describe them for the plan."""
+
+    resolved: Resolved
+    transport: TransportChoice
+    total_steps: int
+    host_memory: dict[str, int]
+    shortage: Shortage | None
+    descriptions: dict[str, str]
+    notes: list[str]
+
+
+def choose(
+    config: Config,
+    facts: Facts,
+    session: Session,
+    observer: Observer,
+    checkpoint: NewestCheckpoint | None,
+    only_plan: bool,
+) -> Choices:
+    """Resolve all "auto" settings, benchmarking links and pipeline schedules where needed.
+
+    Raises ConfigError or Incompatible if the run cannot be carried out as configured.
+
+    Args:
+        checkpoint: The checkpoint to resume from, if any.
+        only_plan: Whether no training follows. A lack of memory is then not an error, and schedules are timed only with
+            ``trial=always``.
+    """
+    validation.check(config)
+    pattern = registry.build(config.pattern, config.pattern_options)
+    if checkpoint:
+        check_pattern_switch(checkpoint, pattern)
+
+    # Choose the transport, and then the settings that depend on its speed or on the task.
+    transport = choose_transport(config, facts, pattern, session)
+    resolved = resolve(config, facts, pattern, transport.links(pattern, facts)[0], session, observer)
+    done = checkpoint.step if checkpoint else 0
+    resolved, total = adapt_to_task(resolved, done)
+    config, notes = with_evaluations(resolved.config, resolved.facts, resolved.pattern, total)
+    resolved = dataclasses.replace(resolved, config=config)
+    descriptions = describe_check(config, resolved.facts, resolved.pattern, total)
+
+    # Reject a run that cannot fit in memory.
+    shortage = shortage_of(resolved.pattern, resolved.facts, resolved.config, transport.name, session)
+    if shortage and shortage.certain and not only_plan:
+        raise ConfigError(shortage.text)
+
+    # Time the best pipeline schedules, if the run is long enough to benefit.
+    if resolved.is_new and not shortage and pays(resolved, transport.links, total - done):
+        if only_plan and resolved.pattern.placement.trial_mode != "always":
+            notes.append(
+                "The run will time the most promising schedules before training. To time them now, add -o trial=always."
+            )
+        else:
+            resolved = decide(resolved, transport.links, total, total - done, session, observer)
+            shortage = shortage_of(resolved.pattern, resolved.facts, resolved.config, transport.name, session)
+    descriptions = resolved.choices | descriptions
+    return Choices(
+        resolved=resolved,
+        transport=transport,
+        total_steps=total,
+        host_memory=host_memory_of(resolved.pattern, resolved.facts, resolved.config, transport.name, session),
+        shortage=shortage,
+        descriptions=descriptions,
+        notes=notes,
+    )
+
+
+def adapt_to_task(resolved: Resolved, done: int) -> tuple[Resolved, int]:
+    """Adapt the pattern's options to the task, and check that the two are compatible.
+
+    Returns the updated ``resolved`` and the run's total number of steps. ``done`` is the number of steps that a resumed
+    run has already completed.
+    """
+    config = resolved.config
+    facts = resolved.facts
+    pattern = resolved.pattern.resolver.resolved(facts, config)
+    pattern.check(facts, config)
+    total = pattern.workload.total_updates(facts, config)
+    if done > total:
+        raise ConfigError(
+            f"The run has already completed {done:,} steps, but these settings end it after {total:,}. Increase the "
+            f"training length to at least {done:,} steps."
+        )
+    uses_default = config.check_equivalence == CHECKED_STEPS
+    if uses_default and total < CHECKED_STEPS:  # shorten the default check to the length of the run
+        config = msgspec.structs.replace(config, check_equivalence=total)
+    return dataclasses.replace(resolved, config=config, pattern=pattern), total
