@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import psutil
 import pytest
 
-from weft.machine.resource_limits import memory_left, usable_cores
+from weft.machine.resource_limits import memory_left, oom_kill_count, usable_cores
 
 GB = 1 << 30
 NO_LIMIT = 9223372036854771712  # how cgroup v1 reports "unlimited"
@@ -110,3 +110,36 @@ def test_affinity_counts_where_it_is_tighter_than_a_quota(tmp_path: Path, monkey
     assert usable_cores(tmp_path) == 2
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: set(range(64)))
     assert usable_cores(tmp_path) == 8, "a mount point with a space"
+
+
+@pytest.mark.parametrize(
+    ("version", "stat_gb", "free_gb"),
+    [
+        (2, {"anon": 2, "file": 30, "active_file": 29, "inactive_file": 1}, 30),
+        (2, {"file": 30, "shmem": 10, "active_file": 15, "inactive_file": 5, "file_dirty": 2, "file_writeback": 1}, 17),
+        (1, {"total_cache": 30, "total_shmem": 10, "total_active_file": 15, "total_inactive_file": 5}, 20),
+        (1, {"active_file": 1, "dirty": 1, "total_active_file": 20, "total_dirty": 2, "total_writeback": 1}, 17),
+    ],
+)
+def test_clean_file_cache_is_free(tmp_path: Path, version: int, stat_gb: dict[str, int], free_gb: int) -> None:
+    names = ("max", "current") if version == 2 else ("limit_in_bytes", "usage_in_bytes")
+    files = {f"groups/memory.{name}": 32 * GB for name in names}
+    files["groups/memory.stat"] = "\n".join(f"{name} {size * GB}" for name, size in stat_gb.items())
+    mount = V2 if version == 2 else MEMORY
+    system(tmp_path, "4:memory:/\n0::/", [mount.format(root="/", place="/groups")], files)
+    assert memory_left(tmp_path) == free_gb * GB
+
+
+@pytest.mark.parametrize(
+    ("files", "count"),
+    [
+        ({"v2/job/step/memory.events": "oom 7\noom_kill 2\noom_group_kill 1", "v2/job/memory.events": "oom_kill 9"}, 2),
+        ({"v2/job/memory.events": "oom_kill 9"}, 9),  # the step has no memory controller
+        ({"v1/job/step/memory.oom_control": "oom_kill_disable 0\nunder_oom 0\noom_kill 4"}, 4),
+        ({"v1/job/step/memory.oom_control": "oom_kill_disable 1\nunder_oom 0"}, 0),  # an old kernel
+    ],
+)
+def test_kills_are_counted_in_the_innermost_cgroup(tmp_path: Path, files: dict[str, object], count: int) -> None:
+    mounts = [V2.format(root="/", place="/v2"), MEMORY.format(root="/", place="/v1")]
+    system(tmp_path, "4:memory:/job/step\n0::/job/step", mounts, files)
+    assert oom_kill_count(tmp_path) == count

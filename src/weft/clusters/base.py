@@ -205,6 +205,7 @@ class Exited(_Event, frozen=True):
         host: The name of the process's host, in a run on several.
         lost: Why that host no longer counts as reachable, if that is what ended the process.
         stack: The Python stacks at a crash in native code.
+        is_oom_kill: Whether the counter of the process's cgroup attributes its SIGKILL to a lack of memory.
     """
 
     member: int
@@ -214,6 +215,7 @@ class Exited(_Event, frozen=True):
     host: str = ""
     lost: str = ""
     stack: str = ""
+    is_oom_kill: bool = False
 
     @property
     def failed(self) -> bool:

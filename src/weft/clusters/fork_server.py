@@ -43,6 +43,7 @@ from weft.clusters.forked_process import LEAVE, STOP, ForkedProcessHandle, run_c
 from weft.clusters.links import GroupTransport, namespace_for
 from weft.clusters.message_pipe import Closed, Pipe
 from weft.clusters.network_namespace import NetworkNamespace
+from weft.clusters.oom_kills import POLL_S, OomKills
 from weft.clusters.respawn_state import RespawnState
 from weft.clusters.stack_dumps import collect_stacks, ignore_stack_requests
 from weft.clusters.warm_server import WarmServer, importing, repeat_imports
@@ -52,6 +53,7 @@ from weft.errors import WeftError, to_wire
 from weft.machine.child_processes import handle_stop_signals, kill_trees, survive_sigterm
 from weft.machine.descriptors import allow_open_files, nonblocking_pipe, require_open_files
 from weft.machine.linux import adopt_orphans, die_with_parent, process_state
+from weft.machine.resource_limits import oom_kill_count
 from weft.settings.options import load_validator
 from weft.user_code.import_watch import when_imported
 from weft.user_code.library_imports import ImportReport
@@ -72,7 +74,9 @@ class Child:
     pipe: Pipe
     captures: list[Capture]  # of its stdout and stderr
     stack_fd: int  # read end of the pipe for stack dumps
+    oom_kills_at_start: int
     error: dict[str, Any] | None = None
+    is_killed_on_request: bool = False
 
     def close(self) -> None:
         self.pipe.close()
@@ -95,6 +99,7 @@ class ForkServer:
         self.preload: list[str] = []
         self.terminal: list[int] = []  # the launcher's input and output, for debuggers
         self.suspended: dict[int, float] = {}  # the seconds for which each child has been stopped, by PID
+        self.oom_kills = OomKills(oom_kill_count)
         self.selector = selectors.DefaultSelector()
         self.wake_read, wake_write = nonblocking_pipe()
         signal.signal(signal.SIGCHLD, lambda *_: None)
@@ -107,7 +112,9 @@ class ForkServer:
     def serve(self) -> None:
         while True:
             begun = time.monotonic()
-            self.serve_once(FROZEN_POLL_S if self.suspended else None)
+            timeout_s = FROZEN_POLL_S if self.suspended else POLL_S
+            self.serve_once(timeout_s if self.children else None)
+            self.oom_kills.poll()
             # Count at most one interval, in case the whole job was suspended, including this process.
             self._watch_suspended(min(FROZEN_POLL_S, time.monotonic() - begun))
 
@@ -260,6 +267,7 @@ class ForkServer:
         """Send a signal to process ``member``, or to all children."""
         for child in self.children.values():
             if member in (None, child.member):
+                child.is_killed_on_request |= number == signal.SIGKILL
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(child.pid, number)
 
@@ -314,6 +322,7 @@ class ForkServer:
         sys.stdout.flush()
         sys.stderr.flush()
         parent = os.getpid()
+        oom_kills_at_start = self.oom_kills.update()
         try:
             pid = os.fork()
         except OSError as error:
@@ -345,7 +354,7 @@ class ForkServer:
         # The parent watches the child's messages and output.
         theirs.close()
         os.close(stack_write)
-        child = Child(spec.member, pid, Pipe(ours), captures, stack_read)
+        child = Child(spec.member, pid, Pipe(ours), captures, stack_read, oom_kills_at_start)
         self.children[pid] = child
         self.pids[spec.member] = pid
         self.selector.register(child.pipe, selectors.EVENT_READ, lambda: self._on_message(child))
@@ -446,7 +455,11 @@ class ForkServer:
         child.close()
         number = os.WTERMSIG(status) if os.WIFSIGNALED(status) else 0
         code = os.WEXITSTATUS(status) if os.WIFEXITED(status) else 1
-        self.launcher.send(Exited(child.member, code=code, signal=number, error=child.error, stack=stack))
+        is_unexpected_kill = number == signal.SIGKILL and not child.is_killed_on_request
+        is_oom_kill = is_unexpected_kill and self.oom_kills.claim(child.oom_kills_at_start)
+        self.launcher.send(
+            Exited(child.member, code=code, signal=number, error=child.error, stack=stack, is_oom_kill=is_oom_kill)
+        )
 
 
 def kill_descendants() -> None:

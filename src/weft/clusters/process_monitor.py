@@ -13,6 +13,7 @@ from weft.clusters.base import Exited, Frozen, LinkSpec, MemberSpec, Message, Pr
 from weft.clusters.debugger import OUTPUT_S, Prompts
 from weft.clusters.interrupts import Interrupts
 from weft.errors import Interrupted
+from weft.machine.out_of_memory import Phase
 from weft.resilience.failure_policy import Failure, FailureRecord, root_cause
 
 logger = logging.getLogger(__name__)
@@ -90,6 +91,8 @@ class ProcessMonitor:
 
         self._is_script = members[0].streams is not None
         self._frozen: set[int] = set()
+        self._phases: dict[int, Phase] = {}
+        self._held_bytes: dict[int, list[int]] = {}
         self._has_requested_stacks = False
         self._last_message_at = time.monotonic()
         self._kill_at = math.inf
@@ -169,6 +172,10 @@ class ProcessMonitor:
                 self.handle(event)
             case Message(_, {"activity": "busy" | "waiting" | "idle"}):
                 self.handle(event)
+            case Message(member, {"memory_phase": phase}):
+                self._phases[member] = phase
+            case Message(member, {"held_bytes": sizes}):
+                self._held_bytes[member] = sizes
             case Message(member, data):
                 self._last_message_at = time.monotonic()
                 if "event" in data:
@@ -200,7 +207,13 @@ class ProcessMonitor:
         self.exits[exited.member] = exited
         # A script's process may die of the forwarded signal while the others are still saving.
         is_expected = self.killed or (self._is_script and self.is_stopping)
-        failure = failure_of(exited, role, is_frozen=exited.member in self._frozen)
+        _, step = self.last_events.get(exited.member, (0.0, 0))
+        failure = replace(
+            failure_of(exited, role, is_frozen=exited.member in self._frozen),
+            phase=self._phases.pop(exited.member, "passes"),
+            step=step,
+            held_bytes=tuple(self._held_bytes.pop(exited.member, ())),
+        )
         if self.killed and self._explains_root_cause(failure):
             self.record.add(replace(failure, signal=0, signal_name=""), is_tolerated=False)
         if is_expected or not exited.failed:
@@ -310,4 +323,5 @@ def failure_of(exited: Exited, role: str, is_frozen: bool = False) -> Failure:
         is_frozen=is_frozen,
         host=exited.host,
         lost=exited.lost,
+        is_oom_kill=exited.is_oom_kill,
     )

@@ -7,6 +7,7 @@ and v2 has a single one. A machine may use both.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import resource
@@ -35,6 +36,18 @@ def memory_left(root: Path = ROOT) -> int:
     """Return the number of bytes that can still be allocated before the kernel kills a process."""
     left = int(psutil.virtual_memory().available)
     return max(0, min([left, *(room for group in _groups("memory", root) if (room := _room(group)) is not None)]))
+
+
+def oom_kill_count(root: Path = ROOT) -> int:
+    """Return how many processes of this cgroup the kernel has killed for a lack of memory, or 0 if that is unknown.
+
+    The victim's own cgroup counts a kill, even if an ancestor or the whole machine ran out of memory.
+    """
+    for group in _groups("memory", root):
+        name = "memory.events" if group.version == 2 else "memory.oom_control"
+        with contextlib.suppress(OSError, ValueError, KeyError):
+            return _counters(group.path / name)["oom_kill"]
+    return 0
 
 
 class MemoryLimits(NamedTuple):
@@ -116,23 +129,29 @@ def _quota(group: _Group) -> float | None:
 def _room(group: _Group) -> int | None:
     """Return the bytes left under the cgroup's memory limit, or None if it has no limit.
 
-    Inactive file cache counts as free, because the kernel reclaims it on demand.
+    Clean file cache counts as free, because the kernel drops it before it kills a process. Shared memory cannot be
+    dropped, and is on neither list of file pages.
     """
-    names = (
-        ("memory.max", "memory.current", "")
-        if group.version == 2
-        else (
-            "memory.limit_in_bytes",
-            "memory.usage_in_bytes",
-            "total_",
-        )
-    )
-    limit, usage, prefix = names
+    if group.version == 2:
+        limit = "memory.max"
+        usage = "memory.current"
+        cached = ("active_file", "inactive_file")
+        unwritten = ("file_dirty", "file_writeback")
+    else:
+        limit = "memory.limit_in_bytes"
+        usage = "memory.usage_in_bytes"
+        cached = ("total_active_file", "total_inactive_file")
+        unwritten = ("total_dirty", "total_writeback")
     try:
         most = int((group.path / limit).read_text())  # "max" raises ValueError
         taken = int((group.path / usage).read_text())
-        lines = (line.split() for line in (group.path / "memory.stat").read_text().splitlines())
-        given_back = sum(int(value) for name, value in lines if name == f"{prefix}inactive_file")
+        stat = _counters(group.path / "memory.stat")
     except (OSError, ValueError):
         return None
-    return most - taken + given_back
+    clean = sum(stat.get(name, 0) for name in cached) - sum(stat.get(name, 0) for name in unwritten)
+    return most - taken + max(0, clean)
+
+
+def _counters(file: Path) -> dict[str, int]:
+    lines = (line.split() for line in file.read_text().splitlines())
+    return {name: int(value) for name, value in lines}
