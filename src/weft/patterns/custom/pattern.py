@@ -157,7 +157,7 @@ class CustomCosts(CostModel[CustomPattern]):
             "parameters": facts.param_bytes,
             "gradients": facts.trainable_bytes,
             "optimizer": facts.optimizer.state_bytes,
-            "activations": facts.activation_bytes,
+            "activations": facts.activation_bytes + facts.recomputed_bytes,
             "local model": facts.trainable_bytes,  # during an evaluation or a save
         }
 

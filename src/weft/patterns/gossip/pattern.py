@@ -21,7 +21,7 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 from weft.aggregate.combine import Combine
@@ -44,6 +44,7 @@ from weft.engine.gradients.compression_plan import CompressionPlan
 from weft.engine.optimizers.outer_optimizer import Outer, momentum_warnings
 from weft.engine.option_checks import check_accumulate, check_autocast, check_clip_norm
 from weft.engine.pattern import CommGroup, Pattern, Role
+from weft.engine.step_options import BLOCK_OPTIONS
 from weft.errors import ConfigError, Incompatible
 from weft.patterns.gossip.graph import (
     AUTO,
@@ -89,6 +90,7 @@ class Gossip(Pattern):
         autocast: "bf16" for mixed precision, or "none".
         drop: The simulated probability that an edge fails in a round.
         delay: The simulated mean message latency, in seconds.
+        recompute: Whether to apply activation checkpointing to each block, which uses less memory and more time.
 
     Raises:
         ConfigError: If an option is invalid or conflicts with another one.
@@ -144,6 +146,7 @@ class Gossip(Pattern):
     autocast: Literal["none", "bf16"] = option_field("none", "Mixed precision with torch.autocast.")
     drop: float = option_field(0.0, "Simulated probability that a link fails in a round.")
     delay: float = option_field(0.0, "Simulated mean message latency in seconds.")
+    recompute: bool = field(default=False, kw_only=True, metadata={"doc": BLOCK_OPTIONS["recompute"]})
 
     def __post_init__(self) -> None:
         if self.graph != AUTO:
@@ -416,7 +419,7 @@ class GossipCosts(CostModel[Gossip]):
             "parameters": facts.param_bytes,
             "gradients": trained,
             "optimizer": facts.optimizer.state_bytes,
-            "activations": facts.activation_bytes // pattern.accumulate,
+            "activations": (facts.activation_bytes + facts.recomputed_bytes) // pattern.accumulate,
         }
         if workers > 1:
             copies = {"atc": 1, "dpsgd": 1, "tracking": 3, "push-sum": 2, "adpsgd": 3}[pattern.rule]

@@ -36,7 +36,7 @@ class EmbeddingLookup:
             for name in replica.sparse
         }
         names = {id(replica.params[name]): name for name in replica.sparse}
-        self.seen: dict[str, list[torch.Tensor]] = {}
+        self.seen: dict[str, torch.Tensor] = {}  # the rows that were fetched for the current order
         for module in replica.model.modules():
             if isinstance(module, nn.Embedding | nn.EmbeddingBag) and id(module.weight) in names:
                 if module.max_norm is not None:
@@ -49,12 +49,14 @@ class EmbeddingLookup:
 
     def begin(self, version: int) -> None:
         self.version = version
-        self.seen = {name: [] for name in self.replica.sparse}
+        self.seen = {name: torch.empty(0, dtype=torch.long, device="cpu") for name in self.replica.sparse}
 
     @torch.no_grad()
     def _before(self, name: str, module: nn.Module, args: tuple[Any, ...], named: dict[str, Any]) -> None:
         rows = (args[0] if args else named["input"]).reshape(-1).unique().long().cpu()
-        self.seen[name].append(rows)
+        # A recomputed block must read the values of its forward pass, even if the servers have newer ones.
+        rows = rows[~torch.isin(rows, self.seen[name])]
+        self.seen[name] = torch.cat([self.seen[name], rows])
         table = self.replica.params[name]
         for server, k, start, stop in self.indices[name]:
             shard_rows = rows[(rows >= start) & (rows < stop)]
@@ -71,7 +73,7 @@ class EmbeddingLookup:
             for table in layout.tables:
                 name, start, stop = table.piece
                 indices, values = on_host[name]
-                if not torch.isin(indices, torch.cat([*self.seen[name], indices[:0]])).all():
+                if not torch.isin(indices, self.seen[name]).all():
                     raise TaskError(
                         f"{type(self.replica.task).__name__} uses rows of {name!r} that no nn.Embedding looked up, so "
                         "they were not fetched from the parameter server. Read the table through its module, or make "

@@ -83,6 +83,7 @@ class ParameterServer(ParameterServerOptions):
         compress_values: The codec for pulled parameters: "none" or "bf16".
         accumulate: The number of micro-batches per local batch.
         autocast: "bf16" for mixed precision, or "none".
+        recompute: Whether to apply activation checkpointing to each block, which uses less memory and more time.
 
     Raises:
         ConfigError: If an option is invalid or conflicts with another one.
@@ -337,7 +338,7 @@ class ParameterServerCosts(CostModel[ParameterServer]):
             "parameters": facts.param_bytes + dense * comes_apart - with_server,
             "gradients": facts.trainable_bytes + dense,  # autograd's and the send buffer
             "pushed": (slots - 1) * dense,  # pending pushes that servers read in place
-            "activations": facts.activation_bytes // pattern.accumulate,
+            "activations": (facts.activation_bytes + facts.recomputed_bytes) // pattern.accumulate,
             "buffers": sum(b.nbytes for b in facts.buffers),
         }
 

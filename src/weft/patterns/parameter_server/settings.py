@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal
 
 from weft.codecs.spec import NONE, STANDALONE_CODECS, CodecSpec, parse
 from weft.cost import AUTO
 from weft.engine.option_checks import check_clip_norm
 from weft.engine.pattern import Pattern
+from weft.engine.step_options import BLOCK_OPTIONS
 from weft.errors import ConfigError, Incompatible
 from weft.utils.fields import option_field
 
@@ -57,6 +58,7 @@ class ParameterServerOptions(Pattern):
     )
     accumulate: int = option_field(1, "Micro-batches per local batch. Saves memory and gives the same result.")
     autocast: Literal["none", "bf16"] = option_field("none", "Mixed precision with torch.autocast.")
+    recompute: bool = field(default=False, kw_only=True, metadata={"doc": BLOCK_OPTIONS["recompute"]})
 
     def __post_init__(self) -> None:
         counts = (

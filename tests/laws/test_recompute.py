@@ -1,0 +1,133 @@
+"""Under the data-parallel patterns, ``recompute`` saves memory and does not change the result."""
+
+from __future__ import annotations
+
+import weakref
+from dataclasses import dataclass
+
+import pytest
+from tests.support.preflight import facts_of
+from tests.support.reference import Regression, distance, train_reference
+from torch import nn
+
+import weft
+from weft.finished_run.difference import final_parameters
+from weft.patterns.parameter_server.server_connection import ServerConnection
+
+pytestmark = pytest.mark.full
+DEPTH = 6
+WIDTH = 64
+JOB = {"workers": 2, "steps": 4, "batch": 24, "dtype": "float64"}
+
+
+@dataclass(frozen=True)
+class Independent(weft.CustomPattern):
+    recompute: bool = False
+
+
+PATTERNS = {
+    "ps": weft.ParameterServer,
+    "gossip": weft.Gossip,
+    "localsgd": lambda **options: weft.LocalSGD(every=2, within=weft.AllReduce(**options)),
+    "islands": lambda **options: weft.LocalSGD(every=2, island=2, within=weft.AllReduce(**options)),
+    "sharded islands": lambda **options: weft.LocalSGD(every=2, island=2, within=weft.Sharded(**options)),
+    "custom": Independent,
+}
+
+
+class Block(nn.Module):
+    def __init__(self, layers: str) -> None:
+        super().__init__()
+        self.up = nn.Linear(6, WIDTH)
+        self.inner = nn.Sequential(nn.BatchNorm1d(WIDTH), nn.Dropout()) if layers == "noisy" else nn.Identity()
+        self.table = nn.Embedding(50, WIDTH, sparse=True) if layers == "sparse" else None
+        self.down = nn.Linear(WIDTH, 6)
+
+    def forward(self, x, watch):
+        hidden = self.inner(self.up(x))
+        if self.table is not None:
+            hidden = hidden * self.table((10 * x[:, 0]).long() % 50)
+        hidden = hidden.tanh()
+        watch(hidden)
+        return x + self.down(hidden) / DEPTH
+
+
+class Net(nn.ModuleList):
+    def forward(self, x, watch):
+        for block in self:
+            x = block(x, watch)
+        return x[:, :1].clone()
+
+
+class Deep(Regression):
+    """Fails if the activations of more than ``max_alive`` blocks are in memory at once, in either pass."""
+
+    def __init__(self, layers: str = "plain", max_alive: int = DEPTH) -> None:
+        super().__init__("plain")
+        self.layers = layers
+        self.max_alive = max_alive
+
+    def model(self):
+        return Net(Block(self.layers) for _ in range(DEPTH))
+
+    def blocks(self, model):
+        return list(model)
+
+    def schedule(self, optimizer, total_steps):
+        return None
+
+    def loss(self, model, batch):
+        alive = weakref.WeakSet()
+
+        def watch(hidden):
+            alive.add(hidden.untyped_storage())
+            assert len(alive) <= self.max_alive or self.progress.step != 3, "too many activations"
+
+        x, y = batch
+        return (model(x, watch) - y).square().mean()
+
+
+@pytest.mark.multiprocess
+@pytest.mark.filterwarnings("ignore:.*BatchNorm")
+@pytest.mark.parametrize("name", PATTERNS)
+def test_one_block_is_in_memory_and_the_result_is_the_same(name, tmp_path):
+    job = JOB | {"workers": 4 if "islands" in name else 2}
+    weft.run(Deep("noisy"), PATTERNS[name](), run_dir=tmp_path / "kept", **job)
+    weft.run(Deep("noisy", max_alive=1), PATTERNS[name](recompute=True), run_dir=tmp_path / "recomputed", **job)
+    assert distance(final_parameters(tmp_path / "recomputed"), final_parameters(tmp_path / "kept")) == 0
+
+
+def test_all_blocks_are_in_memory_by_default(tmp_path):
+    with pytest.raises(weft.WeftError, match="too many activations"):
+        weft.run(Deep(max_alive=DEPTH - 1), "ps", cluster="inprocess", restarts=0, run_dir=tmp_path, **JOB)
+
+
+@pytest.mark.parametrize("name", PATTERNS)
+def test_the_plan_counts_the_inputs_and_one_block(name):
+    pattern = PATTERNS[name](recompute=True)
+    memory = pattern.costs.worker_memory(facts_of(Deep(), pattern, 4, 48), 4, "shm")
+    floats_per_example = DEPTH * 6 + (6 + WIDTH)
+    assert memory["activations"] == pytest.approx(12 * 4 * floats_per_example, rel=0.1)
+
+
+def test_sparse_rows_are_not_pulled_again(tmp_path, monkeypatch):
+    """With staleness, a second pull could return newer rows than the forward pass has used."""
+    pulls = []
+    pull_rows = ServerConnection.pull_rows
+    monkeypatch.setattr(ServerConnection, "pull_rows", lambda *args: pulls.append(recompute) or pull_rows(*args))
+    expected = train_reference(Deep("sparse"), steps=4, batch=24)
+    for recompute in (False, True):
+        folder = tmp_path / str(recompute)
+        weft.run(Deep("sparse"), weft.ParameterServer(recompute=recompute), cluster="inprocess", run_dir=folder, **JOB)
+        assert distance(final_parameters(folder), expected) < 1e-9
+    assert pulls.count(True) == pulls.count(False) > 0
+
+
+@pytest.mark.parametrize("name", ["ps", "gossip", "localsgd", "islands"])
+def test_a_resume_may_change_recompute_and_accumulate(name, tmp_path):
+    job = JOB | {"workers": 4, "cluster": "inprocess"}
+    weft.run(Deep(), PATTERNS[name](), run_dir=tmp_path / "straight", **job)
+    task = Deep(max_alive=1)
+    weft.run(task, PATTERNS[name](), run_dir=tmp_path / "resumed", **job | {"steps": 2})
+    weft.resume(tmp_path / "resumed", task=task, steps=4, pattern=PATTERNS[name](recompute=True, accumulate=2))
+    assert distance(final_parameters(tmp_path / "resumed"), final_parameters(tmp_path / "straight")) < 1e-9
