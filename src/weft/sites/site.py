@@ -14,8 +14,9 @@ import msgspec
 import safetensors.torch
 import torch
 
-from weft.errors import ConfigError, TaskError
+from weft.errors import ConfigError, TaskError, WeftError
 from weft.job.references import make_task_ref
+from weft.machine.out_of_memory import is_out_of_memory
 from weft.patterns.federated.deployed import check_deployable
 from weft.patterns.federated.pattern import Federated
 from weft.privacy.accounting import Mechanism
@@ -119,10 +120,8 @@ class Site:
         """Turn a failed allocation into a TaskError with remedies. It may depend on the data, so it is never sent."""
         try:
             yield
-        except (MemoryError, RuntimeError) as error:
-            if not isinstance(error, MemoryError | torch.OutOfMemoryError) and "can't allocate memory" not in str(
-                error
-            ):
+        except Exception as error:
+            if isinstance(error, WeftError) or not is_out_of_memory(error):
                 raise
             raise TaskError(f"The site ran out of memory. {_memory_advice(self._pattern)}\n{error}") from error
 
