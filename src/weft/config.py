@@ -113,6 +113,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     deadline_s: float = 60.0
     save_every: int | None = None  # None: automatic (see job/saving.py); 0: only at the end
     eval_every: int = 0  # 0: only at the end
+    eval_batch: int = 0  # per worker; 0 derives it from the size of a micro-batch
     keep: int = 3
     checkpoint_copy: str = ""  # the absolute path or the URL of a second copy of the checkpoints
     keep_best: str = ""  # a validation metric
@@ -139,6 +140,10 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     # The smallest size for which model parallelism makes another micro-batch, or gathers a model block by block. It is
     # stored because it changes the order of summation. 0 splits regardless of size.
     grain_bytes: int = 0
+
+    # See job/fitted_settings.py.
+    defaulted: list[str] = []  # the settings that have a value here although the user has not set them
+    fitted: list[str] = []  # those that Weft has changed to fit the run in memory
 
     # See COMPATIBILITY_FLAGS.
     gathers_bf16: bool = False
@@ -214,6 +219,8 @@ _NOT_SETTINGS = {
     "skipped_steps",
     "pinned_options",
     "grain_bytes",
+    "defaulted",
+    "fitted",
     *COMPATIBILITY_FLAGS,
 }
 #: Fields that a user sets by the same name, as an option of a command or an argument of ``weft.run``.

@@ -52,11 +52,17 @@ class WeftError(Exception):
     code = 1
     already_reported = False  # True if another process of the run has already shown this error
     bad_step: dict[str, Any] | None = None
+    failure: Any = None  # the ``Failure`` of the temporary worker that has caused it, for the policies
     is_first_loss_non_finite = False  # True if that is why the preflight rejects the task
 
     def __init__(self, message: str) -> None:
         self.message = sanitize(message)
         super().__init__(self.message)
+
+    def append(self, lines: str) -> None:
+        """Add ``lines`` to the message."""
+        self.message += f"\n{sanitize(lines)}"
+        self.args = (self.message,)
 
     def at_bad_step(self, step: int, *ranks: int) -> WeftError:
         """Record that ``step`` was non-finite on ``ranks``, so that the launcher can replay it. Return this error."""
@@ -187,8 +193,6 @@ class MemberFailed(WeftError):
         page: After a hang, a report of where each rank was waiting and what it did last.
         signal: The signal that killed the process, or 0.
     """
-
-    failure: Any = None  # the ``Failure`` of a preflight, for the failure policy
 
     def __init__(
         self, message: str, *, member: int = -1, cause: str = "", traceback: str = "", page: str = "", signal: int = 0

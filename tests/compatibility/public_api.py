@@ -102,7 +102,8 @@ def _signature(value: Any) -> list[str]:
 def _default(value: Any) -> str:
     if value is Parameter.empty:
         return ""
-    return f"={value!r}" if value is None or type(value) in (bool, int, float, str) else "=..."
+    is_literal = value is None or type(value) in (bool, int, float) or type(value).__repr__ is str.__repr__
+    return f"={value!r}" if is_literal else "=..."
 
 
 def _positional_only(are_required: Iterable[bool]) -> list[str]:

@@ -21,7 +21,7 @@ from itertools import islice
 from pathlib import Path
 
 import torch
-from tests.generated.cases import Case, coverage, generate
+from tests.generated.cases import BY_NAME, Case, coverage, generate
 from tests.generated.judge import imports_of, judging
 from tests.generated.runs import Run
 
@@ -48,6 +48,7 @@ def parse_arguments() -> argparse.Namespace:
     )
     parser.add_argument("--cases", type=int, default=100, help="the number of new cases, if none are named")
     parser.add_argument("--seed", type=int, default=random.randrange(10**6), help="the default is a fresh one")
+    parser.add_argument("--having", choices=BY_NAME, metavar="ENTRY", help="an entry that every new case has")
     parser.add_argument("--skip", type=int, default=0, help="leave out the first cases, to continue a stopped round")
     parser.add_argument("--rerun", type=Path, metavar="FILE", help="run the cases that failed in this saved output")
     parser.add_argument("--jobs", type=int, default=1, help="the number of cases that run at once")
@@ -136,7 +137,8 @@ def main() -> int:
     cases = arguments.named
     if not (cases or arguments.rerun):
         print(f"Seed {arguments.seed}", flush=True)
-        cases = list(islice(generate(arguments.seed), arguments.skip, arguments.cases))
+        generated = generate(arguments.seed, BY_NAME.get(arguments.having))
+        cases = list(islice(generated, arguments.skip, arguments.cases))
 
     counts: Counter[str] = Counter()
     if arguments.list:

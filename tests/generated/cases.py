@@ -142,8 +142,11 @@ def compatible_pairs() -> list[tuple[Entry, Entry]]:
     return [pair for pair in pairs if complete(list(pair), lambda entries, chosen: entries)]
 
 
-def generate(seed: int) -> Iterator[Case]:
-    """Yield cases without end. Each covers as many new pairs as it can, until all are covered and a new round begins."""
+def generate(seed: int, required: Entry | None = None) -> Iterator[Case]:
+    """Yield cases without end. Each covers as many new pairs as it can, until all are covered and a new round begins.
+
+    With ``required``, every case has that entry.
+    """
     generator = random.Random(seed)
     uncovered: set[Pair] = set()
 
@@ -159,7 +162,14 @@ def generate(seed: int) -> Iterator[Case]:
         for pair in pairs:
             if frozenset(pair) not in uncovered:
                 continue
-            chosen = complete(list(pair), ranked)
+            given = list(pair)
+            if required and required not in pair:
+                given.append(required)
+                if not partners(required).issuperset(pair):
+                    continue
+            chosen = complete(given, ranked)
+            if chosen is None:
+                continue
 
             # Chain further operations if they cover something, and sometimes if they do not.
             while sum(entry in OPERATIONS for entry in chosen) < LONGEST_CHAIN:

@@ -12,7 +12,7 @@ from tests.generated.layouts import PATTERNS
 from tests.generated.runs import Run, Setup
 
 from weft.finished_run.checkpoint_pruning import prune_run
-from weft.testing import kill
+from weft.testing import kill, out_of_memory
 
 
 def undisturbed(run: Run, step: int) -> None:
@@ -24,6 +24,14 @@ def killed(run: Run, step: int) -> None:
     run.start(faults=[kill(rank=run.setup.workers - 1, step=step + 2)], restarts=1, save_every=step)
     assert run.event_kinds & {"failed", "left"}, "No worker was killed."
     assert 0 not in run.restart_steps, "The run started over, so it restored nothing."
+
+
+def exhausted(run: Run, step: int) -> None:
+    result = run.start(faults=[out_of_memory(rank=run.setup.workers - 1, step=step + 2)], save_every=step)
+    (change,) = [text for text in run.warnings if "The run now uses" in text]
+    run.warnings.remove(change)
+    assert result.fitted, "The result does not name the new settings."
+    assert run.restart_steps == [step], f"The run restarted from {run.restart_steps}."
 
 
 def stopped(run: Run, step: int) -> None:
@@ -104,6 +112,11 @@ def change_to(name: str, workers: int, **rules: Any) -> History:
 HISTORIES = [
     History("none", undisturbed),
     History("kill", killed),
+    History(
+        "out_of_memory",
+        exhausted,
+        never=("recompute",),  # which leaves a remedy for the tasks whose batches cannot be divided
+    ),
     History("stop", stopped),
     History("resize", change=resized),
     change_to("allreduce", workers=2),

@@ -152,6 +152,10 @@ class Judge:
     def _twin(self, run: Run, step: int) -> Weights:
         """Train without loaders and disturbances. If the history changes the run, stop once more instead."""
         twin = run.sibling("twin", loaders=0)
+        if run.result.fitted:  # the same change, made by the user
+            twin.start(stop_at=step)
+            twin.resume(**run.result.fitted)
+            return twin.weights()
         if run.later == run.setup:
             twin.start()
             return twin.weights()

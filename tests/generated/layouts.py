@@ -16,6 +16,8 @@ import weft
 class GradientMean(weft.CustomPattern):
     """A user's version of data parallelism."""
 
+    recompute: bool = False
+
     def before_optimizer_step(self, worker: weft.Worker) -> None:
         sums = {}
         has_gradient = torch.zeros(len(worker.params), dtype=torch.float64)
@@ -78,7 +80,6 @@ MESH = {"only": {"workers": ("workers2", "workers4")}, "resized": lambda workers
 HALVES = {**MESH, "readers": lambda workers: workers // 2}
 # Gossip continues without a killed peer, and promises only a similar accuracy (docs/faults.md).
 PEERS = {**SEVERAL, "never": ("kill",)}
-ONE_PASS = {"never": ("accumulate3",)}  # they have no such option
 
 
 def codec(spec: str, error: float, is_coarse: bool = False) -> Pattern:
@@ -132,9 +133,8 @@ PATTERNS = [
         has_rounds=True,
         only=SEVERAL["only"],  # a single worker has no exchange at which it could be killed
         rejected={"stream": "by index", "shards": "by index", "loaders2": "--loaders"},  # docs/federated.md, loaders.md
-        **ONE_PASS,
     ),
-    Pattern("custom", f"{__name__}:GradientMean", **ONE_PASS),
+    Pattern("custom", f"{__name__}:GradientMean", never=("accumulate3",)),  # it has no such option
 ]
 
 WORKERS = [

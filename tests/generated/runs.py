@@ -144,9 +144,8 @@ class Run(weft.Observer):
         self.warnings[:] = [text for text in self.warnings if "Waiting for others to join" not in text]
         self._reloaded = weft.RunResult.from_json(RunFolder(folder).result()).model().state_dict()
 
-    def resume(self, stop_at: int = 0) -> weft.RunResult | None:
+    def resume(self, stop_at: int = 0, **changes: Any) -> weft.RunResult | None:
         """Train to the end. Pass only what changes, as a user would."""
-        changes: dict[str, Any] = {}
         if self.later.pattern is not self.setup.pattern:
             changes = self.later.layout()
         elif self.later.workers != self.setup.workers:

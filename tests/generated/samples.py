@@ -17,7 +17,7 @@ CI = [
 ]
 
 FULL = [
-    "plain,set_epoch,federated,workers3,kill,named_sets",
+    "plain,set_epoch,federated,workers3,accumulate3,recompute,kill,named_sets",
     "plain,lazy_connection,gossip_complete,workers3,loaders2,join",
     "wide,wds_shuffled,wds.listed,wds.select_randomly,wds.select,divided,diloco,workers1,lengths,change_options,step8",
     "wide,shards,bf16,workers3,adam,clip,prune",
@@ -46,5 +46,7 @@ FULL = [
     "sync_batch_norm,recompute",
     "unfrozen,overlap,adam,stop",
     "reads_optimizer,sharded,adam,clip,stop",
+    "stochastic_depth,gossip_complete,accumulate3,out_of_memory",
+    "plain,ps,adam,out_of_memory",
     "undeclared_state,sharded,kill",
 ]

@@ -20,11 +20,11 @@ CLIPPING = [
 #: Autocast leaves float64 alone, so only the model "float32" is rounded. The others must stay exact under a loss scale.
 PRECISIONS = [
     Setting("no_autocast", {}),
-    Setting("autocast_bf16", {"autocast": "bf16"}, never=("federated", "custom")),
+    Setting("autocast_bf16", {"autocast": "bf16"}, never=("custom",)),
     Setting("autocast_fp16", {"autocast": "fp16"}, never=("federated", "custom", "ps", "gossip", "overlap")),
 ]
 
 RECOMPUTATION = [
     Setting("no_recompute", {}),
-    Setting("recompute", {"recompute": True}, never=("federated", "custom", "ps", "gossip", "zero_bubble")),
+    Setting("recompute", {"recompute": True}, never=("zero_bubble",)),
 ]

@@ -26,9 +26,11 @@ TaskArgument = Annotated[
         )
     ),
 ]
-PatternOption = Annotated[
-    str,
-    typer.Option("--pattern", "-p", help="The training pattern (see `weft patterns`), or your own as FILE.py:CLASS."),
+PATTERN_HELP = "The training pattern (see `weft patterns`), or your own as FILE.py:CLASS."
+PatternOption = Annotated[str, typer.Option("--pattern", "-p", help=PATTERN_HELP)]
+RunPattern = Annotated[
+    str | None,
+    typer.Option("--pattern", "-p", help=f"{PATTERN_HELP} [default: allreduce, or sharded if the model needs it]"),
 ]
 TaskSettings = Annotated[
     list[str],

@@ -13,10 +13,10 @@ from weft.cli.arguments import (
     Compress,
     Data,
     Json,
-    PatternOption,
     PatternSettings,
     RunArgument,
     RunDir,
+    RunPattern,
     TaskArgument,
     TaskSettings,
     Verbose,
@@ -48,7 +48,7 @@ def _training_command(act: Callable[[Config, Session, Terminal, str | None], Non
         task: TaskArgument,
         t: TaskSettings,
         o: PatternSettings,
-        pattern: PatternOption = "allreduce",
+        pattern: RunPattern = None,
         data: Data = None,
         compress: Compress = None,
         *,
@@ -265,7 +265,7 @@ def probe(
 
 
 def open_run(
-    task: str, t: list[str], pattern: str, o: list[str], cluster: str, settings: dict[str, Any]
+    task: str, t: list[str], pattern: str | None, o: list[str], cluster: str, settings: dict[str, Any]
 ) -> tuple[Any, Any]:
     """Return a cluster session and the run's config.
 
@@ -282,7 +282,10 @@ def open_run(
     session = place.open(PRELOAD)
     try:
         from weft import driver
+        from weft.job.fitted_settings import DEFAULT_PATTERN
 
+        if pattern is None:
+            pattern = DEFAULT_PATTERN
         return session, driver.make_config(task, pattern, place, task_options, pattern_options, **settings)
     except BaseException:
         session.close()

@@ -8,9 +8,10 @@ from typing import Any, Protocol
 from weft import errors
 from weft.clusters.base import LinkSpec, MemberSpec, Message, Output, Session
 from weft.clusters.process_monitor import ProcessMonitor
-from weft.errors import DeadlineExceeded, MemberFailed, TaskError
+from weft.errors import DeadlineExceeded, MemberFailed, TaskError, WeftError
+from weft.resilience.failure_policy import Failure
 from weft.utils.status import report_status
-from weft.utils.tracebacks import for_user
+from weft.utils.tracebacks import for_user, frames_of_task
 
 SILENCE_S = 30.0  # added to the timeout, which already bounds every wait inside a worker
 
@@ -54,21 +55,27 @@ def call(
     if monitor.run() is None:
         return reply
     (failure,) = monitor.record.failures
-    error = monitor.exits[-1].error
-    if error is None or failure.is_device_fault:
-        crash = MemberFailed(
+    error = _error_of(failure, monitor.exits[-1].error, doing, who)
+    error.failure = failure
+    raise error
+
+
+def _error_of(failure: Failure, raised: dict[str, Any] | None, doing: str, who: str) -> WeftError:
+    if raised is None or failure.is_device_fault:
+        return MemberFailed(
             f"The {who} process{failure.where} exited unexpectedly: {failure.cause}",
             cause=failure.cause,
             signal=failure.signal,
             traceback=for_user(failure.traceback),
         )
-        crash.failure = failure
-        raise crash
+    if not hasattr(errors, failure.kind) and failure.is_out_of_memory:  # Weft's own frames would explain nothing
+        text = f"The task does not fit in memory{failure.where} {doing}. {failure.cause}"
+        return TaskError(f"{text}\n{frames_of_task(failure.traceback)}".rstrip())
     if not hasattr(errors, failure.kind):
-        raise TaskError(f"The task failed{failure.where} {doing}:\n{for_user(failure.traceback).rstrip()}")
+        return TaskError(f"The task failed{failure.where} {doing}:\n{for_user(failure.traceback).rstrip()}")
     if failure.where:
-        error["message"] = f"On {failure.host}: {failure.message}"
-    raise errors.from_wire(error)
+        raised["message"] = f"On {failure.host}: {failure.message}"
+    return errors.from_wire(raised)
 
 
 def call_all(
@@ -96,12 +103,14 @@ def call_all(
     monitor = ProcessMonitor(session, members, _handler(observer, on_message), silence_s=silence_s)
     failure = monitor.run(links)
     if failure is not None:
-        raise MemberFailed(
+        error = MemberFailed(
             f"Worker {failure.member}{failure.where} failed {doing}: {failure.cause}",
             member=failure.member,
             cause=failure.cause,
             signal=failure.signal,
             traceback=for_user(failure.traceback),
         )
+        error.failure = failure
+        raise error
     if monitor.timed_out:
         raise DeadlineExceeded(f"The workers did not respond for {silence_s:g} s {doing}.")

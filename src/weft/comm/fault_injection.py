@@ -23,7 +23,17 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 FaultKind = Literal[
-    "kill", "freeze", "delay", "drop", "corrupt", "raise_error", "skip", "throttle", "slow", "slow_loading"
+    "kill",
+    "freeze",
+    "delay",
+    "drop",
+    "corrupt",
+    "raise_error",
+    "skip",
+    "throttle",
+    "slow",
+    "slow_loading",
+    "out_of_memory",
 ]
 COMMUNICATION_FAULTS = ("kill", "freeze", "delay", "drop", "corrupt", "raise_error", "skip")
 
@@ -91,6 +101,19 @@ def kill(rank: int, step: int) -> Fault:
         >>> weft.run("digits-mlp", workers=4, faults=[kill(rank=2, step=5)])
     """
     return Fault("kill", rank, step)
+
+
+def out_of_memory(rank: int, step: int) -> Fault:
+    """Return a fault that makes a forward pass fail as if it had run out of memory.
+
+    Args:
+        rank: Rank to affect.
+        step: The fault triggers at the rank's first call of the loss in or after this step.
+
+    Example:
+        >>> weft.run("digits-mlp", workers=2, faults=[out_of_memory(rank=1, step=5)]).fitted
+    """
+    return Fault("out_of_memory", rank, step)
 
 
 def freeze(rank: int, step: int) -> Fault:

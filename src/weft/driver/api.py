@@ -23,6 +23,7 @@ from weft.driver.resume_request import cluster_to_resume_on, resumed_config, res
 from weft.driver.unknown_arguments import explains_unknown_arguments
 from weft.engine.pattern import Pattern
 from weft.errors import RunFolderError
+from weft.job.fitted_settings import DEFAULT_PATTERN
 from weft.job.pattern_references import earlier_pattern
 from weft.job.references import make_task_ref
 from weft.job.result import RunResult
@@ -41,7 +42,7 @@ if TYPE_CHECKING:
 @explains_unknown_arguments
 def run(
     task: Task | str,
-    pattern: Pattern | str = "allreduce",
+    pattern: Pattern | str = DEFAULT_PATTERN,
     cluster: Cluster | str = "auto",
     *,
     task_options: Mapping[str, Any] | None = None,
@@ -65,6 +66,7 @@ def run(
     deadline_s: float = 60.0,
     save_every: int | Literal["auto"] | None = None,
     eval_every: int = 0,
+    eval_batch: int = 0,
     keep: int = 3,
     checkpoint_copy: str | Path = "",
     keep_best: str = "",
@@ -98,7 +100,7 @@ def run(
 
     Args:
         task: A ``weft.Task`` instance, the name of a built-in task, or "path/to/file.py:Class".
-        pattern: A pattern instance or name.
+        pattern: A pattern instance or name. Without one, a model that is too large for "allreduce" gets "sharded".
         cluster: Where the workers run. "auto" means torchrun if it started this program, and local processes otherwise.
         task_options: Options for a task that is given by name.
         pattern_options: Options for a pattern that is given by name.
@@ -121,12 +123,14 @@ def run(
         deadline_s: The time without progress after which the run restarts.
         save_every: Steps between checkpoints. None or "auto" adapts to the cost of saving, and 0 saves only at the end.
         eval_every: Steps between validation passes. 0 validates only at the end, unless a metric is monitored.
+        eval_batch: The validation batch size per worker. 0 means four times the size of a micro-batch.
         keep: The number of checkpoints to keep.
         checkpoint_copy: A folder or URL for a second copy of the checkpoints, from which the run can be resumed.
         keep_best: Also keep the checkpoint with the best value of this validation metric, such as "accuracy".
         stop_early: Stop when a validation metric no longer improves, as in "accuracy:patience=5".
         restarts: The maximum number of restarts after any failure. None restarts only after infrastructure
-            faults, for as long as the run makes progress. 0 disables all restarts, including those of servers.
+            faults or a lack of memory, for as long as the run makes progress. 0 disables all restarts, including those
+            of servers, and keeps the settings of a run that is out of memory.
         skip_bad_steps: Skip up to this many steps whose loss or gradient is non-finite in a replay too.
         hosts: Machines to train on through ssh, such as "a,b:4". The task must then be given by name or file.
         env: The names of additional environment variables to forward to ``hosts``.
@@ -207,6 +211,7 @@ def resume(
     deadline_s: float | None = None,
     save_every: int | Literal["auto"] | None = None,
     eval_every: int | None = None,
+    eval_batch: int | None = None,
     keep: int | None = None,
     checkpoint_copy: str | Path | None = None,
     keep_best: str | None = None,

@@ -15,9 +15,8 @@ def fingerprint(command: str, config: Config, run_dir: str = "") -> dict[str, st
     It holds ``command`` (such as "run" or "resume"), the settings and the code versions. Source files are identified by
     a hash of their content, because their paths may differ between hosts.
     """
-    settings = {
-        name: repr(value) for name, value in msgspec.to_builtins(config, enc_hook=str).items() if name != "task"
-    }
+    fields = msgspec.to_builtins(config, enc_hook=str)
+    settings = {name: repr(value) for name, value in fields.items() if name not in ("task", "defaulted", "fitted")}
     files = [main_file(config.task)]
     if is_reference(config.pattern):
         files.append(file_of(config.pattern))

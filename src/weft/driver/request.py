@@ -17,6 +17,7 @@ from weft.data.partition import parse as parse_partitioner
 from weft.engine.pattern import Pattern
 from weft.errors import ConfigError
 from weft.job import validation
+from weft.job.fitted_settings import defaulted_settings
 from weft.job.pattern_references import name_pattern
 from weft.job.references import make_task_ref
 from weft.patterns import registry
@@ -62,8 +63,9 @@ def make_config(
     config = Config(
         task=make_task_ref(task, task_options),
         batch=batch or 0,
-        pattern=name,
+        pattern=str(name),
         pattern_options=options,
+        defaulted=defaulted_settings(pattern, options),
         cluster=place.name,
         grain_bytes=GRAIN_BYTES,
         **COMPATIBILITY_FLAGS,

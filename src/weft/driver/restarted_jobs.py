@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import itertools
 import json
 import pickle
@@ -13,6 +14,7 @@ from pathlib import Path
 
 from weft.config import Config
 from weft.job import validation
+from weft.patterns import registry
 from weft.storage.bucket_run import holds_run, urls_of, working_folder
 from weft.storage.run_folder import RunFolder
 from weft.utils.digests import hex_digest
@@ -128,7 +130,19 @@ def describe_other_run(path: Path, origin: Origin, now: Launch, command: Mapping
     return f"started by another command of this job ({changed})" if changed else None
 
 
+def _has_same_pattern(before: Mapping[str, str], now: Mapping[str, str]) -> bool:
+    """Compare two commands' built-in patterns. An instance lists all of its options, and later versions have more."""
+    try:
+        name = ast.literal_eval(now["pattern"])
+        options = [ast.literal_eval(command["pattern_options"]) for command in (before, now)]
+        return name in registry.PATTERNS and registry.build(name, options[0]) == registry.build(name, options[1])
+    except (KeyError, SyntaxError, ValueError):
+        return False
+
+
 def _changes(origin: Origin, command: Mapping[str, str]) -> str:
+    if _has_same_pattern(origin.command, command):
+        command = {**command, "pattern_options": origin.command["pattern_options"]}
     return "; ".join(
         f"{name} {origin.command.get(name, 'nothing')}, here {command.get(name, 'nothing')}"
         for name in sorted(origin.command or command)  # a run of an earlier version lacks the newer settings

@@ -16,6 +16,7 @@ from weft.driver.request import layout, stored_settings, with_elastic_defaults
 from weft.engine.pattern import Pattern
 from weft.errors import ConfigError, Incompatible
 from weft.job import validation
+from weft.job.fitted_settings import after_resume
 from weft.job.pattern_references import name_pattern
 from weft.job.references import make_task_ref
 from weft.patterns import registry
@@ -63,6 +64,7 @@ def resumed_config(
     if pattern is None and not pattern_options and settings.get("workers", config.workers) != config.workers:
         pattern_options = registry.build(config.pattern, config.pattern_options).options_for(settings["workers"])
     config, notes = with_pattern(config, pattern, pattern_options, earlier)
+    config = after_resume(config, pattern, pattern_options, settings)
     changed: dict[str, Any] = {**settings, **tracking(config, settings), **stored_settings(settings)}
     has_rounds = registry.build(config.pattern, config.pattern_options).workload.fixed_updates is not None
     if has_rounds or "steps" in changed or "epochs" in changed:  # a new length replaces the saved one, in any unit

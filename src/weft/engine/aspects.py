@@ -222,6 +222,10 @@ class Workload(Aspect[P_co]):
     def local_batch_of(self, rank: int, workers: int) -> int:
         return rank
 
+    def num_stages(self, workers: int) -> int:
+        """Return the number of workers in a pipeline, or 1 if there is none."""
+        return 1
+
     def planned_microbatches(self, param_bytes: int, config: Config) -> int:
         """Return the number of micro-batches per local batch, or 1 if it depends on the preflight's measurements."""
         return self.pattern.step_options.accumulate

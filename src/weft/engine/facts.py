@@ -297,6 +297,7 @@ class GroupingFacts(msgspec.Struct, frozen=True, kw_only=True):
     limits: Limits
     typical_count: int  # the micro-batches of a typical local batch
     parts: int  # an ungrouped local batch needs about the same memory if it is divided into this many
+    longest: int = 0  # the largest length in a sample of the examples
     why_local: str = ""  # why the workers do not trade examples; empty if they do
     computes_gradients: bool = False  # the loss calls torch.autograd.grad in training mode
     has_dropout: bool = False  # the loss samples random numbers in training mode
@@ -329,6 +330,8 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     warnings: list[str] = []  # likely mistakes in the task
     about_loss: str = ""  # the warning, if any, that a batch's loss is not the mean of its parts' losses
     couples_examples: bool = False  # the reason is that an example's loss depends on the others in its batch
+    about_microbatches: str = ""  # the warning, if any, that the task's state depends on their number
+    has_batch_norm: bool = False  # in training mode
     is_divisible: bool = False  # the check of a divided batch has passed
     unchecked: dict[str, str] = {}  # the checks that could not decide, with the reason
     config_changes: dict[str, dict[str, Any]] = {}  # what the trial step set in Hugging Face configurations

@@ -12,6 +12,7 @@ BLOCK_OPTIONS = {
 AUTOCAST = "Mixed precision with torch.autocast. fp16 also scales the loss, and suits GPUs without bfloat16."
 AUTOCAST_DTYPES = {"bf16": "bfloat16", "fp16": "float16"}
 MICRO_TOKENS = "Maximum padded size of a micro-batch (examples times length), for a task with example_length."
+EVAL_BATCH_FACTOR = 4  # evaluation batches are this many times larger, because they store no activations
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -64,3 +65,8 @@ class StepOptions:
 
 
 STEP_OPTION_NAMES = tuple(field.name for field in fields(StepOptions))
+
+
+def validation_batch_size(eval_batch: int, microbatch: int) -> int:
+    """Return ``Config.eval_batch`` if it is set, or else the size for micro-batches of ``microbatch`` examples."""
+    return eval_batch or max(1, EVAL_BATCH_FACTOR * microbatch)

@@ -52,6 +52,7 @@ class RunResult:
             that ran. ``"differed"``, ``"repaired"`` and ``"not_checked"`` map the names of checks to explanations.
             ``"not_restored"`` is present if a restore has lost attributes that may be caches or timers.
             It is empty for scripts and for runs that an earlier version finished.
+        fitted: The arguments of ``weft.run`` that Weft has changed to fit the run in memory. Pass them next time.
 
     Example:
         result = weft.run("digits", workers=2)
@@ -79,6 +80,7 @@ class RunResult:
     privacy: str = ""
     participation: dict[str, int] = field(default_factory=dict)
     verified: dict[str, Any] = field(default_factory=dict)
+    fitted: dict[str, Any] = field(default_factory=dict)
 
     def model(self, best: bool = False, *, task: Task | None = None) -> torch.nn.Module:
         """Load the trained model into this process.
@@ -146,6 +148,8 @@ class RunResult:
         private = {"epsilon": self.epsilon, "privacy": self.privacy} if self.privacy else {}
         sites = {"participation": self.participation} if self.participation else {}
         result = losses | self.metrics | {k: getattr(self, k) for k in RESULT_KEYS if k not in losses} | private | sites
+        if self.fitted:
+            result.setdefault("fitted", self.fitted)
         if self.verified:
             result[next(key for key in VERIFIED_KEYS if key not in result)] = self.verified
         return result
@@ -159,8 +163,9 @@ class RunResult:
         values: dict[str, Any] = none_to_nan(saved)
         private = ("epsilon", "privacy") if isinstance(values.get("privacy"), str) else ()  # or else they are metrics
         attributes = {name: values.pop(name) for name in (*RESULT_KEYS, *private) if name in values}
-        if isinstance(values.get("participation"), dict):
-            attributes["participation"] = values.pop("participation")
+        for name in ("participation", "fitted"):
+            if isinstance(values.get(name), dict):
+                attributes[name] = values.pop(name)
         if key := verified_key(values):
             attributes["verified"] = values.pop(key)
         attributes["best_metrics"] = none_to_nan(attributes.get("best_metrics", {}))

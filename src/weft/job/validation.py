@@ -100,6 +100,7 @@ def _check_ranges(config: Config) -> None:
     _at_least("restarts", config.restarts or 0, 0)
     _at_least("skip-bad-steps", config.skip_bad_steps, 0)
     _at_least("eval-every", config.eval_every, 0)
+    _at_least("eval-batch", config.eval_batch, 0)
     parse_criterion(KEEP_BEST, config.keep_best)
     parse_criterion(STOP_EARLY, config.stop_early)
     _at_least("check-equivalence", config.check_equivalence, 0)

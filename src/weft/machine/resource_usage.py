@@ -52,6 +52,16 @@ class Usage:
         }
         return values if self._device is None else values | self._gpu(self._device)
 
+    def held_bytes(self) -> int:
+        """Return the private main memory of this process, plus that of its tensors on the GPU."""
+        memory = self._process.memory_info()
+        held = int(memory.rss - getattr(memory, "shared", 0))
+        if self._device is None:
+            return held
+        import torch
+
+        return held + torch.cuda.memory_allocated(self._device)
+
     def _gpu(self, device: torch.device) -> dict[str, Any]:
         """Return this process's reserved GPU memory and, if nvidia-ml-py is installed, the device's utilization."""
         import torch

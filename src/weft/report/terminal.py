@@ -15,6 +15,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, Self, TypeVar
 
+from msgspec.structs import replace
 from rich.ansi import AnsiDecoder
 from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderResult
 from rich.control import Control
@@ -61,7 +62,7 @@ from weft.report.totals import TRAIN_LOSS_STEPS
 from weft.report.widgets import SHARE_STYLES, CurvePlot, LabeledRows, ProgressBar, share_bar
 from weft.utils.name_lists import counted
 from weft.utils.safe_text import sanitize
-from weft.utils.shell_commands import join_command, weft_command
+from weft.utils.shell_commands import format_arguments, join_command, weft_command
 from weft.utils.tracebacks import is_library
 from weft.utils.urls import is_url
 from weft.verification import describe_not_restored, describe_verified
@@ -544,6 +545,8 @@ def closing_summary(result: Mapping[str, Any], summary: Summary, plan: Plan) -> 
         ("run folder", Text(result["run_dir"], "bold")),
         ("next", Text(_next_commands(result, plan), "cyan")),
     ]
+    if isinstance(result.get("fitted"), dict):  # the pattern may have changed since the plan
+        plan = replace(plan, pattern=result["fitted"].get("pattern", plan.pattern))
     is_done = _is_done(result, plan)
     outcome = "done" if is_done else f"stopped at step {result['steps']} of {plan.steps}"
     if collapse:
@@ -597,6 +600,8 @@ def _worker_rows(summary: Summary, plan: Plan) -> Rows:
 def _finding_rows(result: Mapping[str, Any]) -> Rows:
     """Return the summary rows for the run-time checks and the bottleneck."""
     rows: Rows = []
+    if isinstance(result.get("fitted"), dict):
+        rows.append(("fitted", Text.assemble("next time, start with ", (format_arguments(result["fitted"]), "bold"))))
     if result.get("equivalence"):
         rows.append(("equivalence", result["equivalence"]))
     if verified := result.get(verified_key(result)):

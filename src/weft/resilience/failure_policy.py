@@ -10,6 +10,7 @@ from typing import Literal
 
 from weft import errors
 from weft.errors import CommError, WeftError
+from weft.machine.out_of_memory import ON_GPU, Phase, describes_out_of_memory
 
 #: The errors of CUDA and NCCL that hardware can cause. A device-side assert or a lack of memory is not among them.
 DEVICE_FAULT = re.compile(
@@ -52,6 +53,9 @@ class Failure:
     gpu: int | None = None  # its GPU on that host
     is_shared: bool = False  # all workers stalled in the same way, so this one is not to blame
     is_oom_kill: bool = False  # the counter of its cgroup attributes the SIGKILL to a lack of memory
+    phase: Phase = "passes"  # the last one that it announced
+    step: int = 0  # the last one that it reported
+    held_bytes: tuple[int, ...] = ()  # its memory after 1, 2, 4, 8, ... steps
 
     @property
     def process_name(self) -> str:
@@ -89,8 +93,12 @@ class Failure:
 
     @property
     def is_out_of_memory(self) -> bool:
-        """Whether a memory allocation failed in Python, NumPy or torch."""
-        return "MemoryError" in self.kind or "can't allocate memory" in self.message
+        """Whether a memory allocation failed in Python, NumPy or torch, or the kernel killed it for its memory."""
+        return self.is_oom_kill or describes_out_of_memory(f"{self.kind}: {self.message}")
+
+    @property
+    def is_out_of_gpu_memory(self) -> bool:
+        return bool(ON_GPU.search(f"{self.kind}: {self.message}"))
 
     def is_isolated(self, is_late: bool = False) -> bool:
         """Return True if the other processes are not expected to fail in the same way.
@@ -114,6 +122,8 @@ class Failure:
             return f"its host {self.host} was lost ({self.lost})"
         if self.is_frozen:
             return "frozen (its process was suspended), so it was killed"
+        if self.is_oom_kill:
+            return "killed by SIGKILL (out of memory, according to its cgroup)"
         if self.signal:
             hint = " (often: out of memory)" if self.signal_name == "SIGKILL" else ""
             return f"killed by {self.signal_name}{hint}"

@@ -1,4 +1,4 @@
-"""Simulates slow compute and slow data loading by wrapping a task's methods, without changing the training loop."""
+"""Simulates slow compute, slow data loading and a lack of memory by wrapping a task's methods."""
 
 from __future__ import annotations
 
@@ -26,6 +26,20 @@ def inject_task_faults(task: Task, faults: Sequence[Fault], step: Callable[[], i
             _slow(task, fault.factor, is_due)
         elif fault.kind == "slow_loading":
             _slow_loading(task, fault.seconds, is_due)
+        elif fault.kind == "out_of_memory":
+            _run_out_of_memory(task, fault.step or 0, step)
+
+
+def _run_out_of_memory(task: Task, first_step: int, step: Callable[[], int]) -> None:
+    loss_of = task.loss
+
+    def loss(model: torch.nn.Module, batch: Any) -> Tensor:
+        if torch.is_grad_enabled() and step() >= first_step:
+            error = torch.OutOfMemoryError if task.device.type == "cuda" else MemoryError
+            raise error("Injected fault: out of memory.")
+        return loss_of(model, batch)
+
+    task.loss = loss  # type: ignore[method-assign]
 
 
 def _slow(task: Task, factor: float, is_due: Callable[[], bool]) -> None:

@@ -17,6 +17,8 @@ import msgspec
 from weft import events
 from weft.clusters.gateway import Call, shared_client
 from weft.comm.link import Link, SoloLink
+from weft.config import COMMON_PART
+from weft.engine.attributes.saved_attributes import ATTRIBUTES
 from weft.engine.context import SafePoint
 from weft.engine.pattern import Pattern
 from weft.errors import CheckpointError
@@ -83,7 +85,7 @@ class Saver:
                 launcher keeps trying to write. CheckpointError is raised if that is not possible either.
         """
         parts = point.parts()
-        known = self._describe(point, scores, also_kept)
+        known = self._describe(point, parts, scores, also_kept)
         error = self._save_to_disk(point, link, parts, known, share_outcome=is_last)
         if link.transport == "nccl":  # wait for a slow disk here, because NCCL's transfers have a fixed timeout
             link.barrier()
@@ -99,7 +101,7 @@ class Saver:
         sent = [(each.traffic, each.traffic.bytes_sent) for each in self.links]
         begun = time.perf_counter()
         parts = point.parts()
-        known = self._describe(point, scores)
+        known = self._describe(point, parts, scores)
         is_saved = self.timer.in_memory and self._save_to_memory(point, link, parts, known)
         if not self.timer.in_memory:  # also if the memory has only just turned out to be too small
             is_saved = self._save_to_disk(point, link, parts, known) is None
@@ -107,7 +109,9 @@ class Saver:
             traffic.bytes_sent = before
         self.timer.record(time.perf_counter() - begun if is_saved else None)
 
-    def _describe(self, point: SafePoint, scores: Scores, also_kept: Best | None = None) -> dict[str, Any]:
+    def _describe(
+        self, point: SafePoint, parts: Parts, scores: Scores, also_kept: Best | None = None
+    ) -> dict[str, Any]:
         """Return the manifest's step, world size and metadata, and under ``spare`` the steps that pruning must keep."""
         config = self.job.config
         meta = {
@@ -121,6 +125,8 @@ class Saver:
         }
         if self.stand_in:
             meta["stand_in"] = self.stand_in
+        if parts.get(COMMON_PART, {}).get(ATTRIBUTES):
+            meta["has_attributes"] = True
         if self.job.revisions:
             meta["revision"] = len(self.job.revisions)
         if scores.step:

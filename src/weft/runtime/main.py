@@ -30,6 +30,7 @@ from weft.job import validation
 from weft.job.spec import Job
 from weft.job.task_loading import load_task, mark_private, task_options
 from weft.job.trained_model import check_model_complete, pick_checkpoint
+from weft.machine.out_of_memory import phases_to
 from weft.machine.resource_usage import Usage
 from weft.patterns import registry
 from weft.report.redaction import Redaction
@@ -58,9 +59,8 @@ def learn_facts(handle: ProcessHandle) -> None:
     job = msgspec.convert(handle.spec.payload, Job, strict=False)
     torch.set_num_threads(job.config.threads)
     begun = time.monotonic()
-    if job.gpu:
-        when_cuda_starts(lambda: torch.cuda.set_device(job.gpu % torch.cuda.device_count()))
-    with handle.sharing_imports(), status_to(lambda text: handle.send({"status": text})):
+    use_gpu_of(job)
+    with handle.sharing_imports(), status_to(lambda text: handle.send({"status": text})), phases_to(handle.send):
         config, facts = inspect_task(job)
     handle.send(
         {
@@ -69,6 +69,18 @@ def learn_facts(handle: ProcessHandle) -> None:
             "seconds": time.monotonic() - begun,
         }
     )
+
+
+def use_gpu_of(job: Job) -> None:
+    if job.gpu:
+        when_cuda_starts(lambda: torch.cuda.set_device(job.gpu % torch.cuda.device_count()))
+
+
+def with_gpu_memory(facts: Facts) -> Facts:
+    """Add the GPU's free memory. What this process has reserved is free again before the workers start."""
+    if facts.device != "cuda":
+        return facts
+    return msgspec.structs.replace(facts, gpu_memory_left=torch.cuda.mem_get_info()[0] + torch.cuda.memory_reserved())
 
 
 def inspect_task(job: Job) -> tuple[Config, Facts]:
@@ -98,16 +110,9 @@ def inspect_task(job: Job) -> tuple[Config, Facts]:
     try:
         facts = preflight(request)
     except torch.OutOfMemoryError as error:
-        raise ConfigError(
-            "The GPU ran out of memory in the preflight, which runs one step of the full model on one micro-batch. "
-            "Stop other programs on that GPU, or use -o accumulate=, a smaller --batch, more workers, or a smaller "
-            f"model. torch reports: {error}"
-        ) from error
+        raise ConfigError(f"The task does not fit on the GPU. {type(error).__name__}: {error}") from error
     config = adopt_sampling(config, facts, job.config.batch)
-    if facts.device == "cuda":  # what this process has reserved is free again before the workers start
-        facts = msgspec.structs.replace(
-            facts, gpu_memory_left=torch.cuda.mem_get_info()[0] + torch.cuda.memory_reserved()
-        )
+    facts = with_gpu_memory(facts)
     record = msgspec.structs.replace(facts.record, task_options=options, task_defaults=plain_value(task.defaults))
     facts = msgspec.structs.replace(facts, record=record)
     if why:
@@ -181,6 +186,7 @@ def find_checkpoint(handle: ProcessHandle) -> None:
             "sampler": newest.meta.get("sampler"),
             "world": newest.world,
             "revision": newest.meta.get("revision", 0),
+            "has_attributes": newest.meta.get("has_attributes", False),
         }
         handle.send({"path": str(newest.path), "step": newest.step, **report})
 
@@ -207,7 +213,7 @@ def work(handle: ProcessHandle) -> None:
     process = RoleProcess(handle, job)
     process.load_state()
 
-    with contextlib.ExitStack() as cleanup:
+    with phases_to(handle.send), contextlib.ExitStack() as cleanup:
         cleanup.enter_context(warning_of_own_calls(process.task, process.facts.hooks, process.reporter))
         connections = process.connect(cleanup)
         ctx = process.make_context(connections)

@@ -79,6 +79,8 @@ class Reporter:
         self._has_global_loss = True
         self.saved_step = 0
         self._begun_step = 0
+        self._num_steps = 0
+        self._held_bytes: list[int] = []
         self._clear()
 
     def _clear(self) -> None:
@@ -114,10 +116,18 @@ class Reporter:
             self.send("balance", shares=report.balance.shares, reason=report.balance.reason)
         if report.memory is not None:
             self.send("memory", peak_bytes=report.memory[0], held_bytes=report.memory[1])
+        self._report_held_memory()
         # The first step after a save is reported at once, so that a restart has a loss to compare with.
         urgent_step = 1 + (self.saved_step if self._reports_losses else self._begun_step)
         if self.clock() - self._flushed_s >= tick_interval_s(self.world, self.leads) or self.step == urgent_step:
             self.flush()
+
+    def _report_held_memory(self) -> None:
+        """Report the memory after 1, 2, 4, 8, ... steps, which shows whether the task keeps tensors."""
+        self._num_steps += 1
+        if self._num_steps == 1 << len(self._held_bytes):
+            self._held_bytes.append(self.usage.held_bytes())
+            self.handle.send({"held_bytes": self._held_bytes[:]})
 
     @property
     def _reports_losses(self) -> bool:

@@ -13,6 +13,7 @@ from weft.comm.trace_spans import Spans
 from weft.engine.context import LeadershipLost, SafePoint
 from weft.errors import CommError
 from weft.job.spec import Job
+from weft.machine.out_of_memory import in_phase
 from weft.resilience.scoreboard import Scoreboard, Scores, none_to_nan
 from weft.runtime.checkpointing import Saver
 
@@ -109,7 +110,7 @@ class SafePointHandler:
         with point.witness() if is_new and is_last else contextlib.nullcontext():
             if is_evaluation_due(point, self.job):
                 self.reporter.flush()
-                with self._span("evaluate"):
+                with self._span("evaluate"), in_phase("validation"):
                     metrics = point.evaluate()
                 if self.reporter.leads and metrics:
                     self.reporter.send("eval", **metrics)
@@ -153,7 +154,7 @@ class SafePointHandler:
     def _score(self, point: SafePoint, link: Link) -> tuple[Scores, bool]:
         """Evaluate and report the metrics. Return the new scores, and whether this step is any run folder's best."""
         self.reporter.flush()
-        with self._span("evaluate"):
+        with self._span("evaluate"), in_phase("validation"):
             local_scores = self.board.after(point.version, point.evaluate())
             # All ranks use rank 0's scores, because a task's summarise() may return different values on each.
             # The best checkpoint, however, must be one that this process's run folder has.

@@ -82,6 +82,7 @@ SETTINGS: dict[str, RunSetting] = {
     "eval_every": RunSetting(
         "Steps between validation passes. 0 validates only at the end, or picks an interval if a metric is monitored."
     ),
+    "eval_batch": RunSetting("Validation batch size per worker.", unset="four times the size of a micro-batch"),
     "keep": RunSetting("Number of checkpoints to keep."),
     "checkpoint_copy": RunSetting(
         "Keep a verified second copy of the checkpoints here. `weft resume` accepts it too.", metavar="DIR|URL"
@@ -97,7 +98,7 @@ SETTINGS: dict[str, RunSetting] = {
     ),
     "restarts": RunSetting(
         "Maximum number of restarts after any failure, including an exception in the task.",
-        unset="restart after infrastructure faults",
+        unset="restart after infrastructure faults or a lack of memory",
     ),
     "skip_bad_steps": RunSetting("Skip up to this many steps whose loss or gradient is non-finite in a replay too."),
     "hosts": RunSetting(

@@ -28,6 +28,13 @@ def assignments(options: Mapping[str, Any], prefix: str = "") -> list[str]:
     return words
 
 
+def format_arguments(arguments: Mapping[str, Any]) -> str:
+    """Return arguments of ``weft.run`` as flags, such as "--eval-batch 8 -o recompute=true". All are lowercase."""
+    flags = [f"--{name.replace('_', '-')} {value}" for name, value in arguments.items() if name != "pattern_options"]
+    flags += [f"-o {word}" for word in assignments(arguments.get("pattern_options", {}))]
+    return " ".join(flags).lower()
+
+
 def as_argument(word: object) -> str:
     if isinstance(word, str):
         name, equals, value = word.partition("=")

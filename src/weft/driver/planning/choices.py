@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 import msgspec
@@ -34,6 +35,7 @@ class Choices:
     shortage: Shortage | None
     descriptions: dict[str, str]
     notes: list[str]
+    warnings: Sequence[str] = ()
 
 
 def choose(
@@ -50,8 +52,7 @@ def choose(
 
     Args:
         checkpoint: The checkpoint to resume from, if any.
-        only_plan: Whether no training follows. A lack of memory is then not an error, and schedules are timed only with
-            ``trial=always``.
+        only_plan: Whether no training follows. Schedules are then timed only with ``trial=always``.
     """
     validation.check(config)
     pattern = registry.build(config.pattern, config.pattern_options)
@@ -67,10 +68,7 @@ def choose(
     resolved = dataclasses.replace(resolved, config=config)
     descriptions = describe_check(config, resolved.facts, resolved.pattern, total)
 
-    # Reject a run that cannot fit in memory.
     shortage = shortage_of(resolved.pattern, resolved.facts, resolved.config, transport.name, session)
-    if shortage and shortage.certain and not only_plan:
-        raise ConfigError(shortage.text)
 
     # Time the best pipeline schedules, if the run is long enough to benefit.
     if resolved.is_new and not shortage and pays(resolved, transport.links, total - done):

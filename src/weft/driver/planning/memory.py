@@ -65,6 +65,18 @@ def _main_memory(pattern: Pattern, facts: Facts, config: Config, transport: str)
     return {"workers": training, "building the model": max(0, staged - training)}
 
 
+def worker_room(facts: Facts, config: Config) -> tuple[int, str]:
+    """Return the bytes that a worker has for its tensors, or 0 if that is unknown, and words that name the limit."""
+    if facts.device != "cpu":
+        return facts.gpu_memory_left, "free on its GPU"
+    workers = _local_workers(facts, config)
+    rooms = [
+        ((facts.memory_left - LIBRARY_BYTES) // workers - PROCESS_BYTES, "of its machine's free memory"),
+        (facts.limits.process_bytes - LIBRARY_BYTES - PROCESS_BYTES, "left under ulimit -d"),
+    ]
+    return min((room for room in rooms if room[0] > 0), default=(0, ""))
+
+
 def shortage_of(pattern: Pattern, facts: Facts, config: Config, transport: str, session: Session) -> Shortage | None:
     """Return the worst shortage on the first worker's GPU, in its process or on its host, or None if the run fits."""
     each = memory_of(pattern, facts, config, transport)

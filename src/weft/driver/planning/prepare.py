@@ -19,6 +19,7 @@ from weft.driver.planning.choices import Choices, choose
 from weft.driver.planning.codec_warnings import codec_warnings
 from weft.driver.planning.evaluations import changed_metric_notes
 from weft.driver.planning.facts import learn_facts
+from weft.driver.planning.fitting.fitter import Fitter
 from weft.driver.planning.placement import place_processes, without_late_hosts
 from weft.driver.planning.plan_builder import make_plan
 from weft.driver.restart_limit import RestartLimit
@@ -78,40 +79,25 @@ def prepare(
     for name in (config.pattern, checkpoint.pattern if checkpoint else ""):
         session.sources = {**read_pattern_sources(name), **session.sources}
 
-    # 1. Preflight: run one step of the task in a temporary worker.
+    # Run the preflight and resolve the "auto" settings. Repeat that with other settings if these do not fit in memory.
     config, late_warnings = without_late_hosts(config, session)
-    limit = RestartLimit(config)
-    weights = checkpoint or parent
-    saved = SavedModel(weights.model, is_parent=not checkpoint) if weights else None
-    while True:
-        placement_notes, placement_warnings = place_processes(config, session)
-        try:
-            config, facts = learn_facts(
-                session,
-                observer,
-                config,
-                run_dir=str(folder.path) if folder else "",
-                saved=msgspec.to_builtins(saved),
-                resume_step=checkpoint.step if checkpoint and review else 0,
-                probes=msgspec.to_builtins(probes),
-                is_checked=session.is_task_checked,
-            )
-            break
-        except MemberFailed as error:
-            if folder is None or session.change or not limit.recovers:
-                raise
-            config = config_to_retry(error, config, session, limit, observer)
-    if folder is not None:
-        check_writable(folder.checkpoints, _checkpoint_bytes(facts))
+    choose_for = partial(
+        inspect_and_choose,
+        session=session,
+        observer=observer,
+        folder=folder,
+        checkpoint=checkpoint,
+        parent=parent,
+        resume_step=checkpoint.step if checkpoint and review else 0,
+        probes=msgspec.to_builtins(probes),
+    )
+    choices = Fitter(session).plan(config, choose_for, checkpoint, only_plan=folder is None)
 
-    # 2. Resolve the "auto" settings.
-    choices = choose(config, facts, session, observer, checkpoint, only_plan=folder is None)
-
-    # 3. Build the plan and report it.
+    # Build the plan and report it.
     warnings: list[str] = []
     if checkpoint:
         notes, warnings = add_resume_notes(checkpoint, folder, config, choices.resolved, notes)
-    changes = review(facts, choices.total_steps) if review else None
+    changes = review(choices.resolved.facts, choices.total_steps) if review else None
     if changes:
         notes = [*notes, *changes.notes]
         warnings += changes.warnings
@@ -122,14 +108,46 @@ def prepare(
                 "Epsilon covers only this run, not the data that the weights of --init-from were trained on."
             )
     shown = observer.choices if isinstance(observer, Observers) else {}
-    prepared = plan(
-        choices,
-        shown,
-        notes=[*notes, *choices.notes, *placement_notes],
-        warnings=[*warnings, *late_warnings, *placement_warnings],
-    )
+    prepared = plan(choices, shown, notes, warnings=[*warnings, *late_warnings])
     _report_plan(prepared, observer, only_plan=folder is None)
     return dataclasses.replace(prepared, changes=changes)
+
+
+def inspect_and_choose(
+    config: Config,
+    session: Session,
+    observer: Observer,
+    folder: RunFolder | None,
+    checkpoint: NewestCheckpoint | None,
+    parent: ParentCheckpoint | None = None,
+    **job: Any,
+) -> Choices:
+    """Run one step of the task in a temporary worker, and resolve the settings. That worker also receives ``job``."""
+    limit = RestartLimit(config)
+    weights = checkpoint or parent
+    saved = SavedModel(weights.model, is_parent=not checkpoint) if weights else None
+    while True:
+        notes, warnings = place_processes(config, session)
+        try:
+            config, facts = learn_facts(
+                session,
+                observer,
+                config,
+                run_dir=str(folder.path) if folder else "",
+                saved=msgspec.to_builtins(saved),
+                is_checked=session.is_task_checked,
+                **job,
+            )
+            break
+        except MemberFailed as error:
+            if folder is None or session.change or not limit.recovers:
+                raise
+            config = config_to_retry(error, config, session, limit, observer)
+    if folder is not None:
+        check_writable(folder.checkpoints, _checkpoint_bytes(facts))
+
+    choices = choose(config, facts, session, observer, checkpoint, only_plan=folder is None)
+    return dataclasses.replace(choices, notes=[*choices.notes, *notes], warnings=warnings)
 
 
 def _checkpoint_bytes(facts: Facts) -> int:
@@ -151,7 +169,7 @@ def config_to_retry(
     largest = partial(largest_config, config)
     failure = error.failure
     uses_gpus = failure and (failure.is_device_fault or config.device == "cuda")
-    if not failure or (session.is_local and not uses_gpus):  # there is no other hardware to try
+    if not failure or failure.is_out_of_memory or (session.is_local and not uses_gpus):  # other hardware cannot help
         raise error
     decision = limit.decide(failure, 0, session, uses_gpus, largest)
     if decision.action == "end":
@@ -199,6 +217,7 @@ def plan(choices: Choices, shown: Mapping[str, str], notes: Sequence[str], warni
     saving = choose_saving(config, facts, pattern, total, sum(choices.host_memory.values()))
 
     # Describe the run.
+    notes = [*notes, *choices.notes]
     plan = make_plan(config, facts, pattern, links, total, saving, choices.transport.why, notes, resolved.tried_s)
     plan.host_memory.update(choices.host_memory)
     if saving.in_memory and (saving.is_adaptive or len(facts.hosts) > 1):  # hosts also pass checkpoints on as snapshots
@@ -208,7 +227,7 @@ def plan(choices: Choices, shown: Mapping[str, str], notes: Sequence[str], warni
     plan.choices.update(choices.descriptions, **shown)
 
     # Collect the warnings.
-    warnings = list(warnings)
+    warnings = [*warnings, *choices.warnings]
     if config.attackers:
         tolerated = pattern.recovery.byzantine_tolerance(config)
         if tolerated and config.attackers > tolerated:

@@ -35,6 +35,7 @@ from weft.driver.supervision.failures import FailedAttempt, failed_attempt, repo
 from weft.driver.supervision.join_listener import JoinRequest
 from weft.driver.supervision.join_server import JoinedWorker, JoinServer, Swarm, offer_of
 from weft.driver.supervision.process_restarts import ProcessRestarts
+from weft.driver.supervision.refitting import Refitter
 from weft.driver.supervision.replays import Replays
 from weft.driver.supervision.resizing import Resizer
 from weft.driver.supervision.watchdog import Watchdog
@@ -64,6 +65,7 @@ class SupervisedRun:
     log: RunLog
     limit: RestartLimit
     replays: Replays
+    refitter: Refitter
     join_server: JoinServer | None  # None unless workers may join
     saver: BackgroundSaver
     resizer: Resizer | None  # None if the pattern or the cluster cannot change size this way
@@ -257,6 +259,9 @@ class Attempt:
             return False
         if self.finished_at < math.inf:
             return True
+        has_joiners = not self.monitor.alive.keys() <= self.monitor.roles.keys()  # a restart would discard their work
+        if not (is_late or has_joiners) and self.run.refitter.has_remedy(self.run.prepared, failure):
+            return False
 
         # Another process with that role must be running or able to join.
         roles = {role for member, role in self.monitor.alive.items() if member != self.restarts.starting}

@@ -77,8 +77,13 @@ def report_hang(hang: Hang, log: RunLog, introduction: str = "") -> None:
     log.emit("warning", text=f"{introduction}{hang.line()}. For details, see {path}")
 
 
-def error_of(failed: FailedAttempt, reason: str, folder: RunFolder, step: int) -> MemberFailed:
-    """Return the error that ends the run. ``reason`` explains why it is not restarted, and may be empty."""
+def error_of(failed: FailedAttempt, reason: str, folder: RunFolder, step: int, diagnosis: str = "") -> MemberFailed:
+    """Return the error that ends the run.
+
+    Args:
+        reason: Why it is not restarted. It may be empty.
+        diagnosis: Lines about a lack of memory, which an unchanged resume would meet again.
+    """
     first = failed.culprit
     hang = failed.hang
     lines = [f"{first.role.capitalize()} {first.member}{first.where} failed after step {step}: {first.cause}"]
@@ -88,8 +93,11 @@ def error_of(failed: FailedAttempt, reason: str, folder: RunFolder, step: int) -
         lines.append(f"(then, because of it: {'; '.join(echoes)})")
     if reason:
         lines.append(f"Not restarted: {reason}.")
+    if diagnosis:
+        lines.append(diagnosis)
     if glob.glob("step-*", root_dir=folder.checkpoints):  # unlike Path.glob, this tolerates a failed disk
-        lines.append(f"Resume from the latest checkpoint with: {weft_command('resume', folder.location)}")
+        resume = "After such a change, resume" if diagnosis else "Resume"
+        lines.append(f"{resume} from the latest checkpoint with: {weft_command('resume', folder.location)}")
     if hang is not None:
         lines.append(f"The last activity of each rank is in {folder.path / HANG}")
     return MemberFailed(

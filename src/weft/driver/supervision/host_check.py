@@ -32,14 +32,18 @@ class HostCheck:
     def __init__(self, session: AgentSession, prepared: Prepared, log: RunLog) -> None:
         self.session = session
         self.log = log
-        self.expected = prepared.facts
-        config = msgspec.structs.replace(prepared.config, device=prepared.facts.device)  # "auto" may hide a lost GPU
-        self.job = Job(config=config, run_dir=str(log.folder.path), is_checked=True, measures_rounding=True)
+        self.expect(prepared)
         self.verifier = Verifier(log.emit)
         self.rounding = 0.0  # the relative difference that rounding can explain, as measured on the first host
         self.is_repeatable = False  # the first host has computed the same loss twice
         self._due_at: dict[Node, float] = {}  # of the running checks
         self._retry_at = 0.0
+
+    def expect(self, prepared: Prepared) -> None:
+        """Check hosts with the settings of ``prepared``, against the findings of its preflight."""
+        self.expected = prepared.facts
+        config = msgspec.structs.replace(prepared.config, device=prepared.facts.device)  # "auto" may hide a lost GPU
+        self.job = Job(config=config, run_dir=str(self.log.folder.path), is_checked=True, measures_rounding=True)
 
     def check_all(self, interrupts: Interrupts) -> None:
         """Raise TaskError if a host keeps computing another loss. Its workers report any other problem."""

@@ -14,12 +14,14 @@ from weft.clusters.interrupts import Interrupts
 from weft.clusters.message_pipe import Closed, Pipe
 from weft.config import Config
 from weft.driver.newest_checkpoint import NewestCheckpoint, resume_notes
+from weft.driver.planning.fitting.situation import with_values
 from weft.driver.planning.prepare import Prepared, prepare
 from weft.driver.resume_request import resized_config
 from weft.driver.supervision.host_check import HostCheck
 from weft.driver.supervision.join_listener import JoinListener, Refusal, reply_and_close
 from weft.driver.supervision.join_server import EndNotice, Reservation, send_notice
 from weft.errors import ConfigError, DataError, Interrupted, MemberFailed, TaskError
+from weft.job.fitted_settings import fitted_values
 from weft.job.validation import MAX_PROCESSES, join_address
 from weft.report.exporters import SilentObserver
 from weft.report.run_log import RunLog
@@ -81,6 +83,12 @@ class Resizer:
         self.own = workers - 1 - len(self.reservations)
         self._why = why
 
+    def adopt(self, prepared: Prepared) -> None:
+        """Keep the settings with which the run has fitted itself in memory, for any later size and host."""
+        self.config = with_values(self.config, fitted_values(prepared.config))
+        self._configs.clear()
+        self.hosts.expect(prepared)
+
     def poll(self) -> None:
         """Admit the clients that ask to join, and free the reservations of those that have left."""
         self.hosts.poll()
@@ -126,6 +134,8 @@ class Resizer:
                     raise
                 continue  # another host was lost in the meantime
             size = prepared.config.workers  # the preflight may have set a GPU or a host aside
+            if fitted_values(prepared.config) != fitted_values(config):
+                self.adopt(prepared)
             self.folder.write_config(prepared.config)
             self.folder.write(PLAN, prepared.plan)
             notes = resume_notes(checkpoint, config) if checkpoint else []

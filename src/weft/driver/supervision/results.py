@@ -7,6 +7,7 @@ import math
 from weft.data.partition import parse as parse_partitioner
 from weft.driver.planning.prepare import Prepared
 from weft.engine.pattern import why_no_loaders
+from weft.job.fitted_settings import as_arguments, fitted_values
 from weft.job.result import RunResult
 from weft.machine.resource_limits import usable_cores
 from weft.patterns import registry
@@ -41,6 +42,7 @@ def result_of(prepared: Prepared, totals: RunTotals, folder: RunFolder, seconds:
         privacy=privacy.get("text", ""),
         participation=totals.latest_values.get("participation", {}).get("updates", {}),
         verified=totals.findings.as_json(),
+        fitted=as_arguments(prepared.config.pattern, fitted_values(prepared.config)),
     )
 
 

@@ -18,6 +18,7 @@ from weft.driver.supervision.attempt import Attempt, SupervisedRun
 from weft.driver.supervision.background_saver import BackgroundSaver
 from weft.driver.supervision.failures import FailedAttempt, error_of, log_failure
 from weft.driver.supervision.join_server import EndNotice, open_join_server
+from weft.driver.supervision.refitting import Refitter
 from weft.driver.supervision.replays import Replays
 from weft.driver.supervision.resizing import open_resizer
 from weft.driver.supervision.results import result_of
@@ -78,6 +79,7 @@ def supervise(
                 log=log,
                 limit=limit,
                 replays=Replays(log, session, previous),
+                refitter=Refitter(prepared, session, log, limit),
                 join_server=join_server,
                 saver=saver,
                 resizer=resizer,
@@ -120,6 +122,12 @@ def log_plan(prepared: Prepared, log: RunLog) -> None:
         log.emit("measured", **prepared.new_measurements)
     for text in prepared.warnings:
         log.emit("warning", text=text)
+    log_preflight_checks(prepared, log)
+    if prepared.equal:
+        log.emit("equivalence", **prepared.equal.values)
+
+
+def log_preflight_checks(prepared: Prepared, log: RunLog) -> None:
     verifier = Verifier(log.emit)
     if prepared.facts.is_divisible:
         verifier.passed(Check.DIVIDED_BATCH)
@@ -127,8 +135,6 @@ def log_plan(prepared: Prepared, log: RunLog) -> None:
         verifier.mismatch(Check.DIVIDED_BATCH, prepared.facts.about_loss)
     for name, why in prepared.facts.unchecked.items():
         verifier.skipped(Check(name), why)
-    if prepared.equal:
-        log.emit("equivalence", **prepared.equal.values)
 
 
 def log_resume(prepared: Prepared, checkpoint: NewestCheckpoint, log: RunLog) -> None:
@@ -183,7 +189,8 @@ def train(run: SupervisedRun, checkpoint: NewestCheckpoint | None) -> Supervised
             if checkpoint is not None:
                 adopt_older_checkpoint(run, checkpoint)
         elif failed is not None:
-            checkpoint = prepare_restart(run, failed)
+            log_failure(failed, run.log)
+            run, checkpoint = restart_fitted(run, failed) or (run, prepare_restart(run, failed))
         elif attempt.is_restarting and not run.is_over:
             run.saver.begin_restart()
             checkpoint = run.saver.newest()
@@ -217,16 +224,34 @@ def adopt_older_checkpoint(run: SupervisedRun, checkpoint: NewestCheckpoint) -> 
         run.log.emit("warning", text=note)
 
 
+def restart_fitted(run: SupervisedRun, failed: FailedAttempt) -> tuple[SupervisedRun, NewestCheckpoint | None] | None:
+    """Prepare a restart with settings that need less memory. Return None to leave it to the failure policy."""
+    failure = failed.culprit
+    if not run.refitter.has_remedy(run.prepared, failure) or run.interrupts.count:
+        return None
+    run.saver.begin_restart()
+    prepared = run.refitter.refit(run.prepared, failure, run.saver.newest())
+    if prepared is not None:
+        run = dataclasses.replace(run, prepared=prepared)
+        if run.resizer is not None:
+            run.resizer.adopt(prepared)
+    elif not run.prepared.pattern.capabilities.is_elastic:  # which would otherwise have continued without the worker
+        return None
+    run.limit.restarted += 1
+    run.saver.begin_restart()  # again, because planning can take long
+    checkpoint = roll_back(run, f"{failure.process_name} ran out of memory")
+    log_preflight_checks(run.prepared, run.log)
+    return run, checkpoint
+
+
 def prepare_restart(run: SupervisedRun, failed: FailedAttempt) -> NewestCheckpoint | None:
     """Prepare a restart after a failed attempt, and return the snapshot or checkpoint to resume from.
 
     Raises MemberFailed if the run cannot be restarted.
     """
     totals = run.log.totals
-    log = run.log
     resizer = run.resizer
     workers = run.prepared.config.workers
-    log_failure(failed, log)
     run.saver.begin_restart()
 
     # Replay or skip a non-finite step.
@@ -256,7 +281,8 @@ def prepare_restart(run: SupervisedRun, failed: FailedAttempt) -> NewestCheckpoi
     if decision.action == "end":
         with contextlib.suppress(CheckpointError):
             run.saver.flush()  # before the error, which names the latest checkpoint
-        raise error_of(failed, decision.reason, run.folder, totals.step)
+        diagnosis = run.refitter.give_up(run.prepared) if first.is_out_of_memory else ""
+        raise error_of(failed, decision.reason, run.folder, totals.step, diagnosis)
     if resizer is not None and decision.action == "shrink" and decision.unit == "worker":
         resizer.lose_worker(workers, decision.reason)
 

@@ -30,9 +30,9 @@ from weft.engine.metric_goals import by_set, qualified
 from weft.engine.model.running_buffers import discard_writes
 from weft.engine.step.exchange import WorkerModel
 from weft.engine.step.forward_backward import Precision
+from weft.engine.step_options import validation_batch_size
 from weft.errors import TaskError
-
-EVAL_BATCH_FACTOR = 4  # evaluation batches are this many times larger, because they store no activations
+from weft.machine.out_of_memory import in_phase
 
 
 class Part(NamedTuple):
@@ -53,12 +53,14 @@ class ValidationSet:
     def __init__(self, ctx: Context, name: str, dataset: Any) -> None:
         self.name = name
         self.size = len(dataset)
+        largest = max(ctx.facts.least_examples, ctx.config.eval_batch or SPARE_BATCH_SIZE)
+        self.filler_size = min(SPARE_BATCH_SIZE, self.size, largest)
         self.is_in_files = index_key(name) in ctx.facts.indexes
         self.batches = make_batch_loader(dataset, ctx, "validation")
         self.loaders = Loaders(ctx, "validation", validation=dataset, collate=ctx.task.collate)
 
     def filler_indices(self) -> Indices:
-        return np.arange(min(SPARE_BATCH_SIZE, self.size))
+        return np.arange(self.filler_size)
 
     def load(self, part: Part) -> Iterator[Any]:
         """Yield the batches, which loader processes prepare if that is faster."""
@@ -113,7 +115,7 @@ class Validation:
 
         self._part, self._num_parts = self.own_part()
         microbatch_size = math.ceil(ctx.config.batch / self._num_parts / num_microbatches)
-        self._batch_size = max(1, EVAL_BATCH_FACTOR * microbatch_size)
+        self._batch_size = max(ctx.facts.least_examples, validation_batch_size(ctx.config.eval_batch, microbatch_size))
 
     def own_part(self) -> tuple[int, int]:
         """Return which part of the validation set this rank evaluates, and the number of parts."""
@@ -152,6 +154,7 @@ class Validation:
         if self.ctx.rank == 0:
             emit_picture(self.ctx, self.ctx.task, self.worker.model, self._switched_optimizer)
 
+    @in_phase("validation")
     def evaluate_part(self, part: int, num_parts: int) -> MetricTotals:
         """Split each validation set into ``num_parts`` parts, and return the metric totals of one of them."""
         totals = MetricTotals(self.ctx.task, self.ctx.facts.sums)
@@ -230,4 +233,4 @@ class Validation:
         if self.needs_filler:
             longest_part = math.ceil(size / num_parts)
             num_batches = math.ceil(longest_part / self._batch_size)
-        return Part(num_batches, examples, lambda _: range(min(SPARE_BATCH_SIZE, size)))
+        return Part(num_batches, examples, lambda _: range(data.filler_size))

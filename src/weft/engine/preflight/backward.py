@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from weft.errors import TaskError
+from weft.machine.out_of_memory import is_out_of_memory
 from weft.task import Task
 from weft.utils.tracebacks import frames_of_task
 
@@ -23,9 +24,9 @@ def first_backward(task: Task, model: nn.Module, batch: Any, loss: Tensor) -> No
     """
     try:
         loss.backward()
-    except torch.OutOfMemoryError:
-        raise
     except RuntimeError as error:
+        if is_out_of_memory(error):
+            raise
         lines = forward_lines(task, model, batch)
         where = f"\nThe failing operation was called from:\n{lines}" if lines else ""
         raise TaskError(f"The backward pass of {type(task).__name__}.loss failed: {error}{where}") from error

@@ -31,6 +31,7 @@ from weft.engine.preflight.outcome import PASSED, Failed, Outcome
 from weft.engine.preflight.parent_weights import check_parent
 from weft.engine.state.model_state import load_weights
 from weft.errors import TaskError
+from weft.machine.out_of_memory import begin_phase
 from weft.resilience.checkpoint import check_same_model
 from weft.task import Task
 
@@ -114,10 +115,11 @@ def make_model(
             check_same_model(state, model)
     builder.shrink(task, model)
     place_modules(task, model, device)
+    model.to(device)
+    begin_phase("passes")
     with casting_precision(task, model, device, pattern, config):
-        casting, rounded = choose_casting(
-            task, model.to(device), data, config.dtype, microbatch_size(model, pattern, config)
-        )
+        casting, rounded = choose_casting(task, model, data, config.dtype, microbatch_size(model, pattern, config))
+    begin_phase("state")
     casting = replace(casting, model=sorted(Abridgement.of(model).extend(casting.model)))
     check_not_cast(model, casting, name)
     return place_model(model, None, casting), casting, rounded

@@ -6,9 +6,11 @@
 from __future__ import annotations
 
 import importlib
+from collections.abc import Callable
 from contextlib import ExitStack
-from typing import Any, cast
+from typing import cast
 
+from weft.config import Config
 from weft.engine.facts import Facts
 from weft.engine.model.task_device import explaining_device_errors
 from weft.engine.pattern import Pattern
@@ -39,12 +41,16 @@ def preflight(request: PreflightRequest) -> Facts:
     if pattern.workload.has_remote_data:
         find_hooks(task, pattern, config)  # rejects those that sites cannot call
         return cast(Facts, importlib.import_module(pattern.preflight).facts_without_data(task, pattern, config))
-    make_builder = pattern_hook(pattern, "model_builder")
-    builder = make_builder(pattern, config) if make_builder else ModelBuilder()
+    return run_phases(collect_facts, request, builder_for(pattern, config))
+
+
+def run_phases(phases: Callable[[Trial], Facts], request: PreflightRequest, builder: ModelBuilder) -> Facts:
+    """Call ``phases`` with a new trial, and again after each error for which ``builder`` has a fallback."""
+    task = request.task
     while True:
         try:
             with restored_on_error(task), explaining_device_errors(), ExitStack() as stack:
-                return collect_facts(Trial(request, builder, stack))
+                return phases(Trial(request, builder, stack))
         except Exception as error:
             if not builder.fall_back(error):
                 raise
@@ -78,6 +84,7 @@ def collect_facts(trial: Trial) -> Facts:
     return add_learning_rate(trial, optimizer, facts)
 
 
-def pattern_hook(pattern: Pattern, name: str) -> Any:
-    """Return an optional function of the pattern's preflight module, or None."""
-    return getattr(importlib.import_module(pattern.preflight), name, None) if pattern.preflight else None
+def builder_for(pattern: Pattern, config: Config) -> ModelBuilder:
+    module = importlib.import_module(pattern.preflight) if pattern.preflight else None
+    make_builder = getattr(module, "model_builder", None)
+    return make_builder(pattern, config) if make_builder else ModelBuilder()

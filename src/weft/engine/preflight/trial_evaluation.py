@@ -13,13 +13,13 @@ from weft.engine.attributes.attribute_state import AttributeState
 from weft.engine.evaluation.metrics import MetricTotals, describe_values, evaluating, first_evaluation, shapes_of
 from weft.engine.evaluation.per_example import check_size
 from weft.engine.evaluation.pictures import has_picture, picture_of
-from weft.engine.evaluation.validation import EVAL_BATCH_FACTOR
 from weft.engine.metric_goals import PER_EXAMPLE, goals_of, qualified
 from weft.engine.preflight.later_steps import SideEffectBlocked, at_later_step
 from weft.engine.preflight.trial_state import Trial
 from weft.engine.preflight.trial_step import snapshot, written
 from weft.engine.preflight.tried_task import EvaluationFindings
 from weft.engine.side_effects import preserve_model_state, undoing_side_effects
+from weft.engine.step_options import EVAL_BATCH_FACTOR, validation_batch_size
 from weft.errors import Incompatible, TaskError, WeftError
 from weft.task import Task
 from weft.task_support.progress import read_fields
@@ -39,7 +39,8 @@ class TrialSet:
         self.name = name
         self.loader = trial.validation[name]
         self.size = len(self.loader.dataset)
-        self.num_evaluated = min(self.size, FIRST_SIZE)
+        self.largest_batch = validation_batch_size(trial.config.eval_batch, trial.microbatch)
+        self.num_evaluated = min(self.size, FIRST_SIZE, self.largest_batch)
         indices = np.arange(self.num_evaluated)
         self.batch = self.loader(indices)
         sums, self.with_gradients = first_evaluation(trial.task, trial.model, self.batch)
@@ -52,7 +53,8 @@ class TrialSet:
         if self.totals.collected and self.size >= FIRST_SIZE + SECOND_SIZE:
             self._evaluate_until(FIRST_SIZE + SECOND_SIZE, SECOND_SIZE)
         elif self.size > FIRST_SIZE:
-            self._evaluate(np.arange(min(self.size, SECOND_SIZE)), MetricTotals(self.trial.task, self.shapes))
+            size = min(self.size, SECOND_SIZE, self.largest_batch)
+            self._evaluate(np.arange(size), MetricTotals(self.trial.task, self.shapes))
 
     def restart(self) -> None:
         """Replace the totals with those of a new evaluation of the first batch."""
@@ -76,11 +78,13 @@ class TrialSet:
                     raise
             end = min(self.size, GROWTH * self.num_evaluated)
             report_status(f"Evaluating {end:,} examples, because summarise fails with {self.num_evaluated:,}")
-            self._evaluate_until(end, EVAL_BATCH_FACTOR * self.trial.microbatch)
+            self._evaluate_until(end, self.largest_batch)
 
     def _evaluate_until(self, end: int, batch_size: int) -> None:
         examples = np.arange(self.num_evaluated, end)
-        for indices in np.split(examples, range(batch_size, len(examples) - 1, batch_size)):
+        batch_size = min(batch_size, self.largest_batch)
+        smallest = min(batch_size, FIRST_SIZE)
+        for indices in np.split(examples, range(batch_size, len(examples) - smallest + 1, batch_size)):
             self._evaluate(indices, self.totals)
         self.num_evaluated = end
 

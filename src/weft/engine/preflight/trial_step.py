@@ -39,6 +39,7 @@ from weft.engine.preflight.step_inputs import StepInputs, check_step_inputs
 from weft.engine.preflight.trial_optimizer import TrialOptimizer
 from weft.engine.side_effects import MAX_COPIED_BYTES, preserve_model_state
 from weft.errors import Incompatible, TaskError
+from weft.machine.out_of_memory import in_phase
 from weft.task import Task
 from weft.utils.name_lists import abbreviate_names
 
@@ -126,7 +127,8 @@ class TrialStep:
 
         if changed_option:  # StepInputs will repeat the step with the same gradients
             self.stepper.in_parts = False
-        update = self._update(used, has_declared_state)
+        with in_phase("state"):
+            update = self._update(used, has_declared_state)
 
         # Check what the optimizer reads besides the gradients. These probes run more steps, so they come last.
         if update.changed_attributes and other_batch is not None and (update.is_custom or changed_option):

@@ -24,9 +24,11 @@ from weft.engine.step.exchange import Exchange
 from weft.engine.step.memory_meter import MemoryMeter
 from weft.engine.step.traffic_meter import Meter
 from weft.engine.training.replica import Replica
+from weft.machine.out_of_memory import begin_phase, in_phase, is_out_of_memory
 from weft.resilience.checkpoint.writer import SLICES, slices_in
 
 
+@in_phase("state")
 def set_up(ctx: Context) -> tuple[Replica, Exchange]:
     """Create the replica and the exchange with the pattern's ``worker`` module, and restore any saved state."""
     worker = importlib.import_module(ctx.pattern.worker)
@@ -108,7 +110,12 @@ def train_step(ctx: Context, replica: Replica, exchange: Exchange, report: StepR
 
     # Step the optimizer, and exchange the parameters.
     report.record_rates(replica.optimizer)
-    replica.apply(update)
+    try:
+        replica.apply(update)
+    except Exception as error:
+        if is_out_of_memory(error):  # announcing the phase in advance would cost two messages per step
+            begin_phase("state")
+        raise
     del update  # free these gradients before anything else is allocated
     exchange.after_step(replica.step)
     replica.hooks.after_update()

@@ -228,6 +228,9 @@ class SplitWorkload(Workload[SplitPattern]):
     def num_local_batches(self, workers: int) -> int:
         return self.pattern.layout(workers).shares
 
+    def num_stages(self, workers: int) -> int:
+        return self.pattern.layout(workers).pipeline
+
     def splits_batches(self, workers: int) -> bool:
         return super().splits_batches(workers) or self.pattern.layout(workers).pipeline > 1
 

@@ -31,6 +31,7 @@ from weft.engine.model.quantized_layers import check_not_quantized
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.model import ModelBuilder, restored_on_error
 from weft.errors import Incompatible, WeftError
+from weft.machine.out_of_memory import is_out_of_memory
 from weft.machine.resource_limits import memory_left
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.forecast.plan_notes import LARGE_BYTES
@@ -155,7 +156,7 @@ class SplitModelBuilder(ModelBuilder):
                 "the CPU instead. If the task has kernels that need a GPU, use smaller micro-batches "
                 "(-o accumulate=N), or use PyTorch's own operations when self.device is the CPU."
             )
-        if not whole_bytes:
+        if not whole_bytes or is_out_of_memory(error):
             return False
         if 0 < memory_left() < whole_bytes:
             error.add_note(

@@ -13,7 +13,6 @@ from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
 
-from weft.engine.evaluation.validation import EVAL_BATCH_FACTOR
 from weft.engine.model.parameters import hooked_parameter
 from weft.engine.model.precision import full_precision, without_compilation
 from weft.engine.model.rounding import rounding_allowance, rounding_tolerance
@@ -37,6 +36,7 @@ from weft.engine.preflight.probes.grouping import has_batch_norm
 from weft.engine.preflight.step_cost import LIGHT_BYTES
 from weft.engine.preflight.trial_state import Trial
 from weft.engine.side_effects import preserve_model_state
+from weft.engine.step_options import validation_batch_size
 from weft.engine.tolerances import base_tolerance
 from weft.task import Task
 from weft.task_support.progress import read_fields
@@ -148,7 +148,8 @@ class DivisionCheck:
         size = self.size
         divisions = list(self.pool.divisions(size))
         if size < MIN_EXAMPLES and (self.is_light or self.trial.validation):  # forward passes, as in a validation
-            divisions += self.pool.divisions(min(EVAL_BATCH_FACTOR * self.limit, MAX_EXAMPLES))
+            largest = validation_batch_size(self.trial.config.eval_batch, self.limit)
+            divisions += self.pool.divisions(max(size, min(largest, MAX_EXAMPLES)))
 
         outcomes: list[Outcome] = []
         for division in dict.fromkeys(divisions):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 import torch
 from msgspec.structs import replace
 
@@ -14,6 +16,7 @@ from weft.engine.preflight.optimizer import has_momentum, momentum_before
 from weft.engine.preflight.phases.batch_division import DivisionFindings
 from weft.engine.preflight.phases.setup import ModelSetup, OptimizerSetup
 from weft.engine.preflight.phases.training import TrainingFindings
+from weft.engine.preflight.probes.grouping import has_batch_norm
 from weft.engine.preflight.trial_state import Trial
 from weft.machine.linux import processor_name
 from weft.machine.resource_limits import memory_limits
@@ -39,7 +42,7 @@ def assemble_facts(
     unsaved = [step.unsaved, training.unsaved_by_hook, trial.loading.unsaved, iterator_warning(trial.task)]
     measures_rounding = trial.request.measures_rounding and not trial.is_private
     facts = Facts(
-        params=param_facts(trial),
+        params=param_facts(trial, step.sparse),
         buffers=buffer_facts(trial),
         train_examples=data.num_train,
         test_examples=data.num_test,
@@ -67,6 +70,7 @@ def assemble_facts(
         warnings=[*warnings, *division.warnings],
         about_loss=division.about_loss,
         couples_examples=division.probes.couples_examples or (trial.gathers and trial.num_local_batches == 1),
+        has_batch_norm=has_batch_norm(trial.model),
         is_divisible=division.probes.is_divisible,
         unchecked=dict(division.probes.unchecked or {}),
         config_changes=training.config_changes,
@@ -98,8 +102,8 @@ def assemble_facts(
     return trial.grouping.complete(facts)
 
 
-def param_facts(trial: Trial) -> list[ParamFact]:
-    sparse = set(trial.abridgement.extend(trial.step.sparse))
+def param_facts(trial: Trial, sparse: Collection[str]) -> list[ParamFact]:
+    sparse = set(trial.abridgement.extend(sparse))
     return [
         ParamFact(n, tuple(p.shape), str(p.dtype).removeprefix("torch."), p.nbytes, n in trial.params, n in sparse)
         for n, p in trial.abridgement.full_size(trial.model.named_parameters()).items()

@@ -34,6 +34,7 @@ from weft.engine.preflight.probes.private_data import ProbeLoader
 from weft.engine.preflight.probes.written_parameters import probe_parameter_writes
 from weft.engine.preflight.trial_state import Trial
 from weft.engine.preflight.trial_step import probe_repeated_writes
+from weft.engine.step_options import validation_batch_size
 from weft.verification import Check as Name
 
 
@@ -133,7 +134,8 @@ class MetricSums(Check):
         return runner.is_thorough and not trial.is_single and not trial.gathers
 
     def run(self, trial: Trial, runner: CheckRunner) -> Outcome:
-        return probe_metrics(trial.task, trial.model, trial.validation, trial.evaluation, runner.limit)
+        size = validation_batch_size(trial.config.eval_batch, runner.limit)
+        return probe_metrics(trial.task, trial.model, trial.validation, trial.evaluation, size)
 
 
 class BatchState(Check):

@@ -44,7 +44,8 @@ def check_pattern(runner: CheckRunner, facts: Facts) -> Facts:
         )
         facts = importlib.import_module(pattern.preflight).learn(pattern, tried, facts)
     if pattern.workload.has_microbatches(facts):
-        facts.warnings.extend(runner.run(MICROBATCH_CHECKS))
+        findings = runner.run(MICROBATCH_CHECKS)
+        facts = replace(facts, warnings=[*facts.warnings, *findings], about_microbatches=" ".join(findings))
     pattern.check(facts, trial.config)
     return facts
 

@@ -39,6 +39,7 @@ from weft.engine.preflight.trial_state import Trial
 from weft.engine.preflight.trial_step import describe_moved_parameter
 from weft.engine.step.global_batch.batch_norm import convert_batch_norms
 from weft.errors import Incompatible
+from weft.machine.out_of_memory import begin_phase
 from weft.task import Parameters, PerEpoch
 from weft.task_support.members import recording_sampler_calls, watching_after_update
 from weft.task_support.progress import set_progress
@@ -83,6 +84,7 @@ def prepare_data(trial: Trial) -> None:
     trial.hook_warnings += near_miss_warnings(task)
 
     report_status("Loading the data")
+    begin_phase("data")
     seed_everything(key_int(config.seed, "data"))
     is_spread = bool(config.hosts) or trial.request.per_host < config.workers
     with recording_sampler_calls(task) as sampled:
@@ -104,6 +106,7 @@ def prepare_model(trial: Trial) -> ModelSetup:
     """Build the model, and set it up as a worker would."""
     task = trial.task
     report_status("Building the model")
+    begin_phase("state")
     seed_everything(key_int(trial.config.seed, "init"))
     model, trial.casting, precision_warning = make_model(
         trial.builder, task, trial.data, trial.device, trial.pattern, trial.config, trial.request.saved_model

@@ -27,7 +27,9 @@ from weft.engine.preflight.trial_optimizer import TrialOptimizer
 from weft.engine.preflight.trial_state import Threads, Trial
 from weft.engine.preflight.trial_step import TrialStep
 from weft.engine.step.global_batch.gather import gathering
+from weft.errors import Incompatible
 from weft.machine.allocator import reuse_memory_between_steps
+from weft.machine.out_of_memory import begin_phase, in_phase
 from weft.machine.resource_limits import usable_cores
 from weft.utils.status import report_status
 
@@ -46,6 +48,7 @@ def try_training(trial: Trial, model_setup: ModelSetup, optimizer_setup: Optimiz
     pattern = trial.pattern
     model = trial.model
     report_status("Checking the task with a trial step")
+    begin_phase("passes")
     plan_batches(trial)
 
     # Take one step.
@@ -129,11 +132,16 @@ def try_step(trial: Trial, buffers: BufferWriteDetector) -> None:
 
 def try_evaluation(trial: Trial) -> None:
     gathered = GatherCalls()
-    with gathering(gathered):
+    with gathering(gathered), in_phase("validation"):
         trial.evaluation = trial_evaluation(trial)
     trial.gathers = trial.loss_gathers or bool(gathered)
     if trial.gathers:
         check_gather(trial.task, trial.pattern, trial.config)
+        if trial.config.eval_batch:
+            raise Incompatible(
+                f"--eval-batch cannot be applied, because {trial.name} calls weft.gather and its metrics are defined "
+                "on global batches. Remove the option."
+            )
     if not (trial.pattern.capabilities.splits_model or trial.task.private_data):  # such runs render no pictures
         check_picture(trial.task, trial.model)
 

@@ -102,7 +102,8 @@ class GroupingProbe:
         size = math.ceil(self.local_batch / count)
         if tokens:
             size = min(size, max(1, tokens // max(1, int(self.lengths.max()))))
-        self.grouping = GroupingFacts(limits=limits, typical_count=count, parts=math.ceil(self.local_batch / size))
+        parts = math.ceil(self.local_batch / size)
+        self.grouping = GroupingFacts(limits=limits, typical_count=count, parts=parts, longest=int(self.lengths.max()))
         return min(microbatch, size)
 
     def _sample(self, size: int) -> Examples:

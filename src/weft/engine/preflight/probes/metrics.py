@@ -14,7 +14,6 @@ from torch import nn
 
 from weft.data.partition import Indices
 from weft.engine.evaluation.metrics import MetricTotals, evaluate_batch, evaluating
-from weft.engine.evaluation.validation import EVAL_BATCH_FACTOR
 from weft.engine.feed.batches import BatchLoader
 from weft.engine.metric_goals import by_set
 from weft.engine.model.precision import full_precision
@@ -29,7 +28,7 @@ TOLERANCE = 0.001  # the relative tolerance of a metric
 
 @full_precision()
 def probe_metrics(
-    task: Task, model: nn.Module, loaders: Mapping[str, BatchLoader], evaluation: EvaluationFindings, microbatch: int
+    task: Task, model: nn.Module, loaders: Mapping[str, BatchLoader], evaluation: EvaluationFindings, eval_batch: int
 ) -> Outcome:
     """Check that the metrics of each validation set can be combined across workers."""
     changed = evaluation.changed_attributes
@@ -40,7 +39,7 @@ def probe_metrics(
     def probe_set(loader: BatchLoader, shapes: Mapping[str, tuple[int, ...]]) -> Outcome:
         if len(loader.dataset) < 2:
             return TOO_FEW_EXAMPLES
-        indices = np.arange(min(len(loader.dataset), MAX_PROBE, EVAL_BATCH_FACTOR * microbatch))
+        indices = np.arange(min(len(loader.dataset), MAX_PROBE, max(2, eval_batch)))
         parts = [(loader(part), part) for part in (*np.array_split(indices, 2), indices)]
         if changed:
             return probe_metric_state(task, model, parts[0], parts[1], shapes, evaluation.with_gradients, changed)

@@ -13,12 +13,12 @@ from torch import Tensor
 from weft.data.partition import Indices
 from weft.data.seeding import keyed
 from weft.engine.evaluation.metrics import MetricSums, MetricTotals, evaluate_batch, evaluating
-from weft.engine.evaluation.validation import EVAL_BATCH_FACTOR
 from weft.engine.facts import Facts
 from weft.engine.inspection.rng_state import preserve_host_rng
 from weft.engine.metric_goals import of_first_set, ranking_metric
 from weft.engine.model.running_buffers import ModelBuffers, discard_writes
 from weft.engine.optimizers.optimizer_state import options_of
+from weft.engine.step_options import validation_batch_size
 from weft.engine.training.replica import Replica
 from weft.patterns.federated.client.client import Client
 from weft.patterns.federated.client.local_training import ClientTrainer
@@ -149,7 +149,12 @@ class ClientEvaluation:
         data = replica.validation.sets[0]
         totals = MetricTotals(replica.task, self.shapes)
         for sums, indices in evaluate_examples(
-            self.training, replica.ctx.facts, replica.buffers, data.batches, self.validation[client]
+            self.training,
+            replica.ctx.facts,
+            replica.buffers,
+            data.batches,
+            self.validation[client],
+            replica.ctx.config.eval_batch,
         ):
             totals.add(sums, data.name, indices)
         return totals
@@ -171,10 +176,15 @@ class ClientEvaluation:
 
 
 def evaluate_examples(
-    training: ClientTrainer, facts: Facts, buffers: ModelBuffers, load: Callable[[Indices], Any], examples: Indices
+    training: ClientTrainer,
+    facts: Facts,
+    buffers: ModelBuffers,
+    load: Callable[[Indices], Any],
+    examples: Indices,
+    eval_batch: int = 0,
 ) -> Iterator[tuple[MetricSums, Indices]]:
     """Yield the sums and indices of each batch of ``examples``, without changing the model's ``buffers``."""
-    size = EVAL_BATCH_FACTOR * math.ceil(training.batch / training.accumulate)
+    size = max(facts.least_examples, validation_batch_size(eval_batch, math.ceil(training.batch / training.accumulate)))
     batches = np.split(examples, range(size, len(examples) - facts.least_examples + 1, size))
     with discard_writes(buffers.running_places), evaluating(training.model, facts.evaluates_with_gradients):
         for indices in batches:

@@ -18,6 +18,7 @@ from weft.engine.inspection.rng_state import preserve_host_rng, seed_everything
 from weft.engine.model.rounding import NOISE_FACTOR, rounding_tolerance
 from weft.engine.optimizers.parameter_replacement import replaced_parameters
 from weft.engine.tolerances import base_tolerance
+from weft.machine.out_of_memory import is_out_of_memory
 from weft.patterns.model_parallel.pipeline.backward import full_backward, input_gradient, needing_gradients
 from weft.patterns.model_parallel.pipeline.data_flow import TaskCall
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel
@@ -89,9 +90,9 @@ class DryRun:
         """Return why stages cannot begin at the items ``cuts`` (by default, every item), or an empty string."""
         try:
             values, gradients = self._run(cuts or range(1, self.staged.num_items))
-        except torch.OutOfMemoryError:
-            raise
         except Exception as error:  # the task's code can raise anything in a replay
+            if is_out_of_memory(error):
+                raise
             if self._is_in_backward:
                 return "the backward pass fails in stages, as it does if an activation checkpoint spans the boundary"
             return f"the task fails in stages ({type(error).__name__}: {one_line(error).partition('. ')[0]})"

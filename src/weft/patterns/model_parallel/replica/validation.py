@@ -10,6 +10,7 @@ from weft.engine.evaluation.metrics import MetricSums, validate_sums
 from weft.engine.evaluation.validation import Validation, ValidationSet
 from weft.engine.inspection.rng_state import preserve_host_rng
 from weft.errors import Incompatible, WeftError
+from weft.machine.out_of_memory import in_phase, is_out_of_memory
 from weft.patterns.model_parallel.device_mesh import SHARDED
 from weft.patterns.model_parallel.dtensors import full_tensor
 from weft.patterns.model_parallel.pipeline.executor import PipelineExecutor
@@ -43,15 +44,16 @@ class SplitValidation(Validation):
         for data in self.sets:
             self._check_set(data)
 
+    @in_phase("validation")
     def _check_set(self, data: ValidationSet) -> None:
         with tensor_parallel(self.position, self.ctx), self.evaluation_mode():
             batch = data.batches(data.filler_indices())
             try:
                 with self.precision():
                     self.evaluate_batch(batch)
-            except (WeftError, torch.OutOfMemoryError):
-                raise
             except Exception as error:
+                if isinstance(error, WeftError) or is_out_of_memory(error):
+                    raise
                 task_name = type(self.ctx.task).__name__
                 raise Incompatible(
                     f"{task_name}.evaluate works on the full model, but fails when the model is split "

@@ -1,0 +1,257 @@
+"""Tries the policy's changes until a preflight accepts one, before training and after a worker has failed."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+
+from weft.clusters.base import Session
+from weft.config import Config
+from weft.driver.newest_checkpoint import NewestCheckpoint
+from weft.driver.planning.choices import Choices
+from weft.driver.planning.facts import learn_facts
+from weft.driver.planning.fitting import diagnosis, situation
+from weft.driver.planning.fitting.policy import (
+    TEMPORARIES,
+    Change,
+    MemoryPlan,
+    Remedy,
+    Settings,
+    growth_per_step,
+    next_change,
+)
+from weft.engine.facts import Facts
+from weft.engine.pattern import dropped_state
+from weft.errors import ConfigError, DataError, MemberFailed, TaskError, WeftError
+from weft.job.fitted_settings import as_arguments, fitted_values
+from weft.report.exporters import SilentObserver
+from weft.resilience.failure_policy import Failure
+from weft.utils.shell_commands import format_arguments
+from weft.utils.status import report_status
+
+MAX_CHANGES = 6  # at one point of a run
+MAX_CHANGES_WITH_GROWTH = 2  # in a whole launch. Each restart then gets a little further, although nothing helps.
+#: Stands for a run whose plan shows that its state cannot fit.
+CERTAIN_SHORTAGE = Failure(member=-1, role="preflight", phase="state")
+
+
+class Shortfall(NamedTuple):
+    """Settings that do not fit. ``facts`` is None if not even the model could be measured."""
+
+    config: Config
+    facts: Facts | None
+    failure: Failure
+
+
+class Fitter:
+    """Finds settings that fit, and remembers what has been tried.
+
+    Attributes:
+        rejected: The remedies that a preflight has ruled out, with the reason.
+        repeats: The changes that have not yet been seen to help.
+        has_trained: Whether the workers have completed some steps.
+    """
+
+    def __init__(self, session: Session) -> None:
+        self.session = session
+        self.rejected: dict[Remedy, str] = {}
+        self.repeats = 0
+        self.has_trained = False
+        self._num_changes = 0
+        self._is_divisible = False
+        self._last: Shortfall | None = None
+
+    def plan(
+        self, config: Config, choose: Callable[[Config], Choices], checkpoint: NewestCheckpoint | None, only_plan: bool
+    ) -> Choices:
+        """Call ``choose`` with ``config``, and then with other settings if those do not fit.
+
+        Args:
+            only_plan: Whether no training follows. A run that is certain not to fit then still gets its plan.
+        """
+        config = situation.within_local_batch(config)
+        try:
+            choices = choose(config)
+        except WeftError as error:
+            if not (error.failure and error.failure.is_out_of_memory):
+                raise
+            fitted = self.fit(self._measure(config, error.failure), choose, checkpoint)
+            if fitted is None:
+                error.append(self.explain())
+                raise
+            return fitted
+        if not (choices.shortage and choices.shortage.certain):
+            return choices
+
+        fitted = self.fit(shortfall_of(choices), choose, checkpoint)
+        if fitted is None and not only_plan:
+            raise ConfigError(f"{choices.shortage.text}\n{self.explain()}")
+        return fitted or dataclasses.replace(choices, notes=[*choices.notes, *self.explain().splitlines()])
+
+    def fit(
+        self, first: Shortfall, choose: Callable[[Config], Choices], checkpoint: NewestCheckpoint | None
+    ) -> Choices | None:
+        """Return the choices for settings that pass the preflight, or None. ``explain`` then says why."""
+        current = first
+        reasons: dict[Remedy, str] = {}
+        repeats = self.repeats
+        while change := self.propose(current):
+            self.repeats += 1
+            reasons[change.remedy] = change.reason
+            report_status(f"Out of memory. Trying {flags_of(current.config, change.values)}")
+            outcome = self._try(current, change, choose)
+            if isinstance(outcome, Shortfall):
+                current = outcome
+                continue
+
+            objections = {change.remedy: outcome} if isinstance(outcome, str) else {}
+            if isinstance(outcome, Choices):
+                objections = self._objections(first, outcome, list(reasons), checkpoint)
+                if not objections:
+                    self._num_changes += 1
+                    line = self._describe(first, outcome.resolved.config, reasons)
+                    return dataclasses.replace(outcome, warnings=[*outcome.warnings, line])
+
+            # Start over without the rejected remedy.
+            self.rejected |= objections
+            self.repeats = repeats
+            current = first
+            reasons = {}
+        return None
+
+    def propose(self, shortfall: Shortfall) -> Change | None:
+        self._last = shortfall
+        config, facts, failure = shortfall
+        self._is_divisible |= bool(facts and facts.is_divisible)
+        is_growing = growth_per_step(failure.held_bytes) and self._num_changes >= MAX_CHANGES_WITH_GROWTH
+        if self.repeats >= MAX_CHANGES or is_growing or why_off(config) or not has_remedies(shortfall):
+            return None
+        plan, settings, unavailable = self._assess(shortfall)
+        settings = dataclasses.replace(settings, unavailable=unavailable)
+        return next_change(failure.phase, plan, settings, self.has_trained, self.repeats)
+
+    def _assess(self, shortfall: Shortfall) -> tuple[MemoryPlan, Settings, dict[Remedy, str]]:
+        config, facts, _ = shortfall
+        settings = dataclasses.replace(situation.settings_of(config, facts), is_divisible=self._is_divisible)
+        unavailable = self.rejected | situation.why_unavailable(config, facts, settings.divider)
+        return situation.plan_of(config, facts, settings), settings, unavailable
+
+    def _measure(self, config: Config, failure: Failure) -> Shortfall:
+        """Measure a task whose preflight did not fit, with a few examples and without its repeated blocks."""
+        workload = situation.pattern_of(config).workload
+        facts = None
+        if not (failure.phase == "data" or workload.has_private_data or workload.has_remote_data):
+            with contextlib.suppress(ConfigError, DataError, TaskError, MemberFailed):
+                entry = "weft.runtime.memory_trial:measure_memory"
+                config, facts = learn_facts(self.session, SilentObserver(), config, entry, run_dir="")
+        return Shortfall(config, facts, failure)
+
+    def _try(
+        self, current: Shortfall, change: Change, choose: Callable[[Config], Choices]
+    ) -> Choices | Shortfall | str:
+        """Run the preflight with ``change``. A string is the reason why the task or its options do not allow it."""
+        config = current.config
+        try:
+            config = situation.with_values(config, change.values)
+            if change.remedy == "divide" and situation.pattern_of(config).workload.num_stages(config.workers) > 1:
+                config = situation.with_frugal_schedule(config)
+            choices = choose(config)
+        except (ConfigError, TaskError, MemberFailed) as error:
+            if error.failure and error.failure.is_out_of_memory:
+                return Shortfall(config, current.facts, error.failure)
+            if isinstance(error, MemberFailed):
+                raise
+            return error.message.splitlines()[-1]
+        return shortfall_of(choices) if choices.shortage and choices.shortage.certain else choices
+
+    def _objections(
+        self, first: Shortfall, choices: Choices, remedies: list[Remedy], checkpoint: NewestCheckpoint | None
+    ) -> dict[Remedy, str]:
+        """Return the remedy that would change the result although its preflight has passed, with the reason."""
+        resolved = choices.resolved
+        facts = resolved.facts
+        self._is_divisible |= facts.is_divisible
+        if "divide" in remedies and (situation.why_coupled(facts) or not self._is_divisible):
+            return {"divide": situation.why_coupled(facts) or situation.why_unverified(facts)}
+        if "shard" in remedies and checkpoint and checkpoint.has_attributes:
+            return {"shard": "It would reset the attributes of the task or the model that training has changed."}
+        if checkpoint:
+            workers = resolved.config.workers
+            for state in dropped_state(situation.pattern_of(first.config), workers, resolved.pattern, workers):
+                if state.otherwise:
+                    return {remedies[-1]: f"The run would lose state ({state.otherwise})."}
+        return {}
+
+    def _describe(self, first: Shortfall, config: Config, reasons: Mapping[Remedy, str]) -> str:
+        """Return the line that says what has happened and what has changed."""
+        plan, _, _ = self._assess(first)
+        is_foreseen = plan.state_bytes + TEMPORARIES * plan.activations > plan.free > 0
+        sentences = [
+            diagnosis.describe_failure(first.failure),
+            diagnosis.describe_need(plan) if is_foreseen else diagnosis.describe_growth(first.failure),
+            f"The run now uses {flags_of(config, fitted_values(config))}, so {' and '.join(reasons.values())}.",
+        ]
+        return " ".join(filter(None, sentences))
+
+    def explain(self) -> str:
+        """Return lines about the latest shortfall: what takes the memory, what was tried, and what is left to try."""
+        assert self._last is not None
+        config, _, failure = self._last
+        lines = [] if failure is CERTAIN_SHORTAGE else [diagnosis.describe_failure(failure)]
+        if config.fitted:
+            lines.append(f"Weft has already tried {flags_of(config, fitted_values(config))}.")
+
+        if growth_per_step(failure.held_bytes):
+            lines.append(diagnosis.describe_growth(failure))
+        elif situation.pattern_of(config).workload.has_remote_data:
+            lines.append("Give the server more memory, or train fewer parameters.")
+        elif failure.role == "server":
+            lines.append("Use more servers (-o servers=N), each with its own memory.")
+        elif not has_remedies(self._last):
+            lines.append("It lacked main memory, not GPU memory. Use fewer --loaders, or load the data on demand.")
+        else:
+            lines += self._advice(self._last)
+        return "\n".join(filter(None, lines))
+
+    def _advice(self, shortfall: Shortfall) -> list[str]:
+        config, _, failure = shortfall
+        plan, settings, unavailable = self._assess(shortfall)
+        lines = [diagnosis.describe_need(plan)]
+
+        # Name each change that Weft may not make itself.
+        named = {remedy for remedy, why in unavailable.items() if not why}
+        settings = dataclasses.replace(settings, is_divisible=True, unavailable=named)
+        while change := next_change(failure.phase, plan, settings, self.has_trained):
+            named.add(change.remedy)
+            why = unavailable.get(change.remedy) or why_off(config)
+            lines.append(f"Weft has not applied {flags_of(config, change.values)}. {why}".strip())
+        is_split = situation.pattern_of(config).capabilities.splits_model
+        return [*lines, diagnosis.advise(failure.phase, plan, shards=config.workers if is_split else 1)]
+
+
+def shortfall_of(choices: Choices) -> Shortfall:
+    return Shortfall(choices.resolved.config, choices.resolved.facts, CERTAIN_SHORTAGE)
+
+
+def why_off(config: Config) -> str:
+    """Return why the run never changes its settings, or ""."""
+    workload = situation.pattern_of(config).workload
+    if workload.has_remote_data:
+        return "The server trains nothing, and each site sets its own options."
+    if workload.has_private_data:
+        return "A private run never adapts to its data."
+    return "--restarts 0 keeps all settings." if config.restarts == 0 else ""
+
+
+def has_remedies(shortfall: Shortfall) -> bool:
+    """Return False for a server, and for the main memory of a worker that trains on a GPU."""
+    _, facts, failure = shortfall
+    if failure.role != "worker":
+        return failure.member < 0
+    return facts is None or facts.device == "cpu" or failure.is_out_of_gpu_memory or failure.phase != "passes"
+
+
+def flags_of(config: Config, values: Mapping[str, Any]) -> str:
+    return format_arguments(as_arguments(config.pattern, values))

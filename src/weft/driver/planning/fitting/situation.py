@@ -1,0 +1,147 @@
+"""Derives the policy's inputs from a run's config and facts, and applies its changes to the config."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Any
+
+from msgspec.structs import replace
+
+from weft.config import Config
+from weft.driver.planning.fitting.policy import MemoryPlan, Remedy, Settings
+from weft.driver.planning.memory import worker_room
+from weft.driver.resume_request import changed
+from weft.engine.facts import Facts
+from weft.engine.pattern import Pattern
+from weft.engine.step_options import validation_batch_size
+from weft.errors import ConfigError
+from weft.job import validation
+from weft.job.fitted_settings import ISLAND, as_arguments, fitted_values, is_set_by_user
+from weft.patterns import registry
+from weft.verification import Check
+
+
+def pattern_of(config: Config) -> Pattern:
+    return registry.build(config.pattern, config.pattern_options)
+
+
+def local_batch_of(config: Config) -> int:
+    return config.batch // pattern_of(config).workload.num_local_batches(config.workers)
+
+
+def settings_of(config: Config, facts: Facts | None) -> Settings:
+    """Return the current settings. ``facts`` may come from a preflight with fewer micro-batches."""
+    if facts is None:
+        return Settings()
+    pattern = pattern_of(config)
+    workload = pattern.workload
+    local_batch = local_batch_of(config)
+    stages = workload.num_stages(config.workers)
+    count = workload.planned_microbatches(facts.param_bytes, config)
+    if facts.pipeline:
+        count = max(count, facts.pipeline.microbatches)
+
+    parts = config.workers if workload.is_federated else workload.num_local_batches(config.workers)
+    eval_batch = validation_batch_size(config.eval_batch, math.ceil(local_batch / count))
+    eval_batch = min(eval_batch, math.ceil(facts.test_examples / parts))
+
+    divider = "microbatches" if stages > 1 else "accumulate"
+    tokens = 0
+    if facts.grouping:
+        padded = local_batch * facts.grouping.longest
+        tokens = pattern.step_options.micro_tokens or padded // facts.memory_parts(count)
+        count = max(count, padded // max(1, tokens))
+        if not is_set_by_user(config, "micro_tokens"):
+            divider = "micro_tokens"
+    return Settings(
+        local_batch=local_batch,
+        divider=divider,
+        microbatches=count,
+        micro_tokens=tokens,
+        eval_batch=eval_batch,
+        stages=stages,
+    )
+
+
+def plan_of(config: Config, facts: Facts | None, settings: Settings) -> MemoryPlan:
+    if facts is None:
+        return MemoryPlan()
+    transport = "nccl" if facts.device == "cuda" else "tcp"
+    state = pattern_of(config).costs.worker_memory(facts, config.workers, transport)
+    state.pop("activations", 0)
+    activations = facts.tensor.activation_bytes if facts.tensor else facts.activation_bytes
+    free, limit = worker_room(facts, config)
+    return MemoryPlan(
+        state=state,
+        activations=(activations + facts.recomputed_bytes) // settings.microbatches,
+        model_state=facts.param_bytes + facts.trainable_bytes + facts.optimizer.state_bytes,
+        free=free,
+        limit=limit,
+    )
+
+
+def why_unavailable(config: Config, facts: Facts | None, divider: str) -> dict[Remedy, str]:
+    """Return the remedies that Weft may not apply. A reason is empty if the user cannot apply the remedy either."""
+    pattern = pattern_of(config)
+    island = getattr(pattern, ISLAND) if ISLAND in pattern.nests else pattern
+    names: dict[Remedy, str] = {
+        "eval_batch": "eval_batch",
+        "divide": divider,
+        "recompute": "recompute",
+        "shard": "pattern",
+    }
+    reasons = {remedy: f"You have set {name}." for remedy, name in names.items() if is_set_by_user(config, name)}
+    if facts and why_coupled(facts):
+        reasons["divide"] = why_coupled(facts)
+
+    is_impossible: dict[Remedy, bool] = {
+        "eval_batch": bool(facts and facts.global_batch.gathers),
+        "divide": registry.built_in_parent(pattern) is None or bool(facts and facts.global_batch.is_used),
+        "recompute": not hasattr(island, "recompute") or pattern.step_options.recompute,
+        "shard": config.workers == 1 or pattern.capabilities.splits_model or pattern.workload.is_federated,
+    }
+    return reasons | {remedy: "" for remedy, holds in is_impossible.items() if holds}
+
+
+def why_coupled(facts: Facts) -> str:
+    """Return why more micro-batches would change the result, or "" if nothing shows that."""
+    if facts.global_batch.gathers:
+        return "weft.gather needs the whole batch at once."
+    if facts.has_batch_norm or facts.least_examples > 1:
+        return "BatchNorm would normalize each micro-batch separately."
+    return facts.about_loss or facts.about_microbatches
+
+
+def why_unverified(facts: Facts) -> str:
+    why = facts.unchecked.get(Check.DIVIDED_BATCH, "")
+    return f"Weft could not verify that this keeps the gradient. {why}".strip()
+
+
+def with_values(config: Config, values: Mapping[str, Any]) -> Config:
+    """Return ``config`` with ``values`` as Weft's choice. Raise ConfigError if they conflict with its settings."""
+    arguments = as_arguments(config.pattern, values)
+    arguments["pattern_options"] = changed(config.pattern_options, arguments.get("pattern_options", {}))
+    if "pattern" in values:
+        arguments["measured"] = None
+    config = replace(config, fitted=list(dict.fromkeys([*config.fitted, *values])), **arguments)
+    validation.check(config)
+    return config
+
+
+def with_frugal_schedule(config: Config) -> Config:
+    """Use 1F1B where the user's options allow it, because GPipe holds all micro-batches however small they are."""
+    if is_set_by_user(config, "schedule"):
+        return config
+    try:
+        return with_values(config, {"schedule": "1f1b"})
+    except ConfigError:
+        return config
+
+
+def within_local_batch(config: Config) -> Config:
+    """Lower a fitted number of micro-batches that a run with more workers has too few examples for."""
+    for name, count in fitted_values(config).items():
+        if name in ("accumulate", "microbatches") and count > local_batch_of(config) > 0:
+            return with_values(config, {name: local_batch_of(config)})
+    return config

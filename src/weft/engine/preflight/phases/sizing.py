@@ -1,0 +1,79 @@
+"""Measures the memory that a task needs, on a few examples. It replaces the other phases after they have not fit."""
+
+from __future__ import annotations
+
+from weft.engine.facts import Facts, FederatedFacts, GlobalBatchFacts, OptimizerFacts
+from weft.engine.preflight.phases.assembly import param_facts
+from weft.engine.preflight.phases.setup import prepare_data, prepare_model, prepare_optimizer
+from weft.engine.preflight.phases.training import plan_batches
+from weft.engine.preflight.probes.global_batch import GatherCalls
+from weft.engine.preflight.probes.grouping import has_batch_norm
+from weft.engine.preflight.trial_optimizer import TrialOptimizer
+from weft.engine.preflight.trial_state import Trial
+from weft.engine.step.global_batch.gather import gathering
+from weft.machine.out_of_memory import is_out_of_memory
+from weft.machine.resource_limits import memory_limits
+
+SIZES = (1, 2, 4, 8)  # of the measured batches
+SAFE_SHARE = 0.2  # of the host's free memory. The kernel might kill the process for twice as many activations.
+
+
+def measure_sizes(trial: Trial) -> Facts:
+    """Return the facts that a memory plan needs. What cannot be measured counts as 0 bytes."""
+    prepare_data(trial)
+    model = prepare_model(trial)
+    prepare_optimizer(trial)
+    plan_batches(trial)
+
+    stepper = TrialOptimizer(trial.optimizer, splits_model=True)
+    gathered = GatherCalls()
+    saved: dict[int, int] = {}
+    for size in SIZES[1:] if has_batch_norm(trial.model) else SIZES:
+        try:
+            with gathering(gathered):
+                saved[size] = activation_bytes(trial, size)
+            if len(saved) == 1:
+                stepper.first_step()
+        except Exception as error:
+            if is_out_of_memory(error):
+                break
+            continue  # the task need not accept this size
+        if 2 * size >= trial.microbatch or saved[size] > SAFE_SHARE * trial.free_bytes:
+            break
+
+    return Facts(
+        params=param_facts(trial, sparse=()),
+        buffers=[],
+        train_examples=trial.data.num_train,
+        test_examples=trial.data.num_test,
+        activation_bytes=round(bytes_per_example(saved) * trial.local_batch),
+        sums={},
+        notes={},
+        device=trial.worker_device.type,
+        gpus=trial.request.per_host,
+        sampling=trial.config.sampling,
+        has_batch_norm=has_batch_norm(trial.model),
+        memory_left=trial.free_bytes,
+        limits=memory_limits(),
+        global_batch=GlobalBatchFacts(gathers=bool(gathered), batch_norm=model.global_batch.batch_norm),
+        grouping=trial.grouping.grouping,
+        optimizer=OptimizerFacts(state_bytes=round(model.trainable_ratio * stepper.state_bytes)),
+        federated=FederatedFacts(client_examples=trial.data.clients, why_not_vectorized="it was not checked"),
+    )
+
+
+def activation_bytes(trial: Trial, examples: int) -> int:
+    trial.model.zero_grad()
+    with trial.abridgement.saved_bytes() as saved:
+        loss = trial.task.loss(trial.model, trial.batch_of(examples))
+    loss.backward()
+    return saved.total
+
+
+def bytes_per_example(saved: dict[int, int]) -> float:
+    """Return what one more example adds to the ``saved`` bytes, which may include copies of the weights."""
+    if not saved:
+        return 0.0
+    size = max(saved)
+    added = saved[size] - saved.get(size // 2, 0)
+    return max(0, min(saved[size], 2 * added)) / size
