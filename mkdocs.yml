@@ -88,7 +88,8 @@ nav:
       - Grouping by length: lengths.md
       - Loaders: loaders.md
       - Streams: streams.md
-      - Memory: memory.md
+      - The memory plan: memory.md
+      - Running out of memory: out_of_memory.md
       - Recomputing and compiling: recompute_and_compile.md
   - Patterns:
       - allreduce: allreduce.md

@@ -115,7 +115,8 @@ HISTORIES = [
     History(
         "out_of_memory",
         exhausted,
-        never=("recompute",),  # which leaves a remedy for the tasks whose batches cannot be divided
+        # Recomputing must remain as a remedy. In the last step, a check of the loss could take the fault.
+        never=("recompute", "zero_bubble", "step10"),
     ),
     History("stop", stopped),
     History("resize", change=resized),

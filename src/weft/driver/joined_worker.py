@@ -82,7 +82,8 @@ class DependentWorker:
                 for line in self.lines.add(member, text):
                     self.say(line)
             case Exited(_, code, signal, error):
-                self.forward(exited={"code": code, "signal": signal, "error": error}, left=self.monitor.is_stopping)
+                exited = {"code": code, "signal": signal, "error": error, "is_oom_kill": event.is_oom_kill}
+                self.forward(exited=exited, left=self.monitor.is_stopping)
             case Stopping():
                 self.say("Leaving after the current local batch. Press Ctrl-C again to leave immediately.")
             case Polled():

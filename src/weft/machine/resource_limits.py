@@ -55,13 +55,15 @@ class MemoryLimits(NamedTuple):
 
     process_bytes: int = 0  # RLIMIT_DATA, which counts a process's private memory
     snapshot_bytes: int = 0  # the free space for in-memory files, if they fall back to the temporary folder
+    used_bytes: int = 0  # of ``process_bytes``
 
 
 def memory_limits() -> MemoryLimits:
     with open(memory_file("weft-probe"), "rb") as file:
         space = os.fstatvfs(file.fileno())  # a memfd reports no blocks
     process_bytes = max(0, resource.getrlimit(resource.RLIMIT_DATA)[0])  # RLIM_INFINITY is -1
-    return MemoryLimits(process_bytes, space.f_bavail * space.f_frsize)
+    used_bytes = getattr(psutil.Process().memory_info(), "data", 0)
+    return MemoryLimits(process_bytes, space.f_bavail * space.f_frsize, used_bytes)
 
 
 class _Group(NamedTuple):

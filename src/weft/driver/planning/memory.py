@@ -72,7 +72,7 @@ def worker_room(facts: Facts, config: Config) -> tuple[int, str]:
     workers = _local_workers(facts, config)
     rooms = [
         ((facts.memory_left - LIBRARY_BYTES) // workers - PROCESS_BYTES, "of its machine's free memory"),
-        (facts.limits.process_bytes - LIBRARY_BYTES - PROCESS_BYTES, "left under ulimit -d"),
+        (facts.limits.process_bytes - facts.limits.used_bytes, "left under ulimit -d"),
     ]
     return min((room for room in rooms if room[0] > 0), default=(0, ""))
 

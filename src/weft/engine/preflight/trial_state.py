@@ -25,7 +25,7 @@ from weft.engine.preflight.request import PreflightRequest
 from weft.engine.preflight.trial_optimizer import TrialOptimizer
 from weft.engine.preflight.trial_step import StepFindings
 from weft.engine.preflight.tried_task import EvaluationFindings
-from weft.machine.resource_limits import memory_left
+from weft.machine.resource_limits import MemoryLimits, memory_left
 from weft.task import Task
 from weft.utils.run_origin import Sample
 
@@ -44,6 +44,7 @@ class Trial:
     data: Data
     samples: list[Sample]
     total_steps: int
+    limits: MemoryLimits  # with the data, but without the model
 
     carries_data: str  # the result of ``find_carried_data``
 

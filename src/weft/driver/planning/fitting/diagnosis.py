@@ -43,7 +43,10 @@ def describe_need(plan: MemoryPlan) -> str:
     largest = sorted((name for name in parts if parts[name] > MINOR * total), key=lambda name: -parts[name])
     listed = ", ".join(f"{name} {format_bytes(parts[name])}" for name in largest)
     free = f", and has {format_bytes(plan.free)} {plan.limit}" if plan.free else ""
-    return f"With a typical batch, a worker needs about {format_bytes(total)} ({listed}){free}."
+    text = f"With a typical batch, a worker needs about {format_bytes(total)} ({listed}){free}."
+    if plan.predicts_fit:
+        text += " The rest may have gone to an unusually large example, temporary tensors, the data or another program."
+    return text
 
 
 def describe_growth(failure: Failure) -> str:

@@ -14,7 +14,6 @@ from weft.driver.planning.choices import Choices
 from weft.driver.planning.facts import learn_facts
 from weft.driver.planning.fitting import diagnosis, situation
 from weft.driver.planning.fitting.policy import (
-    TEMPORARIES,
     Change,
     MemoryPlan,
     Remedy,
@@ -187,10 +186,9 @@ class Fitter:
     def _describe(self, first: Shortfall, config: Config, reasons: Mapping[Remedy, str]) -> str:
         """Return the line that says what has happened and what has changed."""
         plan, _, _ = self._assess(first)
-        is_foreseen = plan.state_bytes + TEMPORARIES * plan.activations > plan.free > 0
         sentences = [
             diagnosis.describe_failure(first.failure),
-            diagnosis.describe_need(plan) if is_foreseen else diagnosis.describe_growth(first.failure),
+            diagnosis.describe_growth(first.failure) if plan.predicts_fit else diagnosis.describe_need(plan),
             f"The run now uses {flags_of(config, fitted_values(config))}, so {' and '.join(reasons.values())}.",
         ]
         return " ".join(filter(None, sentences))

@@ -37,6 +37,10 @@ class MemoryPlan:
     def state_bytes(self) -> int:
         return sum(self.state.values())
 
+    @property
+    def predicts_fit(self) -> bool:
+        return self.state_bytes + TEMPORARIES * self.activations < self.free
+
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:

@@ -19,7 +19,6 @@ from weft.engine.preflight.phases.training import TrainingFindings
 from weft.engine.preflight.probes.grouping import has_batch_norm
 from weft.engine.preflight.trial_state import Trial
 from weft.machine.linux import processor_name
-from weft.machine.resource_limits import memory_limits
 from weft.task import Parameters
 
 
@@ -84,7 +83,7 @@ def assemble_facts(
         processor=torch.cuda.get_device_name() if trial.device.type == "cuda" else processor_name(),
         cores=trial.threads.cores,
         memory_left=trial.free_bytes,
-        limits=memory_limits(),
+        limits=trial.limits,
         federated=FederatedFacts(
             client_examples=data.clients,
             evaluated_clients=data.evaluated_clients,

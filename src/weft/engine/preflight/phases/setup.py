@@ -40,6 +40,7 @@ from weft.engine.preflight.trial_step import describe_moved_parameter
 from weft.engine.step.global_batch.batch_norm import convert_batch_norms
 from weft.errors import Incompatible
 from weft.machine.out_of_memory import begin_phase
+from weft.machine.resource_limits import memory_limits
 from weft.task import Parameters, PerEpoch
 from weft.task_support.members import recording_sampler_calls, watching_after_update
 from weft.task_support.progress import set_progress
@@ -100,6 +101,7 @@ def prepare_data(trial: Trial) -> None:
     trial.config = probe_sampler(task, data, pattern, config, has_sampler="train_sampler" in trial.hooks)
     trial.total_steps = trial.config.total_steps(data.num_train)
     set_progress(task, total_steps=trial.total_updates, total_epochs=trial.length.epochs)
+    trial.limits = memory_limits()
 
 
 def prepare_model(trial: Trial) -> ModelSetup:

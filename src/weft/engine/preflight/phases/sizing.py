@@ -12,7 +12,6 @@ from weft.engine.preflight.trial_optimizer import TrialOptimizer
 from weft.engine.preflight.trial_state import Trial
 from weft.engine.step.global_batch.gather import gathering
 from weft.machine.out_of_memory import is_out_of_memory
-from weft.machine.resource_limits import memory_limits
 
 SIZES = (1, 2, 4, 8)  # of the measured batches
 SAFE_SHARE = 0.2  # of the host's free memory. The kernel might kill the process for twice as many activations.
@@ -54,7 +53,7 @@ def measure_sizes(trial: Trial) -> Facts:
         sampling=trial.config.sampling,
         has_batch_norm=has_batch_norm(trial.model),
         memory_left=trial.free_bytes,
-        limits=memory_limits(),
+        limits=trial.limits,
         global_batch=GlobalBatchFacts(gathers=bool(gathered), batch_norm=model.global_batch.batch_norm),
         grouping=trial.grouping.grouping,
         optimizer=OptimizerFacts(state_bytes=round(model.trainable_ratio * stepper.state_bytes)),
