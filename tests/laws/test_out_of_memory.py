@@ -11,12 +11,22 @@ import pytest
 import torch
 import torch.nn.functional as F
 from tests.support.cgroups import die_of_oom, use_mock_cgroup
-from tests.support.recipes import BATCH, STEPS, Messages, Recipe, assert_equals_plain_loop, layout, resume
+from tests.support.recipes import (
+    BATCH,
+    STEPS,
+    Messages,
+    Recipe,
+    assert_equals_plain_loop,
+    layout,
+    resume,
+    train_plainly,
+)
 from tests.support.reference import distance, train_reference
 from torch import nn
 
 import weft
-from weft.driver import explain, make_config, open_cluster
+from weft.driver import explain
+from weft.driver.request import make_config, open_cluster
 from weft.errors import MemberFailed
 from weft.job.fitted_settings import DEFAULT_PATTERN
 from weft.storage.run_folder import RunFolder
@@ -44,13 +54,14 @@ def run(task_class, folder, **settings):
 
 
 class LargeBatch(weft.Task):
-    """Sequences in float64. With ``room_mb``, the kernel lets each process allocate only that much for training."""
+    """Sequences in float64. If ``is_limited``, the kernel lets each process allocate only ``room_mb`` more."""
 
     width = 16
     depth = 3
+    room_mb = 260
 
-    def __init__(self, room_mb: int = 0):
-        self.room_mb = room_mb
+    def __init__(self, is_limited: bool = False):
+        self.is_limited = is_limited
 
     def length(self, index):
         return 5000
@@ -61,7 +72,7 @@ class LargeBatch(weft.Task):
         generator = torch.Generator().manual_seed(0)
         rows = [torch.randn(self.length(index), 1, generator=generator).double() for index in range(128)]
         self.optimizer([nn.Parameter(torch.zeros(1))])  # for its imports
-        if self.room_mb and resource.getrlimit(resource.RLIMIT_DATA)[0] == resource.RLIM_INFINITY:
+        if self.is_limited and resource.getrlimit(resource.RLIMIT_DATA)[0] == resource.RLIM_INFINITY:
             limit = psutil.Process().memory_info().data + self.room_mb * MB
             resource.setrlimit(resource.RLIMIT_DATA, (limit, resource.RLIM_INFINITY))
         return rows[:96], rows[96:]
@@ -99,8 +110,9 @@ class LongValidation(OneLongExample):
 
 class LargeState(OneLongExample):
     long = {}
-    width = 256
-    depth = 20
+    width = 512
+    depth = 10
+    room_mb = 480
 
 
 class Grouped(LargeBatch):
@@ -108,11 +120,7 @@ class Grouped(LargeBatch):
         return len(example)
 
 
-def reference(task, steps, batch):
-    return train_reference(task, steps=steps, batch=batch).state_dict()
-
-
-LIMITED = {"task_options": {"room_mb": 260}, "batch": 32, "steps": 3}
+LIMITED = {"task_options": {"is_limited": True}, "batch": 32, "steps": 3}
 
 
 @pytest.mark.parametrize(
@@ -131,7 +139,9 @@ def test_a_limited_run_equals_an_unlimited_plain_loop(tmp_path, task_class, work
     assert changes[0].startswith(subject)
     assert flag in changes[-1]
     assert len(result.fitted) == 1
-    assert distance(result.model(task=task_class()).state_dict(), reference(task_class(), 3, 32)) < 1e-9
+    assert (
+        distance(result.model(task=task_class()).state_dict(), train_reference(task_class(), steps=3, batch=32)) < 1e-9
+    )
 
 
 def explained(task_class, workers):
@@ -145,7 +155,7 @@ def explained(task_class, workers):
 def test_explain_gives_the_need_the_room_and_the_settings():
     plan, text = explained(LargeState, workers=4)
     assert plan.pattern == "sharded"
-    assert "optimizer 168 MB" in text
+    assert "optimizer 336 MB" in text
     assert "left under ulimit -d" in text
     with pytest.raises(weft.TaskError, match="would fit on about 3 workers"):
         explained(LargeState, workers=1)
@@ -209,11 +219,28 @@ class Llama(weft.Task):
 def test_one_gpu_is_full_in_a_backward_pass(tmp_path, monkeypatch, pattern):
     pytest.importorskip("transformers")
     monkeypatch.setenv("SIMULATED_GPU_BYTES", str(100 * MB))
-    result, changes = run(Llama, tmp_path, pattern=pattern, device="cuda", batch=16, steps=4, save_every=1)
+    batch = 40 if pattern == "pipeline" else 16  # which begins with up to eight micro-batches
+    result, changes = run(Llama, tmp_path, pattern=pattern, device="cuda", batch=batch, steps=4, save_every=1)
     assert changes[0].startswith("Worker")
     assert "ran out of GPU memory" in changes[0]
     assert "recompute" not in result.fitted["pattern_options"]
-    assert distance(result.model().state_dict(), reference(Llama(), 4, 16)) < 1e-9
+    assert distance(result.model().state_dict(), train_reference(Llama(), steps=4, batch=batch)) < 1e-9
+
+
+class Deep(LargeBatch):
+    depth = 12
+
+    def length(self, index):
+        return 1000
+
+
+@pytest.mark.gpus(1)
+def test_a_gpu_has_room_for_one_example(tmp_path, monkeypatch):
+    monkeypatch.setenv("SIMULATED_GPU_BYTES", str(22 * MB))
+    options = {"recompute": False}
+    result, _ = run(Deep, tmp_path, pattern_options=options, workers=1, device="cuda", batch=2, steps=2)
+    assert result.fitted == {"pattern_options": {"accumulate": 2}}
+    assert distance(result.model().state_dict(), train_reference(Deep(), steps=2, batch=2)) < 1e-9
 
 
 # -- the rules
@@ -259,14 +286,19 @@ def test_batches_are_divided_only_if_that_is_allowed_and_exact(tmp_path, task_cl
     result, changes = run(task_class, tmp_path, **FAULT, **settings)
     assert result.fitted == {"pattern_options": options}
     assert len(changes) == 1
-    assert_equals_plain_loop(result, task_class())
+    weights, _ = train_plainly(task_class())
+    assert distance(result.model().state_dict(), weights) < 1e-9
 
 
 @pytest.mark.parametrize(
     ("task_class", "settings", "text"),
     [
-        (Recipe, {"restarts": 0}, "not applied -o accumulate=2. --restarts 0"),
-        (Normalized, {"pattern_options": {"recompute": False}}, "accumulate=2. BatchNorm.*\n.*You have set recompute"),
+        (Recipe, {"restarts": 0}, "not applied -o accumulate=2 automatically. --restarts 0"),
+        (
+            Normalized,
+            {"pattern_options": {"recompute": False}},
+            "accumulate=2 automatically. BatchNorm.*\n.*You have set recompute",
+        ),
     ],
 )
 def test_the_error_names_the_options_that_weft_may_not_change(tmp_path, task_class, settings, text):
@@ -340,5 +372,5 @@ def test_the_cause_of_a_failure_decides_the_change(tmp_path, monkeypatch, how, f
 )
 def test_the_pattern_stays_if_it_is_named_or_has_state(tmp_path, task_class, settings, text):
     options = {"folder": str(tmp_path), "how": "error"}
-    with pytest.raises(MemberFailed, match=f"not applied --pattern sharded. {text}"):
+    with pytest.raises(MemberFailed, match=f"not applied --pattern sharded automatically. {text}"):
         run(task_class, tmp_path / "run", task_options=options, save_every=2, **settings)

@@ -13,6 +13,7 @@ from weft.driver.planning.fitting.fitter import Fitter, Shortfall
 from weft.driver.planning.fitting.policy import growth_per_step
 from weft.driver.planning.prepare import Prepared, inspect_and_choose, plan
 from weft.driver.restart_limit import RestartLimit
+from weft.errors import MemberFailed
 from weft.report.exporters import SilentObserver
 from weft.report.run_log import RunLog
 from weft.resilience.failure_policy import Failure
@@ -49,7 +50,12 @@ class Refitter:
         return change is not None and (limit.restarts is None or limit.restarted < limit.restarts)
 
     def refit(self, prepared: Prepared, failure: Failure, checkpoint: NewestCheckpoint | None) -> Prepared | None:
-        """Return the run with settings that need less memory, or None if the preflight accepts none."""
+        """Return the run with settings that need less memory, or None if the preflight accepts none.
+
+        If hosts have come or gone, the run stays as it is, because it must first be resized.
+        """
+        if self.session.change:
+            return prepared
         choose = partial(
             inspect_and_choose,
             session=self.session,
@@ -57,7 +63,12 @@ class Refitter:
             folder=self.log.folder,
             checkpoint=checkpoint,
         )
-        choices = self.fitter.fit(shortfall_of(prepared, failure), choose, checkpoint)
+        try:
+            choices = self.fitter.fit(shortfall_of(prepared, failure), choose, checkpoint)
+        except MemberFailed:
+            if not self.session.change:
+                raise
+            return prepared
         if choices is None:
             return None
         fitted = dataclasses.replace(plan(choices, shown={}, notes=[], warnings=[]), changes=prepared.changes)

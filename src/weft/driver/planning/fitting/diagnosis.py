@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import math
 
-from weft.driver.planning.fitting.policy import MINOR, MemoryPlan, growth_per_step
+from weft.driver.planning.fitting.policy import MINOR, TEMPORARIES, MemoryPlan, growth_per_step
 from weft.machine.out_of_memory import Phase
 from weft.report.formatting import format_bytes
 from weft.resilience.failure_policy import Failure
 
 STATE_SHARE = 0.5  # of a sharded worker's memory. The rest is for gathered blocks and activations.
+GATHERED_COPIES = 5  # of a block: its parameters, gradients and buffer, and those of the neighbors in transit
 
 DOING: dict[Phase, str] = {
     "data": "while loading the data",
@@ -20,7 +21,7 @@ DOING: dict[Phase, str] = {
 LAST_RESORTS: dict[Phase, str] = {
     "data": "Load the examples on demand, from a stream or from weft.Shards.",
     "state": "Use a smaller model, freeze a part of it, or use an optimizer with less state.",
-    "passes": "Use a smaller --batch, shorter examples, -o autocast=bf16, or more devices.",
+    "passes": "Use shorter examples, -o autocast=bf16 or more devices, or start a new run with a smaller --batch.",
     "validation": "Shorten the longest validation examples, and check that evaluate keeps no tensors.",
 }
 
@@ -36,7 +37,7 @@ def describe_failure(failure: Failure) -> str:
 
 def describe_need(plan: MemoryPlan) -> str:
     """Describe what a worker needs and has, or return "" if that is unknown."""
-    parts = plan.state | {"activations": plan.activations}
+    parts = plan.state | {"activations": round(TEMPORARIES * plan.activations)}
     total = sum(parts.values())
     if not total:
         return ""
@@ -59,9 +60,14 @@ def describe_growth(failure: Failure) -> str:
     )
 
 
-def advise(phase: Phase, plan: MemoryPlan, shards: int) -> str:
+def advise(phase: Phase, plan: MemoryPlan, shards: int, max_shards: int) -> str:
     """Return what to try besides the policy's remedies. ``shards`` workers divide the model's state at present."""
     if not plan.free or plan.state_bytes < STATE_SHARE * plan.free:
         return LAST_RESORTS[phase]
-    workers = max(shards + 1, math.ceil(plan.model_state / (STATE_SHARE * plan.free)))
-    return f"With --pattern sharded, the model would fit on about {workers} workers that each have this much memory."
+    gathered = plan.state.get("gathered") or GATHERED_COPIES * plan.largest_parameter
+    room = min(STATE_SHARE * plan.free, plan.free - gathered)
+    if room <= 0 or not max_shards:
+        return LAST_RESORTS["state"]
+    workers = max(shards + 1, math.ceil(plan.model_state / room))
+    text = f"With --pattern sharded, the model would fit on about {workers} workers that each have this much memory."
+    return text if workers <= max_shards else f"{text} They need a --batch of at least {workers}."

@@ -25,10 +25,12 @@ from weft.engine.facts import Facts
 from weft.engine.pattern import dropped_state
 from weft.errors import ConfigError, DataError, MemberFailed, TaskError, WeftError
 from weft.job.fitted_settings import as_arguments, fitted_values
+from weft.machine.out_of_memory import describes_out_of_memory
 from weft.report.exporters import SilentObserver
 from weft.resilience.failure_policy import Failure
 from weft.utils.shell_commands import format_arguments
 from weft.utils.status import report_status
+from weft.verification import Check
 
 MAX_CHANGES = 6  # at one point of a run
 MAX_CHANGES_WITH_GROWTH = 2  # in a whole launch. Each restart then gets a little further, although nothing helps.
@@ -58,6 +60,7 @@ class Fitter:
         self.rejected: dict[Remedy, str] = {}
         self.repeats = 0
         self.has_trained = False
+        self._tried: dict[Remedy, Change] = {}  # the latest change of each kind
         self._num_changes = 0
         self._is_divisible = False
         self._last: Shortfall | None = None
@@ -98,6 +101,7 @@ class Fitter:
         repeats = self.repeats
         while change := self.propose(current):
             self.repeats += 1
+            self._tried[change.remedy] = change
             reasons[change.remedy] = change.reason
             report_status(f"Out of memory. Trying {flags_of(current.config, change.values)}")
             outcome = self._try(current, change, choose)
@@ -159,11 +163,21 @@ class Fitter:
             choices = choose(config)
         except (ConfigError, TaskError, MemberFailed) as error:
             if error.failure and error.failure.is_out_of_memory:
+                if change.remedy == "recompute":  # which changes the activations of each example
+                    return self._measure(config, error.failure)
                 return Shortfall(config, current.facts, error.failure)
             if isinstance(error, MemberFailed):
                 raise
             return error.message.splitlines()[-1]
-        return shortfall_of(choices) if choices.shortage and choices.shortage.certain else choices
+        if choices.shortage and choices.shortage.certain:
+            return shortfall_of(choices)
+
+        # Smaller micro-batches can also make room for the check of a divided batch.
+        why_unchecked = choices.resolved.facts.unchecked.get(Check.DIVIDED_BATCH, "")
+        if change.remedy == "divide" and not self._is_divisible and describes_out_of_memory(why_unchecked):
+            failure = Failure(member=-1, role="preflight", kind="MemoryError", message=why_unchecked)
+            return shortfall_of(choices)._replace(failure=failure)
+        return choices
 
     def _objections(
         self, first: Shortfall, choices: Choices, remedies: list[Remedy], checkpoint: NewestCheckpoint | None
@@ -191,6 +205,8 @@ class Fitter:
             diagnosis.describe_growth(first.failure) if plan.predicts_fit else diagnosis.describe_need(plan),
             f"The run now uses {flags_of(config, fitted_values(config))}, so {' and '.join(reasons.values())}.",
         ]
+        if "recompute" in reasons and "divide" in self.rejected:
+            sentences.append(f"Micro-batches would be faster, but were ruled out. {self.rejected['divide']}")
         return " ".join(filter(None, sentences))
 
     def explain(self) -> str:
@@ -216,7 +232,8 @@ class Fitter:
     def _advice(self, shortfall: Shortfall) -> list[str]:
         config, _, failure = shortfall
         plan, settings, unavailable = self._assess(shortfall)
-        lines = [diagnosis.describe_need(plan)]
+        is_training = failure.phase in ("state", "passes")
+        lines = [diagnosis.describe_need(plan)] if is_training else []
 
         # Name each change that Weft may not make itself.
         named = {remedy for remedy, why in unavailable.items() if not why}
@@ -224,9 +241,15 @@ class Fitter:
         while change := next_change(failure.phase, plan, settings, self.has_trained):
             named.add(change.remedy)
             why = unavailable.get(change.remedy) or why_off(config)
-            lines.append(f"Weft has not applied {flags_of(config, change.values)}. {why}".strip())
-        is_split = situation.pattern_of(config).capabilities.splits_model
-        return [*lines, diagnosis.advise(failure.phase, plan, shards=config.workers if is_split else 1)]
+            tried = self._tried[change.remedy] if change.remedy in self.rejected else change
+            lines.append(f"Weft has not applied {flags_of(config, tried.values)} automatically. {why}".strip())
+        if not is_training:
+            return [*lines, diagnosis.LAST_RESORTS[failure.phase]]
+
+        pattern = situation.pattern_of(config)
+        shards = config.workers if pattern.capabilities.splits_model else 1
+        max_shards = 0 if pattern.workload.is_federated else config.batch
+        return [*lines, diagnosis.advise(failure.phase, plan, shards, max_shards)]
 
 
 def shortfall_of(choices: Choices) -> Shortfall:

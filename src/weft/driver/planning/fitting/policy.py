@@ -24,12 +24,14 @@ class MemoryPlan:
     Attributes:
         state: What does not depend on the batch, by purpose.
         model_state: The parameters, gradients and optimizer state of the whole model.
+        largest_parameter: Sharding does not shrink it, because it is gathered.
         free: What the worker may use, according to ``limit``.
     """
 
     state: dict[str, int] = field(default_factory=dict)
     activations: int = 0
     model_state: int = 0
+    largest_parameter: int = 0
     free: int = 0
     limit: str = ""
 

@@ -70,12 +70,15 @@ def plan_of(config: Config, facts: Facts | None, settings: Settings) -> MemoryPl
     transport = "nccl" if facts.device == "cuda" else "tcp"
     state = pattern_of(config).costs.worker_memory(facts, config.workers, transport)
     state.pop("activations", 0)
+    if not facts.sharding.block_bytes:  # only the preflight of a sharded run finds the blocks
+        state.pop("gathered", 0)
     activations = facts.tensor.activation_bytes if facts.tensor else facts.activation_bytes
     free, limit = worker_room(facts, config)
     return MemoryPlan(
         state=state,
         activations=(activations + facts.recomputed_bytes) // settings.microbatches,
         model_state=facts.param_bytes + facts.trainable_bytes + facts.optimizer.state_bytes,
+        largest_parameter=max(p.nbytes for p in facts.params),
         free=free,
         limit=limit,
     )
@@ -115,7 +118,7 @@ def why_coupled(facts: Facts) -> str:
 
 def why_unverified(facts: Facts) -> str:
     why = facts.unchecked.get(Check.DIVIDED_BATCH, "")
-    return f"Weft could not verify that this keeps the gradient. {why}".strip()
+    return f"Set the option yourself if the loss is a mean over examples, which Weft could not verify. {why}".strip()
 
 
 def with_values(config: Config, values: Mapping[str, Any]) -> Config:

@@ -38,6 +38,7 @@ from weft.engine.preflight.trial_state import Trial
 from weft.engine.side_effects import preserve_model_state
 from weft.engine.step_options import validation_batch_size
 from weft.engine.tolerances import base_tolerance
+from weft.machine.out_of_memory import describes_out_of_memory
 from weft.task import Task
 from weft.task_support.progress import read_fields
 
@@ -69,10 +70,11 @@ class DivisionCheck:
         self.limit = MAX_EXAMPLES if pool.tokens else limit  # the pool counts the tokens
         self.size = max(2, min(self.limit, MAX_EXAMPLES))
         self.is_light = MAX_EXAMPLES * trial.step.activation_bytes / trial.microbatch <= LIGHT_BYTES
+        must_decide = not {"accumulate", "microbatches"}.isdisjoint(trial.config.fitted)  # or the run cannot fit itself
         self.why_no_gradient = ""
         if trial.step.side_effects.writes_parameter or hooked_parameter(trial.model):
             self.why_no_gradient = "the task changes a parameter or its gradient"
-        elif self.limit == 1 and not self.is_light:
+        elif self.limit == 1 and not (self.is_light or must_decide):
             self.why_no_gradient = "one example fills a micro-batch"
 
     def run(self) -> Outcome:
@@ -82,6 +84,11 @@ class DivisionCheck:
         quiet = warnings.catch_warnings(action="ignore")  # about batch sizes and hooks that the run does not have
         with full_precision(), without_compilation(), preserve_model_state(trial.model), quiet:
             outcome = worst_outcome(self._outcomes_by_step())
+            if isinstance(outcome, Inconclusive) and describes_out_of_memory(outcome.reason):
+                self.pool.keep_smallest()
+                self.passes.offloads = True
+                self.size = min(self.size, MIN_EXAMPLES)
+                outcome = worst_outcome(self._outcomes_by_step())
         if outcome != PASSED:
             return outcome
 

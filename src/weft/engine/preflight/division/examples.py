@@ -87,6 +87,17 @@ class ExamplePool:
         """Return True if a batch of ``examples`` respects ``micro_tokens``."""
         return not self.tokens or len(examples) * max(self.lengths[k] for k in examples) <= self.tokens
 
+    def keep_smallest(self) -> None:
+        """Keep the half of the candidates that needs the least memory, judging by their tensors."""
+
+        def size_of(example: int) -> int:
+            batch = self.batch([example])
+            leaves = tree_leaves(batch.data if isinstance(batch, UserDict) else batch)
+            return sum(leaf.numel() for leaf in leaves if isinstance(leaf, Tensor))
+
+        self.candidates = sorted(self.candidates, key=size_of)[: CANDIDATES // 2]
+        vars(self).pop("_unlike_pairs", None)
+
     def divisions(self, size: int) -> Iterator[Division]:
         """Yield divisions of at most ``size`` examples, whose parts are as different as possible."""
         for pair in dict.fromkeys(self._unlike_pairs):

@@ -106,6 +106,7 @@ class Passes:
         skipping: The modules in eval mode that may then skip more than dropout.
         keeps_random_layers: Whether no further modules leave training mode.
         upcasts: Whether forward passes compute 16-bit operations in float32.
+        offloads: Whether a GPU's activations wait for the backward pass in main memory.
     """
 
     def __init__(self, trial: Trial, pool: ExamplePool) -> None:
@@ -114,6 +115,7 @@ class Passes:
         self.in_eval_mode: set[nn.Module] = {m for m in trial.model.modules() if isinstance(m, KNOWN_LAYERS)}
         self.sampling: set[nn.Module | None] = set()
         self.upcasts = False
+        self.offloads = False
         self.skipping: set[nn.Module] = set()
         self.keeps_random_layers = False
         self.operations = Operations()
@@ -154,6 +156,7 @@ class Passes:
         self.operations.count = 0
         with self._isolated(), gathering(calls):
             with (
+                torch.autograd.graph.save_on_cpu() if self.offloads else nullcontext(),
                 nullcontext() if backward or self.operations.computes_gradients else discarding_activations(),
                 Float32Forward() if self.upcasts and not backward else nullcontext(),  # type: ignore[no-untyped-call]
                 finding_random_layers(trial.model) as self.sampling,

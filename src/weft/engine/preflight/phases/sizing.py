@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
+import torch
+
 from weft.engine.facts import Facts, FederatedFacts, GlobalBatchFacts, OptimizerFacts
 from weft.engine.preflight.phases.assembly import param_facts
 from weft.engine.preflight.phases.setup import prepare_data, prepare_model, prepare_optimizer
 from weft.engine.preflight.phases.training import plan_batches
 from weft.engine.preflight.probes.global_batch import GatherCalls
 from weft.engine.preflight.probes.grouping import has_batch_norm
-from weft.engine.preflight.trial_optimizer import TrialOptimizer
 from weft.engine.preflight.trial_state import Trial
 from weft.engine.step.global_batch.gather import gathering
 from weft.machine.out_of_memory import is_out_of_memory
@@ -24,15 +27,12 @@ def measure_sizes(trial: Trial) -> Facts:
     prepare_optimizer(trial)
     plan_batches(trial)
 
-    stepper = TrialOptimizer(trial.optimizer, splits_model=True)
     gathered = GatherCalls()
     saved: dict[int, int] = {}
     for size in SIZES[1:] if has_batch_norm(trial.model) else SIZES:
         try:
             with gathering(gathered):
                 saved[size] = activation_bytes(trial, size)
-            if len(saved) == 1:
-                stepper.first_step()
         except Exception as error:
             if is_out_of_memory(error):
                 break
@@ -40,8 +40,10 @@ def measure_sizes(trial: Trial) -> Facts:
         if 2 * size >= trial.microbatch or saved[size] > SAFE_SHARE * trial.free_bytes:
             break
 
+    params = param_facts(trial, sparse=())
+    state_bytes = state_ratio(trial) * sum(p.nbytes for p in params if p.trainable)
     return Facts(
-        params=param_facts(trial, sparse=()),
+        params=params,
         buffers=[],
         train_examples=trial.data.num_train,
         test_examples=trial.data.num_test,
@@ -56,7 +58,7 @@ def measure_sizes(trial: Trial) -> Facts:
         limits=trial.limits,
         global_batch=GlobalBatchFacts(gathers=bool(gathered), batch_norm=model.global_batch.batch_norm),
         grouping=trial.grouping.grouping,
-        optimizer=OptimizerFacts(state_bytes=round(model.trainable_ratio * stepper.state_bytes)),
+        optimizer=OptimizerFacts(state_bytes=round(state_bytes)),
         federated=FederatedFacts(client_examples=trial.data.clients, why_not_vectorized="it was not checked"),
     )
 
@@ -67,6 +69,18 @@ def activation_bytes(trial: Trial, examples: int) -> int:
         loss = trial.task.loss(trial.model, trial.batch_of(examples))
     loss.backward()
     return saved.total
+
+
+def state_ratio(trial: Trial) -> float:
+    """Return the optimizer's state per byte of parameters. It steps only the smallest matrix, for lack of room."""
+    trial.model.zero_grad()
+    params = (p for group in trial.optimizer.param_groups for p in group["params"] if p.numel())
+    smallest = min(params, key=lambda p: (p.dim() < 2, p.nbytes))
+    with suppress(Exception):  # it may need sparse gradients
+        smallest.grad = torch.zeros_like(smallest)
+        trial.optimizer.step()
+    state = trial.optimizer.state.get(smallest, {}).values()
+    return float(sum(each.nbytes for each in state if torch.is_tensor(each) and each.dim()) / smallest.nbytes)
 
 
 def bytes_per_example(saved: dict[int, int]) -> float:
