@@ -104,7 +104,8 @@ def test_every_documented_command_parses() -> None:
                 parse_assignments(params.get("t") or (), "task")
                 options = parse_assignments(params.get("o") or (), "pattern")
                 if command.name in ("run", "explain"):
-                    pattern = registry.class_of(params["pattern"].replace("examples/", f"{ROOT}/examples/"))
+                    name = params["pattern"] or "allreduce"
+                    pattern = registry.class_of(name.replace("examples/", f"{ROOT}/examples/"))
                     known = {option.name for option in describe(pattern)}
                     assert options.keys() <= known
             except Exception as error:

@@ -48,5 +48,6 @@ FULL = [
     "reads_optimizer,sharded,adam,clip,stop",
     "stochastic_depth,gossip_complete,accumulate3,out_of_memory",
     "plain,ps,adam,out_of_memory",
+    "layerdrop,augmented,federated,autocast_bf16,out_of_memory",
     "undeclared_state,sharded,kill",
 ]

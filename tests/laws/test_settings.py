@@ -20,7 +20,7 @@ import pytest
 import torch
 from tests.clusters import test_agents_edge_cases, test_hosts_faults, test_torchrun
 from tests.driver.supervision import test_replays
-from tests.laws import test_continuing, test_fine_tuning, test_loaders
+from tests.laws import test_continuing, test_fine_tuning, test_loaders, test_out_of_memory
 from tests.report import test_exporters
 from tests.support.command_line import weft_command
 from tests.support.joining import events_of
@@ -54,6 +54,8 @@ BASE_OPTIONS = {
 PROCESSES: dict[str, Any] = {"cluster": "local"}
 #: Fields of ``Config`` that users do not set, or that have their own table.
 NOT_SETTINGS = {
+    "defaulted",
+    "fitted",
     "task",
     "pattern",
     "pattern_options",
@@ -525,6 +527,7 @@ TESTED_ELSEWHERE = {
     "init_matching": test_fine_tuning.test_init_matching_with_a_restart_and_a_resume,
     "init_from": test_continuing.test_every_pattern_supports_init_from_and_changed_options,
     "skip_bad_steps": test_replays.test_bad_steps_are_named_and_then_skipped_as_in_a_plain_loop,
+    "eval_batch": test_out_of_memory.test_eval_batch_limits_every_validation_batch,
     "loaders": test_loaders.test_two_workers_with_loaders_equal_a_plain_loop,
     "hosts": test_hosts_faults.test_a_run_survives_the_loss_of_a_host_and_its_disk,
     "start_timeout_s": test_hosts_faults.test_a_run_starts_without_a_late_host_and_grows_when_it_arrives,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from contextlib import nullcontext
 
 import numpy as np
 import pytest
@@ -87,6 +88,8 @@ def test_steps_equal_those_of_opacus_with_the_same_samples_and_noise(method, mon
     params = dict(model.named_parameters())
     optimizer = task.optimizer(params.values())
     PrivateTrainer(
+        accumulate=1,
+        precision=nullcontext,
         task=task,
         model=model,
         global_model=GlobalModel(params, {}, optimizer),

@@ -114,31 +114,24 @@ class ClientTrainer:
         return LocalResult(loss_sum / weight if weight else 0.0, weight / seen, log.sums(weight))
 
     def _compute_gradients(self, indices: Indices, log: TaskLog) -> LocalLoss:
-        """Set the gradients to those of the batch's mean loss, with one micro-batch in memory at a time."""
-        params = self.global_model.params
-        for p in params:
+        """Set the gradients to those of the batch's mean loss, with the activations of one micro-batch at a time."""
+        for p in self.global_model.params:
             p.grad = None
 
+        # Load first, because augmentations share their generators with the model's dropout.
+        batches = [self.load(microbatch) for microbatch in self._split(indices)]
+        weights = [count_examples(self.task, batch) for batch in batches]
+        total_weight = sum(weights)
         loss_sum = 0.0
-        weight = 0.0
-        expected_weight = 0.0  # the batch's weight is known only at the end, so the first micro-batch predicts it
-        for microbatch in self._split(indices):
-            batch = self.load(microbatch)
-            if not (n := count_examples(self.task, batch)):
+        for batch, weight in zip(batches, weights, strict=True):
+            if not weight:
                 continue
-            expected_weight = expected_weight or n * (len(indices) / len(microbatch))
-            with self.precision(), log.recording(n):
+            with self.precision(), log.recording(weight):
                 loss = self.task.loss(self.model, batch)
             check_loss(loss, self.task)
-            loss.backward(initial_gradient(loss, n / expected_weight))
-            loss_sum += loss.item() * n
-            weight += n
-
-        if weight != expected_weight:
-            for p in params:
-                if p.grad is not None:
-                    p.grad.mul_(expected_weight / weight)
-        return LocalLoss(loss_sum, weight)
+            loss.backward(initial_gradient(loss, weight / total_weight))
+            loss_sum += loss.item() * weight
+        return LocalLoss(loss_sum, total_weight)
 
     def _split(self, indices: Indices) -> list[Indices]:
         count = count_microbatches(len(indices), self.batch, self.accumulate)
