@@ -35,6 +35,20 @@ def assert_undisturbed(folder):
     assert_equals_one_host(folder, f"-w 1 {STEPS}")
 
 
+@pytest.mark.full
+def test_a_run_fits_the_memory_of_another_host_again_after_a_resize(hosts):
+    a, b, c = hosts
+    run = training(a)
+    b.path("full").touch()
+    run.wait_until(lambda: run.events("recovered"))
+    c.destroy()
+    run.wait_until(lambda: run.events("resized"))
+    output = run.finish()
+    assert output.count("Worker 1 on b ran out of memory") == 2
+    assert "next time, start with -o accumulate=4" in output
+    assert_undisturbed(run.folder)
+
+
 @pytest.mark.ci
 @pytest.mark.parametrize("pattern", rest_full(PATTERNS[:2]))
 def test_a_run_survives_the_loss_of_a_host_and_its_disk(hosts, pattern):

@@ -13,6 +13,7 @@ import torch.nn.functional as F
 from tests.support.cgroups import die_of_oom, use_mock_cgroup
 from tests.support.recipes import (
     BATCH,
+    EXAMPLES,
     STEPS,
     Messages,
     Recipe,
@@ -305,6 +306,19 @@ def test_the_error_names_the_options_that_weft_may_not_change(tmp_path, task_cla
     with pytest.raises(MemberFailed, match=text):
         run(task_class, tmp_path, **FAULT, **settings)
     assert resume(tmp_path)[0].resumed_at == 2
+
+
+class OneAtATime(Recipe):
+    def loss(self, model, batch):
+        assert batch["id"].max() < EXAMPLES or len(batch["id"]) == 1
+        return super().loss(model, batch)
+
+
+@pytest.mark.parametrize("name", ["allreduce", "sharded", "ps", "federated"])
+def test_eval_batch_limits_every_validation_batch(tmp_path, name):
+    result, _ = run(OneAtATime, tmp_path, eval_batch=1, **layout(name))
+    validation = torch.utils.data.default_collate(Recipe().data()[1])
+    assert result.loss == pytest.approx(Recipe().loss(result.model(), validation).item(), abs=1e-9)
 
 
 def test_a_private_run_does_not_adapt(tmp_path):

@@ -20,7 +20,10 @@ class Block(nn.Module):
 
 
 class Portable(weft.Task):
-    """Trains slowly while the file ``brake`` exists, so that a run outlasts any fault. It must find ``needs``."""
+    """Trains slowly while the file ``brake`` exists, so that a run outlasts any fault. It must find ``needs``.
+
+    On a host that has the file "full", it has memory for only four examples.
+    """
 
     defaults = weft.Defaults(batch=24, steps=12, epochs=None)
 
@@ -38,6 +41,8 @@ class Portable(weft.Task):
         return TensorDataset(x[:240], y[:240]), TensorDataset(x[240:], y[240:])
 
     def loss(self, model, batch):
+        if os.path.exists("full") and model.training and len(batch[0]) > 4:
+            raise MemoryError
         if os.path.exists(self.brake):
             time.sleep(0.2)
         return nn.functional.mse_loss(model(batch[0]), batch[1])

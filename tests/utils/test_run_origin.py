@@ -14,7 +14,7 @@ from tests.support.origin import TASK, two_folders
 
 import weft
 from weft.driver.request import make_config
-from weft.driver.restarted_jobs import find_run_folder
+from weft.driver.restarted_jobs import describe_other_run, find_run_folder
 from weft.engine.inspection.fingerprints import sample_of
 from weft.engine.preflight.data_samples import samples_of
 from weft.errors import RunFolderError
@@ -206,3 +206,11 @@ class StopAt:
     def on_output(self, member: int, text: str) -> None: ...
 
     def on_idle(self) -> None: ...
+
+
+@pytest.mark.parametrize(("recompute", "is_same"), [(False, True), (True, False)])
+def test_a_pattern_instance_may_have_gained_options_since_the_job_began(tmp_path, recompute, is_same):
+    launch = Launch(rendezvous="job")
+    before = {"pattern": "'ps'", "pattern_options": repr({"servers": 2})}
+    now = before | {"pattern_options": repr({"servers": 2, "recompute": recompute})}
+    assert (describe_other_run(tmp_path, Origin(begun_by=launch, command=before), launch, now) is None) == is_same

@@ -21,7 +21,9 @@ OPTION_SECTIONS = {
     "Common options": "--space --trials --goal --workers --pattern --patterns --steps --epochs --batch -t -o --data",
     "Search": "--study --show --parallel --halving --seeds",
     "Measurement": "--seconds --examples --rounds --max-slowdown --baseline --checks",
-    "Training": "--init-from --init-matching --seed --device --dtype --partition --eval-every --eval-batch --stop-early",
+    "Training": (
+        "--init-from --init-matching --seed --device --dtype --partition --eval-every --eval-batch --stop-early"
+    ),
     "Checkpoints and recovery": (
         "--recover --save-every --keep --keep-best --checkpoint-copy --restarts --deadline --skip-bad-steps"
     ),
