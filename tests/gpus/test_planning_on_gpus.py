@@ -70,7 +70,7 @@ def test_preflight_measures_free_gpu_memory_and_reports_oom(tmp_path, monkeypatc
     config = make_config(Wide(4096), "allreduce", "local", {}, {}, 2, 1, partition="shuffle", steps=1)
     with open_cluster(config) as session:
         assert prepare(config, session, SilentObserver(), None).facts.gpu_memory_left == 8 * MB
-    with pytest.raises(ConfigError, match="GPU ran out of memory in the preflight"):
+    with pytest.raises(ConfigError, match="The preflight ran out of GPU memory"):
         weft.run(Wide(MB), steps=1, batch=2, run_dir=tmp_path / "run")
 
 

@@ -39,7 +39,8 @@ class Refitter:
             return False
         step, phase = self._point
         has_advanced = failure.step > step or (failure.step == step and failure.phase != phase)
-        if has_advanced and not growth_per_step(failure.held_bytes):
+        is_resized = prepared.config.workers != self._helpful.config.workers
+        if is_resized or (has_advanced and not growth_per_step(failure.held_bytes)):
             self.fitter.repeats = 0
             self._helpful = prepared
         self._point = (max(step, failure.step), failure.phase)
