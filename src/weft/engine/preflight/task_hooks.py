@@ -109,12 +109,15 @@ def initial_state(task: Task, hooks: list[str]) -> str:
     return digest_of(state_dict()) if "state_dict" in hooks else ""
 
 
-def try_after_update(task: Task, model: nn.Module, pattern: Pattern, hooks: list[str]) -> str:
+def try_after_update(
+    task: Task, model: nn.Module, optimizer: torch.optim.Optimizer, pattern: Pattern, hooks: list[str]
+) -> str:
     """Call the hook once. Return a warning if it changes state that checkpoints omit, or ""."""
     if "after_update" not in hooks:
         return ""
     after_update: Any = find_hook(task, "after_update")
-    attributes = AttributeState(task, model, has_declared_state="state_dict" in hooks)
+    saved_optimizer = optimizer if pattern.capabilities.is_synchronous else None  # the hook may change its state
+    attributes = AttributeState(task, model, saved_optimizer, has_declared_state="state_dict" in hooks)
     set_progress(task, step=1)
     with discard_buffer_writes(model), torch.no_grad():
         before = {} if pattern.capabilities.is_synchronous else versions_of(model, checksum)

@@ -22,6 +22,7 @@ CASES = [
     ("validation", ROOMY, {"unavailable": ["eval_batch"]}, {}, None),
     # The plan sizes the micro-batches if it foresees the shortage. Otherwise they shrink ever faster.
     ("passes", LARGE_BATCH, {}, {}, {"accumulate": 8}),
+    ("passes", MemoryPlan(activations=2 << 30, free=2 << 30, is_cpu=True), {}, {}, {"accumulate": 16}),
     ("passes", ROOMY, {}, {}, {"accumulate": 2}),
     ("passes", ROOMY, {"microbatches": 2}, {"repeats": 1}, {"accumulate": 8}),
     ("passes", ROOMY, {"microbatches": 8}, {"repeats": 2}, {"accumulate": 32}),

@@ -13,6 +13,7 @@ Remedy = Literal["eval_batch", "divide", "recompute", "shard"]
 
 TEMPORARIES = 1.5  # the peak of a backward pass, relative to the activations that it reads
 VALIDATION_FACTOR = 4  # small validation batches cost little, so they shrink quickly
+CPU_BYTES = 256 << 20  # of activations. With more, a CPU mostly gains page faults and cache misses.
 MINOR = 0.05  # a share of the memory that is not worth reducing
 CHECKED_EXAMPLES = 2  # the check of a divided batch needs room for this many
 
@@ -34,6 +35,7 @@ class MemoryPlan:
     largest_parameter: int = 0
     free: int = 0
     limit: str = ""
+    is_cpu: bool = False
 
     @property
     def state_bytes(self) -> int:
@@ -116,9 +118,12 @@ def reduction_factor(plan: MemoryPlan, repeats: int) -> int:
     The plan does not foresee a rare long example. The factor is then 2, and doubles each time that it is not enough.
     """
     room = plan.free - plan.state_bytes
-    predicted = TEMPORARIES * plan.activations / room if room > 0 else 0.0
-    exponent = math.ceil(math.log2(predicted)) if predicted > 1 else 1 + repeats
-    return 1 << exponent
+    needed = TEMPORARIES * plan.activations
+    if not 0 < room < needed:
+        return 2 << repeats
+    if plan.is_cpu:  # each micro-batch also reads the parameters, so a large model needs larger ones
+        room = min(room, max(CPU_BYTES, 2 * plan.state_bytes))
+    return 1 << math.ceil(math.log2(needed / room))
 
 
 def divide(settings: Settings, factor: int, smallest: int) -> Change | None:

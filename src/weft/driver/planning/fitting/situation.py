@@ -81,6 +81,7 @@ def plan_of(config: Config, facts: Facts | None, settings: Settings) -> MemoryPl
         largest_parameter=max(p.nbytes for p in facts.params),
         free=free,
         limit=limit,
+        is_cpu=facts.device == "cpu",
     )
 
 

@@ -59,7 +59,7 @@ def assemble_facts(
         initial_values=model.initial_values,
         activation_bytes=step.activation_bytes * trial.local_batch // trial.microbatch,
         recomputed_bytes=training.recomputed_bytes * trial.local_batch // trial.microbatch,
-        unsaved=" ".join(filter(None, unsaved)),
+        unsaved=" ".join(filter(None, dict.fromkeys(unsaved))),
         loading=trial.loading,
         sums=evaluation.shapes,
         metric_goals=evaluation.goals,

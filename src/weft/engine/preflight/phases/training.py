@@ -70,7 +70,7 @@ def try_training(trial: Trial, model_setup: ModelSetup, optimizer_setup: Optimiz
     if "after_update" in trial.hooks_called_by_task:
         trial.hook_warnings += drop_hook(task, trial.hooks, "after_update")
     with trial.stepper.showing_update():
-        unsaved_by_hook = try_after_update(task, model, pattern, trial.hooks)
+        unsaved_by_hook = try_after_update(task, model, trial.optimizer, pattern, trial.hooks)
     try_evaluation(trial)
     if not pattern.capabilities.workers_run_optimizer:
         check_without_optimizer(task, model, trial.batch, optimizer_setup.earlier_attributes)
