@@ -14,7 +14,7 @@ from tests.support.origin import TASK, two_folders
 
 import weft
 from weft.driver.request import make_config
-from weft.driver.restarted_jobs import describe_other_run, find_run_folder
+from weft.driver.restarted_jobs import RepeatedCommand, command_changes
 from weft.engine.inspection.fingerprints import sample_of
 from weft.engine.preflight.data_samples import samples_of
 from weft.errors import RunFolderError
@@ -66,7 +66,7 @@ def test_only_the_original_command_resumes_a_run(tmp_path: Path, monkeypatch: py
     folder.write("origin.json", Origin(begun_by=first, command=command))
 
     def find(run_dir: Path | None, now: Launch, command: dict[str, str]) -> tuple[Path, bool]:
-        path, origin = find_run_folder(config, run_dir, old.name, now, command)
+        path, origin = RepeatedCommand(config, run_dir, old.name, now, command).find_folder()
         return path, origin is not None
 
     assert find(None, again, command) == (old, True)
@@ -78,7 +78,8 @@ def test_only_the_original_command_resumes_a_run(tmp_path: Path, monkeypatch: py
     ):
         find(old, again, {"seed": "2"})
     with pytest.raises(RunFolderError, match=r"already contains a run\. Choose"):
-        find(old, first, command)
+        find(old, Launch(batch_job="18"), command)
+    assert find(old, first, command) == (old, True), "a loop in the job's script"
     with folder.locked():
         assert find(None, again, command)[1] is False, "another of the job's processes is at it"
 
@@ -209,8 +210,7 @@ class StopAt:
 
 
 @pytest.mark.parametrize(("recompute", "is_same"), [(False, True), (True, False)])
-def test_a_pattern_instance_may_have_gained_options_since_the_job_began(tmp_path, recompute, is_same):
-    launch = Launch(rendezvous="job")
+def test_a_pattern_instance_may_have_gained_options_since_the_job_began(recompute, is_same):
     before = {"pattern": "'ps'", "pattern_options": repr({"servers": 2})}
     now = before | {"pattern_options": repr({"servers": 2, "recompute": recompute})}
-    assert (describe_other_run(tmp_path, Origin(begun_by=launch, command=before), launch, now) is None) == is_same
+    assert (not command_changes(Origin(command=before), now)) == is_same

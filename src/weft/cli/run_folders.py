@@ -110,22 +110,25 @@ def runs(
     folder: Annotated[Path, typer.Argument(help="The folder that contains the runs.")] = Path("runs"),
     json_: Json = False,
 ) -> None:
-    """List runs with their status, best metric and size.
+    """List runs with their status, best metric and size, and this machine's copies of other hosts' runs.
 
     The metric is that of --keep-best, a script's main metric, or else the validation loss.
     """
-    from weft.tools.run_list import format_runs, list_runs
+    from weft.tools.run_list import format_runs, list_copies, list_runs
 
     reject_urls(folder=folder)
     listed, subfolders = list_runs(folder)
+    copies = list_copies(folder)
     if json_:
-        return print_json({"runs": [vars(run) for run in listed], "folders": subfolders})
+        return print_json({"runs": list(map(vars, listed)), "folders": subfolders, "copies": list(map(vars, copies))})
     echo(format_runs(listed) if listed else f"no runs in {folder}")
     for run in listed:
         if run.error:
             _warn(f"Cannot read {run.run_dir}: {run.error}")
     for subfolder in subfolders:
         echo(f"more runs: {weft_command('runs', subfolder)}")
+    if copies:
+        echo(f"\nThis machine keeps these copies of other hosts' runs:\n{format_runs(copies)}")
 
 
 def report(

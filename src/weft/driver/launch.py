@@ -20,6 +20,7 @@ from typing import TypeVar
 import msgspec
 
 from weft import cost
+from weft.clusters.agents.session import AgentSession
 from weft.clusters.base import Session
 from weft.clusters.fork_server_client import here
 from weft.clusters.interrupts import Interrupts
@@ -28,11 +29,18 @@ from weft.config import Config
 from weft.driver import equivalence_check
 from weft.driver.bucket_connection import connected
 from weft.driver.finished_runs import reopen
+from weft.driver.job_state import adopt_newest_state
 from weft.driver.launch_consistency import fingerprint
 from weft.driver.newest_checkpoint import find_checkpoint
 from weft.driver.parent_run import ParentCheckpoint, find_parent, find_retained, retain
 from weft.driver.planning.prepare import Prepared, prepare
-from weft.driver.restarted_jobs import MACHINES, check_same_command, command_of, find_bucket_run, find_run_folder
+from weft.driver.restarted_jobs import (
+    MACHINES,
+    RepeatedCommand,
+    check_same_command,
+    command_of,
+    find_bucket_run,
+)
 from weft.driver.run_changes import review_changes
 from weft.driver.supervision.folder_copy import check_copy
 from weft.driver.supervision.supervisor import supervise
@@ -84,18 +92,18 @@ def start(
         now = msgspec.structs.replace(launch, agents=session.agents)
         command = command_of(request, config)
         name = new_name(config, session.launch)
+        job = RepeatedCommand(config, run_dir, name, now, command)
         if urls_of(run_dir, config):
             folder, command = find_bucket_run(config, run_dir, name, command)
         else:
-            path, origin = find_run_folder(config, run_dir, name, now, command)
-            folder = RunFolder.open(path) if origin else RunFolder.create(path)
+            folder = open_job_folder(job, session, observer)
         with connected(folder, config):
             if RunFolder.holds_run(folder.path):
                 check_same_command(folder, command)
                 origin = msgspec.structs.replace(folder.origin(), begun_by=now)
                 return continue_restarted_job(folder, origin, config, session, observer, interrupts)
             environment = ProcessEnvironment(hash_seed=session.hash_seed, folder=here())
-            origin = Origin(begun_by=now, command=command, surroundings=environment)
+            origin = Origin(begun_by=now, command=command, surroundings=environment, instance=job.instance)
             with folder.locked():
                 try:
                     with interrupts:
@@ -105,6 +113,19 @@ def start(
                     raise
 
     return lead_or_follow(config, session, request, lead, RunResult, interrupts).of_task(config.task)
+
+
+def open_job_folder(job: RepeatedCommand, session: Session, observer: Observer) -> RunFolder:
+    """Return the run folder, with the newest state that the job has on any of its hosts."""
+
+    def warn(text: str) -> None:
+        observer.on_event(Event(kind="warning", role="driver", values={"text": text}))
+
+    path, origin = job.find_folder()
+    folder = RunFolder.open(path) if origin else RunFolder.create(path)
+    if isinstance(session, AgentSession) and session.keeps_copy and not session.is_local:
+        adopt_newest_state(folder, job, session, warn)
+    return folder
 
 
 def continue_restarted_job(

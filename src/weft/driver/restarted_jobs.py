@@ -1,15 +1,17 @@
-"""Finds the existing run folder of a job that torchrun has restarted or the scheduler has requeued."""
+"""Finds the existing run folder of a job that repeats its command."""
 
 from __future__ import annotations
 
 import ast
+import glob
 import itertools
 import json
 import pickle
 import sys
 from argparse import Namespace
 from collections.abc import Iterator, Mapping
-from dataclasses import is_dataclass
+from dataclasses import dataclass, is_dataclass
+from functools import cached_property
 from pathlib import Path
 
 from weft.config import Config
@@ -17,6 +19,7 @@ from weft.job import validation
 from weft.patterns import registry
 from weft.storage.bucket_run import holds_run, urls_of, working_folder
 from weft.storage.run_folder import RunFolder
+from weft.user_code.pinned_sources import read_pattern_sources, read_sources
 from weft.utils.digests import hex_digest
 from weft.utils.run_origin import Launch, Origin
 
@@ -41,34 +44,100 @@ def command_of(request: Mapping[str, str], config: Config) -> dict[str, str]:
     return command
 
 
-def find_run_folder(
-    config: Config, run_dir: str | Path | None, name: str, now: Launch, command: Mapping[str, str]
-) -> tuple[Path, Origin | None]:
-    """Return the folder to use for a run, and the ``Origin`` of the run to continue there.
+@dataclass(frozen=True)
+class RepeatedCommand:
+    """A command that starts a run, and that its job may have executed before.
 
-    The origin is None unless this job was restarted and had already started a run. ``name`` is the name for a new
-    folder in runs/. Raises RunFolderError if ``run_dir`` holds a different run.
-
-    Args:
-        now: Identifies this launch.
-        command: This launch's command, which is compared with the one that a run has stored.
+    Attributes:
+        name: The name for a new folder in runs/, which is used without ``run_dir``.
+        command: The result of ``command_of``, which is compared with the one that a run has stored.
     """
-    if run_dir:
-        path = Path(run_dir)
-        if RunFolder.holds_run(path):
-            origin = RunFolder.open(path).origin()
-            if (whose := describe_other_run(path, origin, now, command)) is not None:
-                raise RunFolder.occupied_error(path, whose)
-            return path, origin
-        return path, None
-    for path in _by_name(config, name, now):
-        if not RunFolder.holds_run(path):
-            return path, None
-        folder = RunFolder.open(path)
-        origin = folder.origin()
-        if describe_other_run(path, origin, now, command) is None and folder.writer() is None:
-            return path, origin
-    raise AssertionError("unreachable: _by_name never ends")
+
+    config: Config
+    run_dir: str | Path | None
+    name: str
+    launch: Launch
+    command: Mapping[str, str]
+
+    def find_folder(self) -> tuple[Path, Origin | None]:
+        """Return the folder to use, and the ``Origin`` of the run that this job has started there, if any.
+
+        Raises RunFolderError if ``run_dir`` holds a different run.
+        """
+        for path in [Path(self.run_dir)] if self.run_dir else self._by_name():
+            if not RunFolder.holds_run(path):
+                return path, None
+            folder = RunFolder.open(path)
+            origin = folder.origin()
+            is_own = self.has_started(origin, is_finished=folder.result() is not None)
+            if is_own and not self.differences(origin) and (self.run_dir or folder.writer() is None):
+                return path, origin
+            if self.run_dir:
+                raise RunFolder.occupied_error(path, self._describe_other(origin, is_own))
+        raise AssertionError("unreachable: _by_name never ends")
+
+    def has_started(self, origin: Origin, is_finished: bool) -> bool:
+        """Return True if a run belongs to this job, whatever its command.
+
+        People also reuse an ID or a Slurm allocation for new runs. Unless the scheduler shows that this is a restart,
+        the job must therefore name the run's folder and have the same code.
+        """
+        if origin.begun_by is not None and self.launch.is_restart_of(origin.begun_by, is_finished):
+            return True
+        return self._may_repeat(origin) and self._code == (sorted(origin.sources.values()), origin.instance)
+
+    def differences(self, origin: Origin) -> str:
+        return command_changes(origin, self.command)
+
+    @property
+    def patterns(self) -> list[str]:
+        """Glob patterns for the folders in which an earlier first host may have kept the run."""
+        if self.run_dir:
+            return [glob.escape(str(self.run_dir))]
+        return [f"{glob.escape(str(RUNS / (self._prefix if self._may_have_other_name else self.name)))}*"]
+
+    @property
+    def is_private(self) -> bool:
+        return registry.build(self.config.pattern, self.config.pattern_options).workload.has_private_data
+
+    @cached_property
+    def instance(self) -> str:
+        """The value for ``Origin.instance``. A private task's attributes may hold examples."""
+        has_identity = self.launch.has_identity_of(self.launch)
+        return _attributes_digest(self.config) if has_identity and not self.is_private else ""
+
+    @cached_property
+    def _code(self) -> tuple[list[str], str]:
+        sources = read_sources(self.config.task) | read_pattern_sources(self.config.pattern)
+        return sorted(map(hex_digest, sources.values())), self.instance
+
+    @property
+    def _prefix(self) -> str:
+        return f"{self.config.task.name}-{self.config.pattern_name}-"
+
+    @property
+    def _may_have_other_name(self) -> bool:
+        return bool(self.launch.requeued or (self.launch.rendezvous and not self.is_private))
+
+    def _may_repeat(self, origin: Origin) -> bool:
+        has_same_id = origin.begun_by is not None and self.launch.has_identity_of(origin.begun_by)
+        return has_same_id and bool(self.run_dir) and not self.is_private
+
+    def _describe_other(self, origin: Origin, is_own: bool) -> str:
+        if is_own:
+            return f"started by another command of this job ({self.differences(origin)})"
+        return "started by this job with other code" if self._may_repeat(origin) else ""
+
+    def _by_name(self) -> Iterator[Path]:
+        """Yield an endless sequence of candidate run folders: runs/NAME, runs/NAME-2, and so on.
+
+        For a job that may be a restart, existing runs of the same task and pattern come first, because the job does
+        not know the timestamp in the name of its earlier folder.
+        """
+        if self._may_have_other_name:
+            yield from filter(RunFolder.holds_run, sorted(RUNS.glob(f"{self._prefix}*")))
+        yield RUNS / self.name
+        yield from (RUNS / f"{self.name}-{number}" for number in itertools.count(2))
 
 
 def find_bucket_run(
@@ -77,9 +146,8 @@ def find_bucket_run(
     """Return the local folder and the command of a run in a bucket. Raise RunFolderError if another run is there."""
     validation.check_copyable(config)
     command = {key: value for key, value in command.items() if key not in (*MACHINES, "run-dir", "faults")}
-    if config.task.pickled:  # this process created the pickle, so loading it is safe
-        attributes = json.dumps(vars(pickle.loads(config.task.pickled)), skipkeys=True, default=_plain_value)
-        command["task attributes"] = hex_digest(attributes, 8)
+    if config.task.pickled:
+        command["task attributes"] = _attributes_digest(config)
     if "kernel_launcher" in sys.argv[0]:  # the arguments of Jupyter and Colab name a new file in each session
         command["arguments"] = ""
 
@@ -87,6 +155,17 @@ def find_bucket_run(
         if holds_run(url):  # before the claim, which would outdate another machine's local folder
             check_same_command(RunFolder.open(str(url)), command)
     return working_folder(run_dir or RUNS / name), command
+
+
+def _attributes_digest(config: Config) -> str:
+    """Return a digest of a task instance's attributes, or "" for a task that is given by name."""
+    if not config.task.pickled:
+        return ""
+    try:
+        task = pickle.loads(config.task.pickled)  # this process created the pickle, so loading it is safe
+        return hex_digest(json.dumps(vars(task), skipkeys=True, default=_plain_value), 8)
+    except Exception:  # a circular reference, for example
+        return hex_digest(config.task.pickled, 8)
 
 
 def _plain_value(value: object) -> object:
@@ -97,37 +176,9 @@ def _plain_value(value: object) -> object:
 
 
 def check_same_command(folder: RunFolder, command: Mapping[str, str]) -> None:
-    changed = _changes(folder.origin(), command)
+    changed = command_changes(folder.origin(), command)
     if changed:
         raise RunFolder.occupied_error(folder.location, f"started by another command ({changed})")
-
-
-def _by_name(config: Config, name: str, now: Launch) -> Iterator[Path]:
-    """Yield an endless sequence of candidate run folders: runs/NAME, runs/NAME-2, and so on.
-
-    For a requeued job, existing runs of the same task and pattern come first, because the job does not know the
-    timestamp in the name of its earlier folder.
-    """
-    if now.requeued:
-        yield from (
-            p for p in sorted(RUNS.glob(f"{config.task.name}-{config.pattern_name}-*")) if RunFolder.holds_run(p)
-        )
-    yield RUNS / name
-    yield from (RUNS / f"{name}-{number}" for number in itertools.count(2))
-
-
-def describe_other_run(path: Path, origin: Origin, now: Launch, command: Mapping[str, str]) -> str | None:
-    """Describe how the existing run in ``path`` differs from the one that this job wants to start.
-
-    Returns:
-        None if this job started that run with the same command, so that it can be resumed. An empty string if another
-        job started it. Otherwise, a description of the settings that differ.
-    """
-    before = origin.begun_by
-    if before is None or not now.is_restart_of(before, finished=RunFolder(path).result() is not None):
-        return ""
-    changed = _changes(origin, command)
-    return f"started by another command of this job ({changed})" if changed else None
 
 
 def _has_same_pattern(before: Mapping[str, str], now: Mapping[str, str]) -> bool:
@@ -140,7 +191,7 @@ def _has_same_pattern(before: Mapping[str, str], now: Mapping[str, str]) -> bool
         return False
 
 
-def _changes(origin: Origin, command: Mapping[str, str]) -> str:
+def command_changes(origin: Origin, command: Mapping[str, str]) -> str:
     if _has_same_pattern(origin.command, command):
         command = {**command, "pattern_options": origin.command["pattern_options"]}
     return "; ".join(

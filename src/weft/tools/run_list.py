@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from weft.clusters.agents.kept_copy import copies_folder
 from weft.errors import RunFolderError
 from weft.events import BestPayload, Event
 from weft.report.formatting import format_bytes, format_metric
@@ -53,6 +54,12 @@ def list_runs(root: Path) -> tuple[list[ListedRun], list[Path]]:
     paths = [root] if is_run(root) else sorted(root.glob("*"))
     runs = sorted(map(_read_run, filter(is_run, paths)), key=lambda run: run.started_at or math.inf)
     return runs, [path for path in paths if not is_run(path) and any(map(is_run, path.glob("*/")))]
+
+
+def list_copies(root: Path) -> list[ListedRun]:
+    """Return the copies that this machine keeps of runs on other hosts, unless listing ``root`` shows them."""
+    copies = copies_folder()
+    return list_runs(copies)[0] if copies.is_dir() and not root.absolute().is_relative_to(copies) else []
 
 
 def _read_run(path: Path) -> ListedRun:

@@ -93,6 +93,12 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
     requeued: int = 0
     number: int = 1
 
+    def has_identity_of(self, before: Launch) -> bool:
+        """Return True if both launches have the same Slurm job, --rdzv-id or WEFT_JOB_ID."""
+        if self.rendezvous or before.rendezvous:  # the user's own ID tells runs within a Slurm job apart
+            return (self.number, self.rendezvous) == (before.number, before.rendezvous)
+        return bool(self.batch_job) and (self.number, self.batch_job) == (before.number, before.batch_job)
+
     def is_restart_of(self, before: Launch, finished: bool) -> bool:
         """Return True if this launch is a restart of ``before``.
 
@@ -117,6 +123,7 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True):
         samples: Fingerprints of some training examples, for detecting changed data.
         id: A random identifier, which a copy of the run shares.
         sources: The digests of the user's source files at the latest start or resume, by path.
+        instance: A digest of the task's attributes, if it was passed as an instance in a job with an identity.
         record: What the run trains. It is empty for a run of an earlier version.
         initial_values: Digests of the values with which that task builds its model, by name.
         revisions: For each resume that changed hyperparameters, their names. A checkpoint stores how many revisions it
@@ -132,6 +139,7 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True):
     samples: list[Sample] = []
     id: str = ""
     sources: dict[str, str] = {}
+    instance: str = ""
     record: RunRecord = RunRecord()
     initial_values: dict[str, str] = {}
     revisions: list[list[str]] = []

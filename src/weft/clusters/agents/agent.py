@@ -17,6 +17,7 @@ import msgspec
 from weft.clusters.agents.keeper import KeeperProcess
 from weft.clusters.agents.kept_copy import CODE, KeptCopy, discard_copy
 from weft.clusters.agents.remote_storage import receive_file, send_file
+from weft.clusters.agents.stored_runs import StoredRuns
 from weft.clusters.channel import Channel
 from weft.clusters.fork_server_client import ForkServerClient, here
 from weft.clusters.gateway import Call, Gateway
@@ -84,6 +85,7 @@ class RemoteAgent(Agent):
         self.channel = channel
         self.task = task
         self.copy: KeptCopy | None = None
+        self._stored_runs = StoredRuns()
         self._sources = read_sources(msgspec.convert(task, TaskRef)) if task else {}
         self._script: dict[str, Any] | None = None  # the reference to the script of `weft launch`
         self._advice = ""  # on how to continue without the launcher
@@ -184,9 +186,11 @@ class RemoteAgent(Agent):
             path.unlink()
 
     def _handle(self, channel: Channel, op: str, args: dict[str, Any]) -> Any:
-        """Answer the launcher's calls, which concern this host's snapshots and its copy of the run."""
+        """Answer the launcher's calls, which concern this host's snapshots and the runs on its disk."""
         if op == "keeper":
             return self.keeper(**args)
+        if op == "stored runs":
+            return self._stored_runs(**args)
         if op == "keep":
             self._release_copy()
             self.copy = KeptCopy.unless_shared(**args)

@@ -18,21 +18,30 @@ from weft.storage.run_folder import ORIGIN, RunFolder
 from weft.utils.digests import hex_digest
 
 CODE = "code"  # the folder in a copy with the user's source files
+KEPT = ".kept-"  # in the name of a copy that was newer than its run, which only the user deletes
 #: The settings of a copy. It resumes on its own host, unless the user names others.
 ON_ONE_HOST = {"cluster": "local", "hosts": "", "key": "", "insecure": False, "checkpoint_copy": "", "faults": []}
 ON_ONE_HOST |= {"link": AUTO, "port": 0, "collective": AUTO, "min_workers": 1, "env": None, "start_timeout_s": None}
 
 
+def copies_folder() -> Path:
+    state = Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state")
+    return state.absolute() / "weft" / "copies"
+
+
 def path_of_copy(original: str, run_id: str) -> Path:
     """Return where this host keeps its copy of the run folder ``original``."""
     digest = hex_digest(f"{original} {run_id}".encode(errors="replace"), 8)
-    state = Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state")
-    return state / "weft" / "copies" / f"{Path(original).name[:200]}-{digest}"
+    return copies_folder() / f"{Path(original).name[:200]}-{digest}"
 
 
 def discard_copy(original: str, run_id: str, stored_step: int) -> None:
-    """Delete the copy of a run whose newest intact checkpoint is that of ``stored_step``."""
+    """Delete the copies of a run whose newest intact checkpoint is that of ``stored_step``."""
     _discard(path_of_copy(original, run_id), stored_step)
+    for path in sorted(copies_folder().glob("*")):  # an earlier first host may have had the run at another path
+        with contextlib.suppress(WeftError):
+            if KEPT not in path.name and RunFolder(path).origin().id == run_id:
+                _discard(path, stored_step)
 
 
 def _discard(path: Path, stored_step: int) -> None:

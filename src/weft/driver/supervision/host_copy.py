@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import contextlib
+import glob
 import time
 from pathlib import Path
 from typing import BinaryIO
 
 import msgspec
 
+from weft.clusters.agents.kept_copy import discard_copy
 from weft.clusters.agents.remote_storage import send_file
-from weft.clusters.agents.session import Node
+from weft.clusters.agents.session import AgentSession, Node
+from weft.driver.job_state import FoundRun, find_runs
+from weft.driver.restarted_jobs import command_changes
 from weft.driver.supervision.copier import Copier, Destination, Transfer
 from weft.driver.supervision.snapshots import NETWORK_SHARE, POLL_S, Snapshot, Snapshots
 from weft.errors import DamagedCheckpoint, PeerLost, WeftError
@@ -38,10 +42,12 @@ class HostCopy(Destination):
     def __init__(self, snapshots: Snapshots) -> None:
         super().__init__(snapshots.folder)
         self.snapshots = snapshots
+        assert isinstance(snapshots.session, AgentSession)
         self.session = snapshots.session
         self.is_last = False
         self.is_abandoned = False
         self._identity = {"original": str(self.folder.path.absolute()), "run_id": self.folder.origin().id}
+        self._asked: set[Node] = set()  # about the runs on their disks
         self._holder: Node | None = None
         self._path = ""  # of the copy, or "" if the holder shares the run folder
         self._offsets: dict[str, int] = {}  # of the growing files
@@ -56,6 +62,7 @@ class HostCopy(Destination):
         return time.monotonic() > copier.ended + pause_s
 
     def plan(self, stack: contextlib.ExitStack, is_retry: bool) -> list[Transfer]:
+        self._keep_newer_copies()
         if self._holder not in self.session.nodes:
             self._choose_holder()
         if not self._path or (self.snapshots.is_restarting and not self.is_last):
@@ -86,6 +93,7 @@ class HostCopy(Destination):
             self._call("release")
             return
         stored_step = max(map(step_of, filter(counts, list_checkpoints(self.folder.checkpoints))), default=-1)
+        discard_copy(stored_step=stored_step, **self._identity)  # this host may have been a holder too
         for node in {node.host: node for node in reversed(self.session.nodes)}.values():  # also earlier holders
             with contextlib.suppress(OSError, WeftError):
                 if node.channel is not None:
@@ -96,6 +104,33 @@ class HostCopy(Destination):
             raise ConnectionError(0, "no host holds the copy")
         return self._holder.channel.call(op, **args)
 
+    def _keep_newer_copies(self) -> None:
+        """Protect and name any state of this job on a new host that is ahead of the run."""
+        nodes = [node for node in self.session.nodes if node not in self._asked]
+        if not nodes:
+            return
+        found = find_runs(nodes, [glob.escape(str(self.folder.path))], self.snapshots.config.task.name)
+        snapshot = self.snapshots.newest
+        saved = map(step_of, list_checkpoints(self.folder.checkpoints))
+        step = max([snapshot.manifest.step if snapshot else 0, *saved])
+        for each in found:
+            if each.step > step and not each.run.is_active and self._is_of_this_job(each):
+                command = weft_command("resume", Path(each.call("keep_aside")))
+                text = (
+                    f"Host {each.host} has step {each.step} of this run, which has continued without it and has saved "
+                    f"step {step}. That state is kept. To use it instead, stop this run, and run this there: {command}"
+                )
+                self.notices.append(("warning", {"text": text}))
+        self._asked.update(nodes)
+
+    def _is_of_this_job(self, found: FoundRun) -> bool:
+        own = self.folder.origin()
+        other = found.run.origin
+        if found.run.is_copy and other.resumed_by:  # it is the user's now
+            return False
+        has_same_id = own.begun_by and other.begun_by and own.begun_by.has_identity_of(other.begun_by)
+        return other.id == own.id or bool(has_same_id and not command_changes(other, own.command))
+
     def _choose_holder(self) -> None:
         self._path = ""
         self.synced = {}
@@ -105,6 +140,7 @@ class HostCopy(Destination):
         if holder is None:
             return
         try:
+            self._keep_newer_copies()  # the holder may have arrived just now
             self._path = str(self._call("keep", **self._identity))
         except BaseException:
             self._holder = None

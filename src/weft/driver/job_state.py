@@ -1,0 +1,199 @@
+"""Finds the newest state of a job on any of its hosts, and brings it into the run folder of the first host."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from weft.clusters.agents.kept_copy import ON_ONE_HOST
+from weft.clusters.agents.session import AgentSession, Node
+from weft.clusters.agents.stored_runs import StoredRun, StoredRuns, describe
+from weft.clusters.fork_server_client import here
+from weft.config import Config, is_reference
+from weft.driver.newest_checkpoint import skipped_warning
+from weft.driver.restarted_jobs import RepeatedCommand
+from weft.errors import CheckpointError, DamagedCheckpoint, MemberFailed, RunFolderError
+from weft.report.formatting import format_bytes
+from weft.resilience.checkpoint_copies import publish_copy
+from weft.resilience.checkpoint_files import PIECE_BYTES, THREADS, Staging
+from weft.resilience.checkpoint_folder import Manifest, Part, list_checkpoints, step_of
+from weft.resilience.disk import writing
+from weft.storage.atomic import temporary_path
+from weft.storage.bounded_json import decode_json
+from weft.storage.run_files import entry_of
+from weft.storage.run_folder import CHECKPOINTS, CONFIG, ORIGIN, RESULT, STORED_ENTRIES, RunFolder
+from weft.storage.stores import RemoteStore
+from weft.utils.background import in_parallel
+from weft.utils.shell_commands import weft_command
+from weft.utils.status import report_status
+
+AT_ONCE = 32  # hosts that are asked
+THIS_MACHINE = "this machine"
+
+Ask = Callable[..., Any]  # calls a method of a host's ``StoredRuns``
+
+
+@dataclass(frozen=True)
+class FoundRun:
+    host: str
+    run: StoredRun
+    ask: Ask
+
+    @property
+    def step(self) -> int:
+        return newest_step(self.run)
+
+    def call(self, method: str, **args: Any) -> Any:
+        try:
+            return self.ask(method=method, args={"path": self.run.path, **args})
+        except ConnectionError as error:  # which must not count as damage
+            raise MemberFailed(f"Host {self.host} was lost while it sent the run. Repeat the command.") from error
+
+    def read(self, checkpoint: str, name: str, offset: int, count: int) -> bytes:
+        return bytes(self.call("read", checkpoint=checkpoint, name=name, offset=offset, count=count))
+
+
+def newest_step(run: StoredRun) -> int:
+    return step_of(Path(run.checkpoints[-1])) if run.checkpoints else 0
+
+
+def find_runs(nodes: Iterable[Node], patterns: Sequence[str], task: str) -> list[FoundRun]:
+    """Ask one agent of each host for its runs of ``task``. A host that is lost meanwhile has none."""
+
+    def find(node: Node) -> list[FoundRun]:
+        ask: Ask = StoredRuns() if node.channel is None else partial(node.channel.call, "stored runs")
+        with contextlib.suppress(ConnectionError):
+            reply = ask(method="find", args={"patterns": patterns, "task": task})
+            return [FoundRun(node.name, run, ask) for run in msgspec.convert(reply, list[StoredRun])]
+        return []
+
+    by_host = {node.host: node for node in reversed(list(nodes))}
+    return [run for runs in in_parallel(find, list(by_host.values())[::-1], AT_ONCE) for run in runs]
+
+
+def adopt_newest_state(
+    folder: RunFolder, job: RepeatedCommand, session: AgentSession, warn: Callable[[str], None]
+) -> None:
+    """Bring the job's newest complete state into ``folder``, unless that has it already."""
+    if job.is_private or folder.result() is not None:  # only the folder knows the privacy budget that is spent
+        return
+    nodes = session.nodes if session.own_host is not None else [Node(-1, -1, THIS_MACHINE, 0), *session.nodes]
+    found = find_runs(nodes, job.patterns, job.config.task.name)
+    own_step = newest_step(describe(folder)) if RunFolder.holds_run(folder.path) else 0
+
+    damage = ""
+    for source, checkpoint in newer_checkpoints(runs_of_job(found, job, warn), own_step):
+        if source.run.is_active and not source.run.is_copy:
+            raise RunFolderError(
+                f"This job's run in {source.run.path!r} on {source.host} is still active. Wait for it to finish, or "
+                "stop it first."
+            )
+        try:
+            with folder.locked():
+                fetch_run(source, checkpoint, folder, job.config, warn)
+            return warn(
+                f"This job continues from step {step_of(Path(checkpoint))} of its run in {source.run.path!r} on "
+                f"{source.host}. To start over instead, give the job another ID."
+            )
+        except DamagedCheckpoint as error:
+            damage = f"On {source.host}: {error.message}"
+            warn(skipped_warning(damage))
+    if damage and not own_step:
+        raise CheckpointError(f"This job's run has no intact checkpoint. {damage} To start over, use another job ID.")
+
+
+def runs_of_job(found: Sequence[FoundRun], job: RepeatedCommand, warn: Callable[[str], None]) -> list[FoundRun]:
+    """Return the runs that the job may continue. Name the copies that a person may have expected it to continue."""
+    finished = {each.run.origin.id for each in found if each.run.is_finished and not each.run.is_copy}
+    runs = []
+    for each in found:
+        run = each.run
+        is_superseded = run.origin.id in finished and not run.is_finished
+        if is_superseded or job.differences(run.origin) or (run.is_active and not job.run_dir):
+            continue
+        is_own = job.has_started(run.origin, run.is_finished)
+        if is_own and not (run.is_copy and run.origin.resumed_by):  # the user has made that copy a run of its own
+            runs.append(each)
+        elif run.is_copy and each.step and job.run_dir:
+            warn(
+                f"Host {each.host} has step {each.step} of another run of this command, which this job does not "
+                f"continue. To continue it, run this there: {weft_command('resume', Path(run.path))}"
+            )
+    return runs
+
+
+def newer_checkpoints(runs: Sequence[FoundRun], step: int) -> list[tuple[FoundRun, str]]:
+    """Return the checkpoints after ``step`` and those of finished runs, the most advanced first."""
+    pairs = [(each, name) for each in runs for name in each.run.checkpoints]
+    progress = [(is_final(each, name), step_of(Path(name))) for each, name in pairs]
+    ranked = sorted(zip(progress, pairs, strict=True), key=lambda item: item[0], reverse=True)
+    return [pair for reached, pair in ranked if reached > (False, step)]
+
+
+def is_final(source: FoundRun, checkpoint: str) -> bool:
+    return source.run.is_finished and checkpoint == source.run.checkpoints[-1]
+
+
+def fetch_run(
+    source: FoundRun, checkpoint: str, folder: RunFolder, config: Config, warn: Callable[[str], None]
+) -> None:
+    """Copy a checkpoint, the best one and the run's other files. The config and the result commit the copy."""
+    if RunFolder.holds_run(folder.path) and folder.origin().id != source.run.origin.id:
+        aside = folder.set_aside(CONFIG, CHECKPOINTS, *STORED_ENTRIES)
+        warn(f"This job has once started over. That run is less advanced, and has moved to {str(aside)!r}.")
+        folder.make()
+
+    best_step = manifest_of(source, checkpoint).best_step
+    best = [name for name in source.run.checkpoints if step_of(Path(name)) == best_step and name != checkpoint]
+    for name in [*best[-1:], checkpoint]:
+        fetch_checkpoint(source, name, folder)
+    for name in source.call("files"):
+        if entry_of(name) not in ("", CONFIG, RESULT):
+            fetch_file(source, name, folder).replace(folder.path / name)
+
+    # A copy has the settings for its own host, so those about machines come from the command.
+    origin = folder.origin()
+    folder.write(ORIGIN, replace(origin, surroundings=replace(origin.surroundings, folder=here())))
+    stored = decode_json(fetch_file(source, CONFIG, folder).read_bytes(), Config)
+    names = [*ON_ONE_HOST, "task", *(["pattern"] if is_reference(stored.pattern) else [])]
+    folder.write_config(replace(stored, **{name: getattr(config, name) for name in names}))
+    if is_final(source, checkpoint):
+        result = decode_json(fetch_file(source, RESULT, folder).read_bytes())
+        folder.write(RESULT, result | {"run_dir": str(folder.location)})
+
+
+def manifest_of(source: FoundRun, checkpoint: str) -> Manifest:
+    return decode_json(source.call("manifest", checkpoint=checkpoint), Manifest)
+
+
+def fetch_checkpoint(source: FoundRun, checkpoint: str, folder: RunFolder) -> None:
+    """Copy a checkpoint and verify its checksums. No other checkpoint is deleted."""
+    manifest = manifest_of(source, checkpoint)
+    report_status(f"Fetching step {manifest.step} ({format_bytes(manifest.bytes)}) from {source.host}")
+
+    def copy(staging: Staging, part: Part) -> Part:
+        store = RemoteStore(partial(source.read, checkpoint), PIECE_BYTES)
+        return staging.copy(part, store, Path(source.run.path, CHECKPOINTS, checkpoint))
+
+    def copy_all(staging: Staging) -> list[Part]:
+        return in_parallel(partial(copy, staging), manifest.parts, THREADS)
+
+    publish_copy(manifest, copy_all, folder.checkpoints, keep=len(list_checkpoints(folder.checkpoints)) + 1, spare=())
+
+
+def fetch_file(source: FoundRun, name: str, folder: RunFolder) -> Path:
+    """Copy a file to a temporary path next to its place in ``folder``, and return that path."""
+    path = temporary_path(folder.path / name)
+    with writing(path):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with path.open("wb") as file:
+            while data := source.read("", name, file.tell(), PIECE_BYTES):
+                file.write(data)
+    return path
