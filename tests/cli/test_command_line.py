@@ -25,7 +25,7 @@ from tests.support.reference import Regression
 from tests.support.tiers import rest_full
 
 from weft import Local, cli, run
-from weft.errors import MemberFailed
+from weft.errors import CheckpointError
 from weft.events import Event, EventLog, read_events
 from weft.machine.child_processes import STOP_SIGNALS
 from weft.patterns.registry import PATTERNS
@@ -210,11 +210,12 @@ class FillsTheDisk:
 
 
 @pytest.mark.multiprocess
-def test_disk_that_fills_up_gives_a_clear_error(tmp_path: Path) -> None:
+def test_disk_that_fills_up_gives_a_clear_error(tmp_path: Path, monkeypatch) -> None:
     """The run continues without its event log, and ends when a checkpoint does not fit."""
+    monkeypatch.setattr("weft.driver.supervision.background_saver.DISK_WAITS", 0)
     with small(tmp_path / "disk", "512k") as disk:
         observer = FillsTheDisk(disk)
-        with pytest.raises(MemberFailed, match="No space left on device .* Free disk space"):
+        with pytest.raises(CheckpointError, match="No space left on device .* Free disk space"):
             run(Regression(), steps=4, cluster="inprocess", run_dir=disk / "run", observer=observer)
         assert sum("Training continues" in text for text in observer.told) == 1
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -18,5 +18,14 @@ def small(place: Path, size: str) -> Iterator[Path]:
     command = ["mount", "-t", "tmpfs", "-o", f"size={size}", "weft-test", str(place)]
     if os.geteuid() != 0 or subprocess.run(command, capture_output=True, timeout=10).returncode != 0:
         pytest.skip("may not mount a file system")
-    yield place
-    subprocess.run(["umount", str(place)], check=True, timeout=10)
+    try:
+        yield place
+    finally:
+        subprocess.run(["umount", "--lazy", str(place)], check=True, timeout=10)
+
+
+def fill(disk: Path) -> None:
+    """Use all free space for the file "filler"."""
+    with suppress(OSError), (disk / "filler").open("ab", buffering=0) as file:
+        while True:
+            file.write(bytes(4096))

@@ -13,16 +13,20 @@ import typer
 from weft.cli.arguments import UsageError, given_value
 from weft.cli.console import SIGPIPE_STATUS, PipedConsole, discard_output, print_json
 from weft.errors import ConfigError, RunFolderError, WeftError, remedy_for
+from weft.utils.lossy_output import drop_unwritable_output
 from weft.utils.safe_text import sanitize
 from weft.utils.shell_commands import weft_command
 
 RANK_0_GRACE_S = 5.0  # how long other ranks wait, so that rank 0 reports an error first
+TRAINING_COMMANDS = {"run", "resume", "launch", "join", "serve", "site", "tune", "compare", "chaos"}
 
 
 def exit_status_of(app: typer.Typer) -> int:
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(errors="replace")  # a terminal without Unicode gets a "?"
+    if TRAINING_COMMANDS.intersection(sys.argv[1:2]):  # for the others, the output is the result
+        drop_unwritable_output()
     try:
         _find_own_packages()
         status = app(standalone_mode=False) or 0

@@ -58,6 +58,7 @@ from weft.settings.options import load_validator
 from weft.user_code.import_watch import when_imported
 from weft.user_code.library_imports import ImportReport
 from weft.user_code.pinned_sources import PINNED, pin
+from weft.utils.lossy_output import drop_unwritable_output
 from weft.utils.python_versions import default_to_fork
 
 FROZEN_S = 1.5  # how long a child may be suspended
@@ -481,6 +482,7 @@ def main() -> None:
     if is_bare:
         handle_stop_signals(lambda *_: None)
     else:
+        drop_unwritable_output()  # stderr is the launcher's
         survive_sigterm()
         default_to_fork()
         with importing():

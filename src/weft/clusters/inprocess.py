@@ -6,6 +6,7 @@ rank holds a lock (``Baton``) while it computes, and releases the lock while it 
 
 from __future__ import annotations
 
+import contextlib
 import math
 import os
 import queue
@@ -15,10 +16,12 @@ import threading
 import time
 import traceback
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
+from weft.clusters.agents.keeper import KeeperProcess
+from weft.clusters.agents.session import SnapshotHandler
 from weft.clusters.base import (
     Cluster,
     Exited,
@@ -31,12 +34,14 @@ from weft.clusters.base import (
     SessionEvent,
     resolve,
 )
+from weft.clusters.gateway import Gateway
 from weft.clusters.links import open_link
 from weft.comm.endpoint import Endpoint
 from weft.comm.flight_recorder import LastCall
 from weft.comm.inproc import inproc_endpoints
 from weft.comm.link import WORLD, Link
 from weft.errors import CommError, Incompatible, to_wire
+from weft.storage.run_folder import RunFolder
 from weft.utils.run_origin import HASH_SEED, ProcessEnvironment
 
 GIVE_UP_S = 5.0  # how long to wait for a thread that was told to stop
@@ -169,6 +174,10 @@ class InProcessSession(Session):
         given = os.environ.get(HASH_SEED, "")
         self.hash_seed = int(given) if given.isdecimal() and not sys.flags.ignore_environment else None
         self._before: tuple[Any, int] | None = (_random_state(), _num_threads())  # restored on close
+        self.own_host = 0
+        self.connected_hosts = [0]
+        self._gateway = ""
+        self._keeper = KeeperProcess(lambda op, **args: None, "127.0.0.1", key="")
 
     def restore_environment(self, wanted: ProcessEnvironment) -> list[str]:
         """Return a note if the run was started in a different working directory.
@@ -182,7 +191,23 @@ class InProcessSession(Session):
             f"program's working directory, {os.getcwd()}."
         ]
 
+    @contextlib.contextmanager
+    def serving(self, snapshots: SnapshotHandler, folder: RunFolder) -> Iterator[None]:
+        """Pass the workers' calls to ``snapshots``. They take one, and so start the keeper, only if the disk fails."""
+        with contextlib.closing(Gateway(lambda op, client, **args: snapshots(client, op, args))) as gateway:
+            self._gateway = gateway.name
+            yield
+
+    def host_of(self, member: int) -> int:
+        return 0
+
+    def call_keeper(self, host: int, method: str, args: dict[str, Any]) -> Any:
+        return self._keeper(method, args)
+
     def start(self, members: Sequence[MemberSpec], links: Sequence[LinkSpec]) -> None:
+        for member in members:
+            if "gateway" in member.payload:
+                member.payload["gateway"] = self._gateway
         baton = Baton()
         self._threads = [t for t in self._threads if t.is_alive()]
         made = [(link, self._make_links(link, baton)) for link in links]

@@ -3,30 +3,20 @@
 from __future__ import annotations
 
 import signal
-import sys
 import threading
-from functools import partial
-from io import FileIO
 from types import FrameType
 from typing import Any
 
 from weft.errors import Interrupted
 from weft.machine.child_processes import handle_stop_signals
-
-
-def write_to_terminal(terminal: FileIO, data: bytes) -> int:
-    """Write ``data``, or discard it if the terminal has been closed."""
-    try:
-        return FileIO.write(terminal, data)
-    except OSError:
-        return len(data)
+from weft.utils.lossy_output import drop_unwritable_output
 
 
 class Interrupts:
     """A context manager that catches Ctrl-C and ``STOP_SIGNALS``, so that a run can save a checkpoint before it stops.
 
-    It has no effect outside the main thread. Only Ctrl-C counts after an earlier signal, because schedulers and wrapper
-    scripts often send theirs more than once.
+    It catches none outside the main thread. Only Ctrl-C counts after an earlier signal, because schedulers and wrapper
+    scripts often send theirs more than once. Output that cannot be written is dropped in the meantime.
 
     Attributes:
         lasting: Whether to keep the signal handlers installed after the ``with`` block.
@@ -48,17 +38,13 @@ class Interrupts:
         self._before: dict[int, Any] = {}
 
     def __enter__(self) -> Interrupts:
+        self._lossy_output = drop_unwritable_output()
         if threading.current_thread() is threading.main_thread():
             self._before = handle_stop_signals(self._on_signal)
             for number, handler in self._before.items():  # a program keeps its own handlers, except for SIGTERM
                 if number != signal.SIGTERM and callable(handler) and not str(handler.__module__).startswith("weft."):
                     signal.signal(number, handler)
             self._before[signal.SIGINT] = signal.signal(signal.SIGINT, self._on_signal)
-            # A terminal may be gone before its SIGHUP arrives. Replace the lowest layer, which all output passes.
-            for stream in (sys.__stdout__, sys.__stderr__):
-                if stream and not stream.closed and stream.isatty():
-                    raw: Any = getattr(stream.buffer, "raw", stream.buffer)
-                    raw.write = partial(write_to_terminal, raw)
         return self
 
     def catch(self, number: int) -> None:
@@ -68,6 +54,7 @@ class Interrupts:
 
     def __exit__(self, *exc: object) -> None:
         if not self.lasting:
+            self._lossy_output.close()
             for number, handler in self._before.items():
                 signal.signal(number, handler)
 

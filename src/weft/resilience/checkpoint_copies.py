@@ -21,7 +21,7 @@ from weft.resilience.checkpoint_folder import (
 )
 from weft.resilience.deletion import Incomplete, delete_checkpoint
 from weft.resilience.disk import writing
-from weft.resilience.publishing import begin, publish
+from weft.resilience.publishing import begin, make_room, publish
 from weft.storage.bucket import Location
 from weft.utils.background import in_parallel
 
@@ -39,14 +39,23 @@ def publish_copy(
         spare: The steps whose checkpoints pruning must also keep.
     """
     begun = time.perf_counter()
-    with _LOCKS.setdefault(root, threading.Lock()):
+
+    def attempt() -> Saved:
         staging = begin(root, manifest.step)
         try:
-            manifest = manifest.updated(copy_files(Staging(staging)))
-            return replace(publish(staging, manifest, keep, spare), seconds=time.perf_counter() - begun)
+            copied = manifest.updated(copy_files(Staging(staging)))
+            return replace(publish(staging, copied, keep, spare), seconds=time.perf_counter() - begun)
         except BaseException:
             delete_checkpoint(staging, Incomplete())
             raise
+
+    with _LOCKS.setdefault(root, threading.Lock()):
+        try:
+            return attempt()
+        except CheckpointError as error:
+            if not (is_disk_error(error) and make_room(root, manifest.parts, keep, spare)):
+                raise
+        return attempt()
 
 
 def copy_checkpoint(path: Location, root: Path, keep: int, spare: Collection[int]) -> Saved:

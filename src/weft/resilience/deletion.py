@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Protocol
 
 from weft.errors import CheckpointError, RunFolderError
+from weft.resilience.checkpoint_files import verified_manifest
 from weft.resilience.checkpoint_folder import (
     FROZEN,
     LITTER,
@@ -30,14 +31,18 @@ from weft.resilience.checkpoint_folder import (
     read_encoded_manifest,
     step_of,
 )
+from weft.resilience.disk import free_bytes
 from weft.resilience.inventory import (
     FRAMEWORK_MANIFEST,
+    allocated_bytes,
     best_step_of,
     counts,
+    current_checkpoints,
     is_copy_of,
     leftovers,
     looks_intact,
     own_files,
+    stored_best,
     unused_frozen,
 )
 from weft.storage.bucket import BucketPath, Location
@@ -80,6 +85,28 @@ class Superseded:
             if len(newer) >= self.keep:
                 return ""
         return f"{self.root} has no copy of it, and only {len(newer)} of {self.keep} newer checkpoints are intact"
+
+
+@dataclass(frozen=True)
+class MakesRoom:
+    """A checkpoint of ``nbytes``, after which --keep would delete this one, fits only without it."""
+
+    keep: int
+    nbytes: int
+
+    def objection(self, path: Location) -> str:
+        assert isinstance(path, Path)
+        root = path.parent
+        if not 0 < self.nbytes - free_bytes(root) <= allocated_bytes(path):
+            return "deleting it does not decide whether the next one fits"
+        if path == stored_best(root):
+            return "--keep-best keeps it"
+        newest = current_checkpoints(root)[-1]
+        try:
+            verified_manifest(newest)
+        except CheckpointError:
+            return f"{newest} is damaged"
+        return Superseded(root, max(1, self.keep - 1)).objection(path)
 
 
 @dataclass(frozen=True)

@@ -20,7 +20,7 @@ def check_writable(root: Path, nbytes: int) -> None:
         probe = root / f".saving-probe-{secrets.token_hex(4)}"
         probe.mkdir()
         probe.rmdir()
-        if _free_bytes(root) < nbytes:
+        if free_bytes(root) < nbytes:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
@@ -29,7 +29,7 @@ def writing(path: Path, nbytes: int = 0) -> Iterator[None]:
     """Convert an OSError from writing ``nbytes`` to ``path`` into a CheckpointError."""
     free = 0
     try:
-        free = _free_bytes(path)  # measure it before a partial file uses it up
+        free = free_bytes(path)  # measure it before a partial file uses it up
         yield
     except OSError as error:
         size = f"{_human(nbytes)} to write, " if nbytes else ""
@@ -39,7 +39,7 @@ def writing(path: Path, nbytes: int = 0) -> Iterator[None]:
         ) from error
 
 
-def _free_bytes(path: Path) -> int:
+def free_bytes(path: Path) -> int:
     return shutil.disk_usage(next(p for p in (path, *path.absolute().parents) if p.exists())).free
 
 

@@ -12,6 +12,8 @@ from collections.abc import Callable
 OVERHEAD = 0.015
 MIN_SNAPSHOT_S = 0.25
 MIN_DISK_S = 5.0
+DISK_WAITS = 10  # a final or best checkpoint waits this many times --deadline for a full disk
+RETRY_S = 0.5
 #: The latest time for the first save, whatever its estimated cost. Workers agree on a save a little before they take
 #: it, so this leaves a margin to the documented two minutes.
 FIRST_SAVE_S = 60.0

@@ -117,6 +117,22 @@ def best_step_of(path: Location) -> int:
         return 0
 
 
+def stored_best(root: Path) -> Path | None:
+    """Return the best checkpoint in ``root``. A better one may still be waiting for room."""
+    return next((path for path in reversed(current_checkpoints(root)) if is_best(path)), None)
+
+
+def is_best(path: Location) -> bool:
+    """Return True if a checkpoint had the best metric when it was saved."""
+    return 0 < step_of(path) == best_step_of(path)
+
+
+def allocated_bytes(path: Path) -> int:
+    """Return the disk space that deleting a checkpoint frees, without the files that it shares."""
+    statuses = [(path / name).lstat() for name in {MANIFEST, *own_files(path)}.intersection(names_in(path))]
+    return sum(512 * status.st_blocks for status in statuses if status.st_nlink == 1)
+
+
 def current_checkpoints(root: L) -> list[L]:
     """Return the checkpoints that belong to the run's history, oldest first."""
     return [path for path in list_checkpoints(root) if not is_abandoned(path)]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import secrets
 import time
@@ -14,6 +15,7 @@ from weft.resilience.checkpoint_folder import (
     FROZEN,
     MANIFEST,
     Manifest,
+    Part,
     Saved,
     encode_manifest,
     free_name,
@@ -23,9 +25,17 @@ from weft.resilience.checkpoint_folder import (
     path_of,
     step_of,
 )
-from weft.resilience.deletion import Incomplete, Superseded, delete_checkpoint, delete_frozen
+from weft.resilience.deletion import Incomplete, MakesRoom, Superseded, delete_checkpoint, delete_frozen
 from weft.resilience.disk import writing
-from weft.resilience.inventory import counts, is_copy_of, is_users, leftovers, unused_frozen
+from weft.resilience.inventory import (
+    counts,
+    current_checkpoints,
+    is_copy_of,
+    is_users,
+    leftovers,
+    stored_best,
+    unused_frozen,
+)
 from weft.storage.atomic import fsync_directory
 from weft.storage.bounded_json import TOO_DEEP, is_too_deep
 from weft.storage.bucket import Location
@@ -86,8 +96,29 @@ def publish(staging: Path, manifest: Manifest, keep: int, spare: Collection[int]
         os.rename(staging, path)
         fsync_directory(root)
     with writing(root):
+        if manifest.best_step and manifest.best_step not in map(step_of, list_checkpoints(root)):
+            spare = _with_stored_best(root, spare)
         deletions = prune(path, keep, spare) + delete_frozen(unused_frozen(root), root)
     return Saved(path, len(data) + sum(part.bytes for part in written), time.perf_counter() - start, deletions)
+
+
+def make_room(root: Path, parts: Collection[Part], keep: int, spare: Collection[int]) -> bool:
+    """Delete the checkpoint that --keep would delete next, if ``parts`` then fit. Return True if it was deleted."""
+    with contextlib.suppress(OSError):
+        stored = current_checkpoints(root)
+        doomed = outdated(stored[-1], keep - 1, _with_stored_best(root, spare)) if stored else []
+        if doomed:
+            sizes = [part.bytes for part in parts if not (root / FROZEN / part.file).exists()]
+            sizes.append((stored[-1] / MANIFEST).stat().st_size)
+            block = os.statvfs(root).f_frsize
+            nbytes = sum(math.ceil(size / block) * block for size in sizes)
+            return not delete_checkpoint(doomed[-1], MakesRoom(keep, nbytes))
+    return False
+
+
+def _with_stored_best(root: Path, spare: Collection[int]) -> Collection[int]:
+    best = stored_best(root)
+    return [*spare, step_of(best)] if best else spare
 
 
 def prune(newest: Location, keep: int, spare: Collection[int]) -> list[str]:

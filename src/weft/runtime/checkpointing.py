@@ -23,9 +23,10 @@ from weft.engine.context import SafePoint
 from weft.engine.pattern import Pattern
 from weft.errors import CheckpointError
 from weft.job.spec import Job
+from weft.machine.resource_limits import memory_left
 from weft.patterns import registry
 from weft.resilience import checkpoint
-from weft.resilience.checkpoint.joint_save import together, write_and_commit
+from weft.resilience.checkpoint.joint_save import retry, together, write_and_commit
 from weft.resilience.checkpoint.mapped_files import MappedFiles
 from weft.resilience.checkpoint.parts import FileContent
 from weft.resilience.checkpoint.state import encode_meta
@@ -34,7 +35,7 @@ from weft.resilience.checkpoint.writer import PartWriter
 from weft.resilience.checkpoint_copies import is_disk_error
 from weft.resilience.checkpoint_folder import is_frozen
 from weft.resilience.deletion import report_deletions
-from weft.resilience.intervals import SaveTimer
+from weft.resilience.intervals import DISK_WAITS, SaveTimer
 from weft.resilience.scoreboard import SCORES, Best, Scores
 from weft.runtime.reporter import Reporter
 from weft.storage.run_folder import CHECKPOINTS
@@ -77,23 +78,34 @@ class Saver:
     ) -> bool:
         """Write a checkpoint to disk. If the disk fails, warn and return False on the leader.
 
+        A final or best checkpoint instead becomes a snapshot, which the launcher keeps trying to write. Without the
+        memory for that, the processes wait for the disk.
+
         Args:
             link: Connects the processes that save together.
             scores: The scores to store. Pruning keeps the checkpoint of their best step.
             also_kept: An earlier best step whose checkpoint must also stay.
-            is_last: Whether this is the run's last checkpoint. If the disk fails, it then becomes a snapshot that the
-                launcher keeps trying to write. CheckpointError is raised if that is not possible either.
+            is_last: Whether this is the run's last checkpoint. CheckpointError is raised if it is lost.
         """
         parts = point.parts()
         known = self._describe(point, parts, scores, also_kept)
-        error = self._save_to_disk(point, link, parts, known, share_outcome=is_last)
+        is_required = is_last or (scores.best is not None and scores.best.step == point.version)
+        to_disk = partial(self._save_to_disk, point, link, parts, known, is_required)
+        error = to_disk()
+        is_saved = error is None
+        if is_required and not is_saved:
+            wait_s = DISK_WAITS * self.job.config.deadline_s
+            is_saved = self._save_to_memory(point, link, parts, known, is_required=True)
+            if not is_saved:
+                self._warn(f"Waiting up to {wait_s:g} s to save step {point.version}. Free some space now.")
+                is_saved = retry(lambda: to_disk() is None, wait_s)
         if link.transport == "nccl":  # wait for a slow disk here, because NCCL's transfers have a fixed timeout
             link.barrier()
-        if error is None or not is_last or self.job.is_spread:
-            return error is None or is_last
-        if not self._save_to_memory(point, link, parts, known, is_required=True):
-            raise error
-        return True
+        if error is not None and is_required and not is_saved:
+            if is_last:
+                raise error
+            self._warn(f"The best model so far, of step {point.version}, is lost because it could not be saved.")
+        return is_saved
 
     def snapshot(self, point: SafePoint, link: Link, scores: Scores) -> None:
         """Take an adaptive save: a snapshot, or a checkpoint if there is no memory for one."""
@@ -138,7 +150,7 @@ class Saver:
         return {"step": point.version, "world": world, "meta": meta, "spare": spare}
 
     def _save_to_disk(
-        self, point: SafePoint, link: Link, parts: Parts, known: dict[str, Any], share_outcome: bool = False
+        self, point: SafePoint, link: Link, parts: Parts, known: dict[str, Any], is_required: bool = False
     ) -> CheckpointError | None:
         """Write a checkpoint, and return the error if the disk failed. Other errors are raised."""
         root = Path(self.job.run_dir) / CHECKPOINTS
@@ -148,17 +160,17 @@ class Saver:
         link = link if point.joint else SoloLink()
         try:
             if self.job.is_spread:
-                _, reply = self._hand_over(link, parts, known, is_required=share_outcome, to_disk=True)
+                _, reply = self._hand_over(link, parts, known, is_required, to_disk=True)
                 saved = checkpoint.Saved(Path(reply[0]), *reply[1:]) if reply else None
             else:
                 known = known | {"keep": self.job.config.keep}
-                saved = save_jointly(root, parts, link, known, self.writer, share_outcome)
+                saved = save_jointly(root, parts, link, known, self.writer, share_outcome=is_required)
         except CheckpointError as error:
             if not is_disk_error(error):
                 self.reporter.send("warning", text=error.message)
                 raise
-            if self.reporter.leads and not self._has_warned:
-                self.reporter.send("warning", text=f"{error.message} Earlier checkpoints are intact.")
+            if not self._has_warned:
+                self._warn(f"{error.message} Earlier checkpoints are intact.")
             self._has_warned = True
             return error
         self._has_warned = False
@@ -171,14 +183,15 @@ class Saver:
         self, point: SafePoint, link: Link, parts: Parts, known: dict[str, Any], is_required: bool = False
     ) -> bool:
         """Write a snapshot. Return False if the older ones are still needed, or if writing failed."""
-        if not (point.joint or self.reporter.leads) or not self.job.saving.in_memory:
+        if not (point.joint or self.reporter.leads):
             return False
         try:
             return self._hand_over(link if point.joint else SoloLink(), parts, known, is_required)[0]
         except CheckpointError as error:
             if not is_disk_error(error):
                 raise
-            self._stop_using_memory(error.message)
+            if not is_required:
+                self._stop_using_memory(error.message)
             return False
 
     def _hand_over(
@@ -194,13 +207,12 @@ class Saver:
         def explained() -> Iterator[None]:
             try:
                 yield
-            except OSError as error:  # without the last state, the launcher has nothing to retry with
-                cause = None if is_required and to_disk else error
-                raise CheckpointError(f"Cannot keep a snapshot in memory: {error.strerror}.") from cause
+            except OSError as error:
+                raise CheckpointError(f"Cannot keep a snapshot in memory: {error.strerror}.") from error
 
         @explained()
         def begin() -> Any:
-            if link.rank != 0:
+            if link.rank != 0 or not (to_disk or self._has_memory()):
                 return None
             return launcher("begin", may_skip=not (is_required or to_disk), is_single=self.job.saving.is_single)
 
@@ -225,13 +237,21 @@ class Saver:
         sequence = together(link, begin)[0]
         if not sequence:
             return False, None
-        return True, write_and_commit(link, self.writer, write, commit, share_outcome=not to_disk)
+        return True, write_and_commit(link, self.writer, write, commit, share_outcome=is_required or not to_disk)
+
+    def _has_memory(self) -> bool:
+        """Return True if the plan has room for snapshots, or if one would take at most half of the free memory."""
+        saving = self.job.saving
+        return saving.in_memory or (not self.job.is_spread and 2 * saving.nbytes <= memory_left())
 
     def _stop_using_memory(self, why: str) -> None:
         if self.timer is not None:
             self.timer = SaveTimer(self.job.saving.worker_bytes, in_memory=False)
+        self._warn(f"{why} Saving to disk instead.")
+
+    def _warn(self, text: str) -> None:
         if self.reporter.leads:
-            self.reporter.send("warning", text=f"{why} Saving to disk instead.")
+            self.reporter.send("warning", text=text)
 
 
 class SnapshotDestination:

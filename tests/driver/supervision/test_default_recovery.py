@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import itertools
 import os
@@ -175,17 +174,11 @@ def test_a_synchronous_run_grows_when_a_worker_joins(tmp_path, pattern):
     assert_equals_one_process(tmp_path)
 
 
-def fill(disk):
-    with contextlib.suppress(OSError), (disk / "filler").open("wb", buffering=0) as file:
-        while True:
-            file.write(bytes(4096))
-
-
 class FreesTheDisk(AtSteps):
     """Fills the disk at step 20, and frees it on the first warning that contains ``words``."""
 
     def __init__(self, disk, words):
-        super().__init__({20: lambda _: fill(disk)})
+        super().__init__({20: lambda _: disks.fill(disk)})
         self.disk, self.words = disk, words
 
     def on_event(self, event):
@@ -209,7 +202,7 @@ def test_a_disk_that_fills_up_and_is_freed_loses_nothing(tmp_path, save_every, w
 
 def test_a_disk_that_stays_full_keeps_the_last_good_checkpoint(tmp_path):
     with disks.small(tmp_path / "disk", "2m") as disk:
-        watch = AtSteps({20: lambda _: fill(disk)})
+        watch = AtSteps({20: lambda _: disks.fill(disk)})
         with pytest.raises(CheckpointError, match="space"):
             weft.run(Slow(), **JOB, save_every=10, deadline_s=1.5, run_dir=disk / "run", observer=watch)
         (disk / "filler").unlink()

@@ -33,7 +33,9 @@ from weft.job.equivalence_result import Equivalence
 from weft.job.saving import Saving, choose_saving
 from weft.plan import Plan
 from weft.report.exporters import Observer, Observers
-from weft.resilience.disk import check_writable
+from weft.report.formatting import format_bytes
+from weft.resilience.disk import check_writable, free_bytes
+from weft.resilience.inventory import current_checkpoints
 from weft.storage.run_folder import RunFolder
 from weft.user_code.pinned_sources import read_pattern_sources
 from weft.utils.run_origin import ProbeResults
@@ -109,6 +111,8 @@ def prepare(
             )
     shown = observer.choices if isinstance(observer, Observers) else {}
     prepared = plan(choices, shown, notes, warnings=[*warnings, *late_warnings])
+    if folder is not None:
+        prepared = dataclasses.replace(prepared, warnings=[*prepared.warnings, *_disk_warnings(prepared, folder)])
     _report_plan(prepared, observer, only_plan=folder is None)
     return dataclasses.replace(prepared, changes=changes)
 
@@ -153,6 +157,24 @@ def inspect_and_choose(
 def _checkpoint_bytes(facts: Facts) -> int:
     model_bytes = facts.param_bytes + sum(each.nbytes for each in facts.buffers)
     return model_bytes + facts.optimizer.state_bytes
+
+
+def _disk_warnings(prepared: Prepared, folder: RunFolder) -> list[str]:
+    """Warn unless the disk can hold the checkpoints that are kept, and one that is being written."""
+    config = prepared.config
+    count = config.keep + bool(config.keep_best) + 1
+    stored = len(current_checkpoints(folder.checkpoints))
+    frozen = sum(each.nbytes for each in prepared.facts.params if not each.trainable)  # all checkpoints share them
+    needed = max(1, count - stored) * (prepared.saving.nbytes - frozen) + (0 if stored else frozen)
+    free = free_bytes(folder.checkpoints)
+    if needed <= free:
+        return []
+    text = (
+        f"The disk has {format_bytes(free)} free, but the checkpoints may need {format_bytes(needed)}. With --keep "
+        f"{config.keep}, there are up to {count} during a save. Free disk space, lower --keep, or choose "
+        "another --run-dir."
+    )
+    return [text]
 
 
 def _report_plan(prepared: Prepared, observer: Observer, only_plan: bool) -> None:

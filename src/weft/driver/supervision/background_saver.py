@@ -12,13 +12,14 @@ from pathlib import Path
 
 from weft.clusters.agents.session import AgentSession
 from weft.clusters.base import Session
+from weft.clusters.inprocess import InProcessSession
 from weft.driver.newest_checkpoint import NewestCheckpoint, checkpoint_roots, skipped_warning, summary_of
 from weft.driver.planning.prepare import Prepared
 from weft.driver.supervision.bucket_copy import BucketCopy
 from weft.driver.supervision.copier import Copier
 from weft.driver.supervision.folder_copy import FolderCopy
 from weft.driver.supervision.host_copy import HostCopy
-from weft.driver.supervision.snapshots import Snapshots
+from weft.driver.supervision.snapshots import Snapshot, Snapshots
 from weft.errors import CheckpointError, DamagedCheckpoint
 from weft.events import Event
 from weft.job.spec import SNAPSHOT
@@ -30,15 +31,13 @@ from weft.resilience.checkpoint_folder import Manifest, Saved, list_checkpoints,
 from weft.resilience.deletion import report_deletions
 from weft.resilience.disk import writing
 from weft.resilience.failure_policy import Failure
-from weft.resilience.intervals import MIN_DISK_S, background_interval_s, estimated_cost_s
-from weft.resilience.inventory import abandon_later, current_checkpoints
+from weft.resilience.intervals import DISK_WAITS, MIN_DISK_S, RETRY_S, background_interval_s, estimated_cost_s
+from weft.resilience.inventory import abandon_later, current_checkpoints, is_best
 from weft.resilience.resumable import confirm_damage, resumable_manifest
 from weft.storage.run_folder import BOOKMARK, CHECKPOINTS, RESULT, TRACKERS, RunFolder
 from weft.verification import Verifier
 
-RETRY_S = 0.5
 LAST_UPDATE_S = 20.0  # how long a run that has ended waits for its copy on another host
-DISK_WAITS = 10  # a run's last checkpoint waits this many times --deadline for a full disk
 
 
 class BackgroundSaver(contextlib.ExitStack):
@@ -47,7 +46,7 @@ class BackgroundSaver(contextlib.ExitStack):
     One thread does the writing, so that neither the workers nor the event loop wait for it.
 
     Attributes:
-        snapshots: The catalog of snapshots, or None for in-process workers, which take no snapshots.
+        snapshots: The catalog of snapshots, or None if the session cannot keep any.
         failures: The number of failures so far, which shortens the interval between writes.
     """
 
@@ -62,7 +61,7 @@ class BackgroundSaver(contextlib.ExitStack):
         self._verifier = Verifier(log.emit)
         self.snapshots: Snapshots | None = None
         self._copiers: list[Copier] = []
-        if isinstance(session, AgentSession):
+        if isinstance(session, AgentSession | InProcessSession):
             saving = prepared.saving
             self.snapshots = Snapshots(session, folder, config, saving.in_memory)
             self.callback(self.snapshots.close)
@@ -85,7 +84,8 @@ class BackgroundSaver(contextlib.ExitStack):
         # The bookmarks that the trackers have yet to write.
         self._awaited = [folder.path / TRACKERS / name / BOOKMARK for name in trackers_of(config) if name in UPLOADED]
         self._thread = self.enter_context(ThreadPoolExecutor(1, "background-saver"))
-        self._job: Future[Saved | None] | None = None
+        self._job: Future[None] | None = None
+        self._unreported: list[Saved] = []
         self._cost_s = estimated_cost_s(prepared.saving.worker_bytes, in_memory=False)
         self._begun = self._written_at = time.monotonic()
         self._intact = self.snapshots.published if self.snapshots else set[Path]()
@@ -129,7 +129,8 @@ class BackgroundSaver(contextlib.ExitStack):
         saved = self._collect()
         if self._is_write_due():
             self._start()
-        return saved
+        is_late = saved is not None and step_of(saved.path) < max(map(step_of, [*self._intact]))
+        return None if is_late else saved
 
     def _is_write_due(self) -> bool:
         if self.snapshots is not None and self.snapshots.is_restarting and self.snapshots.session.spans_hosts:
@@ -139,10 +140,10 @@ class BackgroundSaver(contextlib.ExitStack):
         now = time.monotonic()
         interval_s = background_interval_s(self._cost_s, now - self._begun, self.failures)
         snapshot = self.snapshots.newest if self.snapshots else None
-        if snapshot is None or (snapshot.is_on_disk and not self._error):
+        if snapshot is None or (snapshot.is_on_disk and not self._error and not self._required()):
             return False  # an overdue write starts with the next snapshot, instead of an interval later
-        if snapshot.is_single:
-            interval_s = 0.0  # the workers' timer has already waited
+        if snapshot.is_single or self._required():
+            interval_s = 0.0  # the workers have chosen the time
         if self._error:
             interval_s = MIN_DISK_S
         return now - self._written_at >= interval_s
@@ -150,26 +151,25 @@ class BackgroundSaver(contextlib.ExitStack):
     def flush(self, should_give_up: Callable[[], bool] = lambda: True) -> None:
         """Write the newest snapshot and update the copy. No worker may be running.
 
-        If that snapshot is the run's last checkpoint and the disk fails, try again until ``should_give_up`` or a
+        If the disk fails while a final or best checkpoint is in memory, try again until ``should_give_up`` or a
         timeout, and then raise CheckpointError.
         """
         wait_s = DISK_WAITS * self.config.deadline_s
         begun = time.monotonic()
         has_warned = False
         while True:
-            self._collect()
-            self._start()
+            self._start()  # before anything is reported, because an observer may raise an error
             self._collect()
             if self._to_folder:
                 self._to_folder.flush(wait_s)
-            snapshot = self.snapshots.newest if self.snapshots else None
-            if not self._error or snapshot is None or not snapshot.is_required:
+            steps = " and ".join(f"step {each.manifest.step}" for each in self._required())
+            if not self._error or not steps:
                 return
             if should_give_up() or time.monotonic() - begun > wait_s:
-                raise CheckpointError(self._error)
+                raise CheckpointError(f"{self._error} The model of {steps} is not in the run folder.")
             if not has_warned:
                 has_warned = True
-                text = f"The checkpoint of step {snapshot.manifest.step} exists only in memory."
+                text = f"The model of {steps} exists only in memory."
                 self.log.emit("warning", text=f"{text} Waiting up to {wait_s:g} s for the disk. Free some space now.")
             self.log.on_idle()
             time.sleep(RETRY_S)
@@ -243,6 +243,9 @@ class BackgroundSaver(contextlib.ExitStack):
         snapshot = self.snapshots.newest if self.snapshots else None
         return snapshot.manifest if snapshot else None
 
+    def _required(self) -> list[Snapshot]:
+        return self.snapshots.required if self.snapshots else []
+
     def _start(self) -> None:
         self._written_at = time.monotonic()
         self._job = self._thread.submit(self._write, self.folder.checkpoints)
@@ -255,7 +258,7 @@ class BackgroundSaver(contextlib.ExitStack):
         self._job = None
         saved = None
         try:
-            saved = job.result()
+            job.result()
             self._error = ""
         except CheckpointError as error:
             if not self._error:
@@ -270,7 +273,8 @@ class BackgroundSaver(contextlib.ExitStack):
             if self._error:
                 self._copy.rescue = partial(self._write, self._copy.copy.checkpoints)
                 self._to_folder.is_due = True
-        if saved is not None:
+        while self._unreported:
+            saved = self._unreported.pop(0)
             self._cost_s = saved.seconds
             report_deletions(self._verifier, saved.deletions)
             self._on_saved(saved.path)
@@ -278,24 +282,32 @@ class BackgroundSaver(contextlib.ExitStack):
             self.log.on_event(Event(kind="saved", role="driver", step=step_of(saved.path), values=values))
         return saved
 
-    def _write(self, root: Path) -> Saved | None:
-        """Write the newest snapshot to ``root``, unless that already has a checkpoint that is as new."""
+    def _write(self, root: Path) -> None:
+        """Write the required snapshots and the newest one to ``root``, unless its checkpoints replace them."""
         if self.snapshots is None:
-            return None
-        lock = self.snapshots.disk_lock if root == self.folder.checkpoints else contextlib.nullcontext()
-        with lock, self.snapshots.reading() as snapshot:
-            if snapshot is None:
-                return None
-            if self._has_intact(root, snapshot.manifest.step):
-                if snapshot.is_single:
+            return
+        is_run_folder = root == self.folder.checkpoints
+        lock = self.snapshots.disk_lock if is_run_folder else contextlib.nullcontext()
+        for wanted in (*self._required(), None):
+            with lock, self.snapshots.reading(wanted) as snapshot:
+                if snapshot is None:
+                    return
+                if not self._has_intact(root, snapshot):
+                    saved = self.snapshots.write(snapshot, root)
+                    if is_run_folder:
+                        self._unreported.append(saved)
+                elif snapshot.is_single:
                     snapshot.is_on_disk = True  # the workers' own checkpoint replaces it
-                return None
-            return self.snapshots.write(snapshot, root)
+                if is_run_folder:
+                    snapshot.is_required = False
 
-    def _has_intact(self, root: Path, step: int) -> bool:
-        """Return True if ``root`` has an intact checkpoint of ``step`` or later."""
+    def _has_intact(self, root: Path, snapshot: Snapshot) -> bool:
+        """Return True if ``root`` has an intact checkpoint that replaces ``snapshot``."""
+        step = snapshot.manifest.step
         with writing(root):
             later = [path for path in list_checkpoints(root) if step_of(path) >= step]
+        if snapshot.is_required and snapshot.manifest.best_step == step:
+            later = list(filter(is_best, later))
         for path in reversed(later):
             if path not in self._intact:
                 try:

@@ -22,11 +22,12 @@ import msgspec
 
 from weft.clusters.agents.routes import DISK, Address, Route, Sender
 from weft.clusters.agents.session import AgentSession
+from weft.clusters.inprocess import InProcessSession
 from weft.config import Config
 from weft.errors import CheckpointError, PeerLost, WeftError
 from weft.job.spec import SNAPSHOT
 from weft.resilience.bucket_checkpoints import publish_upload
-from weft.resilience.checkpoint_copies import publish_copy
+from weft.resilience.checkpoint_copies import is_disk_error, publish_copy
 from weft.resilience.checkpoint_files import Staging
 from weft.resilience.checkpoint_folder import Manifest, Part, Saved, is_frozen, path_of, read_encoded_manifest
 from weft.resilience.disk import writing
@@ -49,7 +50,7 @@ class Snapshot:
     sequence: int
     manifest: Manifest = field(init=False)  # set by the commit
     spare: list[int] = field(default_factory=list)  # the steps of the checkpoints that pruning must keep
-    is_required: bool = False  # it is the run's last checkpoint, which must reach the disk
+    is_required: bool = False  # it is a final or best checkpoint that has yet to reach the run folder
     is_on_disk: bool = False
     is_single: bool = False  # the next snapshot overwrites it, and so has to wait until it is on disk
     retained: dict[int, set[str]] = field(default_factory=dict)  # the names that each keeper held when it began
@@ -115,7 +116,9 @@ class Snapshots:
         published: The checkpoints that were written from snapshots.
     """
 
-    def __init__(self, session: AgentSession, folder: RunFolder, config: Config, in_memory: bool) -> None:
+    def __init__(
+        self, session: AgentSession | InProcessSession, folder: RunFolder, config: Config, in_memory: bool
+    ) -> None:
         self.session = session
         self.folder = folder
         self.config = config
@@ -123,7 +126,7 @@ class Snapshots:
         self.is_disk_failing = False
         self.disk_lock = threading.Lock()
         self.published: set[Path] = set()
-        self._spill_folder = "" if in_memory else str(folder.path.absolute())
+        self._spill_folder = "" if in_memory or session.is_local else str(folder.path.absolute())
         self._complete: list[Snapshot] = []  # oldest first
         self._pending: Snapshot | None = None
         self._sequences = itertools.count(1)
@@ -196,6 +199,7 @@ class Snapshots:
             kept = [each for each in self._complete if each in needed or each.readers]
             if may_skip and len(kept) >= capacity:
                 return 0
+            kept = [each for each in self._complete if each in kept or each.is_required]
             dropped = [each for each in self._complete if each not in kept]
             self._complete = kept
             new = self._pending = Snapshot(next(self._sequences), is_single=is_single)
@@ -252,7 +256,9 @@ class Snapshots:
                 snapshot = self._current(sequence)
                 snapshot.manifest = msgspec.json.decode(manifest, type=Manifest)
                 snapshot.spare = spare
-                snapshot.is_required = is_required
+                snapshot.is_required = is_required and not to_disk
+                for older in self._complete:
+                    older.is_required &= older.manifest.step in spare
                 snapshot.is_on_disk = to_disk  # already, so that it is not mirrored in the meantime
                 self._complete = [*self._complete, snapshot]
                 self._pending = None
@@ -261,8 +267,11 @@ class Snapshots:
                 return None
             try:
                 saved = self.write(snapshot, self.folder.checkpoints)
-            except CheckpointError:
+            except CheckpointError as error:
                 snapshot.is_on_disk = False
+                snapshot.is_required = is_required
+                if is_required and is_disk_error(error):
+                    return None  # the background saver reports the error, and tries again
                 raise
             return [str(saved.path), saved.bytes, saved.seconds, saved.deletions]
 
@@ -301,6 +310,10 @@ class Snapshots:
     def newest(self) -> Snapshot | None:
         return next(reversed(self._complete), None)
 
+    @property
+    def required(self) -> list[Snapshot]:
+        return [each for each in self._complete if each.is_required]
+
     def refresh(self) -> None:
         """Forget the snapshots that were lost with a host, and an unfinished one. No worker may be running."""
         self._pending = None
@@ -324,11 +337,11 @@ class Snapshots:
         return held
 
     @contextlib.contextmanager
-    def reading(self) -> Iterator[Snapshot | None]:
-        """Yield the newest snapshot, if there is one, and keep it from being overwritten."""
+    def reading(self, wanted: Snapshot | None = None) -> Iterator[Snapshot | None]:
+        """Yield ``wanted`` if it still exists, or else the newest snapshot, and keep it from being overwritten."""
         reader = object()
         with self._lock:
-            snapshot = self.newest
+            snapshot = wanted if wanted in self._complete else self.newest
             readers = snapshot.readers if snapshot else set()
             readers.add(reader)
         try:

@@ -7,6 +7,8 @@ import dataclasses
 import itertools
 import time
 
+import msgspec
+
 from weft.clusters.base import Session
 from weft.clusters.interrupts import Interrupts
 from weft.config import Config
@@ -22,13 +24,16 @@ from weft.driver.supervision.refitting import Refitter
 from weft.driver.supervision.replays import Replays
 from weft.driver.supervision.resizing import open_resizer
 from weft.driver.supervision.results import result_of
-from weft.errors import CheckpointError, DataError, Interrupted, MemberFailed, Paused, WeftError
+from weft.errors import CheckpointError, DataError, Interrupted, MemberFailed, Paused
 from weft.job.result import RunResult
 from weft.job.spec import SNAPSHOT
 from weft.report.exporters import Observer
 from weft.report.run_log import RunLog
 from weft.report.totals import RunTotals
+from weft.resilience.checkpoint_folder import list_checkpoints, read_encoded_manifest, step_of
 from weft.resilience.failure_policy import BrokenCheck
+from weft.resilience.inventory import stored_best
+from weft.resilience.scoreboard import Scores
 from weft.storage.run_folder import RESULT, RunFolder
 from weft.user_code.pinned_sources import read_pattern_sources
 from weft.verification import Check, Verifier
@@ -94,10 +99,12 @@ def supervise(
             try:
                 run = train(run, checkpoint)
                 signals = interrupts.count
-            except WeftError:
-                if interrupts.count < 2:
-                    with contextlib.suppress(WeftError):
-                        saver.flush()  # so that a resume loses as little as a restart would
+            except BaseException:
+                # Save, so that a resume loses as little as a restart would. The first error is the one to report.
+                signals = interrupts.count
+                if signals < 2:
+                    with contextlib.suppress(Exception):
+                        saver.flush(should_give_up=lambda: interrupts.count > signals)
                         saver.wait_for_uploads(should_give_up=lambda: interrupts.count > 1)
                 raise
 
@@ -105,6 +112,7 @@ def supervise(
             saver.flush(should_give_up=lambda: interrupts.count > signals)
             saver.wait_for_uploads(should_give_up=lambda: interrupts.count > 1)  # the first may announce a preemption
             check_finished(run)
+            replace_lost_best(folder, log)
             result = result_of(run.prepared, totals, folder, time.monotonic() - started, first_step)
             folder.write(RESULT, result.as_json())
             log.emit("finished", seconds=result.seconds, metrics=result.metrics, collapse=totals.trend.collapse)
@@ -301,6 +309,17 @@ def roll_back(run: SupervisedRun, reason: str) -> NewestCheckpoint | None:
     totals.rewind(step)
     run.log.emit("restarted", attempt=run.limit.restarted, from_step=step, lost_steps=lost, reason=reason)
     return checkpoint
+
+
+def replace_lost_best(folder: RunFolder, log: RunLog) -> None:
+    """Warn if the best model never reached the disk, and report the best one that did."""
+    step = log.totals.latest_values.get("best", {}).get("step")
+    if not step or folder.claims or step in map(step_of, list_checkpoints(folder.checkpoints)):
+        return
+    log.emit("warning", text=f"The best model, of step {step}, is lost: the run folder has no checkpoint of it.")
+    path = stored_best(folder.checkpoints)
+    if path is not None:
+        log.emit("best", **msgspec.to_builtins(Scores.saved_in(read_encoded_manifest(path).meta).best))
 
 
 def check_finished(run: SupervisedRun) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import time
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
@@ -14,6 +15,7 @@ from weft.errors import CheckpointError
 from weft.resilience.checkpoint.writer import PartWriter
 from weft.resilience.checkpoint_copies import is_disk_error
 from weft.resilience.checkpoint_folder import Part
+from weft.resilience.intervals import RETRY_S
 
 T = TypeVar("T")
 
@@ -30,6 +32,15 @@ def together(link: Link, work: Callable[[], Any]) -> list[Any]:
     if any(errors):
         raise CheckpointError("; ".join(filter(None, errors))) from (OSError() if all(by_disk) else None)
     return list(results)
+
+
+def retry(save: Callable[[], bool], wait_s: float) -> bool:
+    """Repeat ``save`` until it returns True. Ranks count their attempts, so that all give up together."""
+    for _ in range(round(wait_s / RETRY_S)):
+        time.sleep(RETRY_S)  # in this package, the heartbeat reports it as saving
+        if save():
+            return True
+    return False
 
 
 def write_and_commit(

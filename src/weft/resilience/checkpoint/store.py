@@ -20,7 +20,8 @@ from weft.resilience.checkpoint.joint_save import together, write_and_commit
 from weft.resilience.checkpoint.state import DTYPE_OF, Json, State, decode, decode_with, encode, encode_meta
 from weft.resilience.checkpoint.stored_tensor import StoredTensor
 from weft.resilience.checkpoint.writer import PartWriter
-from weft.resilience.checkpoint_files import PartReader, Staging, folder_store, problems_of, verified_manifest
+from weft.resilience.checkpoint_copies import is_disk_error
+from weft.resilience.checkpoint_files import PartReader, Pieces, Staging, folder_store, problems_of, verified_manifest
 from weft.resilience.checkpoint_folder import (
     Manifest,
     Part,
@@ -31,7 +32,7 @@ from weft.resilience.checkpoint_folder import (
     read_encoded_manifest,
 )
 from weft.resilience.deletion import Incomplete, delete_checkpoint
-from weft.resilience.publishing import begin, publish
+from weft.resilience.publishing import begin, make_room, publish
 from weft.resilience.slice_index import SliceIndex, StoredSlice
 from weft.storage.bucket import Location
 from weft.storage.stores import Store
@@ -101,14 +102,43 @@ def save_jointly(
         known: The keyword arguments of ``commit``.
         share_outcome: Whether a failed commit raises on all ranks, instead of only on rank 0.
     """
-    staging = Path(together(link, lambda: str(begin(root, known["step"])) if link.rank == 0 else "")[0])
-    write = partial(writer.write, parts, Staging(staging), link.rank)
+    is_shared = True  # whether all ranks see a failure
+
+    def finish(staging: Path, written: list[Part]) -> Saved:
+        nonlocal is_shared
+        is_shared = share_outcome or link.world == 1
+        return commit(staging, written, **known)
+
+    def attempt() -> Saved | None:
+        staging = Path(together(link, lambda: str(begin(root, known["step"])) if link.rank == 0 else "")[0])
+        write = partial(writer.write, parts, Staging(staging), link.rank)
+        try:
+            return write_and_commit(link, writer, write, partial(finish, staging), share_outcome)
+        except BaseException:
+            if link.rank == 0:
+                delete_checkpoint(staging, Incomplete())
+            raise
+
     try:
-        return write_and_commit(link, writer, write, partial(commit, staging, **known), share_outcome)
-    except BaseException:
-        if link.rank == 0:
-            delete_checkpoint(staging, Incomplete())
-        raise
+        return attempt()
+    except CheckpointError as error:
+        if not (is_shared and is_disk_error(error)):
+            raise
+
+        # Collect the sizes of all ranks' files, and try again if rank 0 can make room for them.
+        measure = partial(writer.write, parts, DryRun(root / "step"), link.rank)
+        delete = partial(make_room, root, keep=known.get("keep", 3), spare=known.get("spare", ()))
+        has_room = write_and_commit(link, writer, measure, delete, share_outcome=True)
+        if not together(link, lambda: has_room)[0]:
+            raise
+    return attempt()
+
+
+class DryRun(Staging):
+    """A ``Destination`` that writes nothing."""
+
+    def add(self, part: Part, pieces: Pieces) -> Part:
+        return part
 
 
 def write_part(staging: Path, name: str, state: State) -> Part:
