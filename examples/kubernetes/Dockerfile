@@ -1,5 +1,5 @@
 # Build it from the repository's root: docker build -f examples/kubernetes/Dockerfile -t IMAGE .
-FROM python:3.11-slim
+FROM python:3.11.14-slim-bookworm
 COPY pyproject.toml README.md LICENSE /weft/
 COPY src /weft/src
 RUN pip install --no-cache-dir "/weft[tasks]"

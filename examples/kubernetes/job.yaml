@@ -28,13 +28,20 @@ spec:
   completions: 2
   parallelism: 2
   backoffLimit: 10
+  podFailurePolicy: # these pods are replaced without counting toward backoffLimit
+    rules:
+      - action: Ignore # a pod that was preempted or evicted
+        onPodConditions:
+          - { type: DisruptionTarget, status: "True" }
+      - action: Ignore # the other pods, which save and stop with it
+        onExitCodes: { containerName: weft, operator: In, values: [130] }
   successPolicy: # do not wait for a pod that was down when the run finished
     rules:
       - succeededIndexes: "0"
   template:
     spec:
       subdomain: weft
-      restartPolicy: OnFailure
+      restartPolicy: Never # podFailurePolicy requires it
       terminationGracePeriodSeconds: 300 # the time to save a checkpoint after SIGTERM
       containers:
         - name: weft
@@ -50,10 +57,7 @@ spec:
           env:
             - { name: WORLD_SIZE, value: "2" } # the same as completions
             - { name: MASTER_ADDR, value: train-0.weft }
-            - name: WEFT_JOB_ID # restarted pods resume the run of their Job
-              valueFrom:
-                fieldRef:
-                  fieldPath: metadata.labels['batch.kubernetes.io/controller-uid']
+            - { name: WEFT_JOB_ID, value: "EXPERIMENT" } # every Job with this value continues the same run
           resources:
             requests: { cpu: "8", memory: 32Gi }
             limits: { nvidia.com/gpu: 2 } # one per worker

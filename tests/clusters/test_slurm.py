@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import re
 import shutil
 import sys
+import time
 from pathlib import Path
 
+import psutil
 import pytest
+from tests.support import held_task
 from tests.support.reference import distance
 from tests.support.ssh_hosts import ssh_hosts
 from tests.support.torchrun import wait_for
@@ -27,11 +31,14 @@ pytestmark = [
 ]
 
 #: Each node has its own /run. Slurm's plugins are those that leave the machine's cgroups alone.
+#: A requeued job waits for cred_expire.
 CONFIG = """
 ClusterName=test
 SlurmctldHost=a
 SlurmUser=root
-AuthInfo=socket=/run/munge.socket
+AuthInfo=socket=/run/munge.socket,cred_expire=10
+KillOnBadExit=1
+SchedulerParameters=sched_interval=2
 StateSaveLocation=/run/state
 SlurmdSpoolDir=/run/spool
 SlurmctldPidFile=/run/slurmctld.pid
@@ -55,7 +62,7 @@ exec slurmd -D
 
 
 @pytest.fixture
-def first_node(tmp_path):
+def nodes(tmp_path):
     """Start the daemons inside the hosts' namespaces, with their own configuration and key."""
     with ssh_hosts(tmp_path, 2) as nodes:
         names = "".join(f"{node.address} {node.name}\n" for node in nodes)
@@ -68,18 +75,31 @@ def first_node(tmp_path):
             with (tmp_path / f"{node.name}.log").open("w") as log:
                 node.popen(["unshare", "--uts", "sh", "-ec", BOOT.format(name=node.name, base=tmp_path)], stdout=log)
         wait_for(lambda: nodes[0].popen(["sinfo", "-ho", "%D %t"]).communicate(timeout=60)[0] == "2 idle\n")
-        yield nodes[0]
+        yield nodes
+
+
+def submit(node, *arguments):
+    """Save the documented script as train.sh, and start sbatch."""
+    (script,) = re.findall(r"```bash\n(.*?)```", (Path(__file__).parents[2] / "docs/cluster.md").read_text(), re.S)
+    node.path("train.sh").write_text(script)
+    make_key(node.base / "weft.key")
+    env = {"HOME": str(node.base), "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+    return node.popen(["sbatch", *arguments], env)
+
+
+def scontrol(node, arguments):
+    process = node.popen(["scontrol", *arguments.split()])
+    output = process.communicate(timeout=60)[0]
+    assert process.returncode == 0, output
+    return output
 
 
 @pytest.mark.parametrize("pattern", ["allreduce", "ps"])
-def test_the_documented_batch_script(first_node, tmp_path, pattern):
-    (script,) = re.findall(r"```bash\n(.*?)```", (Path(__file__).parents[2] / "docs/cluster.md").read_text(), re.S)
-    first_node.path("train.sh").write_text(script)
-    make_key(tmp_path / "weft.key")
-    env = {"HOME": str(tmp_path), "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+def test_the_documented_batch_script(nodes, tmp_path, pattern):
+    first_node = nodes[0]
     task = ["digits-mlp", "--pattern", pattern, "--steps", "20", "--dtype", "float64"]
     task += ["-o", "servers=2", "-o", "replicas=2"] * (pattern == "ps")
-    job = first_node.popen(["sbatch", "--wait", "--cpus-per-task=2", "train.sh", *task], env)
+    job = submit(first_node, "--wait", "--cpus-per-task=2", "train.sh", *task)
     job.communicate(timeout=200)
     log = " ".join(first_node.path("slurm-1.out").read_text().split())
     assert job.returncode == 0, log
@@ -91,3 +111,45 @@ def test_the_documented_batch_script(first_node, tmp_path, pattern):
     else:
         local = weft.run("digits-mlp", workers=4, steps=20, dtype="float64", run_dir=tmp_path / "local")
         assert distance(final_parameters(run_dir), final_parameters(local.run_dir)) <= 1e-9
+
+
+def wait_for_job(node, pattern):
+    """Wait until the job's description matches ``pattern``, and return the match."""
+
+    def match():
+        time.sleep(0.5)
+        return re.search(pattern, scontrol(node, "show job 1"))
+
+    wait_for(match)
+    return match()[0]
+
+
+@pytest.mark.parametrize("event", ["time_limit", "failed_node", "failed_first_node"])
+def test_the_job_continues_its_run(nodes, tmp_path, event):
+    first = nodes[0]
+    task = held_task.write(tmp_path)
+    submit(first, "--cpus-per-task=1", "train.sh", *task, "--save-every", "10").communicate(timeout=60)
+    wait_for((tmp_path / "is_held").exists)
+
+    if event == "time_limit":
+        scontrol(first, "update JobId=1 TimeLimit=5")  # the script asks for its signal five minutes before the limit
+        wait_for_job(first, "Restarts=1")
+    else:
+        failed = first if event == "failed_first_node" else nodes[1]
+        # Slurm's own processes die first, so that they cannot report the end of the others.
+        for process in sorted(failed.processes(), key=lambda process: process.pid):
+            with contextlib.suppress(psutil.NoSuchProcess):
+                if process.name() not in ("munged", "slurmctld", "slurmd"):
+                    process.kill()
+        scontrol(first, f"update NodeName={failed.name} State=DOWN Reason=test")
+        wait_for_job(first, "Restarts=1")
+        scontrol(first, f"update NodeName={failed.name} State=RESUME")
+    wait_for_job(first, "JobState=PENDING")
+    scontrol(first, "update JobId=1 TimeLimit=60")
+    (tmp_path / "hold").unlink()
+
+    state = wait_for_job(first, "JobState=(COMPLETED|FAILED)")
+    log = first.path("slurm-1.out").read_text()
+    assert state == "JobState=COMPLETED", log
+    assert log.count("uses TLS") == 2, "the log keeps the output of both starts"
+    held_task.assert_continued(tmp_path, first.path("runs/1"))

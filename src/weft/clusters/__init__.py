@@ -21,7 +21,7 @@ CLUSTERS = ("auto", "local", "torchrun", "inprocess")
 def pick_cluster(cluster: Cluster | str, hosts: object = None) -> Cluster:
     """Return the cluster with this name. A ``Cluster`` instance is returned unchanged.
 
-    "auto" selects "torchrun" if torchrun, srun or mpirun started this process, and "local" otherwise. If the user
+    "auto" selects "torchrun" if an external launcher started this process, and "local" otherwise. If the user
     has listed ``hosts``, it selects the cluster that reaches them.
     """
     if hosts:

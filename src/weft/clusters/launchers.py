@@ -1,4 +1,4 @@
-"""Parsing of the environment variables set by torchrun, srun, mpirun and batch schedulers."""
+"""Parsing of the environment variables set by torchrun, srun, mpirun, Kubeflow Trainer and batch schedulers."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from weft.utils.run_origin import Launch
 MARK = "TORCHELASTIC_RUN_ID"  # set in every process that torchrun starts
 WHO = "who started it"  # extra key in torchrun_variables(), whose value is srun, mpirun or PLAIN
 NAMES = "host names"  # another extra key, which lists the host of each rank under srun
+PER_POD = "workers per pod"  # another extra key, which holds PET_NPROC_PER_NODE if this process runs a whole pod
 PLAIN = "the launcher"  # one that sets only RANK, WORLD_SIZE and MASTER_ADDR, as Kubernetes operators do
 JOB_ID = "WEFT_JOB_ID"  # lets such a job recognize its own run after a restart
 #: The names of the rank, world size, local rank and local world size variables of each MPI launcher.
@@ -38,7 +39,7 @@ ALONE = "To train in each process independently, add --cluster local."
 def torchrun_variables(environ: Mapping[str, str]) -> Mapping[str, str]:
     """Return the environment variables that torchrun sets, or their equivalents under another launcher.
 
-    The result is empty if no launcher was used, or if another launcher started only one process.
+    The result is empty if no launcher was used, or if another launcher asks for only one worker.
 
     Raises:
         ConfigError: If the environment does not have enough information to find the other processes.
@@ -60,7 +61,48 @@ def torchrun_variables(environ: Mapping[str, str]) -> Mapping[str, str]:
             f"PMIX_RANK={environ['PMIX_RANK']} indicates that a launcher started several processes, but the "
             f"environment does not say how many. Launch with torchrun, srun or mpirun. {ALONE}"
         )
+    if "PET_NNODES" in environ and not ("RANK" in environ and "WORLD_SIZE" in environ):
+        return _of_kubeflow(environ)
     return {}
+
+
+def _of_kubeflow(environ: Mapping[str, str]) -> Mapping[str, str]:
+    """Translate the PET_ variables, which are meant for a torchrun in each pod. This process takes its place."""
+    least, _, most = environ["PET_NNODES"].partition(":")
+    if not (least.isdecimal() and int(least) and most in ("", least)):
+        raise ConfigError(
+            f"PET_NNODES={environ['PET_NNODES']!r} must be one positive number, because a range needs torchrun's "
+            f"rendezvous. Correct it, or launch with `torchrun -m weft run TASK`. {ALONE}"
+        )
+    per_pod = environ.get("PET_NPROC_PER_NODE", "1")
+    if per_pod not in ("auto", "cpu", "gpu") and not (per_pod.isdecimal() and int(per_pod)):
+        raise ConfigError(
+            f"PET_NPROC_PER_NODE={per_pod!r} is invalid. Use a positive number, auto, cpu or gpu. {ALONE}"
+        )
+    pods = int(least)
+    if pods == 1 and per_pod == "1":
+        return {}
+    rank = _number(environ, "PET_NODE_RANK", -1) if pods > 1 else 0
+    address = environ.get("PET_MASTER_ADDR", "") if pods > 1 else "127.0.0.1"
+    if not (address and 0 <= rank < pods):
+        problem = f"PET_NODE_RANK is not a number below {pods}" if address else "PET_MASTER_ADDR is not set"
+        raise ConfigError(
+            f"PET_NNODES indicates that this is one of {pods} nodes, but {problem}. Correct the variables, or launch "
+            f"with `torchrun -m weft run TASK` to use torchrun's rendezvous. {ALONE}"
+        )
+    plain = {
+        "RANK": str(rank),
+        "WORLD_SIZE": str(pods),
+        "MASTER_ADDR": address,
+        "MASTER_PORT": environ.get("PET_MASTER_PORT", "29500"),
+        JOB_ID: _job_id(environ),
+    }
+    return {**_of_plain(plain), PER_POD: per_pod}
+
+
+def _job_id(environ: Mapping[str, str]) -> str:
+    """Return the identity that the user has given the job in its environment, or "" if there is none."""
+    return environ.get(JOB_ID) or ("" if MARK in environ else environ.get("PET_RDZV_ID", ""))
 
 
 def _of_plain(environ: Mapping[str, str]) -> Mapping[str, str]:
@@ -201,7 +243,7 @@ def launched_by(environ: Mapping[str, str], agents: Sequence[str], number: int) 
     run_id = environ.get(MARK, "none")
     return Launch(
         agents=tuple(sorted(agents)),
-        rendezvous=environ.get(JOB_ID, "") if run_id == "none" or _is_random(run_id) else run_id,
+        rendezvous=_job_id(environ) if run_id == "none" or _is_random(run_id) else run_id,
         batch_job=batch_job(environ),
         requeued=_number(environ, "SLURM_RESTART_COUNT"),
         number=number,

@@ -340,7 +340,8 @@ def differences(mine: Mapping[str, str], theirs: Mapping[int, Mapping[str, str]]
 class Torchrun(Cluster):
     """A cluster that runs workers in the processes started by torchrun, srun, mpirun or with RANK and WORLD_SIZE.
 
-    It is the default under those launchers. By default, each process runs one worker.
+    It is the default under those launchers. By default, each process runs one worker. It is also the default in a pod
+    of Kubeflow Trainer, where each process runs PET_NPROC_PER_NODE workers.
 
     Raises:
         ConfigError: If no such launcher started this process, or if its environment is incomplete.
@@ -364,7 +365,7 @@ class Torchrun(Cluster):
                 f"--workers, use a multiple of {world}, or set the number of processes to "
                 f"{workers}{self.place.process_count_hint}."
             )
-        return world if workers is None else workers
+        return world * self.place.workers_per_process() if workers is None else workers
 
     def open(self, preload: Sequence[str]) -> Session:
         return Leader(self.place, preload) if self.place.rank == 0 else Follower(self.place, preload)

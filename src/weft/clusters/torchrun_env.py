@@ -3,6 +3,10 @@
 from __future__ import annotations
 
 import os
+import socket
+import subprocess
+import sys
+import time
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime
@@ -10,11 +14,37 @@ from datetime import datetime
 import psutil
 
 from weft.clusters import network_interfaces
-from weft.clusters.launchers import MARK, NAMES, PLAIN, WHO
+from weft.clusters.launchers import MARK, NAMES, PER_POD, PLAIN, WHO
 from weft.errors import ConfigError
+from weft.machine.resource_limits import usable_cores
 
 NUMBERS = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_PORT", "TORCHELASTIC_RESTART_COUNT")
 NEEDED = (*NUMBERS, "MASTER_ADDR", MARK)
+RESOLVE_TIMEOUT_S = 600  # as in torchrun's rendezvous
+
+
+def count_gpus() -> int:
+    """Count the usable GPUs in a separate process, so that the launcher neither imports torch nor starts CUDA."""
+    code = "import torch; print(torch.cuda.device_count() if torch.cuda.is_available() else 0)"
+    probe = subprocess.run([sys.executable, "-c", code], stdout=subprocess.PIPE, text=True, check=False)
+    if probe.returncode:
+        raise ConfigError("torch failed to count the GPUs for PET_NPROC_PER_NODE. Pass --workers instead.")
+    return int(probe.stdout.split()[-1])
+
+
+def wait_for_name(host: str) -> None:
+    """Wait until ``host`` resolves or the timeout passes. Kubernetes publishes a pod's name after its start."""
+    until = time.monotonic() + RESOLVE_TIMEOUT_S
+    is_announced = False
+    while time.monotonic() < until:
+        try:
+            socket.getaddrinfo(host, None)
+            return
+        except socket.gaierror:
+            if not is_announced:
+                print(f"Waiting up to {RESOLVE_TIMEOUT_S} s for PET_MASTER_ADDR={host!r} to resolve.", file=sys.stderr)
+            is_announced = True
+            time.sleep(1)
 
 
 @dataclass(frozen=True)
@@ -37,6 +67,7 @@ class TorchrunEnv:
     group: int = 0
     launcher: str = "torchrun"  # or srun, mpirun, or PLAIN
     host_names: tuple[str, ...] = ()  # by rank, if the launcher provides them
+    per_pod: str = ""  # PET_NPROC_PER_NODE, if this process takes the place of a pod's torchrun
 
     @classmethod
     def read(cls, environ: Mapping[str, str]) -> TorchrunEnv:
@@ -80,12 +111,29 @@ class TorchrunEnv:
         group = environ.get("GROUP_RANK", "")
         host = int(group) if group.isdecimal() else rank - local_rank
         known = (rank, world, local_rank, local_world, environ["MASTER_ADDR"], port, restart, agent_store, job, host)
-        return cls(*known, environ.get(WHO, "torchrun"), tuple(environ.get(NAMES, "").split()))
+        return cls(
+            *known,
+            launcher=environ.get(WHO, "torchrun"),
+            host_names=tuple(environ.get(NAMES, "").split()),
+            per_pod=environ.get(PER_POD, ""),
+        )
+
+    def workers_per_process(self) -> int:
+        """Return the number of workers that each process runs by default."""
+        if not self.per_pod or self.per_pod.isdecimal():
+            return int(self.per_pod or 1)
+        gpus = 0 if self.per_pod == "cpu" else count_gpus()
+        if self.per_pod == "gpu" and not gpus:
+            raise ConfigError(
+                "PET_NPROC_PER_NODE=gpu asks for one worker per GPU, but torch finds no GPU. Give the pod GPUs, or "
+                "pass --workers."
+            )
+        return gpus or max(1, int(usable_cores()))
 
     @property
     def process_count_hint(self) -> str:
         """A hint for error messages that names the launcher options that set the process count."""
-        options = {"torchrun": "--nnodes times --nproc-per-node", PLAIN: "WORLD_SIZE"}
+        options = {"torchrun": "--nnodes times --nproc-per-node", PLAIN: "PET_NNODES" if self.per_pod else "WORLD_SIZE"}
         return f" ({options.get(self.launcher, f'{self.launcher} -n')})"
 
     @property
@@ -96,6 +144,8 @@ class TorchrunEnv:
         """Return the address at which the other hosts can reach this one."""
         if self.on_one_host:
             return "127.0.0.1"
+        if self.per_pod:
+            wait_for_name(self.master_addr)
         try:
             known = "" if environ.get("GLOO_SOCKET_IFNAME") else network_interfaces.route_to(self.master_addr)
         except OSError as error:
@@ -105,5 +155,6 @@ class TorchrunEnv:
                 if self.launcher == "torchrun"
                 else "Set it to an address of the first host that all hosts can reach."
             )
-            raise ConfigError(f"This host cannot reach MASTER_ADDR={self.master_addr!r} ({error}). {remedy}") from error
+            name = "PET_MASTER_ADDR" if self.per_pod else "MASTER_ADDR"
+            raise ConfigError(f"This host cannot reach {name}={self.master_addr!r} ({error}). {remedy}") from error
         return network_interfaces.own_address(known, environ)
