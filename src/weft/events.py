@@ -395,6 +395,7 @@ class RosterPayload(TypedDict):
     """The peers that a machine can reach, directly or through others. Its launcher does not log this event."""
 
     peers: list[Any]  # (number, host, port)
+    join_at: list[str]  # where the other machines that have joined admit peers
     step: int  # of the most advanced one
     saves: bool  # whether this machine writes checkpoints
 

@@ -113,9 +113,9 @@ def test_joining_through_any_peer_requires_matching_key_version_and_task(tmp_pat
 def test_peer_with_corrupt_state_or_different_model_or_data_is_rejected(tmp_path: Path) -> None:
     refused: list[tuple[Callable[[], weft.Task], type[Exception], str]] = [
         (CorruptsBroadcast, DamagedCheckpoint, "is damaged: its checksum is"),
-        (OtherModel, Incompatible, "with a different model: 0.weight is float32"),
+        (OtherModel, Incompatible, "builds a different model, in 0.bias"),
         (Frozen, Incompatible, "0.weight is absent or frozen here"),
-        (WithReLU, Incompatible, "module '1' is ReLU here, but Tanh in the run"),
+        (WithReLU, Incompatible, "computes a loss of"),
         (OtherData, DataError, "returns different examples"),
     ]
     with run_awaiting_one_peer(tmp_path, "") as (_, address):

@@ -217,8 +217,8 @@ def test_join_command_leaves_on_sigint(tmp_path: Path, thread_pool: Any) -> None
 @pytest.mark.parametrize(
     ("other", "kind", "cause"),
     [
-        (OtherModel, CommError, "has a different model than the servers"),
-        (OtherData, DataError, "returns different examples on rank 2 than on rank 0"),
+        (OtherModel, Incompatible, "builds a different model, in 0.bias"),
+        (OtherData, DataError, "returns different examples in the training set"),
     ],
 )
 def test_worker_with_a_different_task_is_rejected_and_the_run_continues(
@@ -336,7 +336,7 @@ def test_joining_a_wrong_address_reports_the_cause(unused_address: str) -> None:
     with pytest.raises(ConfigError, match="'127.0.0.1:x' is not a valid address"):
         weft.join("127.0.0.1:x")
     with pytest.raises(CommError, match=f"Cannot connect to {unused_address} "):
-        weft.join(unused_address)
+        weft.join(unused_address, start_timeout_s=0.1)
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
         threading.Thread(target=lambda: server.accept()[0].sendall(b"SSH-2.0-OpenSSH\r\n")).start()

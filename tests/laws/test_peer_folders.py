@@ -37,6 +37,7 @@ def run_with_a_peer(pool, join, **settings):
 
 
 @pytest.mark.multiprocess
+@pytest.mark.warns("continues without its earlier peers")
 def test_a_peers_folder_reports_and_resumes_like_one_process(tmp_path, thread_pool, monkeypatch):
     monkeypatch.chdir(tmp_path)
     make_key(tmp_path / "first.key")
@@ -99,5 +100,5 @@ def test_a_folder_of_another_run_or_with_later_steps_is_left_alone(tmp_path, run
     before = set(tmp_path.rglob("*"))
     place = mock.Mock(swarm=mock.Mock(origin=Origin(id="ours"), step=49))
     with pytest.raises(RunFolderError, match=cause):
-        PeerFolder(tmp_path, place, Job(config=config, run_dir=""), print)
+        PeerFolder(tmp_path, place, Job(config=config, run_dir=""), print, mock.Mock(), mock.Mock())
     assert set(tmp_path.rglob("*")) == before

@@ -175,6 +175,10 @@ def join(
             ),
         ),
     ] = "",
+    start_timeout: Annotated[
+        float | None,
+        typer.Option(metavar="SECONDS", help="How long to wait for a run that does not listen yet. [default: 600]"),
+    ] = None,
     json_: Json = False,
     verbose: Verbose = False,
 ) -> None:
@@ -198,6 +202,7 @@ def join(
         key=key,
         join_at=join_at,
         run_dir=run_dir,
+        start_timeout_s=start_timeout,
         say=say,
         interrupts=Interrupts(lasting=True),
     )

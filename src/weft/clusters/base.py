@@ -56,6 +56,7 @@ class LinkSpec:
     port: int = 0  # for tcp, rank r listens on port + r; 0 picks free ports
     device: str = "cpu"
     host: str = "127.0.0.1"
+    announced_host: str = ""  # the address by which gossip peers know this process, such as that of its router
     rendezvous: str = ""
     gateway: str = ""
     is_local: bool = False

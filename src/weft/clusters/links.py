@@ -168,6 +168,8 @@ class GroupTransport:
                 other.close()
 
         addresses = spec.addresses | self.addresses
+        if spec.announced_host:
+            addresses[member] = (spec.announced_host, addresses[member][1])
         options: dict[str, Any] = {"open_from": spec.open_from, "key": spec.key, "token": spec.token}
         if spec.addresses:  # this process joins a running group; a peer of gossip connects in its rendezvous
             options.update(rejoin=True, dials=spec.open_from is None)

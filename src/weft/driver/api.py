@@ -18,6 +18,7 @@ from weft.driver.launch_consistency import fingerprint
 from weft.driver.parent_run import find_parent
 from weft.driver.planning.auto_choices import survey
 from weft.driver.planning.prepare import prepare
+from weft.driver.rejoin import rejoin
 from weft.driver.request import make_config, open_cluster
 from weft.driver.resume_request import cluster_to_resume_on, resumed_config, resumed_layout, with_task_options
 from weft.driver.unknown_arguments import explains_unknown_arguments
@@ -239,6 +240,8 @@ def resume(
     and the pattern may change, and the plan lists the effects of each change. Settings left at None keep their saved
     values. See ``weft.run`` for those not described here.
 
+    A machine of a gossip run first tries to rejoin its peers, unless its settings or code have changed.
+
     Args:
         run_dir: The run's folder or URL.
         task: The task instance. Required if the run was started with an instance, because only task names are saved.
@@ -292,17 +295,12 @@ def resume(
     earlier = earlier_pattern(folder)
     config, notes = resumed_config(saved, place.name, task, pattern, pattern_options or {}, settings, earlier)
     config = with_task_options(config, task_options or {})
-    with ApiObserver(observer, quiet) as audience, open_cluster(config) as session:
-        result = resume_with(
-            config,
-            folder,
-            session,
-            audience,
-            interrupts,
-            launch,
-            notes,
-            brings_task=task is not None,
-        )
+    with ApiObserver(observer, quiet) as audience:
+        result = rejoin(folder, config, task, audience, interrupts or Interrupts())
+        if result is None:
+            with open_cluster(config) as session:
+                brings_task = task is not None
+                result = resume_with(config, folder, session, audience, interrupts, launch, notes, brings_task)
         audience.show_result(result.as_json())
         return result
 

@@ -23,6 +23,7 @@ from weft.comm.tcp import dial, keep_alive
 from weft.comm.tls import secured
 from weft.config import Config
 from weft.driver.joined_worker import DependentWorker, GossipPeer, read_end_notice
+from weft.driver.joiner_check import check_joiner
 from weft.driver.peer_folder import PeerFolder
 from weft.driver.supervision.join_listener import (
     JoinRequest,
@@ -36,6 +37,7 @@ from weft.job.references import make_task_ref
 from weft.job.saving import Saving
 from weft.job.spec import AttemptStart, Job
 from weft.job.validation import join_address
+from weft.report.exporters import Observer
 from weft.utils.shell_commands import join_command
 from weft.version import __version__
 
@@ -44,6 +46,7 @@ if TYPE_CHECKING:
 
 CONNECT_S = 10.0
 RETRY_S = 0.5
+START_S = 600.0
 ANSWERS: dict[str, Any] = {"place": Admission, "seat": Reservation, "refused": Refusal, "redirect": Redirect}
 
 
@@ -72,6 +75,7 @@ def join(
     key: str = "",
     join_at: str = "",
     run_dir: str | Path | None = None,
+    start_timeout_s: float | None = None,
     say: Callable[[str], None] = lambda line: None,
     interrupts: Interrupts | None = None,
 ) -> Stay:
@@ -88,6 +92,7 @@ def join(
             free port on the interface that reaches the run.
         run_dir: With ``gossip``, a folder for this machine's own checkpoints, metrics and result. Without it, the
             machine saves into a new folder in runs/ once it has lost the first one.
+        start_timeout_s: How long to wait for a run that does not listen yet. The default is 600 s.
         say: A callback for status messages and the worker's output.
         interrupts: The signal handler to use. This is meant for the command line.
 
@@ -97,7 +102,7 @@ def join(
     Raises:
         ConfigError: If the run rejects the request.
         CommError: If the run cannot be reached, or if it fails.
-        WeftError: If the worker fails.
+        WeftError: If the worker fails, or if this machine's data, model or loss differs from the run's.
 
     Example:
         weft.join("127.0.0.1:41234")
@@ -105,6 +110,9 @@ def join(
     interrupts = interrupts or Interrupts()
     if threads is not None and threads < 1:
         raise ConfigError(f"threads={threads} is invalid. Use an integer of 1 or more.")
+    wait_s = START_S if start_timeout_s is None else start_timeout_s
+    if not wait_s >= 0:
+        raise ConfigError(f"start-timeout={wait_s:g} is invalid. Use 0 or more seconds.")
     reject_urls(key=key, run_dir=str(run_dir or ""))
     addresses = [address] if isinstance(address, str) else list(address)
     if not addresses:
@@ -114,16 +122,8 @@ def join(
             raise ConfigError(f"{each!r} has no port. Use the HOST:PORT that the run printed.")
     join_address(join_at)
 
-    with pick_cluster("local").open(PRELOAD) as session, interrupts:
-        client = JoinClient(session, addresses, task, threads, say, interrupts, key, join_at, run_dir)
-        try:
-            interrupts.training = True
-            while (stay := client.attempt()) is None:
-                time.sleep(RETRY_S)
-            return stay
-        finally:
-            interrupts.training = False
-            client.close()
+    with pick_cluster("local").open(PRELOAD) as session:
+        return JoinClient(session, addresses, task, threads, say, interrupts, key, join_at, run_dir).run(wait_s)
 
 
 @dataclass
@@ -139,7 +139,36 @@ class JoinClient:
     key: str = ""
     join_at: str = ""
     run_dir: str | Path | None = None
+    observer: Observer | None = None  # see PeerFolder
+    #: Returns the reason to pass over an address that has given this answer, or "".
+    objection: Callable[[Admission | Reservation | Refusal], str] = lambda answer: ""
+    has_connected: bool = False
+    folder: PeerFolder | None = None
     server: JoinServer | None = None  # a gossip peer's own, which keeps its address when the run restarts
+
+    @property
+    def has_trained(self) -> bool:
+        """Whether this machine has received the model, and has begun to record the run in its folder."""
+        return self.folder is not None and self.folder.log is not None
+
+    def run(self, wait_s: float = 0.0) -> Stay:
+        """Train until the run ends. Wait up to ``wait_s`` for one of the addresses to accept a connection."""
+        until = time.monotonic() + wait_s
+        is_waiting = False
+        with self.interrupts, contextlib.closing(self):
+            while True:
+                try:
+                    if (stay := self.attempt()) is not None:
+                        return stay
+                except CommError as error:
+                    if self.has_connected or self.interrupts.count or time.monotonic() >= until:
+                        raise
+                    if not is_waiting:
+                        self.say(f"{error.message}\nWaiting up to {wait_s:g} s for the run to start (--start-timeout).")
+                    is_waiting = True
+                finally:
+                    self.interrupts.training = False
+                time.sleep(RETRY_S)
 
     def close(self) -> None:
         if self.server is not None:
@@ -173,6 +202,10 @@ class JoinClient:
                 errors[address] = error.message
                 continue
             if not isinstance(answer, Redirect):
+                if why := self.objection(answer):
+                    errors[address] = f"Cannot join the run at {address}: {why}"
+                    pipe.close()
+                    continue
                 self.addresses = list(dict.fromkeys([address, *self.addresses]))
                 return pipe, answer
             pipe.close()
@@ -185,13 +218,16 @@ class JoinClient:
 
     def connect(self, address: str) -> Pipe:
         try:
-            sock = secured(keep_alive(dial(join_address(address), CONNECT_S)), self.key, server_side=False)
+            plain = dial(join_address(address), CONNECT_S)
+            self.has_connected = True
+            sock = secured(keep_alive(plain), self.key, server_side=False)
             sock.settimeout(CONNECT_S)
             return Pipe(sock, MEMBER_BYTES)
         except CommError as error:
             raise CommError(
-                f"{error.message.removesuffix('.')}. The run has ended, or the address is wrong. A run accepts new "
-                "workers, and prints its address, only if it is started with: weft run ... --max-workers N"
+                f"{error.message.removesuffix('.')}. The run has not started or has ended, or the address is wrong. A "
+                "run accepts new workers, and prints its address, only if it is started with: "
+                "weft run ... --max-workers N"
             ) from error
 
     def ask(self, address: str, is_direct: bool) -> tuple[Pipe, Admission | Reservation | Refusal | Redirect]:
@@ -222,6 +258,7 @@ class JoinClient:
                 "This run starts the new worker itself, with its own settings. Remove --threads, --join-at and "
                 "--run-dir."
             )
+        self.interrupts.training = True
         self.say(
             f"Joined {reservation.name} as worker {reservation.member}. The run's launcher starts it. "
             "Press Ctrl-C to leave."
@@ -243,7 +280,15 @@ class JoinClient:
                     f"{option} is supported only when joining a gossip run, whose peers are equal. This run uses the "
                     f"pattern {config.pattern_name!r}. Remove {option}."
                 )
-        with PeerFolder(self.run_dir, place, job, self.say) if place.swarm else contextlib.nullcontext() as folder:
+        folder = None
+        if place.swarm:
+            folder = PeerFolder(
+                self.run_dir, place, job, self.say, self.session, self.interrupts, self.addresses, self.observer
+            )
+        self.folder = folder
+        with folder or contextlib.nullcontext():
+            check_joiner(self.session, pipe, place, job, self.say)
+            self.interrupts.training = True
             self.say(f"Joined {place.name} as {place.role} {place.member}: {config.task.name} x {config.pattern_name}")
             if folder is None:
                 worker = DependentWorker(self.session, pipe, place, job, self.say, self.interrupts)
@@ -275,7 +320,7 @@ class JoinClient:
             run_dir="",
             resume_from="",
             is_spread=False,
-            saving=Saving(every=job.saving.every),
+            saving=Saving(every=job.saving.every, nbytes=job.saving.nbytes),
             joins=job.joins or AttemptStart(),
             surroundings=environment,
         )

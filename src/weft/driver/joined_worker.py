@@ -12,6 +12,7 @@ from weft.clusters.base import Exited, MemberSpec, Message, Output, Session
 from weft.clusters.interrupts import Interrupts
 from weft.clusters.message_pipe import Closed, Pipe
 from weft.clusters.process_monitor import STOP_S, Polled, ProcessMonitor, Stopping, failure_of
+from weft.comm.tcp import ANY_HOST
 from weft.driver.peer_folder import PeerFolder
 from weft.driver.supervision.join_listener import address_text
 from weft.driver.supervision.join_server import Admission, EndNotice, JoinOffer, JoinServer
@@ -142,7 +143,17 @@ class GossipPeer(DependentWorker):
         self, session: Session, pipe: Pipe, folder: PeerFolder, server: JoinServer, interrupts: Interrupts
     ) -> None:
         place = folder.place
-        super().__init__(session, pipe, place, folder.job, folder.say, interrupts)
+        interface = pipe.sock.getsockname()[0]  # behind a router, this differs from the host that the others see
+        place = msgspec.structs.replace(place, link=dataclasses.replace(place.link, host=interface))
+
+        # The worker tells the other machines where this one admits peers.
+        host, port = server.listener.listener.getsockname()[:2]
+        if host in (interface, *ANY_HOST):
+            host = place.link.announced_host
+        config = msgspec.structs.replace(folder.job.config, join_at=address_text(host, port))
+        job = msgspec.structs.replace(folder.job, config=config)
+
+        super().__init__(session, pipe, place, job, folder.say, interrupts)
         self.folder = folder
         self.server = server
         self.has_model = False

@@ -9,27 +9,31 @@ import re
 import tempfile
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from msgspec.structs import replace
 
+from weft.clusters.base import Session
+from weft.clusters.interrupts import Interrupts
 from weft.config import Config
 from weft.driver.finished_runs import reopen
 from weft.driver.launch import new_name
 from weft.driver.planning.prepare import Prepared
 from weft.driver.restarted_jobs import RUNS
+from weft.driver.supervision.background_saver import BackgroundSaver
 from weft.driver.supervision.join_server import Admission
 from weft.driver.supervision.results import result_of
 from weft.errors import CheckpointError, RunFolderError
 from weft.events import Event
 from weft.job.spec import AttemptStart, Job
 from weft.patterns import registry
-from weft.report.exporters import SilentObserver
+from weft.report.exporters import Observer, SilentObserver
 from weft.report.run_log import RunLog
 from weft.report.totals import RunTotals
 from weft.resilience.checkpoint_folder import list_checkpoints, read_encoded_manifest, step_of
 from weft.resilience.scoreboard import Scores
+from weft.storage.known_peers import remember_peers
 from weft.storage.run_folder import DATA, ORIGIN, PLAN, RESULT, RunFolder
 from weft.user_code.pinned_sources import read_pattern_sources, read_sources
 from weft.utils.digests import hex_digest
@@ -57,12 +61,24 @@ class PeerFolder(contextlib.ExitStack):
     Args:
         run_dir: The user's choice. Without it, the peer saves only after it has lost the first machine.
         job: The run's job with this machine's settings.
+        addresses: Those through which this machine has asked to join.
+        observer: Receives the plan and the events once the folder is in use.
 
     Attributes:
         job: That job, with this folder.
     """
 
-    def __init__(self, run_dir: str | Path | None, place: Admission, job: Job, say: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        run_dir: str | Path | None,
+        place: Admission,
+        job: Job,
+        say: Callable[[str], None],
+        session: Session,
+        interrupts: Interrupts,
+        addresses: Sequence[str] = (),
+        observer: Observer | None = None,
+    ) -> None:
         super().__init__()
         assert place.swarm is not None
         self.place = place
@@ -71,7 +87,12 @@ class PeerFolder(contextlib.ExitStack):
         self.folder = RunFolder(Path(run_dir or default_path(job.config)).absolute())
         self.log: RunLog | None = None
         self._is_on_standby = not run_dir
+        self._session = session
+        self._interrupts = interrupts
         self._saves = False
+        self._addresses = addresses
+        self._peers: list[str] = []
+        self._observer = observer or SilentObserver()
         self._joined_at = time.time()
         self._held = deque[Event](maxlen=MAX_HELD_EVENTS)
 
@@ -108,6 +129,9 @@ class PeerFolder(contextlib.ExitStack):
     def on_event(self, event: Event) -> None:
         if event.kind == "roster":
             self._saves = event.values["saves"]
+            self._peers = [*event.values["join_at"], *self._addresses]
+            if self.log is not None:
+                remember_peers(self.folder, self._peers)
         elif self.log is not None:
             self.log.on_event(event)
         elif event.kind not in ("best", "picture"):  # the first names a missing checkpoint, and the second is large
@@ -122,17 +146,22 @@ class PeerFolder(contextlib.ExitStack):
     def on_idle(self) -> None:
         if self.log is not None:
             self.log.on_idle()
+            self._saver.poll()
 
     def _begin(self) -> None:
         if self._is_on_standby:
             self._lock()
         self.folder.began = True
         self._write_settings()
+        remember_peers(self.folder, self._peers)
         self.say(f"This machine saves the run in {self.folder.path}")
 
         member = self.place.member
         step = self.swarm.step
-        log = self.enter_context(RunLog(self.folder, SilentObserver(), RunTotals(self.job.total_steps, member)))
+        self._observer.on_plan(self.swarm.plan)
+        log = self.enter_context(RunLog(self.folder, self._observer, RunTotals(self.job.total_steps, member)))
+        self._saver = self.enter_context(BackgroundSaver(self._prepared(), self.folder, self._session, log, self))
+        self.callback(self._saver.flush)
         self.log = log
         log.listeners.append(self._show_warning)
         log.begin_attempt(processes=0, lead=member)
@@ -153,7 +182,7 @@ class PeerFolder(contextlib.ExitStack):
         assert job.facts is not None
         config = replace(job.config, **{name: getattr(self._own_settings, name) for name in MACHINE_SETTINGS})
         if config.track or config.tensorboard or config.checkpoint_copy:
-            self.say("This folder's trackers and its copy are not updated until `weft resume`.")
+            self.say("This folder's trackers and its copy are not updated while this machine is a joined peer.")
         sources = read_sources(config.task, job.surroundings.folder) | read_pattern_sources(config.pattern)
         earlier = self.folder.origin()
         origin = replace(
@@ -172,17 +201,25 @@ class PeerFolder(contextlib.ExitStack):
         if job.facts.indexes:
             self.folder.write(DATA, job.facts.indexes)
 
+    def _prepared(self) -> Prepared:
+        job = self.job
+        assert job.facts is not None
+        pattern = registry.build(job.config.pattern, job.config.pattern_options)
+        # The diagnosis compares the workers with this machine's cores.
+        config = replace(job.config, workers=1, checkpoint_copy="")
+        return Prepared(config, pattern, job.facts, self.swarm.plan, [self.place.link], job.total_steps, job.saving)
+
     def finish(self) -> None:
         """Write the result if training has reached its end. Call this after the worker has exited normally."""
         job = self.job
         log = self.log
-        if log is None or (log.totals.step < job.total_steps and not log.totals.ended_early):
+        if log is None:
             return
-        assert job.facts is not None
-        pattern = registry.build(job.config.pattern, job.config.pattern_options)
-        config = replace(job.config, workers=1)  # the diagnosis compares the workers with this machine's cores
-        prepared = Prepared(config, pattern, job.facts, self.swarm.plan, [self.place.link], job.total_steps, job.saving)
-        result = result_of(prepared, log.totals, self.folder, time.time() - self._joined_at, self.swarm.step)
+        signals = self._interrupts.count
+        self._saver.flush(should_give_up=lambda: self._interrupts.count > signals)
+        if log.totals.step < job.total_steps and not log.totals.ended_early:
+            return
+        result = result_of(self._prepared(), log.totals, self.folder, time.time() - self._joined_at, self.swarm.step)
         self.folder.write(RESULT, result.as_json() | {"world": job.config.workers})
         log.emit("finished", seconds=result.seconds, metrics=result.metrics, collapse=log.totals.trend.collapse)
 

@@ -42,6 +42,11 @@ class BufferFact(msgspec.Struct, frozen=True):
     running: bool
 
 
+class DatasetFact(msgspec.Struct, frozen=True):
+    length: int | None
+    samples: list[Sample]
+
+
 class Casting(msgspec.Struct, frozen=True, kw_only=True):
     """The dtype to which floating-point model and batch tensors are cast, and the tensors that are exempt.
 
@@ -326,6 +331,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     gpus: int = 0  # the number of GPUs visible to the preflight
     indexes: dict[str, Index] = {}  # shard indexes, under "training" and "held-out"
     samples: list[Sample] = []  # fingerprints of training examples, to detect changed data
+    validation_sets: dict[str, DatasetFact] = {}  # by name; empty unless machines compare them
     about_data: list[str] = []  # notes about the datasets, for the plan
     warnings: list[str] = []  # likely mistakes in the task
     about_loss: str = ""  # the warning, if any, that a batch's loss is not the mean of its parts' losses
@@ -350,6 +356,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     hosts: list[list[int]] = []  # the ranks on each host; empty if unknown
     worker_gpus: tuple[int, ...] = ()  # the GPU of each worker on its host; empty if it equals the rank
     first_loss: float = 0.0  # of the trial step, to compare the hosts; 0 if the data is private
+    loss_examples: int = 0  # the size of its batch; 0 if the data is private
     loss_rounding: float = 0.0  # its relative change that rounding can explain; measured only for that comparison
     processor: str = ""  # the model of the CPU or GPU that computed it
     cores: float = 1.0  # the usable cores of a host, divided by the threads per worker

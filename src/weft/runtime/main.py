@@ -89,7 +89,7 @@ def inspect_task(job: Job) -> tuple[Config, Facts]:
     config, why = apply_task_defaults(job.config, task)
     validation.check(config)
     pattern = pattern_of(config)
-    known = known_indexes(job.run_dir)
+    known = job.facts.indexes if job.facts else known_indexes(job.run_dir)
     options = {}
     if config.task.target or not pattern.workload.has_private_data:  # an instance's attributes may hold examples
         given = task_options(task, config.task, config.pinned_options)

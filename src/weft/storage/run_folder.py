@@ -41,6 +41,7 @@ TRACE = "trace.json"
 REPORT = "report.html"
 HANG = "hang.txt"
 ORIGIN = "origin.json"
+PEERS = "peers.json"  # see known_peers.py
 LEDGER = "privacy-ledger.json"
 EQUIVALENCE = ".equivalence"  # the folder for gradients that the equivalence check compares
 INITIAL = ".initial"  # the checkpoint of --init-from
@@ -52,7 +53,22 @@ LOCK = ".lock"
 TOKEN = ".claim"  # identifies this folder in its claims on buckets
 TOKEN_LOCK = ".claim-lock"
 #: What a copy of a run holds besides checkpoints, in the order of copying. The result marks the run as finished.
-STORED_ENTRIES = (ORIGIN, PLAN, DATA, CONFIG, FINISHED, EVENTS, LOGS, SPANS, TENSORBOARD, TRACKERS, TRACE, HANG, RESULT)
+STORED_ENTRIES = (
+    ORIGIN,
+    PLAN,
+    DATA,
+    PEERS,
+    CONFIG,
+    FINISHED,
+    EVENTS,
+    LOGS,
+    SPANS,
+    TENSORBOARD,
+    TRACKERS,
+    TRACE,
+    HANG,
+    RESULT,
+)
 GROWING_ENTRIES = (EVENTS, LOGS, SPANS, TENSORBOARD)  # their files are only appended to
 LOCK_ATTEMPTS = 200
 RUN_FOLDER_ENTRIES = (*STORED_ENTRIES, LOCK, CHECKPOINTS, REPORT, EQUIVALENCE, LEDGER, INITIAL)
@@ -120,7 +136,7 @@ class RunFolder:
             url = BucketPath.parse(path)
             folder = cls(Path(tempfile.mkdtemp(prefix="weft-run-")), url)
             weakref.finalize(folder, shutil.rmtree, folder.path, ignore_errors=True)
-            folder.download(url, (CONFIG, ORIGIN, PLAN, RESULT, FINISHED, *needed))
+            folder.download(url, (CONFIG, ORIGIN, PLAN, RESULT, FINISHED, PEERS, *needed))
             if not cls.holds_run(folder.path):
                 raise RunFolderError(f"{url} is not a run: it has no {CONFIG}. Check the bucket and the prefix.")
             return folder

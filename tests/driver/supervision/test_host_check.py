@@ -11,18 +11,16 @@ from weft.clusters.agents.session import Node
 from weft.clusters.base import Exited, Message
 from weft.config import Config
 from weft.driver.supervision import host_check
+from weft.engine.facts import Facts
 from weft.errors import TaskError
 
 pytestmark = pytest.mark.unit
 HANGS = None
 
 
-class Facts(msgspec.Struct):
-    first_loss: float
-    loss_rounding: float = 1e-3
-    device: str = "cuda"
-    processor: str = ""
-    samples: tuple = ()
+def facts_with(loss):
+    sizes = {"train_examples": 1, "test_examples": 0, "activation_bytes": 0}
+    return Facts(params=[], buffers=[], sums={}, notes={}, device="cuda", first_loss=loss, loss_rounding=1e-3, **sizes)
 
 
 @pytest.mark.parametrize(
@@ -39,15 +37,14 @@ class Facts(msgspec.Struct):
         ([1], [HANGS], False, "Waiting for the check of host b", {"not_checked"}),
     ],
 )
-def test_only_a_difference_that_repeats_rejects_the_run(monkeypatch, first, second, is_rejected, warning, outcomes):
-    monkeypatch.setattr(host_check, "Facts", Facts)
+def test_only_a_difference_that_repeats_rejects_the_run(first, second, is_rejected, warning, outcomes):
     nodes = [Node(0, 0, "a", 1), Node(1, 1, "b", 1)]
     losses = [iter(first), iter(second)]
 
     def start_check(node, job):
         assert job["config"]["device"] == "cuda"  # a host without its GPU must not pass on its CPU
         loss = next(losses[node.rank])
-        reply = Message(-2, {"facts": {"first_loss": loss}, "seconds": 0})
+        reply = Message(-2, {"facts": msgspec.to_builtins(facts_with(loss)), "seconds": 0})
         status = Message(-2, {"status": "Loading the data"})
         node.check_events = [status] if loss is HANGS else [status, reply, Exited(-2, 0, 0)]
 
@@ -60,7 +57,7 @@ def test_only_a_difference_that_repeats_rejects_the_run(monkeypatch, first, seco
         start_check=start_check,
         kill_check=lambda node: node.check_events.append(Exited(-2, 1, 9)),
     )
-    prepared = Mock(facts=Facts(1), config=Config(task=None, pattern="allreduce", deadline_s=0.001))
+    prepared = Mock(facts=facts_with(1), config=Config(task=None, pattern="allreduce", deadline_s=0.001))
     log = Mock()
     with pytest.raises(TaskError, match="Host b") if is_rejected else contextlib.nullcontext():
         host_check.HostCheck(session, prepared, log).check_all(Mock(count=0))

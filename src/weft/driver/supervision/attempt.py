@@ -45,13 +45,15 @@ from weft.events import Event
 from weft.job.spec import Job
 from weft.report.run_log import RunLog
 from weft.resilience.failure_policy import Failure, RestartBudget
+from weft.storage.known_peers import known_peers, remember_peers
 from weft.storage.run_folder import RunFolder
 from weft.utils.shell_commands import weft_command
-from weft.verification import Verifier
+from weft.verification import Check, Verifier
 
 logger = logging.getLogger(__name__)
 
 REPLAY_MESSAGE_S = 10.0
+RESUMED_ALONE = "The run was resumed without its earlier peers, which may have finished with another model."
 
 
 @dataclass(frozen=True)
@@ -101,6 +103,9 @@ class Attempt:
         self.run = run
         self.checkpoint = checkpoint
         self.failed_s = failed_s
+        if number == 0 and known_peers(run.folder):
+            run.broken_checks[Check.ONE_MODEL.value] = RESUMED_ALONE
+            Verifier(run.log.emit).skipped(Check.ONE_MODEL, RESUMED_ALONE)
         self.job = Job(
             config=config if number == 0 else msgspec.structs.replace(config, faults=[]),
             run_dir=str(run.folder.path),
@@ -222,6 +227,7 @@ class Attempt:
         if self.run.join_server is not None:
             self.run.join_server.on_event(event)
         if event.kind == "roster":
+            remember_peers(self.run.folder, event.values["join_at"])
             return
         if event.kind == "replaying":
             self.watchdog.on_heartbeat(event.member, "transferring")  # so that elastic processes keep waiting
@@ -348,6 +354,8 @@ class Attempt:
 
     @property
     def how_to_return(self) -> str:
+        if not self.run.folder.url:
+            return f"The other machines continue. To rejoin them, use: {self.run.resume_command}"
         command = weft_command("join", "ADDRESS", "--run-dir", self.run.folder.path)
         return f"The other machines continue. To return, use an address that one of them has printed: {command}"
 

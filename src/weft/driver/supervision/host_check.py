@@ -1,8 +1,7 @@
-"""Runs the preflight on each host before it trains, and compares the hosts' losses on the same examples."""
+"""Runs the preflight on each host before it trains, and admits it by the rules of ``admission``."""
 
 from __future__ import annotations
 
-import math
 import time
 
 import msgspec
@@ -12,14 +11,13 @@ from weft.clusters.base import Exited, Message, StopRequested
 from weft.clusters.interrupts import Interrupts
 from weft.clusters.process_monitor import POLL_S, failure_of
 from weft.driver.planning.prepare import Prepared
+from weft.driver.supervision.admission import LOSS, Noise, compare, noise_between
 from weft.engine.facts import Facts
-from weft.errors import Interrupted, TaskError
+from weft.errors import Interrupted, WeftError
 from weft.job.spec import Job
 from weft.report.run_log import RunLog
-from weft.utils.run_origin import differing
 from weft.verification import Check, Verifier
 
-TOLERANCE = 1e-5
 ROUNDS = 3  # a task with an unseeded generator may repeat its loss by chance
 RETRY_S = 5.0
 WARN_WAITS = 5
@@ -34,8 +32,7 @@ class HostCheck:
         self.log = log
         self.expect(prepared)
         self.verifier = Verifier(log.emit)
-        self.rounding = 0.0  # the relative difference that rounding can explain, as measured on the first host
-        self.is_repeatable = False  # the first host has computed the same loss twice
+        self.noise = Noise(frozenset([LOSS]))  # until the first host has repeated its preflight
         self._due_at: dict[Node, float] = {}  # of the running checks
         self._retry_at = 0.0
 
@@ -46,7 +43,7 @@ class HostCheck:
         self.job = Job(config=config, run_dir=str(self.log.folder.path), is_checked=True, measures_rounding=True)
 
     def check_all(self, interrupts: Interrupts) -> None:
-        """Raise TaskError if a host keeps computing another loss. Its workers report any other problem."""
+        """Raise an error if a host keeps differing from the first. Its workers report any other problem."""
         nodes = [self.session.node_of(workers[0]) for workers in self.session.hosts]
         if len(nodes) < 2 or self.session.is_task_checked:
             return
@@ -54,10 +51,10 @@ class HostCheck:
         if not problem:
             return
         if all(self._find_difference(nodes, interrupts) for _ in range(1, ROUNDS)):
-            raise TaskError(problem)
+            raise problem
         self._warn(f"{problem} Training continues, because the difference did not repeat.")
 
-    def _find_difference(self, nodes: list[Node], interrupts: Interrupts) -> str:
+    def _find_difference(self, nodes: list[Node], interrupts: Interrupts) -> WeftError | None:
         results: dict[Node, Facts | str | None] = dict.fromkeys(nodes)
         while not all(results.values()):
             results = {node: result or self._result(node) for node, result in results.items()}
@@ -70,12 +67,10 @@ class HostCheck:
                 self._warn(f"Host {node.name} failed its check: {result}")
                 self.verifier.skipped(Check.HOST_LOSSES, f"Host {node.name} did not complete its check.")
             elif node is nodes[0]:
-                self.rounding = result.loss_rounding
-                tolerance = max(TOLERANCE / 10, self.rounding)
-                self.is_repeatable = math.isclose(result.first_loss, self.expected.first_loss, rel_tol=tolerance)
+                self.noise = noise_between(self.expected, result)
             elif problem := self._compare(node, result):
                 return problem
-        return ""
+        return None
 
     def poll(self) -> None:
         """Advance the checks of new hosts, and admit those that pass."""
@@ -99,10 +94,8 @@ class HostCheck:
             session.start_check(node, msgspec.to_builtins(self.job))
         match node.check_events:
             case [*_, Message(_, data), Exited()] if "facts" in data:  # status messages come first
-                facts = msgspec.convert(data["facts"], Facts, strict=False)
+                result: Facts | str = msgspec.convert(data["facts"], Facts, strict=False)
                 session.setup_s = max(session.setup_s, data["seconds"])
-                is_different, _ = differing(self.expected.samples, facts.samples)
-                result = "Its data() returns different examples than the first host's." if is_different else facts
             case [*_, Exited() as exited]:
                 result = failure_of(exited, "preflight").cause
             case _:
@@ -115,31 +108,12 @@ class HostCheck:
         del self._due_at[node]
         return result
 
-    def _compare(self, node: Node, facts: Facts) -> str:
-        """Return why the host must not train, or "". Only warn if its processor may round differently."""
-        expected = self.expected
-        if not expected.first_loss and not facts.first_loss:
-            self.verifier.skipped(Check.HOST_LOSSES, "The loss is zero, or the data is private.")
-            return ""
-        if math.isclose(facts.first_loss, expected.first_loss, rel_tol=TOLERANCE):
-            self.verifier.passed(Check.HOST_LOSSES)
-            return ""
-        if not self.is_repeatable:
-            self.verifier.skipped(Check.HOST_LOSSES, "The first host has not computed the same loss twice.")
-            return ""
-        if math.isclose(facts.first_loss, expected.first_loss, rel_tol=self.rounding):
-            self.verifier.skipped(Check.HOST_LOSSES, "The hosts' losses differ, but rounding can change them as much.")
-            return ""
-        text = (
-            f"Host {node.name} computes a loss of {facts.first_loss:.7g} on examples for which the first host computes "
-            f"{expected.first_loss:.7g}. Possible causes are an environment variable (forward it with --env NAME), "
-            "a configuration file or library version that differs, or a faulty device."
-        )
-        if facts.processor == expected.processor:
-            return text
-        self._warn(f"{text} Training continues, because it has another processor ({facts.processor}).")
-        self.verifier.skipped(Check.HOST_LOSSES, "The hosts' losses differ, but so do their processors.")
-        return ""
+    def _compare(self, node: Node, facts: Facts) -> WeftError | None:
+        """Return why the host must not train, or None."""
+        verdict = compare(node.name, self.expected, facts, self.noise)
+        if verdict.error is None:
+            verdict.report(self.log.emit)
+        return verdict.error
 
     def _warn(self, text: str) -> None:
         self.log.emit("warning", text=text, once=True)

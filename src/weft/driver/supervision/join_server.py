@@ -44,6 +44,7 @@ class Swarm(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     origin: Origin
     step: int
     is_first: bool = True  # whether this comes from the launcher that has started the run
+    present: int = 0  # the number of peers
 
 
 class Admission(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -197,7 +198,8 @@ class JoinServer:
     def _admit(self, pipe: Pipe) -> JoinedWorker:
         assert self.offer is not None
         offer = self.offer
-        swarm = msgspec.structs.replace(offer.swarm, step=self.step) if offer.swarm else None
+        present = len(self._roster) or offer.present()
+        swarm = msgspec.structs.replace(offer.swarm, step=self.step, present=present) if offer.swarm else None
         member = secrets.choice(RANDOM_MEMBERS) if swarm and not swarm.is_first else self.next
         joined = JoinedWorker(pipe, member, offer.role)
         self.next += 1
@@ -209,7 +211,7 @@ class JoinServer:
             offer.job.config.deadline_s,
             frames=True,
             members=(joined.member,),
-            host=pipe.sock.getpeername()[0] if swarm else "127.0.0.1",
+            announced_host=pipe.sock.getpeername()[0] if swarm else "",
             insecure=offer.job.config.insecure,
             token=swarm.token if swarm else "",
             open_from=offer.first if swarm else None,
@@ -300,7 +302,11 @@ def offer_of(
     meets = others or {m.member for m in members}
     config = msgspec.structs.replace(job.config.without_pickle(), faults=[])
     begun = AttemptStart(step=checkpoint.step, sampler=checkpoint.sampler) if checkpoint else AttemptStart()
-    environment = folder.origin().surroundings
+    origin = folder.origin()
+    environment = origin.surroundings
+    assert job.facts is not None
+    record = msgspec.structs.replace(job.facts.record, code=origin.record.code)  # for the admission check
+    job = msgspec.structs.replace(job, facts=msgspec.structs.replace(job.facts, record=record))
     job = msgspec.structs.replace(job, config=config, run_dir="", resume_from="", joins=begun, surroundings=environment)
     addresses = {member: address for member, address in listens.items() if member in meets}
     return JoinOffer(job, addresses, len(members), role, folder.path.name, lambda: count(role))

@@ -12,7 +12,7 @@ import torch
 from torch import nn
 from torch.optim.lr_scheduler import LRScheduler
 
-from weft.engine.facts import Casting, LoadingFacts
+from weft.engine.facts import Casting, DatasetFact, LoadingFacts
 from weft.engine.feed.batches import BatchLoader, count_examples
 from weft.engine.model.devices import choose_device
 from weft.engine.pattern import Pattern
@@ -43,6 +43,7 @@ class Trial:
     hook_warnings: list[str]
     data: Data
     samples: list[Sample]
+    validation_facts: dict[str, DatasetFact]
     total_steps: int
     limits: MemoryLimits  # with the data, but without the model
 

@@ -22,6 +22,7 @@ class Standing(msgspec.Struct, frozen=True, array_like=True):
         has_last_model: Whether it holds the model with which the run ends or stops.
         is_done: Whether it has also saved and evaluated that model, and stays only to pass it on.
         served: The machines that are known to have done so.
+        join_at: The address at which its `weft join` admits peers, or "".
     """
 
     step: int
@@ -31,6 +32,7 @@ class Standing(msgspec.Struct, frozen=True, array_like=True):
     has_last_model: bool = False
     is_done: bool = False
     served: frozenset[int] = frozenset()
+    join_at: str = ""
 
 
 @dataclass(frozen=True)

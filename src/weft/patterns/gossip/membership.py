@@ -214,6 +214,8 @@ class Membership:
             )
             ctx.verifier.skipped(Check.ONE_MODEL, text)
             ctx.emit("warning", text=text, once=True, local=True)
+        elif Check.ONE_MODEL in ctx.facts.unchecked:
+            ctx.verifier.skipped(Check.ONE_MODEL, ctx.facts.unchecked[Check.ONE_MODEL])
         elif ctx.config.max_workers:
             ctx.verifier.passed(Check.ONE_MODEL)
 
@@ -250,7 +252,7 @@ class Membership:
             self._failures = 0
         if self.ctx.config.max_workers and self.grouping.members:
             self._take_over_saving()
-            self._report_roster()
+            self._report_roster(standings)
         return standings
 
     def _standing(self) -> Standing:
@@ -262,6 +264,7 @@ class Membership:
             has_last_model=self.has_last_model,
             is_done=self.is_done,
             served=self.served,
+            join_at=self.ctx.config.join_at if self.ctx.elastic.is_joiner else "",
         )
 
     def _step_aside(self) -> bool:
@@ -285,7 +288,9 @@ class Membership:
                 warn_at = math.inf
                 text = (
                     f"Peer {self.member} cannot reach peer(s) {format_ranges(unreached)}, so it pauses until it can. "
-                    "The others continue, and pass the final model on to it."
+                    "The others continue, and pass the final model on to it. One of each two peers must accept "
+                    "connections from the other. If both are behind routers or in bridged containers, connect them "
+                    "with a VPN or use the host's network."
                 )
                 self.ctx.emit("warning", text=text)
         return True
@@ -301,11 +306,12 @@ class Membership:
         board = self.ctx.scoreboard
         board.scores = msgspec.structs.replace(board.scores, best=None)  # this machine did not save it
 
-    def _report_roster(self) -> None:
+    def _report_roster(self, standings: dict[int, Standing]) -> None:
         """Tell the launcher where to send new peers, and this process's replacement where to find the others."""
         grouping = self.grouping
         entries = [each for each in sorted(self.directory.entries.items()) if each[0] in grouping.present]
         self.ctx.elastic.remember(msgspec.json.encode(dict(entries[-MAX_REMEMBERED:])))
         if self._speaks_for_machine():
             peers = [(member, *entry.address) for member, entry in entries]
-            self.ctx.emit("roster", peers=peers, step=grouping.step, saves=self.training.has_folder)
+            join_at = [each.join_at for member, each in standings.items() if each.join_at and member != self.member]
+            self.ctx.emit("roster", peers=peers, join_at=join_at, step=grouping.step, saves=self.training.has_folder)

@@ -7,8 +7,9 @@ from typing import Any, NamedTuple
 from torch.utils.data import IterableDataset
 
 from weft.data.seeding import key_int
-from weft.engine.facts import GlobalBatchFacts, ShardingFacts
+from weft.engine.facts import DatasetFact, GlobalBatchFacts, ShardingFacts
 from weft.engine.feed.loading.epochs import has_set_epoch, parts_of
+from weft.engine.feed.validation_sets import index_key
 from weft.engine.inspection.fingerprints import initial_fingerprints
 from weft.engine.inspection.rng_state import seed_everything
 from weft.engine.model.config_changes import ConfigChanges
@@ -93,6 +94,7 @@ def prepare_data(trial: Trial) -> None:
     trial.data = data
     data.notes.extend(unused_method_notes(task, pattern, has_validation=data.test is not None))
     trial.samples = [] if data.indexes else samples_of(data.train, data.first)  # shards are checked by their index
+    trial.validation_facts = validation_facts(trial)
 
     trial.hook_warnings += settle_sampler(task, trial.hooks, sampled, data.train, config)
     # The sampler sees an estimate, because it determines the length of an epoch.
@@ -102,6 +104,17 @@ def prepare_data(trial: Trial) -> None:
     trial.total_steps = trial.config.total_steps(data.num_train)
     set_progress(task, total_steps=trial.total_updates, total_epochs=trial.length.epochs)
     trial.limits = memory_limits()
+
+
+def validation_facts(trial: Trial) -> dict[str, DatasetFact]:
+    """Describe the validation sets, if another machine may have to match them."""
+    is_alone = trial.config.cluster in ("local", "inprocess") and not trial.config.max_workers
+    if is_alone or trial.is_private:
+        return {}
+    return {
+        name: DatasetFact(len(dataset), [] if index_key(name) in trial.data.indexes else samples_of(dataset))
+        for name, dataset in trial.data.validation_sets.items()
+    }
 
 
 def prepare_model(trial: Trial) -> ModelSetup:
