@@ -216,7 +216,7 @@ def test_disk_that_fills_up_gives_a_clear_error(tmp_path: Path, monkeypatch) -> 
     with small(tmp_path / "disk", "512k") as disk:
         observer = FillsTheDisk(disk)
         with pytest.raises(CheckpointError, match="No space left on device .* Free disk space"):
-            run(Regression(), steps=4, cluster="inprocess", run_dir=disk / "run", observer=observer)
+            run(Regression(), steps=40, eval_every=1, cluster="inprocess", run_dir=disk / "run", observer=observer)
         assert sum("Training continues" in text for text in observer.told) == 1
 
 
