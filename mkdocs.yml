@@ -106,6 +106,7 @@ nav:
       - GPUs: gpus.md
       - Mixed precision: mixed_precision.md
       - Multiple hosts: cluster.md
+      - Restarted jobs: job_restarts.md
       - Compression: compression.md
       - Runs in a bucket: buckets.md
       - Checking a machine: doctor.md

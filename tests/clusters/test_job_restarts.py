@@ -1,5 +1,6 @@
 """A job with an identity repeats its command, and continues from the newest state on any of its hosts."""
 
+import itertools
 import json
 import os
 import shutil
@@ -47,8 +48,8 @@ class Job:
 
     def train_until(self, condition):
         def is_reached():
-            for process in self.processes.values():
-                assert process.poll() not in (0, 2), process.stdout.read()
+            first = self.processes.get(self.hosts[0])
+            assert all(each.poll() not in (0, 2) for each in self.processes.values()), output_of(first)
             self.start()
             return condition()
 
@@ -121,8 +122,10 @@ def test_the_first_host_may_change_and_may_return_with_an_older_folder(hosts):
     file.write_bytes(file.read_bytes()[:-4] + b"lost")
     os.utime(file, (0, 0))
     job.hosts = [a, c]
-    assert "Skipped a checkpoint" in job.finish()
-    assert job.events("resumed")[-1]["step"] == newest - 4
+    steps = sorted(int(path.name.split("-")[1]) for path in file.parent.parent.glob("step-*"))
+    output = job.finish()
+    assert "Skipped a checkpoint" in output
+    assert job.events("resumed")[-1]["step"] == steps[-2], (steps, output)
 
     # Another host has the finished run.
     job.hosts = [b, a]
@@ -179,6 +182,7 @@ def test_a_finished_job_gets_its_result_only_with_the_same_code(tmp_path, monkey
     task = Path(shutil.copy(TASK, tmp_path))
     command = ["run", str(task), "--run-dir", str(tmp_path / "run"), "--json"]
     monkeypatch.setenv(variable, "7")
+    monkeypatch.setattr("weft.driver.launch._run_counter", itertools.repeat(1))  # each command is a program's first run
     first = weft_command(*command, check=True)
     assert json.loads(weft_command(*command, check=True).stdout) == json.loads(first.stdout)
     task.write_text(task.read_text().replace("lr=0.005", "lr=0.01"))

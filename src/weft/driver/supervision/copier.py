@@ -82,6 +82,7 @@ class Copier:
         job: The update in progress, if any.
         begun: The time at which the latest update began.
         ended: The time at which the latest update was seen to end.
+        duration_s: How long the latest update took, or 0 if it failed. The event loop may see its end much later.
         error: The error of the latest update, or "".
         failing_since: The time since which updates have failed or hung, or 0.
     """
@@ -92,6 +93,7 @@ class Copier:
         self.is_due = True
         self.job: Future[None] | None = None
         self.begun = self.ended = time.monotonic()
+        self.duration_s = 0.0
         self.error = ""
         self.failing_since = 0.0
         self._verifier = Verifier(lambda kind, **values: destination.notices.append((kind, values)))
@@ -122,6 +124,7 @@ class Copier:
 
     def _start(self) -> None:
         self.is_due = False
+        self.duration_s = 0.0
         self.begun = time.monotonic()
         self.job = in_background(self._update)
 
@@ -137,6 +140,7 @@ class Copier:
                 report_deletions(self._verifier, transfer() or ())
         if is_finished:
             destination.copy_files(root)  # the result marks the copy as finished
+        self.duration_s = time.monotonic() - self.begun
 
     def _collect(self, timeout_s: float = 0.0) -> None:
         """Wait until the current update has ended or has taken ``timeout_s``, and log its outcome."""

@@ -58,7 +58,7 @@ class HostCopy(Destination):
         """Update continuously, but leave the network to the workers most of the time."""
         pause_s = POLL_S
         if self._holder in self.session.nodes:
-            pause_s = max(POLL_S, (copier.ended - copier.begun) / NETWORK_SHARE)
+            pause_s = max(POLL_S, copier.duration_s / NETWORK_SHARE)
         return time.monotonic() > copier.ended + pause_s
 
     def plan(self, stack: contextlib.ExitStack, is_retry: bool) -> list[Transfer]:
