@@ -55,7 +55,8 @@ class Refitter:
 
         If hosts have come or gone, the run stays as it is, because it must first be resized.
         """
-        if self.session.change:
+        needs_resize = bool(self.session.change)
+        if needs_resize:
             return prepared
         choose = partial(
             inspect_and_choose,
