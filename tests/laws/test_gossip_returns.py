@@ -42,10 +42,10 @@ class Lines(Swarm):
     def write_task(self, old="", new=""):
         (self.folder / "line.py").write_text(TASK.replace(old, new))
 
-    def begin(self, host):
+    def begin(self, host, name="run"):
         self.pace(0.3)
         options = f"--workers 2 --max-workers 5 --steps 600 --batch 12 --join-at {host.address}:7000 --key swarm.key"
-        self.start("run", host, f"weft run line.py:Line --pattern gossip {options} --run-dir run")
+        self.start(name, host, f"weft run line.py:Line --pattern gossip {options} --run-dir run")
 
     def add(self, name, host):
         self.join(name, host, "run", f"--run-dir {name}")
@@ -89,6 +89,19 @@ def test_an_early_join_waits_and_each_machine_resumes_with_its_peers(swarm):
         swarm.stop("a")
         swarm.resume("a", second)
         swarm.await_group([swarm.member("run-again"), swarm.member("a-again")])
+        assert "one_model" in swarm.finish("run", "a")["checked"]
+
+
+def test_a_job_that_repeats_its_command_rejoins_its_peers(swarm, monkeypatch):
+    monkeypatch.setenv("WEFT_JOB_ID", "job")
+    with hosts(2) as (first, second):
+        swarm.begin(first)
+        swarm.add("a", second)
+        swarm.await_group([0, 1, 2])
+        swarm.stop("run")
+        swarm.begin(first, "run-again")
+        swarm.printed("run-again", "Joined")
+        swarm.await_group([2, swarm.member("run-again")])
         assert "one_model" in swarm.finish("run", "a")["checked"]
 
 

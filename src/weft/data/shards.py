@@ -574,7 +574,7 @@ def check_unchanged(file: BinaryIO, entry: FileIndex) -> None:
             what = f"it had {entry.size} bytes, and now has {stat.st_size} bytes"
         raise DataError(
             f"{entry.path} has changed since the run started: {what}. Restore the original file with its modification "
-            "time, or start a new run."
+            "time, or start a new run. To copy it to another machine, use rsync -a or scp -p."
         )
 
 

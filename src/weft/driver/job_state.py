@@ -111,30 +111,31 @@ def adopt_newest_state(
 
 def runs_of_job(found: Sequence[FoundRun], job: RepeatedCommand, warn: Callable[[str], None]) -> list[FoundRun]:
     """Return the runs that the job may continue. Name the copies that a person may have expected it to continue."""
-    finished = {each.run.origin.id for each in found if each.run.is_finished and not each.run.is_copy}
+    final_steps = {each.run.origin.id: each.step for each in found if each.run.is_finished and not each.run.is_copy}
     runs = []
     for each in found:
         run = each.run
-        is_superseded = run.origin.id in finished and not run.is_finished
-        if is_superseded or job.differences(run.origin) or (run.is_active and not job.run_dir):
+        is_superseded = not run.is_finished and each.step <= final_steps.get(run.origin.id, -1)  # or it is an extension
+        if is_superseded or not job.resembles(run.origin) or (run.is_active and not (run.is_copy or job.run_dir)):
             continue
         is_own = job.has_started(run.origin, run.is_finished)
-        if is_own and not (run.is_copy and run.origin.resumed_by):  # the user has made that copy a run of its own
+        is_detached = run.is_copy and run.origin.resumed_by  # the user has made that copy a run of its own
+        if is_own and not is_detached and not job.differences(run.origin):
             runs.append(each)
-        elif run.is_copy and each.step and job.run_dir:
+        elif run.is_copy and each.step and (is_own or job.run_dir):
             warn(
-                f"Host {each.host} has step {each.step} of another run of this command, which this job does not "
-                f"continue. To continue it, run this there: {weft_command('resume', Path(run.path))}"
+                f"A copy on {each.host} has step {each.step} of another run of this command, which this job does "
+                f"not continue. To continue it, run this there: {weft_command('resume', Path(run.path))}"
             )
     return runs
 
 
 def newer_checkpoints(runs: Sequence[FoundRun], step: int) -> list[tuple[FoundRun, str]]:
-    """Return the checkpoints after ``step`` and those of finished runs, the most advanced first."""
+    """Return the checkpoints after ``step``, and a final one at that step, the most advanced first."""
     pairs = [(each, name) for each in runs for name in each.run.checkpoints]
-    progress = [(is_final(each, name), step_of(Path(name))) for each, name in pairs]
+    progress = [(step_of(Path(name)), is_final(each, name)) for each, name in pairs]
     ranked = sorted(zip(progress, pairs, strict=True), key=lambda item: item[0], reverse=True)
-    return [pair for reached, pair in ranked if reached > (False, step)]
+    return [pair for reached, pair in ranked if reached > (step, False)]
 
 
 def is_final(source: FoundRun, checkpoint: str) -> bool:

@@ -38,6 +38,8 @@ from weft.job.saving import Saving
 from weft.job.spec import AttemptStart, Job
 from weft.job.validation import join_address
 from weft.report.exporters import Observer
+from weft.storage.known_peers import known_peers
+from weft.storage.run_folder import RunFolder
 from weft.utils.shell_commands import join_command
 from weft.version import __version__
 
@@ -121,6 +123,8 @@ def join(
         if not join_address(each)[1]:
             raise ConfigError(f"{each!r} has no port. Use the HOST:PORT that the run printed.")
     join_address(join_at)
+    if run_dir:  # a repeated command may name a machine that is gone
+        addresses += known_peers(RunFolder(Path(run_dir)))
 
     with pick_cluster("local").open(PRELOAD) as session:
         return JoinClient(session, addresses, task, threads, say, interrupts, key, join_at, run_dir).run(wait_s)

@@ -16,7 +16,7 @@ from weft.clusters.temporary_workers import call
 from weft.driver.supervision.admission import Noise, Verdict, compare, noise_between
 from weft.driver.supervision.join_server import Admission
 from weft.engine.facts import Facts
-from weft.errors import Interrupted, WeftError, to_wire
+from weft.errors import DataError, Interrupted, WeftError, to_wire
 from weft.events import Event
 from weft.job.spec import Job
 from weft.job.task_digest import version_of
@@ -40,6 +40,8 @@ def check_joiner(session: Session, pipe: Pipe, place: Admission, job: Job, say: 
         verdict = _find_verdict(session, place, job)
     except Interrupted:
         raise
+    except DataError as error:
+        verdict = Verdict(error)
     except WeftError as error:  # the worker reports it too, unless only the preflight is affected
         text = f"Host {platform.node()} did not complete its check."
         verdict = Verdict(warning=f"{text} {error.message}", why_unchecked=text)

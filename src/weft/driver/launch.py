@@ -11,6 +11,7 @@ import dataclasses
 import datetime
 import itertools
 import os
+import pickle
 import secrets
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -34,6 +35,7 @@ from weft.driver.launch_consistency import fingerprint
 from weft.driver.newest_checkpoint import find_checkpoint
 from weft.driver.parent_run import ParentCheckpoint, find_parent, find_retained, retain
 from weft.driver.planning.prepare import Prepared, prepare
+from weft.driver.rejoin import rejoin
 from weft.driver.restarted_jobs import (
     MACHINES,
     RepeatedCommand,
@@ -123,7 +125,8 @@ def open_job_folder(job: RepeatedCommand, session: Session, observer: Observer) 
 
     path, origin = job.find_folder()
     folder = RunFolder.open(path) if origin else RunFolder.create(path)
-    if isinstance(session, AgentSession) and session.keeps_copy and not session.is_local:
+    may_have_copies = not session.runs_trials and (job.launch.has_identity or not session.is_local)
+    if isinstance(session, AgentSession) and session.keeps_copy and may_have_copies:
         adopt_newest_state(folder, job, session, warn)
     return folder
 
@@ -152,6 +155,10 @@ def continue_restarted_job(
     if config.workers == 1 and before.workers > 1:  # a single worker cannot use the communication settings
         config = msgspec.structs.replace(config, link="auto", port=0, collective=cost.AUTO, balance="none")
     validation.check(config)
+    if config.max_workers and session.is_local:
+        task = pickle.loads(config.task.pickled) if config.task.pickled else None  # this process created the pickle
+        if rejoined := rejoin(folder, config, task, observer, interrupts):
+            return rejoined
     return continue_run(config, folder, session, observer, interrupts, origin, origin.surroundings, is_restart=True)
 
 

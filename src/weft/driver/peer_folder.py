@@ -189,6 +189,7 @@ class PeerFolder(contextlib.ExitStack):
             self.swarm.origin,
             begun_by=earlier.begun_by,
             command=earlier.command,
+            instance=earlier.instance,
             resumed_by=earlier.resumed_by,
             surroundings=job.surroundings,
             sources={path: hex_digest(source) for path, source in sources.items()},

@@ -1,4 +1,4 @@
-"""The first choice of `weft resume` for a gossip run, which is to return to the peers that its folder remembers."""
+"""The first choice of a resumed or restarted gossip run, which is to return to its earlier peers."""
 
 from __future__ import annotations
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import contextlib
 import glob
 import itertools
 import json
@@ -24,6 +25,7 @@ from weft.utils.digests import hex_digest
 from weft.utils.run_origin import Launch, Origin
 
 RUNS = Path("runs")
+MAX_UNPICKLED_BYTES = 16 << 20
 #: Fingerprint entries that may change while a job waits in the queue.
 MAY_CHANGE = ("weft", "torch", "python", "task source")
 #: Settings that may change when a run in a bucket continues on other machines.
@@ -89,6 +91,11 @@ class RepeatedCommand:
     def differences(self, origin: Origin) -> str:
         return command_changes(origin, self.command)
 
+    def resembles(self, origin: Origin) -> bool:
+        """Return True if a run has this command, except perhaps for its machines."""
+        ignored = {name: value for name, value in origin.command.items() if name in (*MACHINES, "workers")}
+        return not command_changes(origin, {**self.command, **ignored})
+
     @property
     def patterns(self) -> list[str]:
         """Glob patterns for the folders in which an earlier first host may have kept the run."""
@@ -103,8 +110,8 @@ class RepeatedCommand:
     @cached_property
     def instance(self) -> str:
         """The value for ``Origin.instance``. A private task's attributes may hold examples."""
-        has_identity = self.launch.has_identity_of(self.launch)
-        return _attributes_digest(self.config) if has_identity and not self.is_private else ""
+        pickled = self.config.task.pickled
+        return _exact_digest(pickled) if pickled and self.launch.has_identity and not self.is_private else ""
 
     @cached_property
     def _code(self) -> tuple[list[str], str]:
@@ -126,7 +133,7 @@ class RepeatedCommand:
     def _describe_other(self, origin: Origin, is_own: bool) -> str:
         if is_own:
             return f"started by another command of this job ({self.differences(origin)})"
-        return "started by this job with other code" if self._may_repeat(origin) else ""
+        return "started by this job with other code or another task instance" if self._may_repeat(origin) else ""
 
     def _by_name(self) -> Iterator[Path]:
         """Yield an endless sequence of candidate run folders: runs/NAME, runs/NAME-2, and so on.
@@ -146,8 +153,9 @@ def find_bucket_run(
     """Return the local folder and the command of a run in a bucket. Raise RunFolderError if another run is there."""
     validation.check_copyable(config)
     command = {key: value for key, value in command.items() if key not in (*MACHINES, "run-dir", "faults")}
-    if config.task.pickled:
-        command["task attributes"] = _attributes_digest(config)
+    if config.task.pickled:  # this process created the pickle, so loading it is safe
+        attributes = json.dumps(vars(pickle.loads(config.task.pickled)), skipkeys=True, default=_plain_value)
+        command["task attributes"] = hex_digest(attributes, 8)
     if "kernel_launcher" in sys.argv[0]:  # the arguments of Jupyter and Colab name a new file in each session
         command["arguments"] = ""
 
@@ -157,15 +165,12 @@ def find_bucket_run(
     return working_folder(run_dir or RUNS / name), command
 
 
-def _attributes_digest(config: Config) -> str:
-    """Return a digest of a task instance's attributes, or "" for a task that is given by name."""
-    if not config.task.pickled:
-        return ""
-    try:
-        task = pickle.loads(config.task.pickled)  # this process created the pickle, so loading it is safe
-        return hex_digest(json.dumps(vars(task), skipkeys=True, default=_plain_value), 8)
-    except Exception:  # a circular reference, for example
-        return hex_digest(config.task.pickled, 8)
+def _exact_digest(pickled: bytes) -> str:
+    """Return a digest of a task instance's attributes. Equal tasks may differ in it, if they hold sets or tensors."""
+    if len(pickled) <= MAX_UNPICKLED_BYTES:
+        with contextlib.suppress(Exception):  # the pickle of the whole task would differ for a class in __main__
+            pickled = pickle.dumps(vars(pickle.loads(pickled)))
+    return hex_digest(pickled, 8)
 
 
 def _plain_value(value: object) -> object:

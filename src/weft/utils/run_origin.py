@@ -93,6 +93,10 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
     requeued: int = 0
     number: int = 1
 
+    @property
+    def has_identity(self) -> bool:
+        return bool(self.rendezvous or self.batch_job)
+
     def has_identity_of(self, before: Launch) -> bool:
         """Return True if both launches have the same Slurm job, --rdzv-id or WEFT_JOB_ID."""
         if self.rendezvous or before.rendezvous:  # the user's own ID tells runs within a Slurm job apart

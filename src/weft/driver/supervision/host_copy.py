@@ -146,7 +146,11 @@ class HostCopy(Destination):
             self._holder = None
             raise
         command = weft_command("resume", Path(self._path or self._identity["original"]))
-        self.session.announce({"do": "advice", "text": f"To continue, run this on {holder.name}: {command}"})
+        advice = f"To continue, run this on {holder.name}: {command}"
+        launch = self.folder.origin().begun_by
+        if launch is not None and launch.has_identity:
+            advice = f"To continue, repeat the job's command, or else run this on {holder.name}: {command}"
+        self.session.announce({"do": "advice", "text": advice})
         if self._path:
             self.copy_files(self.folder.path)
             self.notices.append(("copied", {"host": holder.name, "command": command}))

@@ -235,6 +235,10 @@ class JoinServer:
             present = len((self._roster.keys() | starting) - self._exited)
         if present >= self.most:
             return Refusal(f"the run already has the maximum of {self.most} workers (--max-workers {self.most}).")
+        facts = self.offer.job.facts
+        index = facts.indexes.get("training") if facts else None
+        if self.offer.swarm and index and present >= len(index.shards()):
+            return Refusal(f"each peer needs a shard of its own, and the run's data has only {len(index.shards())}.")
         config = self.offer.job.config
         if not (config.task.target or hello.task):
             return Refusal(
