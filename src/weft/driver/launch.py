@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import datetime
 import itertools
 import os
 import pickle
@@ -42,6 +41,7 @@ from weft.driver.restarted_jobs import (
     check_same_command,
     command_of,
     find_bucket_run,
+    new_name,
 )
 from weft.driver.run_changes import review_changes
 from weft.driver.supervision.folder_copy import check_copy
@@ -375,13 +375,3 @@ def _store_settings(folder: RunFolder, prepared: Prepared, origin: Origin, patte
     folder.write(PLAN, prepared.plan)
     if prepared.facts.indexes and not prepared.pattern.workload.has_private_data:
         folder.write(DATA, prepared.facts.indexes)
-
-
-def new_name(config: Config, launch: str) -> str:
-    """Return a name for a new run folder.
-
-    The name ends in the launch ID ``launch``, so that a restarted job finds the same folder. Without a launch ID, it
-    ends in a timestamp and a random suffix.
-    """
-    launch = launch or f"{datetime.datetime.now():%Y%m%d-%H%M%S}-{secrets.token_hex(2)}"
-    return f"{config.task.name}-{config.pattern_name}-{launch}"

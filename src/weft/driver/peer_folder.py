@@ -18,9 +18,8 @@ from weft.clusters.base import Session
 from weft.clusters.interrupts import Interrupts
 from weft.config import Config
 from weft.driver.finished_runs import reopen
-from weft.driver.launch import new_name
 from weft.driver.planning.prepare import Prepared
-from weft.driver.restarted_jobs import RUNS
+from weft.driver.restarted_jobs import RUNS, new_name
 from weft.driver.supervision.background_saver import BackgroundSaver
 from weft.driver.supervision.join_server import Admission
 from weft.driver.supervision.results import result_of

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import ast
 import contextlib
+import datetime
 import glob
 import itertools
 import json
 import pickle
+import secrets
 import sys
 from argparse import Namespace
 from collections.abc import Iterator, Mapping
@@ -30,6 +32,16 @@ MAX_UNPICKLED_BYTES = 16 << 20
 MAY_CHANGE = ("weft", "torch", "python", "task source")
 #: Settings that may change when a run in a bucket continues on other machines.
 MACHINES = ("cluster", "hosts", "key", "env", "start_timeout_s")
+
+
+def new_name(config: Config, launch: str) -> str:
+    """Return a name for a new run folder.
+
+    The name ends in the launch ID ``launch``, so that a restarted job finds the same folder. Without a launch ID, it
+    ends in a timestamp and a random suffix.
+    """
+    launch = launch or f"{datetime.datetime.now():%Y%m%d-%H%M%S}-{secrets.token_hex(2)}"
+    return f"{config.task.name}-{config.pattern_name}-{launch}"
 
 
 def command_of(request: Mapping[str, str], config: Config) -> dict[str, str]:
