@@ -164,7 +164,7 @@ class Saver:
                 saved = checkpoint.Saved(Path(reply[0]), *reply[1:]) if reply else None
             else:
                 known = known | {"keep": self.job.config.keep}
-                saved = save_jointly(root, parts, link, known, self.writer, share_outcome=is_required)
+                saved = save_jointly(root, parts, link, known, self.writer, is_required)
         except CheckpointError as error:
             if not is_disk_error(error):
                 self.reporter.send("warning", text=error.message)

@@ -17,9 +17,9 @@ from weft.clusters.base import Session
 from weft.clusters.interrupts import Interrupts
 from weft.config import CHAOS_SETTINGS, Config
 from weft.driver import make_config, start
-from weft.driver.launch import new_name
 from weft.driver.planning.prepare import prepare
 from weft.driver.request import open_cluster
+from weft.driver.restarted_jobs import new_name
 from weft.driver.unknown_arguments import explains_unknown_arguments
 from weft.engine.pattern import Pattern
 from weft.errors import ConfigError, Interrupted, UnknownName, WeftError, reject_urls
