@@ -6,13 +6,14 @@ import contextlib
 import json
 import os
 import sys
+import threading
 from concurrent.futures import Future
 from typing import Any, cast
 
 from weft.clusters import network_interfaces
 from weft.clusters.agents.agent import RemoteAgent
 from weft.clusters.agents.versions import GREETING, versions
-from weft.clusters.channel import Channel, Inbox, StandardStreams
+from weft.clusters.channel import CALL_S, Channel, Inbox, StandardStreams
 from weft.clusters.fork_server_client import ForkServerClient
 from weft.clusters.message_pipe import Pipe
 from weft.comm.tls import Stream, key_in_memory
@@ -25,6 +26,7 @@ def main() -> None:
     handle_stop_signals(lambda *_: sys.exit(1))
     streams = StandardStreams()
     settings = Future[dict[str, Any]]()
+    is_ready = threading.Event()
     os.write(streams.output, b"\n" + GREETING + json.dumps(versions()).encode() + b"\n")
 
     def set_up(channel: Channel, op: str, args: dict[str, Any]) -> str:
@@ -34,6 +36,7 @@ def main() -> None:
         reached_at = [*os.environ.get("SSH_CONNECTION", "").split()[2:3], "127.0.0.1"][0]
         address = "127.0.0.1" if args["is_alone"] else network_interfaces.own_address(reached_at)
         settings.set_result(args | {"address": address})
+        is_ready.wait(CALL_S)  # the launcher's next call must reach the agent
         return address
 
     channel = Channel(Pipe(cast(Stream, streams)), Inbox(), set_up)
@@ -54,6 +57,7 @@ def main() -> None:
         ) as fork_server,
         RemoteAgent(fork_server, channel, given["address"], key, task=None) as agent,
     ):
+        is_ready.set()
         agent.serve(lambda: False)
 
 
