@@ -63,7 +63,8 @@ class StandInWorker:
         self.gpu_bytes = 60_000_000_000
         self.logged: tuple[str, ...] = ()
         handle = SimpleNamespace(send=send, spec=SimpleNamespace(member=rank, role="worker"))
-        self.reporter = Reporter(handle, SimpleNamespace(sample=self._usage), world, clock=clock)
+        usage = SimpleNamespace(sample=self._usage, held_bytes=lambda: self.gpu_bytes)
+        self.reporter = Reporter(handle, usage, world, clock=clock)
         self._random = random.Random(rank)
         self._schedule = BatchSchedule()
         self._interval_s = max(TICK_S, deadline_s / BEATS)

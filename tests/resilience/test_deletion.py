@@ -212,6 +212,8 @@ HARMLESS = {
     "comm/trace_spans.py": (1, "rotated spans"),
     "driver/equivalence_check.py": (2, "its scratch folder"),
     "driver/finished_runs.py": (3, "result.json, once its models are protected"),
+    "clusters/agents/stored_runs.py": (1, "moves a copy to a new name"),
+    "driver/job_state.py": (1, "replaces logs with those of the same run's newer state"),
     "finished_run/huggingface_export.py": (2, "an export, under --force"),
     "finished_run/model_export.py": (2, "an export, under --force"),
     "machine/linux.py": (3, "its own links"),
