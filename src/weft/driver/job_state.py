@@ -119,8 +119,7 @@ def runs_of_job(found: Sequence[FoundRun], job: RepeatedCommand, warn: Callable[
         if is_superseded or not job.resembles(run.origin) or (run.is_active and not (run.is_copy or job.run_dir)):
             continue
         is_own = job.has_started(run.origin, run.is_finished)
-        is_detached = run.is_copy and run.origin.resumed_by  # the user has made that copy a run of its own
-        if is_own and not is_detached and not job.differences(run.origin):
+        if is_own and not run.is_detached and not job.differences(run.origin):
             runs.append(each)
         elif run.is_copy and each.step and (is_own or job.run_dir):
             warn(

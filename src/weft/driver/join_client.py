@@ -15,6 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from weft.clusters import PRELOAD, pick_cluster
+from weft.clusters.agents.startup import START_TIMEOUT_S
 from weft.clusters.base import Session
 from weft.clusters.fork_server_client import here
 from weft.clusters.interrupts import Interrupts
@@ -48,7 +49,6 @@ if TYPE_CHECKING:
 
 CONNECT_S = 10.0
 RETRY_S = 0.5
-START_S = 600.0
 ANSWERS: dict[str, Any] = {"place": Admission, "seat": Reservation, "refused": Refusal, "redirect": Redirect}
 
 
@@ -112,7 +112,7 @@ def join(
     interrupts = interrupts or Interrupts()
     if threads is not None and threads < 1:
         raise ConfigError(f"threads={threads} is invalid. Use an integer of 1 or more.")
-    wait_s = START_S if start_timeout_s is None else start_timeout_s
+    wait_s = START_TIMEOUT_S if start_timeout_s is None else start_timeout_s
     if not wait_s >= 0:
         raise ConfigError(f"start-timeout={wait_s:g} is invalid. Use 0 or more seconds.")
     reject_urls(key=key, run_dir=str(run_dir or ""))

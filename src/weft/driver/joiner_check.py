@@ -21,7 +21,7 @@ from weft.events import Event
 from weft.job.spec import Job
 from weft.job.task_digest import version_of
 from weft.report.exporters import SilentObserver
-from weft.user_code.pinned_sources import read_pattern_sources, read_sources
+from weft.user_code.pinned_sources import read_run_sources
 
 REPEATS = 4  # a task with an unseeded generator may repeat its loss by chance
 
@@ -67,7 +67,7 @@ def _find_verdict(session: Session, place: Admission, job: Job) -> Verdict:
 
     found = preflight()
     if config.task.target:  # the code of an instance includes the program that joins, which always differs
-        sources = read_sources(config.task, job.surroundings.folder) | read_pattern_sources(config.pattern)
+        sources = read_run_sources(config, job.surroundings.folder)
         found = replace(found, record=replace(found.record, code=version_of(config.task, sources)))
 
     # A difference counts only if this machine reproduces its own result.

@@ -57,7 +57,7 @@ from weft.patterns import registry
 from weft.report.exporters import Observer, exported
 from weft.storage.bucket_run import holds_run, urls_of, working_folder
 from weft.storage.run_folder import DATA, ORIGIN, PLAN, RunFolder
-from weft.user_code.pinned_sources import read_pattern_sources, read_sources
+from weft.user_code.pinned_sources import read_run_sources
 from weft.utils.digests import hex_digest
 from weft.utils.run_origin import Launch, Origin, ProcessEnvironment
 from weft.utils.run_record import RunRecord
@@ -290,7 +290,7 @@ def train(
         is_restart: Whether a scheduler or torchrun repeated the command. The hyperparameters then stay as they are.
     """
     # Read the user's code once, so that every process and every restart runs the same version.
-    session.sources = read_sources(config.task, origin.surroundings.folder) | read_pattern_sources(config.pattern)
+    session.sources = read_run_sources(config, origin.surroundings.folder)
     digests = {path: hex_digest(source) for path, source in session.sources.items()}
     notes = [*notes, *_changed_code_notes(origin, digests, is_restart)]
     probes = origin.probes if origin.sources == digests else None

@@ -34,7 +34,7 @@ from weft.resilience.checkpoint_folder import list_checkpoints, read_encoded_man
 from weft.resilience.scoreboard import Scores
 from weft.storage.known_peers import remember_peers
 from weft.storage.run_folder import DATA, ORIGIN, PLAN, RESULT, RunFolder
-from weft.user_code.pinned_sources import read_pattern_sources, read_sources
+from weft.user_code.pinned_sources import read_run_sources
 from weft.utils.digests import hex_digest
 
 #: The settings that belong to the machine that has chosen them. A peer never takes them from another one.
@@ -182,7 +182,7 @@ class PeerFolder(contextlib.ExitStack):
         config = replace(job.config, **{name: getattr(self._own_settings, name) for name in MACHINE_SETTINGS})
         if config.track or config.tensorboard or config.checkpoint_copy:
             self.say("This folder's trackers and its copy are not updated while this machine is a joined peer.")
-        sources = read_sources(config.task, job.surroundings.folder) | read_pattern_sources(config.pattern)
+        sources = read_run_sources(config, job.surroundings.folder)
         earlier = self.folder.origin()
         origin = replace(
             self.swarm.origin,

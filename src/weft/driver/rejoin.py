@@ -18,7 +18,7 @@ from weft.job.result import RunResult
 from weft.report.exporters import Observer
 from weft.storage.known_peers import known_peers
 from weft.storage.run_folder import RunFolder
-from weft.user_code.pinned_sources import read_pattern_sources, read_sources
+from weft.user_code.pinned_sources import read_run_sources
 from weft.utils.digests import hex_digest
 from weft.utils.shell_commands import weft_command
 
@@ -96,7 +96,7 @@ def changed_settings(before: Config, now: Config) -> list[str]:
 
 def edited_files(folder: RunFolder, config: Config) -> list[str]:
     origin = folder.origin()
-    sources = read_sources(config.task, origin.surroundings.folder) | read_pattern_sources(config.pattern)
+    sources = read_run_sources(config, origin.surroundings.folder)
     return [path for path, source in sources.items() if origin.sources.get(path) not in (None, hex_digest(source))]
 
 

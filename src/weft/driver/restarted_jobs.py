@@ -22,7 +22,7 @@ from weft.job import validation
 from weft.patterns import registry
 from weft.storage.bucket_run import holds_run, urls_of, working_folder
 from weft.storage.run_folder import RunFolder
-from weft.user_code.pinned_sources import read_pattern_sources, read_sources
+from weft.user_code.pinned_sources import read_run_sources
 from weft.utils.digests import hex_digest
 from weft.utils.run_origin import Launch, Origin
 
@@ -127,7 +127,7 @@ class RepeatedCommand:
 
     @cached_property
     def _code(self) -> tuple[list[str], str]:
-        sources = read_sources(self.config.task) | read_pattern_sources(self.config.pattern)
+        sources = read_run_sources(self.config)
         return sorted(map(hex_digest, sources.values())), self.instance
 
     @property

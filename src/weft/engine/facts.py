@@ -418,6 +418,11 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
         return sum(param.nbytes for param in self.params if param.trainable)
 
     @property
+    def training_state_bytes(self) -> int:
+        """The bytes of the full model's parameters, gradients and optimizer state."""
+        return self.param_bytes + self.trainable_bytes + self.optimizer.state_bytes
+
+    @property
     def running_bytes(self) -> int:
         return sum(b.nbytes for b in self.running)
 

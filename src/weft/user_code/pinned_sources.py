@@ -14,13 +14,18 @@ from importlib.util import decode_source, spec_from_file_location
 from pathlib import Path
 from types import CodeType
 
-from weft.config import TaskRef, is_reference
+from weft.config import Config, TaskRef, is_reference
 from weft.utils.ast_parsing import thread_safe_parsing
 
 INSTALLED = re.compile(r"/(site-packages|dist-packages|lib(64)?/python[\d.]+t?)(/|$)")
 #: The name of a module, except for the large libraries that may be installed from a checkout.
 LOCAL_MODULE = re.compile(r"(?!(weft|torch|transformers)\b)\w[\w.*]{0,200}")
 PINNED: dict[str, bytes] = {}  # the files that this process imports from memory, by path
+
+
+def read_run_sources(config: Config, folder: str = "") -> dict[str, bytes]:
+    """Return the source files of a run's task and pattern, by path. ``folder`` is the run's working directory."""
+    return read_sources(config.task, folder) | read_pattern_sources(config.pattern)
 
 
 def read_pattern_sources(pattern: str) -> dict[str, bytes]:

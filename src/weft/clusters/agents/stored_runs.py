@@ -32,9 +32,14 @@ class StoredRun(msgspec.Struct, frozen=True, kw_only=True):
     is_finished: bool
     is_active: bool
 
+    @property
+    def is_detached(self) -> bool:
+        """Whether this is a copy that the user has resumed, so that it no longer belongs to the job."""
+        return self.is_copy and self.origin.resumed_by is not None
+
 
 class StoredRuns:
-    """Answers the launcher's calls about them. It can read only the files of runs that ``find`` has reported."""
+    """Answers the launcher's calls about stored runs. Only the runs that ``find`` has reported can be read."""
 
     METHODS = ("find", "files", "manifest", "read", "keep_aside")
 

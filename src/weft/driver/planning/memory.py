@@ -90,8 +90,7 @@ def shortage_of(pattern: Pattern, facts: Facts, config: Config, transport: str, 
         in_process = max(state - shared, _staged_bytes(pattern, facts))
         on_host = workers * state
         if facts.pipeline:  # ``state`` is that of the largest stage
-            model_state = facts.param_bytes + facts.trainable_bytes + facts.optimizer.state_bytes
-            on_host = model_state * workers // config.workers
+            on_host = facts.training_state_bytes * workers // config.workers
 
     gpu_peak = sum(each.values()) - each.get("data", 0)
     process_peak = LIBRARY_BYTES + PROCESS_BYTES + sum(_main_memory(pattern, facts, config, transport).values())

@@ -47,7 +47,7 @@ class HostCopy(Destination):
         self.is_last = False
         self.is_abandoned = False
         self._identity = {"original": str(self.folder.path.absolute()), "run_id": self.folder.origin().id}
-        self._asked: set[Node] = set()  # about the runs on their disks
+        self._asked: set[Node] = set()  # the agents that have reported their stored runs
         self._holder: Node | None = None
         self._path = ""  # of the copy, or "" if the holder shares the run folder
         self._offsets: dict[str, int] = {}  # of the growing files
@@ -105,7 +105,7 @@ class HostCopy(Destination):
         return self._holder.channel.call(op, **args)
 
     def _keep_newer_copies(self) -> None:
-        """Protect and name any state of this job on a new host that is ahead of the run."""
+        """Preserve any copy on a newly connected host that is ahead of the run, and warn about it."""
         nodes = [node for node in self.session.nodes if node not in self._asked]
         if not nodes:
             return
@@ -126,7 +126,7 @@ class HostCopy(Destination):
     def _is_of_this_job(self, found: FoundRun) -> bool:
         own = self.folder.origin()
         other = found.run.origin
-        if found.run.is_copy and other.resumed_by:  # it is the user's now
+        if found.run.is_detached:
             return False
         has_same_id = own.begun_by and other.begun_by and own.begun_by.has_identity_of(other.begun_by)
         return other.id == own.id or bool(has_same_id and not command_changes(other, own.command))

@@ -32,8 +32,8 @@ from weft.utils.shell_commands import format_arguments
 from weft.utils.status import report_status
 from weft.verification import Check
 
-MAX_CHANGES = 6  # at one point of a run
-MAX_CHANGES_WITH_GROWTH = 2  # in a whole launch. Each restart then gets a little further, although nothing helps.
+MAX_CHANGES = 6  # without progress in between
+MAX_CHANGES_WITH_GROWTH = 2  # per launch. With a memory leak, every restart makes some progress.
 #: Stands for a run whose plan shows that its state cannot fit.
 CERTAIN_SHORTAGE = Failure(member=-1, role="preflight", phase="state")
 
@@ -159,7 +159,7 @@ class Fitter:
         try:
             config = situation.with_values(config, change.values)
             if change.remedy == "divide" and situation.pattern_of(config).workload.num_stages(config.workers) > 1:
-                config = situation.with_frugal_schedule(config)
+                config = situation.with_1f1b_schedule(config)
             choices = choose(config)
         except (ConfigError, TaskError, MemberFailed) as error:
             if error.failure and error.failure.is_out_of_memory:

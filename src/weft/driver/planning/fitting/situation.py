@@ -77,7 +77,7 @@ def plan_of(config: Config, facts: Facts | None, settings: Settings) -> MemoryPl
     return MemoryPlan(
         state=state,
         activations=(activations + facts.recomputed_bytes) // settings.microbatches,
-        model_state=facts.param_bytes + facts.trainable_bytes + facts.optimizer.state_bytes,
+        model_state=facts.training_state_bytes,
         largest_parameter=max(p.nbytes for p in facts.params),
         free=free,
         limit=limit,
@@ -133,7 +133,7 @@ def with_values(config: Config, values: Mapping[str, Any]) -> Config:
     return config
 
 
-def with_frugal_schedule(config: Config) -> Config:
+def with_1f1b_schedule(config: Config) -> Config:
     """Use 1F1B where the user's options allow it, because GPipe holds all micro-batches however small they are."""
     if is_set_by_user(config, "schedule"):
         return config
@@ -144,7 +144,7 @@ def with_frugal_schedule(config: Config) -> Config:
 
 
 def within_local_batch(config: Config) -> Config:
-    """Lower a fitted number of micro-batches that a run with more workers has too few examples for."""
+    """Cap a fitted number of micro-batches at the local batch size, which shrinks when workers are added."""
     for name, count in fitted_values(config).items():
         if name in ("accumulate", "microbatches") and count > local_batch_of(config) > 0:
             return with_values(config, {name: local_batch_of(config)})
