@@ -114,7 +114,7 @@ def save_frozen_tensors():
         model["weight.absmax"].data[-1] *= -1
         assert save(4) == 1
         with patch.object(frozen_checksums, "device_hashes", side_effect=torch.OutOfMemoryError):
-            assert save(5) == 3
+            assert save(5) == 1  # the tensors that have changed need no checksums
 
 
 @pytest.mark.ci

@@ -200,6 +200,13 @@ def test_the_first_save_of_a_huge_model_comes_within_two_minutes_or_one_step(in_
     assert timer.interval_s == pytest.approx(30 / OVERHEAD)
 
 
+def test_the_first_copy_of_a_frozen_base_does_not_set_the_interval():
+    timer = SaveTimer(0, in_memory=True, hash_s=0.057)
+    for cost_s in (5.0, 0.06, 0.06):
+        timer.record(cost_s)
+        assert timer.interval_s == pytest.approx(4.0)
+
+
 def test_the_plan_promises_no_more_checkpoints_than_snapshots():
     text = Saving(is_adaptive=True, in_memory=True, worker_bytes=90 * 10**9).describe(100, keep=3)
     assert text.count("about every 50 min") == 2, text  # 45 s are 1.5% of that

@@ -10,7 +10,9 @@ from weft.engine.facts import Facts
 from weft.engine.pattern import Pattern
 from weft.report.formatting import format_bytes, format_seconds
 from weft.resilience.intervals import (
+    CPU_HASH_SPEED,
     FIRST_SAVE_S,
+    GPU_HASH_SPEED,
     background_interval_s,
     blocking_interval_s,
     estimated_cost_s,
@@ -31,7 +33,8 @@ class Saving:
         in_memory: Whether there is room for snapshots. Without it, adaptive saves go directly to disk.
         nbytes: The estimated size of a checkpoint.
         host_bytes: The most memory that snapshots take on one host.
-        worker_bytes: The most that one worker writes, which determines how long a save takes.
+        worker_bytes: The most that one worker writes in every save. Frozen parameters are written only once.
+        hash_s: The estimated time in which a worker verifies that its frozen parameters are unchanged.
         is_single: Whether the host keeps one snapshot instead of two. Each is then written to disk, before the next one
             overwrites it.
     """
@@ -42,6 +45,7 @@ class Saving:
     nbytes: int = 0
     host_bytes: int = 0
     worker_bytes: int = 0
+    hash_s: float = 0.0
     is_single: bool = False
 
     def describe(self, total_steps: int, keep: int) -> str:
@@ -52,7 +56,8 @@ class Saving:
         text = f"{fixed}at the end, the last {keep} are kept"
         if not self.is_adaptive:
             return text
-        often_s = blocking_interval_s(estimated_cost_s(self.worker_bytes, self.in_memory), self.in_memory)
+        cost_s = estimated_cost_s(self.worker_bytes, self.in_memory) + self.hash_s
+        often_s = blocking_interval_s(cost_s, self.in_memory)
         if self.is_single:
             often_s = round(max(often_s, single_interval_s(self.worker_bytes)))
         often = format_seconds(often_s)
@@ -83,16 +88,27 @@ def host_share(config: Config, facts: Facts, pattern: Pattern) -> float:
     return min(1.0, max(map(len, facts.hosts)) * held / facts.param_bytes)
 
 
+def worker_share(config: Config, facts: Facts, pattern: Pattern) -> float:
+    """Return the largest share of the model that one worker saves."""
+    if not pattern.capabilities.splits_model:
+        return 1.0
+    return host_share(config, facts, pattern) / max(map(len, facts.hosts), default=config.workers)
+
+
+def frozen_bytes(facts: Facts) -> int:
+    return sum(p.nbytes for p in facts.params if not p.trainable)
+
+
 def bytes_per_worker(config: Config, facts: Facts, pattern: Pattern, nbytes: int, copies: int) -> int:
-    """Return the most that one worker writes of ``nbytes``, which include ``copies`` states of the optimizer."""
-    if pattern.capabilities.splits_model:  # the workers of each host divide its share
-        return int(nbytes * host_share(config, facts, pattern) / max(map(len, facts.hosts), default=config.workers))
-    return facts.param_bytes + (nbytes - facts.param_bytes) // copies
+    """Return the most that one worker writes each time of ``nbytes``, which include ``copies`` optimizer states."""
+    if not pattern.capabilities.splits_model:
+        nbytes = facts.param_bytes + (nbytes - facts.param_bytes) // copies
+    return round((nbytes - frozen_bytes(facts)) * worker_share(config, facts, pattern))
 
 
 def snapshot_bytes(config: Config, facts: Facts, pattern: Pattern, nbytes: int) -> int:
     """Return the memory for the snapshots on one host, if a whole checkpoint has ``nbytes``."""
-    frozen = sum(p.nbytes for p in facts.params if not p.trainable)  # all snapshots share one copy
+    frozen = frozen_bytes(facts)  # all snapshots share one copy
     if len(facts.hosts) < 2:
         return frozen + 2 * (nbytes - frozen)
     share = host_share(config, facts, pattern)
@@ -113,7 +129,9 @@ def choose_saving(config: Config, facts: Facts, pattern: Pattern, total_steps: i
     room = min((facts.memory_left or math.inf) - used_bytes, facts.limits.snapshot_bytes or math.inf)
     in_memory = has_launcher and host_bytes <= room
     worker_bytes = bytes_per_worker(config, facts, pattern, nbytes, copies)
-    sizes = (nbytes, host_bytes, worker_bytes)
+    hash_speed = GPU_HASH_SPEED if facts.device == "cuda" else CPU_HASH_SPEED
+    hash_s = frozen_bytes(facts) * worker_share(config, facts, pattern) / hash_speed
+    sizes = (nbytes, host_bytes, worker_bytes, hash_s)
     if config.save_every is not None:
         return Saving(config.save_every, False, in_memory, *sizes)
     period = recovery.sync_period(facts, config)
@@ -128,5 +146,5 @@ def choose_saving(config: Config, facts: Facts, pattern: Pattern, total_steps: i
         every = 0
     # A second snapshot must fit even if the host keeps only one, because it is needed while the disk fails.
     if in_memory and len(facts.hosts) < 2 and host_bytes - nbytes > SECOND_SHARE * room:
-        return Saving(every, True, in_memory, nbytes, nbytes, worker_bytes, is_single=True)
+        return Saving(every, True, in_memory, nbytes, nbytes, worker_bytes, hash_s, is_single=True)
     return Saving(every, True, in_memory, *sizes)

@@ -21,6 +21,9 @@ ASSUMED_MTBF_S = 3600.0  # the mean time between failures, before any has been o
 #: The (fixed seconds, bytes per second) that are assumed until the first save has been measured.
 MEMORY_SPEED = (0.003, 2e9)
 DISK_SPEED = (0.01, 3e8)
+#: The assumed bytes per second at which a save verifies that frozen tensors are unchanged.
+CPU_HASH_SPEED = 5e9
+GPU_HASH_SPEED = 5e10
 
 
 def estimated_cost_s(nbytes: int, in_memory: bool) -> float:
@@ -51,9 +54,12 @@ def single_interval_s(nbytes: int, mtbf_s: float = 0.0) -> float:
 class SaveTimer:
     """Decides when the workers save next, from the median cost of the latest saves.
 
+    The estimate counts as one of them. A slow first save, which also copies the frozen tensors, is thus outvoted.
+
     Args:
-        nbytes: The most that one worker writes, from which the cost is estimated until it has been measured.
+        nbytes: The most that one worker writes in every save, from which the cost is estimated.
         is_single: Whether every snapshot is also written to disk. See ``Saving``.
+        hash_s: The estimated time that every save needs to hash the frozen tensors.
     """
 
     def __init__(
@@ -63,11 +69,12 @@ class SaveTimer:
         mtbf_s: float = 0.0,
         clock: Callable[[], float] = time.monotonic,
         is_single: bool = False,
+        hash_s: float = 0.0,
     ) -> None:
         self.in_memory = in_memory
         self.mtbf_s = mtbf_s
         self.clock = clock
-        self._costs = deque([estimated_cost_s(nbytes, in_memory)], maxlen=5)
+        self._costs = deque([estimated_cost_s(nbytes, in_memory) + hash_s], maxlen=5)
         self._least_s = single_interval_s(nbytes, mtbf_s) if is_single else 0.0
         self._due_at = math.inf
         self._first_by = clock() + FIRST_SAVE_S  # the first call of ``is_due`` may follow a long step or round

@@ -65,7 +65,9 @@ class Saver:
         self.mapped = MappedFiles() if is_mapped else None
         self.timer: SaveTimer | None = None
         if saving.is_adaptive:
-            self.timer = SaveTimer(saving.worker_bytes, saving.in_memory, job.mtbf_s, is_single=saving.is_single)
+            self.timer = SaveTimer(
+                saving.worker_bytes, saving.in_memory, job.mtbf_s, is_single=saving.is_single, hash_s=saving.hash_s
+            )
         self.links: list[Link] = []  # all of this process's links
         self._has_warned = False  # about the disk, since it last worked
 
@@ -246,7 +248,7 @@ class Saver:
 
     def _stop_using_memory(self, why: str) -> None:
         if self.timer is not None:
-            self.timer = SaveTimer(self.job.saving.worker_bytes, in_memory=False)
+            self.timer = SaveTimer(self.job.saving.worker_bytes, in_memory=False, hash_s=self.job.saving.hash_s)
         self._warn(f"{why} Saving to disk instead.")
 
     def _warn(self, text: str) -> None:

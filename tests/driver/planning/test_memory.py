@@ -215,6 +215,15 @@ def test_a_host_keeps_a_second_snapshot_only_if_memory_is_plentiful(free_mb: int
     assert ("from there to disk" in saving.describe(100, 3)) == (held_mb == 3600)
 
 
+@pytest.mark.parametrize("name", ["allreduce", "sharded"])
+def test_a_frozen_base_is_hashed_instead_of_written_in_every_save(name: str) -> None:
+    pattern, facts, config = planned(name, frozen=23)
+    saving = choose_saving(config, facts, pattern, 100, used_bytes=0)
+    writers = config.workers if name == "sharded" else 1
+    assert saving.worker_bytes == 150 * MB // writers  # one layer and its two moments
+    assert saving.hash_s == pytest.approx(0.23 / writers)
+
+
 @pytest.mark.multiprocess
 @pytest.mark.ci
 def test_the_process_limit_is_read_from_the_kernel() -> None:

@@ -17,7 +17,7 @@ from tests.support.state_equality import assert_same
 
 from weft.errors import CheckpointError, DamagedCheckpoint
 from weft.resilience import checkpoint, checkpoint_files
-from weft.resilience.checkpoint import Slice, parts, stored_tensor, writer
+from weft.resilience.checkpoint import Slice, frozen_checksums, parts, stored_tensor, writer
 from weft.resilience.checkpoint.writer import SLICES, PartWriter
 from weft.resilience.checkpoint_copies import copy_checkpoint
 from weft.resilience.checkpoint_files import Staging
@@ -133,6 +133,24 @@ def test_only_unchanged_frozen_tensors_are_shared(tmp_path):
     model = checkpoint.load(copy).parts["worker-0"]["model"]
     assert model["tied"] is model["base"]
     assert torch.equal(model["base"], base)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [lambda x: x.data.mul_(0.99), lambda x: x.data[:2].neg_(), lambda x: x.numpy().put([7, 8], [8, 7])],
+    ids=["moving average", "two signs", "swap through numpy"],
+)
+def test_a_late_write_to_a_frozen_tensor_is_saved_and_only_then_checksummed(tmp_path, change):
+    model = {"base": torch.ones(9), "teacher": torch.arange(9, dtype=torch.float64)}
+    part_writer = PartWriter(frozen=model)
+    checksummed_bytes = []
+    for step in (1, 2, 3, 4):
+        if step > 2:
+            change(model["teacher"])
+        with mock.patch.object(frozen_checksums, "zlib", wraps=zlib) as spy:
+            save_model(tmp_path, part_writer, step, **model)
+        checksummed_bytes.append(sum(len(call.args[0]) for call in spy.crc32.call_args_list))
+    assert checksummed_bytes == [36 + 72, 0, 72, 0]
 
 
 def test_a_frozen_file_is_replaced_if_damaged_and_deleted_once_unused(tmp_path):

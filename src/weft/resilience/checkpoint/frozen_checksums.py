@@ -1,4 +1,4 @@
-"""Checksums of frozen tensors. A tensor on a GPU is copied to the host only if it has changed since the last save."""
+"""Checksums of frozen tensors. They are computed again only if a faster hash on the tensor's device has changed."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import zlib
 from collections.abc import Mapping
 
 import torch
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from torch import Tensor
 
 from weft.comm.collectives import byte_view
@@ -22,14 +23,20 @@ class FrozenChecksums:
         self._known: dict[str, tuple[list[int] | None, list[int]]] = {}  # the hashes and the CRCs
 
     def of(self, tensors: Mapping[str, Tensor]) -> dict[str, list[int]]:
-        hashes = {}
+        hashes = {key: host_hashes(tensor) for key, tensor in tensors.items() if tensor.is_cpu}
         with contextlib.suppress(torch.OutOfMemoryError):
-            hashes = device_hashes({key: tensor for key, tensor in tensors.items() if tensor.is_cuda})
+            hashes |= device_hashes({key: tensor for key, tensor in tensors.items() if tensor.is_cuda})
         for key, tensor in tensors.items():
             is_unchanged = key in hashes and key in self._known and self._known[key][0] == hashes[key]
             if not is_unchanged:
                 self._known[key] = hashes.get(key), [zlib.crc32(piece) for piece in pieces_of(tensor)]
         return {key: self._known[key][1] for key in tensors}
+
+
+def host_hashes(tensor: Tensor) -> list[int]:
+    """Hash each piece with GMAC, which CPUs compute about twice as fast as zlib's CRC. The key need not be secret."""
+    gmac = AESGCM(bytes(16))
+    return [int.from_bytes(gmac.encrypt(bytes(12), b"", piece)) for piece in pieces_of(tensor)]
 
 
 def device_hashes(tensors: Mapping[str, Tensor]) -> dict[str, list[int]]:

@@ -73,7 +73,7 @@ class PartWriter:
     def __init__(self, frozen: Collection[str] = ()) -> None:
         self._frozen_names = set(frozen)
         self._checksums = FrozenChecksums()
-        #: The latest file for each set of frozen tensors, and its checksums.
+        #: The latest file for each set of frozen tensors, and the checksums of those that have never changed since.
         self._stored: dict[str, tuple[Part, dict[str, list[int]]]] = {}
         self.expected: dict[str, int] = {}
         self.written: dict[str, int] = {}
@@ -127,13 +127,16 @@ class PartWriter:
 
     def _write_frozen(self, slices: list[Slice], destination: Destination) -> tuple[Part | None, list[Slice]]:
         """Store the unchanged ``slices`` in a file that is named after its content. Return it and the other slices."""
-        crc32 = self._checksums.of({each.key: each.local for each in slices})
         group = _digest(_regions(slices))
+        stored, stored_crc32 = self._stored.get(group, (None, {}))
+        candidates = [each for each in slices if stored is None or each.key in stored_crc32]
+        crc32 = self._checksums.of({each.key: each.local for each in candidates})
         changed = []
-        if group in self._stored:  # a frozen tensor may change, as an EMA teacher does
-            stored, stored_crc32 = self._stored[group]
-            changed = [each for each in slices if crc32[each.key] != stored_crc32.get(each.key)]
-            slices = [each for each in slices if crc32[each.key] == stored_crc32.get(each.key)]
+        if stored is not None:  # a frozen tensor may change, as an EMA teacher does
+            crc32 = {key: value for key, value in crc32.items() if value == stored_crc32[key]}
+            self._stored[group] = stored, crc32
+            changed = [each for each in slices if each.key not in crc32]
+            slices = [each for each in slices if each.key in crc32]
             if not slices:
                 return None, changed
             if destination.has(stored):
@@ -141,7 +144,7 @@ class PartWriter:
 
         part, content = slices_file(FROZEN, slices, crc32)
         part = msgspec.structs.replace(part, name=f"{FROZEN}-{_digest(content.header)}")
-        self._stored[group] = part, {each.key: crc32[each.key] for each in slices}
+        self._stored[group] = part, crc32
         if not destination.has(part):
             destination.add(part, content)
         return part, changed
