@@ -9,9 +9,12 @@ Trainer's two ways to group by length reorder the same examples. The models come
     training  from there to the end of the last step
     whole     from the command to its exit, after an evaluation and a checkpoint
     resume    from a command that extends the finished job to the beginning of its first step
-    kill      from a SIGKILL to a worker of that job to the beginning of the next step; torchrun restarts the peers
+    restart   from a SIGKILL to a worker, about halfway through that extension, to the new workers' first step
+    kill      the whole cost of that SIGKILL: from the beginning of the interrupted step until it begins again
 
-The last two are compared only with the plain loops.
+The last three are measured for lora and sharded, against the plain loops, which torchrun restarts. Those save their
+trainable state every 5 steps, but only in the extension, so that their other times include no such saves. Weft takes
+its default snapshots in all runs. The kill comes 1.5 or 3.5 steps after a peer's save, in alternate rounds.
 
 The last line is a JSON object with the median seconds, by job and arm.
 """
@@ -40,7 +43,8 @@ from weft.machine.linux import die_with_parent
 WORKERS = 2
 TIMEOUT_S = 1800
 POLL_S = 0.2
-EXTRA_STEPS = 10  # of the resumed job, which is ended before it completes them
+PEER_SAVE_EVERY = 5
+SPARE_STEPS = 5  # the extension is ended before it completes them
 ENVIRONMENT = {"PYTHONPATH": f"{PEERS}{os.pathsep}{python_path()}", "HF_HUB_DISABLE_TELEMETRY": "1"}
 
 
@@ -50,26 +54,28 @@ class Job(NamedTuple):
     steps: int
     peers: tuple[str, ...]
     pattern: str = "allreduce"
+    is_killed: bool = False
 
 
 JOBS = {
-    "lora": Job("Lora", batch=8, steps=30, peers=("ddp", "trainer")),
-    "images": Job("Images", batch=8, steps=30, peers=("ddp", "trainer")),
-    "paragraphs": Job("Paragraphs", 32, 10, peers=("ddp", "trainer_grouped", "trainer_rebalanced")),
-    "sharded": Job("Images", batch=8, steps=15, peers=("fsdp2",), pattern="sharded"),  # Trainer's FSDP needs GPUs
+    "lora": Job("Lora", batch=8, steps=30, peers=("ddp", "trainer"), is_killed=True),
+    "images": Job("Images", batch=8, steps=20, peers=("ddp", "trainer")),
+    "paragraphs": Job("Paragraphs", 32, 6, peers=("ddp", "trainer_grouped", "trainer_rebalanced")),
+    # Trainer's FSDP needs GPUs.
+    "sharded": Job("Images", batch=8, steps=10, peers=("fsdp2",), pattern="sharded", is_killed=True),
 }
 
 
-class Training(NamedTuple):
-    """The period from the beginning of a worker's first step to the end of its latest one."""
+class Step(NamedTuple):
+    """A step that one worker has completed."""
 
+    number: int
+    pid: int
     begun: float
     ended: float
 
 
-def training_by_pid(folder: Path, arm: str) -> dict[int, Training]:
-    begun: dict[int, float] = {}
-    ended: dict[int, float] = {}
+def read_steps(folder: Path, arm: str) -> Iterator[Step]:
     if arm == "weft":  # its checks also run forward passes, so only its events show the steps
         pids = {}
         for event in read_events(folder / "run" / "events.jsonl"):
@@ -77,20 +83,34 @@ def training_by_pid(folder: Path, arm: str) -> dict[int, Training]:
                 pids[event.member] = event.values["pid"]
             elif event.kind == "ticks":
                 seconds = sum(event.values[part] for part in ("data_s", "compute_s", "exchange_s", "wait_s"))
-                begun.setdefault(pids[event.member], event.time - seconds)
-                ended[pids[event.member]] = event.time
+                numbers = range(event.values["first"], event.values["last"] + 1)
+                for number in numbers:
+                    step_s = seconds / len(numbers)
+                    ended = event.time - (numbers[-1] - number) * step_s
+                    yield Step(number, pids[event.member], ended - step_s, ended)
     else:
+        begun: dict[str, float] = {}
         for kind, when, pid in map(str.split, (folder / "progress").read_text().splitlines()):
-            begun.setdefault(int(pid), float(when))
-            if kind == "step":
-                ended[int(pid)] = float(when)
-    return {pid: Training(begun[pid], ended[pid]) for pid in ended}
+            begun.setdefault(pid, float(when))
+            if kind.startswith("step:"):
+                yield Step(int(kind.removeprefix("step:")), int(pid), begun.pop(pid), float(when))
+
+
+def steps_since(folder: Path, arm: str, since: float) -> dict[int, Step]:
+    """Return the steps that all workers have begun after ``since`` and completed, with the later worker's times."""
+    by_number: dict[int, list[Step]] = {}
+    for step in read_steps(folder, arm):
+        if step.begun > since:
+            by_number.setdefault(step.number, []).append(step)
+    return {number: Step(*map(max, *each)) for number, each in by_number.items() if len(each) == WORKERS}
 
 
 def command_of(job: Job, arm: str, resumes: bool) -> list[str]:
-    steps = job.steps + EXTRA_STEPS if resumes else job.steps
+    steps = 2 * job.steps + SPARE_STEPS if resumes else job.steps
     if arm != "weft":
         script = [str(PEERS / "job_loops.py"), arm, job.task, str(job.batch), str(steps)]
+        if resumes:
+            script.append(str(PEER_SAVE_EVERY))
         return [*torchrun(WORKERS), f"--max-restarts={int(resumes)}", *script]
     if resumes:
         return ["-m", "weft", "resume", "run", f"--steps={steps}"]
@@ -123,34 +143,54 @@ def failure(folder: Path, arm: str) -> SystemExit:
     return SystemExit(f"{arm} failed:\n{(folder / 'log').read_text()[-3000:]}")
 
 
-def wait_for_step(process: subprocess.Popen[bytes], folder: Path, arm: str, since: float) -> tuple[float, int]:
-    """Wait until new workers have completed a step. Return the seconds until they began it, and one of their PIDs."""
+def wait_for_step(
+    process: subprocess.Popen[bytes], folder: Path, arm: str, since: float, number: int
+) -> dict[int, Step]:
+    """Wait until ``steps_since`` has reached step ``number``, and return its result."""
     while process.poll() is None and time.time() < since + TIMEOUT_S:
-        begun = {pid: each.begun for pid, each in training_by_pid(folder, arm).items() if each.begun > since}
-        if len(begun) == WORKERS:
-            return max(begun.values()) - since, max(begun)
+        steps = steps_since(folder, arm, since)
+        if max(steps, default=0) >= number:
+            return steps
         time.sleep(POLL_S)
     raise failure(folder, arm)
 
 
-def measure(job: Job, arm: str, folder: Path) -> dict[str, float]:
+def measure(job: Job, arm: str, folder: Path, round_number: int) -> dict[str, float]:
     started = time.time()
     with running(command_of(job, arm, resumes=False), folder) as process:
         if process.wait(TIMEOUT_S):
             raise failure(folder, arm)
     whole_s = time.time() - started
-    workers = training_by_pid(folder, arm).values()
-    begun = max(each.begun for each in workers)
-    seconds = {"start": begun - started, "training": max(each.ended for each in workers) - begun, "whole": whole_s}
-    if arm.startswith("trainer"):
-        return seconds
+    steps = steps_since(folder, arm, started)
+    begun = steps[1].begun
+    seconds = {"start": begun - started, "training": steps[job.steps].ended - begun, "whole": whole_s}
+    if job.is_killed and not arm.startswith("trainer"):
+        halfway = job.steps + job.steps // 2
+        seconds |= measure_recovery(job, arm, folder, kill_after=halfway + (3 if round_number % 2 else 1))
+    return seconds
 
+
+def measure_recovery(job: Job, arm: str, folder: Path, kill_after: int) -> dict[str, float]:
+    """Extend the finished job, and kill a worker in the middle of the step that follows ``kill_after``."""
     started = time.time()
     with running(command_of(job, arm, resumes=True), folder) as process:
-        seconds["resume"], pid = wait_for_step(process, folder, arm, started)
-        os.kill(pid, signal.SIGKILL)
-        seconds["kill"], _ = wait_for_step(process, folder, arm, time.time())
-    return seconds
+        before = wait_for_step(process, folder, arm, started, kill_after)
+        last = before[max(before)]
+        middle = last.ended + (last.ended - last.begun) / 2
+        time.sleep(max(0.0, middle - time.time()))
+        os.kill(last.pid, signal.SIGKILL)
+        killed = time.time()
+
+        # The log may have been behind at the kill, so look up the last step again after the restart.
+        wait_for_step(process, folder, arm, killed, number=1)
+        last = max(step for step in read_steps(folder, arm) if step.begun < killed)
+        after = wait_for_step(process, folder, arm, killed, last.number + 1)
+    print(f"{arm} was killed in step {last.number + 1} and restarted with step {min(after)}", file=sys.stderr)
+    return {
+        "resume": before[min(before)].begun - started,
+        "restart": after[min(after)].begun - killed,
+        "kill": after[last.number + 1].begun - last.ended,
+    }
 
 
 def fill_caches(tasks: set[str]) -> None:
@@ -171,18 +211,20 @@ def describe(name: str, arms: dict[str, dict[str, Sample]]) -> Iterator[str]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--quick", action="store_true", help="smoke test: one round of two steps")
-    parser.add_argument("--rounds", type=int, help="number of rounds (default 3; 1 with --quick)")
+    parser.add_argument("--rounds", type=int, help="number of rounds (default 2; 1 with --quick)")
     parser.add_argument("--jobs", nargs="+", choices=JOBS, default=list(JOBS))
     all_arms = sorted({"weft", *(peer for job in JOBS.values() for peer in job.peers)})
     parser.add_argument("--arms", nargs="+", choices=all_arms, default=all_arms)
     parser.add_argument("--save", action="store_true", help="write bench/results/jobs.json and .md")
     args = parser.parse_args()
-    rounds = args.rounds or (1 if args.quick else 3)
+    rounds = args.rounds or (1 if args.quick else 2)
     where = machine()
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     fill_caches({JOBS[name].task for name in args.jobs})
 
-    lines: list[str] = []
+    lines = [
+        f"Before a kill, the peers save every {PEER_SAVE_EVERY} steps. In the other phases, they save only at the end."
+    ]
     medians = {}
     for name in args.jobs:
         job = JOBS[name]._replace(steps=2) if args.quick else JOBS[name]
@@ -192,14 +234,14 @@ def main() -> None:
         for number in range(rounds):
             for arm in rotated(list(runs), number):
                 with tempfile.TemporaryDirectory(prefix="weft-bench-") as folder:
-                    runs[arm].append(measure(job, arm, Path(folder)))
+                    runs[arm].append(measure(job, arm, Path(folder), number))
                 figures = ", ".join(f"{phase} {seconds:.1f} s" for phase, seconds in runs[arm][-1].items())
                 print(f"round {number + 1}, {name}, {arm}: {figures}", file=sys.stderr, flush=True)
         arms = {arm: {phase: Sample([each[phase] for each in own]) for phase in own[0]} for arm, own in runs.items()}
         lines += describe(name, arms)
         medians[name] = {arm: {phase: round(s.median, 2) for phase, s in own.items()} for arm, own in arms.items()}
 
-    result = {"bench": "jobs", "rounds": rounds, "seconds": medians}
+    result = {"bench": "jobs", "rounds": rounds, "peer_save_every": PEER_SAVE_EVERY, "seconds": medians}
     if args.save:
         save("jobs", where, lines, result, " ".join(["python bench/jobs.py", *sys.argv[1:]]))
     print(*lines, json.dumps(result), sep="\n")

@@ -1,12 +1,13 @@
 """Trains a job of job_tasks.py with plain DDP, FSDP2 or Trainer. The plain loops resume a job that they have saved.
 
-torchrun --standalone --nproc-per-node 2 job_loops.py ARM TASK BATCH STEPS
+torchrun --standalone --nproc-per-node 2 job_loops.py ARM TASK BATCH STEPS [SAVE_EVERY]
 """
 
 from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +19,9 @@ import transformers
 SAVED = Path("saved")
 
 
-def train_steps(job: Any, model: Any, optimizer: Any, batch: int, steps: range) -> None:
+def train_steps(
+    job: Any, model: Any, optimizer: Any, batch: int, steps: range, save: Callable[[int], None], save_every: int
+) -> None:
     train, validation = job.data()
     collate = job.collate or torch.utils.data.default_collate
     own = slice(dist.get_rank(), None, dist.get_world_size())
@@ -26,12 +29,15 @@ def train_steps(job: Any, model: Any, optimizer: Any, batch: int, steps: range) 
         job.loss(model, collate(train[step * batch : (step + 1) * batch][own])).backward()
         optimizer.step()
         optimizer.zero_grad()
-        job_tasks.record("step")
+        job_tasks.record(f"step:{step + 1}")
+        if save_every and (step + 1 - steps.start) % save_every == 0:
+            save(step + 1)
     with torch.no_grad():
         print("validation loss", job.loss(model.eval(), collate(validation[own])).item())
+    save(steps.stop)
 
 
-def ddp(job: Any, batch: int, steps: int) -> None:
+def ddp(job: Any, batch: int, steps: int, save_every: int = 0) -> None:
     model = job.model()
     trained = {name: p for name, p in model.named_parameters() if p.requires_grad}
     optimizer = job.optimizer(list(trained.values()))
@@ -41,12 +47,15 @@ def ddp(job: Any, batch: int, steps: int) -> None:
         model.load_state_dict(weights, strict=False)
         optimizer.load_state_dict(state)
     wrapped = torch.nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True)
-    train_steps(job, wrapped, optimizer, batch, range(done, steps))
-    if dist.get_rank() == 0:
-        torch.save((trained, optimizer.state_dict(), steps), SAVED)
+
+    def save(step: int) -> None:
+        if dist.get_rank() == 0:
+            torch.save((trained, optimizer.state_dict(), step), SAVED)
+
+    train_steps(job, wrapped, optimizer, batch, range(done, steps), save, save_every)
 
 
-def fsdp2(job: Any, batch: int, steps: int) -> None:
+def fsdp2(job: Any, batch: int, steps: int, save_every: int = 0) -> None:
     import torch.distributed.checkpoint as dcp
     from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
     from torch.distributed.fsdp import fully_shard
@@ -67,8 +76,11 @@ def fsdp2(job: Any, batch: int, steps: int) -> None:
         dcp.load(saved, checkpoint_id=SAVED)
         set_state_dict(model, optimizer, model_state_dict=saved["model"], optim_state_dict=saved["optimizer"])
         done = saved["step"]
-    train_steps(job, model, optimizer, batch, range(done, steps))
-    dcp.save(state_at(steps), checkpoint_id=SAVED)
+
+    def save(step: int) -> None:
+        dcp.save(state_at(step), checkpoint_id=SAVED)
+
+    train_steps(job, model, optimizer, batch, range(done, steps), save, save_every)
 
 
 def trainer(job: Any, batch: int, steps: int, sampling: str = "sequential", micro_batches: int = 1) -> None:
@@ -76,7 +88,7 @@ def trainer(job: Any, batch: int, steps: int, sampling: str = "sequential", micr
     model = job.model()
     model.register_forward_pre_hook(job_tasks.record_forward)
     optimizer = job.optimizer([p for p in model.parameters() if p.requires_grad])
-    optimizer.register_step_post_hook(lambda *_: job_tasks.record("step"))
+    optimizer.register_step_post_hook(lambda *_: job_tasks.record(f"step:{loop.state.global_step + 1}"))
     arguments = transformers.TrainingArguments(
         str(SAVED),
         use_cpu=True,
@@ -112,13 +124,13 @@ def trainer_rebalanced(job: Any, batch: int, steps: int) -> None:
 
 
 def main() -> None:
-    arm, task, batch, steps = sys.argv[1:]
+    arm, task, *numbers = sys.argv[1:]
     # After a restart, torchrun's store still holds the addresses of the dead workers.
     store, rank, world = next(dist.rendezvous("env://"))
     store = dist.PrefixStore(os.environ["TORCHELASTIC_RESTART_COUNT"], store)
     dist.init_process_group("gloo", store=store, rank=rank, world_size=world)
     torch.manual_seed(0)
-    globals()[arm](getattr(job_tasks, task)(), int(batch), int(steps))
+    globals()[arm](getattr(job_tasks, task)(), *map(int, numbers))
     dist.barrier()
     dist.destroy_process_group()
 
