@@ -229,8 +229,8 @@ def test_patterns_that_missed_the_goal_are_predicted_only_if_exact(curves: dict,
     [
         (30, "The speedup over one process is 3x.", "quick"),
         (11.7, "1.17x, which these runs are too short or too noisy to confirm", "quick"),
-        (11, "That gain is within the noise", "one process"),
-        (5, "Use one process: it reaches accuracy 0.8 in 5 s, and the fastest pattern, quick, in 10 s.", "one process"),
+        (11, "Any gain is within the noise", "one process"),
+        (5, "Use one process: it reaches accuracy 0.8 in 5 s, and the best pattern, quick, reaches", "one process"),
     ],
 )
 def test_distributing_is_recommended_only_if_it_pays(alone_s, said, leader):

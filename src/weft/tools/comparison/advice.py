@@ -11,6 +11,7 @@ import msgspec
 from weft.report.formatting import format_bytes, format_count, format_metric, format_seconds, format_share
 from weft.report.measurement import Goal
 from weft.tools.comparison.goal import is_meaningless
+from weft.tools.comparison.noise import metric_noise
 from weft.tools.comparison.results import Advice, Row, Spread
 
 MIN_NOISE = 0.05  # as a fraction of the time to the goal
@@ -27,18 +28,61 @@ class Contender(NamedTuple):
     seconds: Spread
     examples: float
     settled_s: float = 0.0  # when the metric last regained the goal, if it fluctuates around it
+    near_s: float = math.inf  # when the metric came within its noise of the goal
+    has_missed: bool = False  # if so, the other fields also describe when it came that near
+
+    @property
+    def timing_noise(self) -> float:
+        """The run-to-run variation of the time to the goal, as a fraction of that time."""
+        if len(self.row.trials) < 2:
+            return SINGLE_RUN_NOISE + NOISE_S / max(self.seconds.middle, NOISE_S)
+        return max(MIN_NOISE, ratio(self.seconds.high - self.seconds.low, self.seconds.middle))
 
     @property
     def noise(self) -> float:
-        """The run-to-run variation of the time to the goal, as a fraction of that time."""
-        of_curve = self.settled_s / max(self.seconds.middle, 1e-9) - 1
-        if len(self.row.trials) < 2:
-            return max(of_curve, SINGLE_RUN_NOISE + NOISE_S / max(self.seconds.middle, NOISE_S))
-        return max(of_curve, MIN_NOISE, (self.seconds.high - self.seconds.low) / max(self.seconds.middle, 1e-9))
+        return max(self.timing_noise, ratio(self.settled_s, self.seconds.middle) - 1)
+
+    def arrival(self, goal: Goal) -> str:
+        verb = "comes within the noise of" if self.has_missed else "reaches"
+        return f"{verb} {goal} in {format_seconds(self.seconds.middle)}"
 
 
-def contender(row: Row, goal: Goal) -> Contender:
-    return Contender(row, row.seconds_to(goal), row.examples_to(goal).middle, row.seconds_to_settle(goal))
+def ratio(value: float, reference: float) -> float:
+    return value / max(reference, 1e-9)
+
+
+def contender(row: Row, goal: Goal, margin: float = 0.0) -> Contender:
+    """Measure a row against the goal, which it may miss by ``margin``."""
+    near = msgspec.structs.replace(goal, value=goal.value - goal.sign * margin)
+    has_missed = not math.isfinite(row.seconds_to(goal).high)
+    met = near if has_missed else goal
+    near_s = row.seconds_to(near).middle
+    return Contender(
+        row, row.seconds_to(met), row.examples_to(met).middle, row.seconds_to_settle(met), near_s, has_missed
+    )
+
+
+def is_tied(first: Contender, other: Contender, max_timing_noise: float = math.inf) -> bool:
+    """Return True if noise can explain the lead of ``first``.
+
+    The metric's noise can explain why it needed fewer examples, but not a higher throughput.
+    """
+    tolerated = 1 + min(max(first.timing_noise, other.timing_noise), max_timing_noise)
+    lead = ratio(other.near_s, first.near_s)
+    if not other.has_missed:
+        lead = min(lead, ratio(other.seconds.middle, first.seconds.middle))
+    may_be_luck = other.near_s <= max(tolerated * first.seconds.middle, first.settled_s)
+    return lead <= tolerated or (may_be_luck and throughput(first.row) <= tolerated * throughput(other.row))
+
+
+def break_tie(tied: Sequence[Row], text: str) -> Advice:
+    """Recommend the simplest exact row, or the first one if none is exact."""
+    exact = [row for row in tied if row.is_exact]
+    winner = min(exact, key=lambda row: (row.pattern != "allreduce", len(row.options)), default=tied[0])
+    if exact:
+        text += f" Use {winner.entry}, the simplest exact pattern in this tie."
+    runner_up = next(row for row in tied if row is not winner)
+    return Advice(winner=winner.entry, text=text, runner_up=runner_up.entry, is_close=True)
 
 
 def contradiction(leader: Row, other: Row, goal: Goal) -> str:
@@ -67,13 +111,15 @@ def advise(rows: Sequence[Row], goal: Goal | None) -> Advice:
     if is_meaningless(measured, goal):
         return Advice(
             winner="",
-            text=f"No pattern is recommended, because none improved {goal.metric} after its first evaluation. "
-            "Change the number of steps or the learning rate, or set --target on another metric.",
+            text=f"No pattern is recommended, because none improved {goal.metric} by more than its noise after the "
+            "first evaluation. Change the budget or the learning rate, validate on more data, or set --target.",
         )
-    racers = [contender(row, goal) for row in measured]
-    arrived = sorted((r for r in racers if math.isfinite(r.seconds.high)), key=lambda r: r.seconds.middle)
-    if not arrived:
+    margin = metric_noise(measured, goal)
+    racers = [contender(row, goal, margin) for row in measured]
+    if all(racer.has_missed for racer in racers):
         return Advice(winner="", text=describe_missed_goal(measured, goal))
+    arrived = [racer for racer in racers if math.isfinite(racer.seconds.high)]
+    arrived.sort(key=lambda racer: (racer.has_missed, racer.seconds.middle))
     advice = _rank(arrived, measured, goal)
     # The default goal can get harder after a pattern was stopped, so the winner may have needed more time than the
     # stopped pattern was given.
@@ -98,12 +144,10 @@ def advise_by_throughput(rows: Sequence[Row], is_script: bool = True) -> Advice:
     text = f"{first.entry} has the highest throughput, {format_count(throughput(first))} examples/s"
     if others:
         text += f", and {others[0].entry} is next with {format_count(throughput(others[0]))}"
-    is_close = bool(others) and throughput(first) < (1 + SINGLE_RUN_NOISE) * throughput(others[0])
-    if is_close:
-        text += ", a difference that may be noise"
-    runner_up = others[0].entry if others else ""
     why = NO_QUALITY if is_script else NOT_VALIDATED
-    return Advice(winner=first.entry, text=f"{text}. {why}", runner_up=runner_up, is_close=is_close)
+    if tied := [row for row in others if throughput(first) < (1 + SINGLE_RUN_NOISE) * throughput(row)]:
+        return break_tie([first, *tied], f"{text}, a difference that may be noise. {why}")
+    return Advice(winner=first.entry, text=f"{text}. {why}", runner_up=others[0].entry if others else "")
 
 
 def throughput(row: Row) -> float:
@@ -127,67 +171,87 @@ def against_baseline(
             return advice
         speedup = throughput(winner) / max(throughput(baseline), 1e-9)
         noise = SINGLE_RUN_NOISE
+        pays = max(throughput(row) for row in rows if row.trials) > (1 + noise) * throughput(baseline)
         baseline_rate, winner_rate = (
             f"trains on {format_count(throughput(row))} examples/s" for row in (baseline, winner)
         )
-        facts = f"it {baseline_rate}, and the fastest pattern, {winner.entry}, {winner_rate}"
+        facts = f"it {baseline_rate}, and the best pattern, {winner.entry}, {winner_rate}"
         caveat = f" {NO_QUALITY if is_script else NOT_VALIDATED}"
     else:
-        alone = contender(baseline, goal)
+        margin = metric_noise([*rows, baseline], goal) if winner else 0.0
+        alone = contender(baseline, goal, margin)
         caveat = ""
         if not math.isfinite(alone.seconds.high):
             more = " One process does not reach that goal within the budget." if winner else ""
             return msgspec.structs.replace(advice, text=advice.text + more)
         speedup = 0.0
+        pays = False
         noise = alone.noise
-        facts = f"it reaches {goal} in {format_seconds(alone.seconds.middle)}, and "
+        facts = f"it {alone.arrival(goal)}, and "
         if winner is None:
             facts += "no pattern reaches that goal within the budget"
         else:
-            best = contender(winner, goal)
-            speedup = alone.seconds.middle / max(best.seconds.middle, 1e-9)
+            best = contender(winner, goal, margin)
+            leaders = [contender(row, goal, margin) for row in rows if row.entry in advice.leaders]
+            pays = not all(is_tied(leader, alone, SINGLE_RUN_NOISE) for leader in leaders)
+            speedup = ratio(alone.seconds.middle, best.seconds.middle)
+            if alone.has_missed or best.has_missed:
+                speedup = ratio(alone.near_s, best.near_s)
             noise = max(noise, best.noise)
-            facts += f"the fastest pattern, {winner.entry}, in {format_seconds(best.seconds.middle)}"
+            facts += f"the best pattern, {winner.entry}, {best.arrival(goal)}"
             if speedup > 1 and (evidence := contradiction(winner, baseline, goal)):
                 return msgspec.structs.replace(advice, text=f"Use one process: it {evidence}.", use_one_process=True)
-    if speedup > 1 + min(noise, SINGLE_RUN_NOISE):
+    if pays and speedup > 1:
         doubt = ", which these runs are too short or too noisy to confirm" if speedup <= 1 + noise else ""
         text = f"{advice.text} The speedup over one process is {speedup:.3g}x{doubt}."
         return msgspec.structs.replace(advice, text=text)
-    why = "That gain is within the noise" if speedup > 1 else "Distributing does not pay here"
+    why = "Any gain is within the noise" if pays or speedup > 1 else "Distributing does not pay here"
     return msgspec.structs.replace(advice, text=f"Use one process: {facts}. {why}.{caveat}", use_one_process=True)
 
 
-def _rank(arrived: Sequence[Contender], measured: Sequence[Row], goal: Goal) -> Advice:
-    """Recommend the fastest pattern, or report a tie if its lead over the runner-up is within the noise.
+def with_shortfall(advice: Advice, rows: Sequence[Row], goal: Goal | None) -> Advice:
+    """Add by how much the recommended row ends worse than the best one. ``rows`` include the single process."""
+    if goal is None or not advice.leaders:
+        return advice
+    ends = {row.entry: end for row in rows if math.isfinite(end := row.at_end(goal.metric).middle)}
+    chosen = advice.leaders[0]
+    best = max(ends, key=lambda entry: goal.sign * ends[entry], default=chosen)
+    if chosen not in ends or format_metric(ends[chosen]) == format_metric(ends[best]):
+        return advice
+    gap = abs(ends[chosen] - ends[best])
+    text = f"{advice.text} The final {goal.metric} of {chosen} is {gap:.3g} worse than that of {best}"
+    text += ", which is within the noise." if gap <= metric_noise(rows, goal) else "."
+    return msgspec.structs.replace(advice, text=text)
 
-    ``arrived`` holds the patterns that reached the goal, fastest first.
+
+def _rank(arrived: Sequence[Contender], measured: Sequence[Row], goal: Goal) -> Advice:
+    """Recommend the fastest pattern, or report a tie if its lead over another one is within the noise.
+
+    ``arrived`` holds the patterns that reached the goal, fastest first, and then those that nearly did.
     """
     first, *others = arrived
-    text = f"Use {first.row.entry}: it reaches {goal} in {format_seconds(first.seconds.middle)}"
-    if not others:
+    tied = [other for other in others if is_tied(first, other)]
+    tied_rows = [each.row for each in (first, *tied)]
+    if better := [other.row for other in others if contradiction(first.row, other.row, goal)]:
+        evidence = contradiction(first.row, better[0], goal)
+        return break_tie([*better, *tied_rows], f"Too close to call: {better[0].entry} {evidence}.")
+    if tied:
+        second = tied[0]
+        why = "This difference is within the noise of the times and the metric."
+        if min(len(first.row.trials), len(second.row.trials)) < 2 and not second.has_missed:
+            why = "With a single run, this difference may be noise. Use --rounds 3 to find out."
+        facts = f"{first.row.entry} {first.arrival(goal)}, and {second.row.entry} {second.arrival(goal)}"
+        return break_tie(tied_rows, f"Too close to call: {facts}. {why}")
+
+    text = f"Use {first.row.entry}: it {first.arrival(goal)}"
+    if all(other.has_missed for other in others):
         alone = "" if len(measured) == 1 else ", and no other pattern reaches that goal within the budget"
         if any(row.stopped for row in measured):
             alone = ", and no other pattern reached that goal before it finished or was stopped"
         return Advice(winner=first.row.entry, text=f"{text}{alone}.")
-    for other in others:
-        if evidence := contradiction(first.row, other.row, goal):
-            text = f"Too close to call: {other.row.entry} {evidence}."
-            return Advice(winner=other.row.entry, text=text, runner_up=first.row.entry, is_close=True)
     second = others[0]
-    speedup = second.seconds.middle / max(first.seconds.middle, 1e-9)
+    speedup = ratio(second.seconds.middle, first.seconds.middle)
     runner_up_time = format_seconds(second.seconds.middle)
-    if speedup - 1 <= max(first.noise, second.noise):
-        why = (
-            "With a single run, this difference may be noise. Use --rounds 3 to find out."
-            if min(len(first.row.trials), len(second.row.trials)) < 2
-            else "This difference is within the run-to-run noise."
-        )
-        text = (
-            f"Too close to call: {first.row.entry} reaches {goal} in {format_seconds(first.seconds.middle)} "
-            f"and {second.row.entry} in {runner_up_time}. {why}"
-        )
-        return Advice(winner=first.row.entry, text=text, runner_up=second.row.entry, is_close=True)
     text += (
         f", {speedup:.3g}x faster than the runner-up, {second.row.entry} ({runner_up_time}). {reason(first, second)}"
     )

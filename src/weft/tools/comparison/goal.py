@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
+from statistics import median
 from typing import cast
 
 from weft.errors import ConfigError
 from weft.report.measurement import Direction, Goal
+from weft.tools.comparison.noise import metric_noise
 from weft.tools.comparison.results import Row, Spread
 
 NEAR = 0.1  # the default goal falls short of the best value by this fraction of the best pattern's progress
 NEAR_FINAL = 0.02  # or by this fraction of the value itself, if it was measured only once
+MIN_PROGRESS = 2.5  # in multiples of the metric's noise; a gain that does not last must be twice as large
 
 
 def parse_target(text: str) -> tuple[str, str, float]:
@@ -89,12 +92,12 @@ def _gains(rows: Sequence[Row], goal: Goal) -> list[list[float]]:
 
 
 def is_meaningless(rows: Sequence[Row], goal: Goal) -> bool:
-    """Return True if the goal was chosen automatically and no trial got better after its first evaluation.
+    """Return True if the goal was chosen automatically and no trial improved on its first evaluation beyond noise.
 
     The time to reach such a goal says nothing about how fast a pattern learns.
     """
-    gains = _gains(rows, goal)
-    return not goal.asked and bool(gains) and all(max(each) <= 0 for each in gains)
+    progress = [max(median(gains[len(gains) // 2 :]), max(gains) / 2) for gains in _gains(rows, goal)]
+    return not goal.asked and bool(progress) and max(progress) <= MIN_PROGRESS * metric_noise(rows, goal)
 
 
 def goal_warnings(rows: Sequence[Row], goal: Goal | None) -> list[str]:
@@ -116,7 +119,7 @@ def goal_warnings(rows: Sequence[Row], goal: Goal | None) -> list[str]:
     firsts = [curve[0] for row in rows for curve in row.curves(goal.metric)]
     if is_meaningless(rows, goal):
         warnings.append(
-            f"No pattern improved {goal.metric} after its first evaluation, so the times say nothing about learning."
+            f"No pattern improved {goal.metric} by more than its noise, so the times say nothing about learning."
         )
     elif firsts and (gains or goal.asked) and all(map(goal.is_reached, firsts)):
         remedy = "Set a harder --target" if goal.asked else "Train for more steps"

@@ -90,7 +90,7 @@ class ComparisonPage:
         """The title of the main chart. It states the result, because the chart is often shared on its own."""
         advice = self.found.advice
         goal = self.found.goal
-        if goal and is_meaningless(self.measured, goal):
+        if goal and not advice.leaders and is_meaningless(self.found.rows, goal):
             return f"No pattern improves {goal.metric}"
         if advice.use_one_process:
             return f"No pattern reaches {goal} clearly sooner than one process"

@@ -40,6 +40,8 @@ class Row(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     if_one_dies: str = ""
     trials: list[Trial] = []
     failure: str = ""
+    is_exact: bool = False  # whether it is known to make the same updates as one process
+    validation_examples: int = 0  # 0 if unknown
 
     @property
     def hidden_options(self) -> str:
@@ -94,9 +96,9 @@ class Advice(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """The recommendation of a comparison.
 
     Attributes:
-        winner: The fastest entry, or an empty string if none can be recommended.
+        winner: The fastest entry, or the simplest exact one that ties with it. Empty if none can be recommended.
         text: The recommendation and its reason.
-        runner_up: The second fastest entry, if another one reached the goal.
+        runner_up: The winner's closest rival, if another one reached the goal.
         is_close: Whether the difference between the two is within the measurement noise.
         use_one_process: Whether even the winner is not clearly faster than a single process.
         command: The command that follows the recommendation, or an empty string if there is none.

@@ -101,6 +101,9 @@ class ScriptTrials(Trials):
         check_script(self._spec(entry), self.hosts)
         return entry
 
+    def is_exact(self, entry: Entry) -> bool:
+        return entry.pattern in ("allreduce", "sharded") and not entry.options.keys() & {"compress", "combine"}
+
     def more_entries(self) -> list[Entry]:
         entries = super().more_entries()
         if self.is_attached:

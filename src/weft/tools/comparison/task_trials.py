@@ -79,6 +79,7 @@ class TaskTrials(Trials):
             entry = entry._replace(options={name: str(x) for name, x in fitting.items()})
             prepared = self._prepare(entry)
         self.prepared[entry.text] = prepared
+        self.validation_examples = prepared.facts.test_examples
         self.warnings += [text for text in dict.fromkeys(prepared.facts.warnings) if text not in self.warnings]
         return entry
 
@@ -89,6 +90,10 @@ class TaskTrials(Trials):
         """Return the pattern options and the settings of the entry's runs."""
         settings = self.common | ({"steps": self.steps[entry.text]} if entry.text in self.steps else {}) | more
         return ({}, settings | entry.options | {"workers": 1}) if entry.text == BASELINE else (entry.options, settings)
+
+    def is_exact(self, entry: Entry) -> bool:
+        run = self.prepared.get(entry.text)
+        return run is not None and not run.pattern.why_not_equivalent(run.facts, run.total_steps)
 
     def is_useful(self, entry: Entry) -> bool:
         return not any(TOO_SMALL in note for note in self.prepared[entry.text].plan.notes)

@@ -23,7 +23,13 @@ from weft.events import read_events
 from weft.report.measurement import Goal, Trial
 from weft.report.progress import ProgressObserver
 from weft.storage.run_folder import RunFolder
-from weft.tools.comparison.advice import advise, advise_by_throughput, against_baseline, overhead_fraction
+from weft.tools.comparison.advice import (
+    advise,
+    advise_by_throughput,
+    against_baseline,
+    overhead_fraction,
+    with_shortfall,
+)
 from weft.tools.comparison.entries import BASELINE, Entry, folder_name, parse_entry
 from weft.tools.comparison.folder import holds_finished_run, save
 from weft.tools.comparison.goal import derive_goal, goal_from_target, goal_warnings
@@ -92,6 +98,7 @@ class Trials(ABC):
     """The runner of a comparison. It plans and trains each entry, and collects the results and failures."""
 
     is_script = False
+    validation_examples = 0  # unknown for a script
 
     def __init__(
         self, asked: ComparisonRequest, network: str, hosts: str, folder: Path, watcher: Watcher, interrupts: Interrupts
@@ -136,6 +143,10 @@ class Trials(ABC):
 
     @abstractmethod
     def budget(self) -> str: ...
+
+    @abstractmethod
+    def is_exact(self, entry: Entry) -> bool:
+        """Return True if the entry makes the same updates as one process with the whole batch."""
 
     def more_entries(self) -> list[Entry]:
         """Return the entries that the first round has shown to be worth a run."""
@@ -295,6 +306,8 @@ class Trials(ABC):
             if_one_dies=self.fate(entry),
             trials=self.trials[entry.text],
             failure=self.failures.get(entry.text, ""),
+            is_exact=self.is_exact(entry),
+            validation_examples=self.validation_examples,
         )
 
     def _rows(self) -> list[Row]:
@@ -307,9 +320,10 @@ class Trials(ABC):
         baseline = next((self._row(e) for e in self.entries if e.text == BASELINE), None)
         advice = advise(rows, goal) if self.metrics else advise_by_throughput(rows, self.is_script)
         advice = against_baseline(advice, rows, baseline, goal, self.is_script)
+        every = [*rows, *filter(None, [baseline])]
+        advice = with_shortfall(advice, every, goal)
         if advice.leaders:
             advice = msgspec.structs.replace(advice, command=self.command(self.entry(advice.leaders[0])))
-        every = [*rows, *filter(None, [baseline])]
         return Comparison(
             task=self.asked.task,
             task_options=self.asked.task_options,
