@@ -321,7 +321,7 @@ def _apply_measured(
         options, why = pattern.resolver.options_for_speed(facts, config)
         config = replace(config, pattern_options=config.pattern_options | options)
         pattern = registry.build(config.pattern, config.pattern_options)
-        choices = {name: str(value) for name, value in options.items()}
+        choices = {name: str(getattr(pattern, name)) for name in options}
         choices[next(iter(choices))] += f" (auto: {why})"
 
     # Choose the pipeline schedule, or restore the saved one.

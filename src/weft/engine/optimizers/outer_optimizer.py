@@ -52,9 +52,13 @@ class Outer:
         return names[0] if names else f"lr={self.lr:g} momentum={self.momentum:g} nesterov={self.nesterov}"
 
 
+#: Momentum whose first step is shorter than plain averaging's, so that it can be added to the momentum of SGD.
+DAMPED = Outer(lr=0.5, momentum=0.7, nesterov=True)
+
+
 def momentum_warnings(outer: Outer, inner: OptimizerFacts) -> list[str]:
     """Warn of outer momentum on top of SGD's. DiLoCo is designed for Adam, whose steps are bounded."""
-    if not (outer.momentum and inner.name == "SGD" and inner.has_momentum):
+    if outer == DAMPED or not (outer.momentum and inner.name == "SGD" and inner.has_momentum):
         return []
     return [
         f"Outer momentum ({outer.momentum:g}) on top of the momentum of the task's SGD can make training collapse, "

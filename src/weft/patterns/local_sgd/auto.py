@@ -1,82 +1,146 @@
-"""The choice of local SGD's options for ``every=auto``. Its limits come from the runs in docs/benchmarks.md."""
+"""The choice of local SGD's options for ``every=auto``. docs/local_sgd.md gives the reasons for its rules."""
 
 from __future__ import annotations
 
+import dataclasses
 import itertools
 import math
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple
 
 from weft.codecs.spec import NONE
 from weft.cost import LinkSpeed
-from weft.engine.facts import Facts
+from weft.engine.facts import Facts, OptimizerFacts
 from weft.engine.gradients.compression_plan import CompressionPlan
+from weft.engine.optimizers.outer_optimizer import DAMPED, Outer
 
-PERIOD = 20
 MIN_PERIOD = 5
-MIN_ROUNDS = 40  # outer momentum needs about this many full periods to pay off
+PERIOD = 10
+LONG_PERIOD = 20
+MIN_ROUNDS = 10  # a run that would have fewer gets a shorter period
+DILOCO_ROUNDS = 40  # its high momentum needs about this many long periods to pay off
+MAX_GAIN = 5.0  # the most by which outer momentum otherwise lengthens a steady step
+OUTER_LR = 0.7
+ADAM = ("Adam", "AdamW")
 FRAGMENTS = (2, 4, 1)  # more take less bandwidth each, but each has the link's latency
-#: The codecs, least lossy first, each with the longest delay that is preferable to the next, as a part of the period.
-CODECS = {NONE: 0.1, "topk:0.5:int2": 0.3, "sign": 0.3}
-MARGIN = 1.25  # for encoding, and for errors in the measurements
+MARGIN = 1.25  # for errors in the measurements
+MAX_OVERHEAD = 0.1  # the share of a step that rounds may add, for the sake of milder options
+
+
+class Codec(NamedTuple):
+    max_delay: float  # the longest that is preferable to the next codec, as a part of the period
+    s_per_byte: float  # a CPU core's approximate time to encode and decode a delta
+    is_near_lossless: bool = False
+
+
+#: The candidates, least lossy first.
+CODECS = {
+    NONE: Codec(max_delay=0.1, s_per_byte=0.0, is_near_lossless=True),
+    "int8": Codec(max_delay=0.2, s_per_byte=1e-9, is_near_lossless=True),
+    "topk:0.5:int2": Codec(max_delay=0.3, s_per_byte=30e-9),
+    "sign": Codec(max_delay=0.3, s_per_byte=2e-9),
+}
+
+
+class Schedule(NamedTuple):
+    options: dict[str, Any]
+    round_s: float  # the time to average one fragment
+    overhead_s: float  # per step, for waiting and encoding
 
 
 def choose_options(
-    given: Mapping[str, Any], facts: Facts, steps: int, workers: int, speed: LinkSpeed | None
+    given: Mapping[str, Any], facts: Facts, steps: int, workers: int, islands: int
 ) -> tuple[dict[str, Any], str]:
-    """Return the mildest options that hide a round behind computation, and the reason.
+    """Return the mildest options with which rounds add little to a step, and the reason.
 
     Args:
         given: The options that the user has set. They are kept.
+        facts: Their ``speed`` is None on one host.
         steps: The number of local steps in the run.
         workers: The number of full models' deltas in a round.
-        speed: The speed of the link, or None on one host.
+        islands: The number of models that train independently.
     """
-    shortest = max(MIN_PERIOD, given.get("fragments", 1), given.get("delay_steps", 0) + 1)
-    every = max(shortest, min(PERIOD, steps // MIN_ROUNDS))
+    preferred = LONG_PERIOD if suits_diloco(facts.optimizer, steps) else min(PERIOD, steps // MIN_ROUNDS)
+    every = max(preferred, MIN_PERIOD, given.get("fragments", 1), given.get("delay_steps", 0) + 1)
     options: dict[str, Any] = {"every": every, "compress": NONE}
     why = "rounds on one host are too fast to be worth hiding"
-    if speed is not None:
-        # A short run prefers a short period, unless that makes the workers wait. Of equal candidates, the first wins.
-        periods = (every, max(every, PERIOD))
-        codecs = [codec for codec in CODECS if facts.device == "cpu" or "topk" not in codec]  # it is packed on the CPU
-        candidates = itertools.product(periods, codecs, FRAGMENTS)
-        rated = (rate_schedule(*each, given, facts, workers, speed) for each in candidates)
-        wait_s, round_s, options = min(rated, key=lambda each: each[0])
+    if speed := facts.speed:
+        allowed_s = MAX_OVERHEAD * facts.step_s
+        candidates = schedules(every, given, facts, workers, speed)
+        options, round_s, overhead_s = min(candidates, key=lambda each: max(each.overhead_s, allowed_s))
         why = (
-            f"at {8e-6 * speed.bytes_per_s:.1f} Mbit/s, a fragment takes {1e3 * round_s:.1f} ms and a step "
+            f"at {8e-6 * speed.bytes_per_s:.1f} Mbit/s, a round takes {1e3 * round_s:.1f} ms and a step "
             f"{1e3 * facts.step_s:.1f} ms"
         )
-        if wait_s:
+        if overhead_s > allowed_s:
             why += ", so workers may still wait; a longer period and delay would hide more, but raise the loss"
     elif "alpha" in given:
         options["delay_steps"] = 1
 
-    if steps < MIN_ROUNDS * max(every, PERIOD):
-        why += "; in a run this short, allreduce with --compress auto is likely to reach a lower loss"
-    elif facts.optimizer.name in ("Adam", "AdamW"):
-        # The merge after a delay halves each outer step, which the higher rate of "streaming" makes up for.
-        is_delayed = (options | dict(given)).get("delay_steps")
-        options["outer"] = "streaming" if is_delayed else "diloco"
+    is_delayed = bool((options | dict(given)).get("delay_steps"))
+    outer = choose_outer(facts.optimizer, islands, steps, options["every"], is_delayed)
+    options["outer"] = dataclasses.asdict(outer)
     return {name: value for name, value in options.items() if name not in given}, why
+
+
+def suits_diloco(inner: OptimizerFacts, steps: int) -> bool:
+    return inner.name in ADAM and steps >= DILOCO_ROUNDS * LONG_PERIOD
+
+
+def choose_outer(inner: OptimizerFacts, islands: int, steps: int, every: int, is_delayed: bool) -> Outer:
+    """Return the outer optimizer that makes up for the shrinking of the islands' steps when they are averaged."""
+    rounds = steps / every
+    if islands == 1:
+        return Outer()
+    if suits_diloco(inner, steps) and rounds >= DILOCO_ROUNDS:
+        return Outer.presets["streaming" if is_delayed else "diloco"]
+    if inner.name == "SGD" and inner.has_momentum:
+        return DAMPED if every >= PERIOD and rounds >= MIN_ROUNDS else Outer()
+    if inner.name not in (*ADAM, "SGD"):
+        return Outer()
+
+    # Adam divides by the noise of its own batch, which is sqrt(islands) times that of the global batch. The outer
+    # optimizer lengthens a steady step by lr / (1 - momentum), but overshoots if there are few rounds.
+    gain = min(math.sqrt(islands), math.sqrt(rounds) / 2, MAX_GAIN)
+    if gain <= 1:
+        return Outer()
+    if is_delayed:  # the merge after a delay halves each outer step
+        return Outer(lr=1.0, momentum=round(1 - 0.5 / gain, 2), nesterov=True)
+    return Outer(lr=OUTER_LR, momentum=round(1 - OUTER_LR / gain, 2), nesterov=True)
+
+
+def schedules(
+    shortest: int, given: Mapping[str, Any], facts: Facts, workers: int, speed: LinkSpeed
+) -> Iterator[Schedule]:
+    """Yield the candidates, mildest first."""
+    codecs = [codec for codec in CODECS if facts.device == "cpu" or "topk" not in codec]  # it is packed on the CPU
+    for every in (shortest, max(shortest, PERIOD), max(shortest, LONG_PERIOD)):
+        if "alpha" not in given:
+            for codec in (codec for codec in codecs if CODECS[codec].is_near_lossless):
+                yield rate_schedule(every, codec, 1, {"delay_steps": 0, **given}, facts, workers, speed)
+        for codec, fragments in itertools.product(codecs, FRAGMENTS):
+            yield rate_schedule(every, codec, fragments, given, facts, workers, speed)
 
 
 def rate_schedule(
     every: int, codec: str, fragments: int, given: Mapping[str, Any], facts: Facts, workers: int, speed: LinkSpeed
-) -> tuple[float, float, dict[str, Any]]:
-    """Return the predicted wait per step, the time of a fragment's round, and the options including the delay.
+) -> Schedule:
+    """Choose a candidate's delay, and predict its cost.
 
     Args:
         every: The averaging period in steps.
-        given: The options that the user has set. They override the codec, fragments and delay in the prediction.
+        given: The options that override the codec, fragments and delay.
     """
     fragments = given.get("fragments", min(fragments, sum(p.trainable for p in facts.params)))
     round_s = round_seconds(given.get("compress", codec), fragments, facts, workers, speed)
     needed = math.ceil(MARGIN * round_s / facts.step_s) + 1  # a spare step absorbs the workers' jitter
-    delay = given.get("delay_steps", min(needed, math.ceil(CODECS[codec] * every)))
+    delay = given.get("delay_steps", min(needed, math.ceil(CODECS[codec].max_delay * every)))
     hidden_s = min(delay, every / fragments) * facts.step_s
-    wait_s = max(0.0, MARGIN * round_s - hidden_s) * fragments / every
-    return wait_s, round_s, {"every": every, "fragments": fragments, "delay_steps": delay, "compress": codec}
+    period_s = max(0.0, MARGIN * round_s - hidden_s) * fragments
+    if facts.device == "cpu" and "compress" not in given:  # encoding competes with training for the cores
+        period_s += CODECS[codec].s_per_byte * facts.trainable_bytes
+    options = {"every": every, "fragments": fragments, "delay_steps": delay, "compress": codec}
+    return Schedule(options, round_s, period_s / every)
 
 
 def round_seconds(codec: str, fragments: int, facts: Facts, workers: int, speed: LinkSpeed) -> float:

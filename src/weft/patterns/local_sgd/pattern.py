@@ -36,7 +36,7 @@ from weft.engine.pattern import CommGroup, Role
 from weft.errors import ConfigError, Incompatible
 from weft.internals.feature import Feature
 from weft.patterns.allreduce.pattern import AllReduce
-from weft.patterns.local_sgd.auto import choose_options
+from weft.patterns.local_sgd.auto import MIN_ROUNDS, choose_options
 from weft.patterns.local_sgd.costs import ISLAND, ROUNDS, LocalSGDCosts
 from weft.patterns.local_sgd.settings import LocalSGDOptions
 from weft.patterns.model_parallel.device_mesh import DATA
@@ -44,8 +44,6 @@ from weft.patterns.model_parallel.sharded import Sharded
 
 if TYPE_CHECKING:
     from weft.config import Config
-
-MIN_ROUNDS = 10  # minimum number of averaging rounds per run, unless the user sets `every`
 
 
 @dataclass(frozen=True)
@@ -407,7 +405,7 @@ class LocalSGDResolver(OptionResolver[LocalSGD]):
         given = {name: value for name, value in given.items() if value != AUTO}
         steps = config.total_steps(facts.train_examples) - pattern.local_start_step(facts)
         part, workers = pattern.averaged_part(facts, config.workers)
-        return choose_options(given, part, steps, workers, facts.speed)
+        return choose_options(given, part, steps, workers, pattern.num_islands(config.workers))
 
     def suggested_options(self, facts: Facts, config: Config) -> dict[str, Any]:
         if self.pattern.is_streaming or self.needs_speed:
