@@ -1,30 +1,20 @@
-"""Slow-network benchmark: time to the same validation loss for Weft with compression and PyTorch DDP with its hooks.
+"""Weft's mechanisms for slow networks. time_to_accuracy.py compares whole jobs with DDP.
 
-    python bench/slowlink.py [--quick | --steps-only] [--hosts 2 4] [--only PART ...] [--fresh] [--save]
+    python bench/slowlink.py [--quick] [--hosts 2 4] [--only PART ...] [--fresh] [--save]
 
-Hosts are network namespaces limited to 100 Mbit/s (weft.testing.hosts, which needs Linux and root). Each runs one
-single-threaded worker under torchrun. The task is `codelm -t size=wire`, with 25 MB of gradients and one 16-byte
-sequence per worker. All contenders use the same model, initial weights, data order, optimizer, 300-step schedule and
-validation set.
+Hosts are rate-limited network namespaces (weft.testing.hosts, which needs Linux and root). Each runs one
+single-threaded worker of `codelm` under torchrun.
 
 Parts:
-    time: Seconds from starting torchrun until the validation loss reaches that of fp32 DDP at step 150. Before that
-        step, the model is on the unigram plateau. Evaluation runs every 10 steps and is included. --quick (2 hosts,
-        about a minute) and --steps-only instead time a few steps, without startup, evaluation or sparsifier warmup.
-    losses: The loss after 300 steps with three seeds, on one host because the network does not affect it.
-    overlap: Step times with gradients sent during the backward pass or after it, in alternating turns.
-    gigabit: Like `time`, for `--compress auto` on `codelm -t size=medium --batch 2` with two hosts at 1 Gbit/s.
     ring: Weft's uncompressed TCP ring against 2(p-1)a + 2(p-1)/p n b, with a and b measured between two hosts.
+    overlap: Step times with gradients sent during the backward pass or after it, in alternating turns.
     streaming: Weft's local SGD against PowerSGD and torchft at 10 Mbit/s. Its setup and options are described below.
 
-The full benchmark takes over an hour. Finished measurements are cached in runs/slowlink, and --fresh discards them.
+Finished measurements are cached in runs/slowlink, and --fresh discards them.
 
 The last line is a JSON object:
-    vs_*: baseline seconds / Weft's seconds with the codec in OURS.
-    auto_vs_*: the same for `gigabit`. With _after_startup, both clocks start at the end of step 1.
-    bytes_ratio: DDP's bytes / Weft's bytes to reach the target, as counted by the kernel (minimum over host counts).
-    loss_gap: final validation loss / that of DDP - 1, averaged over seeds.
     formula_error: the error of the ring formula (maximum over host counts).
+    overlap_*: the step time without overlap / that with it.
 """
 
 from __future__ import annotations
@@ -37,106 +27,34 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import slowlink_streaming
-from harness import PEERS, Sample, machine, peer_python, ratio, run, save
+from harness import PEERS, Sample, machine, ratio, save
 from slowlink_runner import (
-    ENV,
     PORT,
     RATE,
-    SOURCE,
     Say,
     Setup,
-    Timed,
     environment,
-    follow,
-    peer_command,
-    read_peer,
     read_weft,
-    start_torchrun,
     start_weft,
     weft_command,
 )
 from turns import Program, in_turns
 
-from weft.events import read_events
-from weft.testing.hosts import Host, hosts, why_not
+from weft.testing.hosts import hosts, why_not
 
-STEPS, TARGET_STEP, EVAL_EVERY = 300, 150, 10
 WORLDS = (2, 4)
-SEEDS = (0, 1, 2)
-OURS = "weft powersgd:4:0"  # no warmup, which would dominate the bytes sent
-DDP, FP16 = "ddp", "ddp fp16"
-SIDES = (DDP, FP16, "ddp powersgd:4", OURS, "weft topk:0.01")
-MAY_FAIL = ("ddp powersgd:4",)  # torch's hook crashes in some setups
-PARTS = ("ring", "time", "losses", "overlap", "gigabit", "streaming")
-AUTO = "weft auto"
+PARTS = ("ring", "overlap", "streaming")
 TURNS, TURN_S = 10, 2.0
 PARTIAL = Path(__file__).parent.parent / "runs" / "slowlink"
 OVERLAP = (("1gbit", "small", 8, "none"), ("100mbit", "small", 8, "int8"), ("1gbit", "medium", 1, "int8"))
 RING_NUMEL = 6_250_000  # 25 MB
-GIGABIT = Setup(2, "1gbit", "medium", test_windows=8)  # evaluation must not dominate the time
-
-
-# -- running one contender
-
-
-def on_hosts(
-    side: str, setup: Setup, steps: int, until_step: int, until_loss: float = float("-inf"), eval_every: int = 0
-) -> Timed:
-    """Run one contender until it reaches ``until_loss`` or ``until_step``. ``steps`` is the length of its schedule."""
-    world, eval_every = setup.world, eval_every or until_step
-    with ExitStack() as at_end:
-        folder = Path(at_end.enter_context(tempfile.TemporaryDirectory(prefix="weft-bench-")))
-        members = at_end.enter_context(hosts(world, rate=setup.rate))
-        launch = start(side, setup, members, folder, steps, until_step, until_loss, eval_every)
-        timed = follow(side, members, launch, folder, until_step, until_loss)
-        if side == AUTO and not timed.failed:
-            timed.codec = json.loads((folder / "run" / "plan.json").read_text())["choices"]["compress"].split()[0]
-    if timed.failed and side not in MAY_FAIL:
-        raise SystemExit(f"{side} on {world} hosts failed: {timed.failed}")
-    return timed
-
-
-def start(
-    side: str,
-    setup: Setup,
-    members: Sequence[Host],
-    folder: Path,
-    steps: int,
-    until_step: int,
-    until_loss: float,
-    eval_every: int,
-) -> Iterator[subprocess.Popen[bytes]]:
-    compress = side.partition(" ")[2] or "none"
-    if side.startswith("weft"):
-        return start_weft(weft_command(compress, setup, steps, eval_every), members, folder)
-    command = [*peer_command(compress, setup, steps, until_step, eval_every), f"--until-loss={until_loss}"]
-    return start_torchrun(peer_python(), command, members, folder)
-
-
-# -- losses at equal steps
-
-
-def final_loss(side: str, world: int, seed: int) -> float:
-    """Train for all steps on this host, and return the final validation loss."""
-    compress = side.partition(" ")[2] or "none"
-    if side.startswith("weft"):
-        with tempfile.TemporaryDirectory(prefix="weft-bench-") as folder:
-            place = Path(folder) / "run"
-            command = [sys.executable, "-m", "weft", *weft_command(compress, Setup(world), STEPS, STEPS, seed)]
-            run([*command, "--workers", str(world), "--run-dir", str(place), "--json"], env={"PYTHONPATH": SOURCE})
-            return float(next(e.values["loss"] for e in read_events(place / "events.jsonl") if e.kind == "eval"))
-    launcher = [peer_python(), "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", str(world)]
-    env = {key: value for key, value in ENV.items() if key != "GLOO_SOCKET_IFNAME"}
-    said = run([*launcher, *peer_command(compress, Setup(world), STEPS, STEPS, STEPS, seed)], env=env)
-    return float(json.loads(said.splitlines()[-1])["loss"])
 
 
 # -- ring
@@ -242,11 +160,9 @@ class Kept:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--quick", action="store_true", help="step times only, on 2 hosts, uncached (about a minute)")
-    parser.add_argument("--steps-only", action="store_true", help="time steps, not full runs (noted in the output)")
+    parser.add_argument("--quick", action="store_true", help="smoke test of ring, or of --only streaming")
     parser.add_argument("--hosts", type=int, nargs="+", choices=WORLDS, default=WORLDS)
     parser.add_argument("--only", nargs="+", choices=PARTS, default=PARTS)
-    parser.add_argument("--sides", nargs="+", choices=SIDES, default=SIDES, help="contenders to time now (cached)")
     parser.add_argument("--fresh", action="store_true", help="discard the measurements cached in runs/slowlink")
     parser.add_argument("--save", action="store_true", help="write bench/results")
     parser.add_argument("--ring-member", nargs=2, metavar=("RANK", "ADDRESSES"), help=argparse.SUPPRESS)
@@ -272,21 +188,13 @@ def main() -> None:
     if args.quick and args.only == ["streaming"]:
         figures = slowlink_streaming.report(args, lambda name, measure: measure(), say)
     elif args.quick:
-        figures = steps_only([2], (DDP, FP16, OURS), (4, 20), lambda name, measure: measure(), say)
+        figures = report_ring([2], lambda name, measure: measure(), say)
     else:
         kept = Kept(say)
         if "ring" in args.only:
             figures |= report_ring(args.hosts, kept, say)
-        if "time" in args.only and args.steps_only:
-            figures |= steps_only(args.hosts, args.sides, (8, 40), kept, say)
-        elif "time" in args.only:
-            figures |= end_to_end(args.hosts, args.sides, kept, say)
         if "overlap" in args.only:
             figures |= report_overlap(kept, say)
-        if "gigabit" in args.only:
-            figures |= report_gigabit(kept, say)
-        if "losses" in args.only:
-            figures |= report_losses(args.hosts, args.sides, kept, say)
         if "streaming" in args.only:
             figures |= slowlink_streaming.report(args, kept, say)
     if args.save:
@@ -308,104 +216,18 @@ def report_ring(worlds: Sequence[int], kept: Callable[..., Any], say: Say) -> di
     return {"formula_error": round(max(errors), 4)}
 
 
-def race(
-    setup: Setup, sides: Sequence[str], name: str, kept: Callable[..., Any], say: Say
-) -> tuple[dict[str, Timed], float]:
-    """Run DDP for TARGET_STEP steps, and the others until they reach its loss. Return the runs and that loss."""
-    found: dict[str, Timed] = {}
-    target = float("-inf")
-
-    def measure(side: str) -> dict[str, Any]:
-        return asdict(on_hosts(side, setup, STEPS, TARGET_STEP if side == DDP else STEPS, target, EVAL_EVERY))
-
-    for side in dict.fromkeys([DDP, *sides]):
-        found[side] = timed = Timed(**kept(f"{name} {side}", partial(measure, side)))
-        if side == DDP:
-            target = next(loss for step, _, loss in timed.marks if step == TARGET_STEP and loss is not None)
-        say(describe(timed, target))
-    return found, target
-
-
-def end_to_end(worlds: Sequence[int], sides: Sequence[str], kept: Callable[..., Any], say: Say) -> dict[str, float]:
-    figures: dict[str, float] = {}
-    ratios = []
-    for world in worlds:
-        found, target = race(Setup(world), sides, f"time {world}", kept, say)
-        base = found[DDP].seconds_to(target)  # validation loss is noisy, so DDP may reach the target earlier
-        assert base is not None
-        for side, timed in found.items():
-            seconds = timed.seconds_to(target)
-            if not side.startswith("weft") or timed.failed or seconds is None:
-                continue
-            name = "" if side == OURS else f"_{side.split(' ', 1)[1].partition(':')[0]}"
-            figures[f"vs_ddp_{world}hosts{name}"] = round(base / seconds, 2)
-            if FP16 in found and (fp16 := found[FP16].seconds_to(target)) is not None:
-                figures[f"vs_fp16_{world}hosts{name}"] = round(fp16 / seconds, 2)
-            if side == OURS:
-                ratios.append(found[DDP].bytes_to(target) / timed.bytes_to(target))
-    if ratios:
-        figures["bytes_ratio"] = round(min(ratios), 1)
-    return figures
-
-
-def describe(timed: Timed, target: float) -> str:
-    head = f"{timed.world} hosts, {timed.side}{f' ({timed.codec})' * bool(timed.codec)}: "
-    if timed.failed:
-        return head + "failed, " + timed.failed.strip().splitlines()[-1][:200]
-    seconds = timed.seconds_to(target)
-    step, _, loss = timed.marks[-1]
-    reached = (
-        f"{seconds:.1f} s to {target:.4f}, step {step}" if seconds is not None else f"not at {target:.4f} ({loss})"
-    )
-    return (
-        f"{head}{reached}; first step after {timed.marks[0][1]:.1f} s, {timed.step_s(1):.3f} s a step (median), "
-        f"{timed.bytes_per_step / 1e6:.2f} MB a step from each host"
-    )
-
-
-def steps_only(
-    worlds: Sequence[int], sides: Sequence[str], steps: tuple[int, int], kept: Callable[..., Any], say: Say
-) -> dict[str, float]:
-    """Time steps only, using the second half. ``steps`` is the count for (baselines, Weft), as Weft's are shorter."""
-    say("steps only: no start-up, no evaluation, no warm-up; not the time to a loss")
-    figures: dict[str, float] = {}
-    for world in worlds:
-        found: dict[str, float] = {}
-        for side in sides:
-            num = steps[side.startswith("weft")]
-            timed = Timed(
-                **kept(
-                    f"steps {world} {side}",
-                    lambda side=side, num=num, world=world: asdict(on_hosts(side, Setup(world), num, num)),
-                )
-            )
-            if timed.failed:
-                say(describe(timed, 0.0))
-                continue
-            found[side] = timed.step_s(num // 2)
-            say(
-                f"{world} hosts, {side}: {found[side]:.3f} s a step, {timed.bytes_per_step / 1e6:.2f} MB from each host"
-            )
-        for side in (s for s in found if s.startswith("weft")):
-            name = "" if side == OURS else f"_{side.split(' ', 1)[1].partition(':')[0]}"
-            for peer, short in ((DDP, "ddp"), (FP16, "fp16")):
-                if peer in found:
-                    figures[f"steps_vs_{short}_{world}hosts{name}"] = round(found[peer] / found[side], 2)
-    return figures
-
-
 def steps_in_turns(contenders: Sequence[tuple[str, Setup]], warmup: int = 3) -> list[list[float]]:
     """Return each contender's step time in each turn. Every contender has its own hosts."""
     with ExitStack() as at_end:
 
-        def program(side: str, setup: Setup) -> Program:
+        def program(codec: str, setup: Setup) -> Program:
             folder = Path(at_end.enter_context(tempfile.TemporaryDirectory(prefix="weft-bench-")))
             members = at_end.enter_context(hosts(setup.world, rate=setup.rate))
             setup = setup._replace(options=(*setup.options, "--deadline", "900"))  # it is frozen between turns
-            read = read_weft if side.startswith("weft") else read_peer
+            command = weft_command(codec, setup, steps=10_000, eval_every=10_000)
             return Program(
-                lambda: list(start(side, setup, members, folder, 10_000, 10_000, float("-inf"), 10_000)),
-                lambda: [(at, step) for step, at, _ in read(folder)],
+                lambda: list(start_weft(command, members, folder)),
+                lambda: [(at, step) for step, at, _ in read_weft(folder)],
             )
 
         return in_turns([program(*each) for each in contenders], warmup, TURNS, TURN_S)
@@ -415,49 +237,13 @@ def report_overlap(kept: Callable[..., Any], say: Say) -> dict[str, float]:
     """Compare Weft with and without overlapping communication and the backward pass."""
     figures: dict[str, float] = {}
     for rate, size, share, codec in OVERLAP:
-        pair = [(f"weft {codec}", Setup(2, rate, size, share, ("-o", f"overlap={each}"))) for each in ("off", "on")]
+        pair = [(codec, Setup(2, rate, size, share, ("-o", f"overlap={each}"))) for each in ("off", "on")]
         off, on = map(Sample, kept(f"overlap {rate} {size} {codec}", partial(steps_in_turns, pair)))
         figures[f"overlap_{size}_{rate}_{codec}"] = round(ratio(off, on).median, 3)
         say(
             f"2 hosts at {rate}, {size}, {share} sequences each, compress={codec}: {off.text(1, ' s', 3)} per step, "
             f"with overlap {on.text(1, ' s', 3)}, speedup {ratio(off, on).text()}"
         )
-    return figures
-
-
-def report_gigabit(kept: Callable[..., Any], say: Say) -> dict[str, float]:
-    """Compare the time to a loss of `--compress auto` with that of DDP and its hooks."""
-    say(f"2 hosts at {GIGABIT.rate}, {GIGABIT.size}, {GIGABIT.share} sequence each")
-    found, target = race(GIGABIT, (AUTO, FP16, "ddp powersgd:4"), "gigabit", kept, say)
-    ours, figures = found.pop(AUTO), {}
-    for side, timed in found.items():
-        if (seconds := ours.seconds_to(target)) and (theirs := timed.seconds_to(target)):
-            name = f"auto_vs_{side.split()[-1].partition(':')[0]}"
-            figures[name] = round(theirs / seconds, 2)
-            figures[f"{name}_after_startup"] = round((theirs - timed.marks[0][1]) / (seconds - ours.marks[0][1]), 2)
-    return figures
-
-
-def report_losses(worlds: Sequence[int], sides: Sequence[str], kept: Callable[..., Any], say: Say) -> dict[str, float]:
-    figures: dict[str, float] = {}
-    for side in (s for s in sides if s.startswith("weft")):
-        gaps = []
-        for world in worlds:
-            ends = {
-                who: [
-                    kept(f"loss {world} {who} {seed}", lambda w=who, n=world, s=seed: final_loss(w, n, s))
-                    for seed in SEEDS
-                ]
-                for who in (DDP, side)
-            }
-            means = {who: statistics.mean(losses) for who, losses in ends.items()}
-            gaps.append(means[side] / means[DDP] - 1)
-            say(
-                f"after {STEPS} steps, {world} workers, {len(SEEDS)} seeds: {side} {means[side]:.4f}, DDP {means[DDP]:.4f}: "
-                f"{gaps[-1]:+.2%}"
-            )
-        name = "" if side == OURS else f"_{side.split(' ', 1)[1].partition(':')[0]}"
-        figures[f"loss_gap{name}"] = round(max(gaps), 4)
     return figures
 
 

@@ -1,9 +1,11 @@
-"""The runner of slowlink.py, which starts a contender with torchrun on virtual hosts and records its progress."""
+"""Starts a benchmark's contender with torchrun on virtual hosts, and records its progress."""
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
+import re
 import statistics
 import subprocess
 import sys
@@ -14,6 +16,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
+import psutil
 from harness import PEERS
 
 import weft
@@ -28,6 +31,7 @@ ENV = {
     "PYTHONPATH": SOURCE,
     "GLOO_SOCKET_IFNAME": "eth0",
     "TORCHFT_USE_OTEL": "false",
+    "HF_HUB_DISABLE_TELEMETRY": "1",
     "RUST_LOG": "error",
 }
 PORT = 29400
@@ -57,14 +61,10 @@ class Timed:
     counted_from: int = 1
     sent_before: float = 0.0  # the same up to that step, including startup
     failed: str = ""
-    codec: str = ""  # the choice of --compress auto
+    peak_bytes: int = 0  # the most resident memory that one process has had
 
     def seconds_to(self, loss: float) -> float | None:
         return next((s for _, s, held_out in self.marks if held_out is not None and held_out <= loss), None)
-
-    def bytes_to(self, loss: float) -> float:
-        steps = next(step for step, _, held_out in self.marks if held_out is not None and held_out <= loss)
-        return self.bytes_per_step * (steps - 1)
 
     def step_s(self, after: int) -> float:
         """Return the median step time from step ``after`` on. Steps that were reported together use their mean."""
@@ -101,10 +101,12 @@ def follow(
     until_step: int,
     until_loss: float,
     poll_s: float = 0.05,
+    metric: str = "loss",
 ) -> Timed:
     """Start the processes of ``launch``, and follow them until an evaluation reaches ``until_step`` or ``until_loss``.
 
-    The workers write the timestamps, so ``poll_s`` affects only when the byte counters are read.
+    The workers write the timestamps, so ``poll_s`` affects only when the byte counters are read. ``metric`` can name
+    another validation metric that falls, to take the place of the loss.
     """
     timed = Timed(side, len(members))
     read = read_weft if side.startswith("weft") else read_peer
@@ -115,7 +117,7 @@ def follow(
     while True:
         time.sleep(poll_s)
         exit_codes = [process.poll() for process in processes]
-        new = [(step, at - begun, loss) for step, at, loss in read(folder)[len(timed.marks) :]]
+        new = [(step, at - begun, loss) for step, at, loss in read(folder, metric)[len(timed.marks) :]]
         if new:
             last_progress = time.time()
             sent = statistics.mean(bytes_sent(process.pid) for process in idle)
@@ -124,6 +126,7 @@ def follow(
                 timed.sent_before = sent
             timed.sent = sent - timed.sent_before
             timed.marks += new
+            timed.peak_bytes = max([timed.peak_bytes, *peak_memories(processes)])
         if any(is_over(mark, until_step, until_loss) for mark in new):
             return timed
         if timed.marks and time.time() - last_printed > 15:
@@ -135,6 +138,15 @@ def follow(
             why = f"exit {exit_codes}" if exited else f"no step for {SILENCE_S:g} s"
             timed.failed = f"{why}: {(folder / 'err-0').read_text()[-5000:]}"
             return timed
+
+
+def peak_memories(launchers: Sequence[subprocess.Popen[bytes]]) -> Iterator[int]:
+    """Yield the peak resident bytes of the launchers' running descendants."""
+    for launcher in launchers:
+        with contextlib.suppress(psutil.Error, OSError):  # a process has just exited
+            for child in psutil.Process(launcher.pid).children(recursive=True):
+                status = Path(f"/proc/{child.pid}/status").read_text()
+                yield from (1024 * int(kib) for kib in re.findall(r"VmHWM:\s+(\d+)", status))
 
 
 def is_over(mark: tuple[int, float, float | None], until_step: int, until_loss: float) -> bool:
@@ -179,7 +191,7 @@ def environment() -> dict[str, str]:
     return dict(os.environ) | ENV
 
 
-def read_weft(folder: Path) -> list[tuple[int, float, float | None]]:
+def read_weft(folder: Path, metric: str = "loss") -> list[tuple[int, float, float | None]]:
     path = folder / "run" / "events.jsonl"
     if not path.exists():
         return []
@@ -188,14 +200,14 @@ def read_weft(folder: Path) -> list[tuple[int, float, float | None]]:
         if event.kind == "ticks" and event.member == 0:
             marks.append((event.values["last"], event.time, None))
         elif event.kind == "eval":
-            marks.append((event.step, event.time, event.values["loss"]))
+            marks.append((event.step, event.time, event.values[metric]))
     return marks
 
 
-def read_peer(folder: Path) -> list[tuple[int, float, float | None]]:
+def read_peer(folder: Path, metric: str = "loss") -> list[tuple[int, float, float | None]]:
     lines = (folder / "out-0").read_bytes().split(b"\n")[:-1]
     told = [json.loads(line) for line in lines if line.startswith(b"{")]
-    return [(t["step"], t["time"], t.get("loss")) for t in told]
+    return [(t["step"], t["time"], t.get(metric)) for t in told]
 
 
 def bytes_sent(pid: int) -> int:

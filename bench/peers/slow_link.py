@@ -1,8 +1,8 @@
-"""Baselines for slowlink.py: DDP with torch's communication hooks, or torchft's Streaming DiLoCo, on a Weft task.
+"""Baselines for slow networks: DDP with torch's communication hooks, or torchft's Streaming DiLoCo, on a Weft task.
 
 The model, initial weights, loss, optimizer, schedule, evaluation and data order match a Weft run with the same seed.
-Rank 0 prints one JSON object per line: {"step", "time"} after each step, and {"step", "loss", "time"} after each
-evaluation.
+Rank 0 prints one JSON object per line: {"step", "time"} after each step, and the same with the task's metrics
+after each evaluation.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from weft.data.seeding import key_int
 
 VIEW = {"gradient_as_bucket_view": True, "static_graph": True}  # the fastest of step.py's settings
 ONE_BUCKET_MB = 1024
+EVAL_BATCH = 32
 
 
 def main() -> None:
@@ -59,7 +60,7 @@ def main() -> None:
         wrapped = model
         global_parameters = StreamingDiLoCo(model, optimizer, **args.settings).global_parameters
     else:
-        wrapped = wrap(model, args.hook, args.settings)
+        wrapped = wrap(model, args.hook, args.settings) if world > 1 else model
         global_parameters = contextlib.nullcontext
     sampler = Sampler(len(train), args.batch, rank, world, args.seed)
     held_out = [t[rank::world] for t in test.tensors]
@@ -73,9 +74,9 @@ def main() -> None:
         log_json(rank, step=step)
         if step % args.eval_every == 0 or step == args.until_step:
             with global_parameters():
-                loss = evaluate(task, model, held_out)
-            log_json(rank, step=step, loss=loss)
-            if loss <= args.until_loss:
+                metrics = evaluate(task, model, held_out)
+            log_json(rank, step=step, **metrics)
+            if metrics["loss"] <= args.until_loss:
                 break
     dist.barrier()
     os._exit(0)  # torch 2.13 sometimes aborts while shutting down Gloo's threads
@@ -111,14 +112,15 @@ def wrap_powersgd(
 
 
 @torch.no_grad()
-def evaluate(task: Any, model: torch.nn.Module, held_out: list[torch.Tensor]) -> float:
-    """Evaluate this rank's validation data in one batch, and return the mean loss over all ranks."""
+def evaluate(task: Any, model: torch.nn.Module, held_out: list[torch.Tensor]) -> dict[str, float]:
+    """Evaluate this rank's validation data, and return each metric's mean over all ranks."""
     model.eval()
-    value, count = task.evaluate(model, held_out)["loss"]
+    batches = zip(*(tensor.split(EVAL_BATCH) for tensor in held_out), strict=True)
+    results = [task.evaluate(model, batch) for batch in batches]
     model.train()
-    sums = torch.tensor([float(value), float(count)], dtype=torch.float64)
+    sums = torch.tensor([list(result.values()) for result in results], dtype=torch.float64).sum(0)  # (metric, 2)
     dist.all_reduce(sums)
-    return float(sums[0] / sums[1])
+    return {name: total / count for name, (total, count) in zip(results[0], sums.tolist(), strict=True)}
 
 
 def log_json(rank: int, **what: float) -> None:
