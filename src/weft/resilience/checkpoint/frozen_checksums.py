@@ -46,7 +46,8 @@ def device_hashes(tensors: Mapping[str, Tensor]) -> dict[str, list[int]]:
     """
     if not tensors:
         return {}
-    length = min(CHUNK_WORDS, max(1 + tensor.nbytes // 4 for tensor in tensors.values()))
+    # A word may be a single byte, and the chunks of a tensor must not depend on the other tensors.
+    length = min(CHUNK_WORDS, max(1 + tensor.nbytes for tensor in tensors.values()))
     factors = torch.empty(length, dtype=torch.int64, device="cpu")
     factors.random_(-(2**63), None, generator=torch.Generator().manual_seed(0))
     factors = factors.to(next(iter(tensors.values())).device)
