@@ -39,6 +39,7 @@ def call(
     payload: dict[str, Any],
     doing: str = "in the checks before training",
     who: str = "preflight",
+    on_message: Callable[[dict[str, Any]], None] | None = None,
 ) -> dict[str, Any]:
     """Run ``entry`` in one temporary worker and return its merged messages. Raise an error if the worker fails.
 
@@ -49,9 +50,16 @@ def call(
         payload: The input that ``entry`` finds in ``handle.spec.payload``.
         doing: The activity, as a phrase for error messages.
         who: The process's name in error messages.
+        on_message: Receives each message as it arrives.
     """
     reply: dict[str, Any] = {}
-    monitor = ProcessMonitor(session, [MemberSpec(-1, "preflight", entry, payload)], _handler(observer, reply.update))
+
+    def receive(message: dict[str, Any]) -> None:
+        reply.update(message)
+        if on_message is not None:
+            on_message(message)
+
+    monitor = ProcessMonitor(session, [MemberSpec(-1, "preflight", entry, payload)], _handler(observer, receive))
     if monitor.run() is None:
         return reply
     (failure,) = monitor.record.failures

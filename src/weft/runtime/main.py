@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import re
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -61,7 +62,7 @@ def learn_facts(handle: ProcessHandle) -> None:
     begun = time.monotonic()
     use_gpu_of(job)
     with handle.sharing_imports(), status_to(lambda text: handle.send({"status": text})), phases_to(handle.send):
-        config, facts = inspect_task(job)
+        config, facts = inspect_task(job, on_built=lambda: handle.send({"built": True}))
     handle.send(
         {
             "facts": msgspec.to_builtins(facts),
@@ -83,7 +84,7 @@ def with_gpu_memory(facts: Facts) -> Facts:
     return msgspec.structs.replace(facts, gpu_memory_left=torch.cuda.mem_get_info()[0] + torch.cuda.memory_reserved())
 
 
-def inspect_task(job: Job) -> tuple[Config, Facts]:
+def inspect_task(job: Job, on_built: Callable[[], None] = lambda: None) -> tuple[Config, Facts]:
     """Return the config with the task's defaults filled in, and the results of the preflight."""
     task = task_of(job.config)
     config, why = apply_task_defaults(job.config, task)
@@ -106,6 +107,7 @@ def inspect_task(job: Job) -> tuple[Config, Facts]:
         measures_rounding=job.measures_rounding,
         resume_step=job.resume_step,
         recorded=job.probes,
+        on_built=on_built,
     )
     try:
         facts = preflight(request)

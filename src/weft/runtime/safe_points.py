@@ -87,7 +87,7 @@ class SafePointHandler:
         ends_early = False
         if self.board.counts(point.version):
             ends_early = self._evaluate_then_save(point, is_new)
-        else:
+        elif is_save_due(point, self.job) or is_evaluation_due(point, self.job):
             self._save_then_evaluate(point, is_new)
 
         is_last = point.ended or point.stop or ends_early

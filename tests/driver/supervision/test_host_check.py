@@ -65,3 +65,21 @@ def test_only_a_difference_that_repeats_rejects_the_run(first, second, is_reject
     assert {call.kwargs["outcome"] for call in log.emit.call_args_list if call.args == ("verified",)} == outcomes
     assert warning in texts
     assert bool(warning) == bool(texts)
+
+
+@pytest.mark.parametrize(
+    ("changes", "repeats"), [({}, 0), ({"first_loss": 1.0005}, 2), ({"device": "cpu"}, 2), ({"train_examples": 2}, 2)]
+)
+def test_an_early_check_is_repeated_unless_it_has_reproduced_the_preflight(changes, repeats):
+    def reply(node, facts):
+        node.check_events = [Message(-2, {"facts": msgspec.to_builtins(facts), "seconds": 0}), Exited(-2, 0, 0)]
+
+    nodes = [Node(0, 0, "a", 1), Node(1, 1, "b", 1)]
+    reply(nodes[1], msgspec.structs.replace(facts_with(1), loss_rounding=0, **changes))
+    session = Mock(hosts=[[0], [1]], node_of=nodes.__getitem__, is_task_checked=False, setup_s=0, poll=lambda _: [])
+    session.start_check.side_effect = lambda node, job: reply(node, facts_with(1))
+    prepared = Mock(facts=facts_with(1), config=Config(task=None, pattern="allreduce"))
+    check = host_check.HostCheck(session, prepared, Mock())
+    check.check_all(Mock(count=0))
+    assert session.start_check.call_count == repeats
+    assert check.noise == (frozenset(), 1e-3)  # for the hosts that join later

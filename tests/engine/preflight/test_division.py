@@ -1,5 +1,8 @@
 """The check of a divided batch uses real batches, sees through randomness, and says when it cannot tell."""
 
+import random
+
+import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
@@ -297,3 +300,20 @@ def test_a_full_device_gets_no_backward_pass_of_two_examples(batches, monkeypatc
     monkeypatch.setattr(check, "LIGHT_BYTES", 0)
     assert SUM in facts_of(losses.Summed(), batch=2).about_loss
     assert not any(backward for _, backward in batches)
+
+
+@pytest.mark.parametrize(("draw", "passes"), [(lambda: torch.rand(()), 7), (random.random, 8), (np.random.randn, 8)])
+def test_a_random_layer_is_found_once_for_both_batches_of_a_sampler(batches, draw, passes):
+    class Jitter(nn.Module):
+        def forward(self, x):
+            return x + draw() if self.training else x
+
+    class Sampled(Regression):
+        def model(self):
+            return super().model().append(Jitter())
+
+        def train_sampler(self, dataset):
+            return torch.utils.data.SequentialSampler(dataset)
+
+    assert facts_of(Sampled()).is_divisible
+    assert sum(backward for _, backward in batches) == passes

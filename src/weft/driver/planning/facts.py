@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import msgspec
@@ -15,11 +16,16 @@ from weft.utils.status import report_status
 
 
 def learn_facts(
-    session: Session, observer: Observer, config: Config, entry: str = "weft.runtime.main:learn_facts", **job: Any
+    session: Session,
+    observer: Observer,
+    config: Config,
+    entry: str = "weft.runtime.main:learn_facts",
+    on_message: Callable[[dict[str, Any]], None] | None = None,
+    **job: Any,
 ) -> tuple[Config, Facts]:
     """Run the preflight step. Return the config with the task's defaults filled in, and the collected ``Facts``.
 
-    Extra keyword arguments are sent to the entry point ``entry``.
+    Extra keyword arguments are sent to the entry point ``entry``, whose messages also go to ``on_message``.
 
     An external launcher may show each process only its own GPU (torchrun --virtual-local-rank, srun --gpus-per-task).
     If the preflight then sees fewer GPUs than there are workers on its host, every worker is asked which GPU it would
@@ -32,7 +38,7 @@ def learn_facts(
     while True:
         job |= {"config": msgspec.to_builtins(config), "per_host": max(map(len, hosts)), "shares_gpus": shares_gpus}
         report_status("Importing torch and the task")
-        reply = call(session, observer, entry, job)
+        reply = call(session, observer, entry, job, on_message=on_message)
         session.setup_s = max(session.setup_s, reply.get("seconds", 0))
         completed = msgspec.convert(reply["config"], Config, strict=False)
         completed = msgspec.structs.replace(completed, task=config.task, key=config.key)  # not another host's paths

@@ -17,6 +17,7 @@ from weft.driver.parent_run import ParentCheckpoint
 from weft.driver.planning.auto_choices import Resolved
 from weft.driver.planning.choices import Choices, choose
 from weft.driver.planning.codec_warnings import codec_warnings
+from weft.driver.planning.early_checks import EarlyChecks
 from weft.driver.planning.evaluations import changed_metric_notes
 from weft.driver.planning.facts import learn_facts
 from weft.driver.planning.fitting.fitter import Fitter
@@ -90,6 +91,7 @@ def prepare(
         folder=folder,
         checkpoint=checkpoint,
         parent=parent,
+        checks_hosts=review is not None,
         resume_step=checkpoint.step if checkpoint and review else 0,
         probes=msgspec.to_builtins(probes),
     )
@@ -124,24 +126,31 @@ def inspect_and_choose(
     folder: RunFolder | None,
     checkpoint: NewestCheckpoint | None,
     parent: ParentCheckpoint | None = None,
+    checks_hosts: bool = False,
     **job: Any,
 ) -> Choices:
-    """Run one step of the task in a temporary worker, and resolve the settings. That worker also receives ``job``."""
+    """Run one step of the task in a temporary worker, and resolve the settings. That worker also receives ``job``.
+
+    With ``checks_hosts``, the other hosts run their checks in the meantime.
+    """
     limit = RestartLimit(config)
     weights = checkpoint or parent
     saved = SavedModel(weights.model, is_parent=not checkpoint) if weights else None
     while True:
         notes, warnings = place_processes(config, session)
         try:
-            config, facts = learn_facts(
-                session,
-                observer,
-                config,
-                run_dir=str(folder.path) if folder else "",
-                saved=msgspec.to_builtins(saved),
-                is_checked=session.is_task_checked,
-                **job,
-            )
+            with EarlyChecks(session, config, checks_hosts) as early:
+                config, facts = learn_facts(
+                    session,
+                    observer,
+                    config,
+                    run_dir=str(folder.path) if folder else "",
+                    saved=msgspec.to_builtins(saved),
+                    is_checked=session.is_task_checked,
+                    measures_rounding=bool(early.nodes),
+                    on_message=early.on_message,
+                    **job,
+                )
             break
         except MemberFailed as error:
             if folder is None or session.change or not limit.recovers:

@@ -10,6 +10,7 @@ from weft.clusters.agents.session import AgentSession, Node
 from weft.clusters.base import Exited, Message, StopRequested
 from weft.clusters.interrupts import Interrupts
 from weft.clusters.process_monitor import POLL_S, failure_of
+from weft.driver.planning.early_checks import CHECK_WAITS
 from weft.driver.planning.prepare import Prepared
 from weft.driver.supervision.admission import LOSS, Noise, compare, noise_between
 from weft.engine.facts import Facts
@@ -21,7 +22,6 @@ from weft.verification import Check, Verifier
 ROUNDS = 3  # a task with an unseeded generator may repeat its loss by chance
 RETRY_S = 5.0
 WARN_WAITS = 5
-CHECK_WAITS = 60  # a check may take this many times --deadline, beyond the time of the first host's preflight
 
 
 class HostCheck:
@@ -32,7 +32,7 @@ class HostCheck:
         self.log = log
         self.expect(prepared)
         self.verifier = Verifier(log.emit)
-        self.noise = Noise(frozenset([LOSS]))  # until the first host has repeated its preflight
+        self.noise = Noise(frozenset([LOSS]))  # until a host has repeated the preflight
         self._due_at: dict[Node, float] = {}  # of the running checks
         self._retry_at = 0.0
 
@@ -45,7 +45,7 @@ class HostCheck:
     def check_all(self, interrupts: Interrupts) -> None:
         """Raise an error if a host keeps differing from the first. Its workers report any other problem."""
         nodes = [self.session.node_of(workers[0]) for workers in self.session.hosts]
-        if len(nodes) < 2 or self.session.is_task_checked:
+        if len(nodes) < 2 or self.session.is_task_checked or self._admit_early(nodes[1:]):
             return
         problem = self._find_difference(nodes, interrupts)
         if not problem:
@@ -53,6 +53,23 @@ class HostCheck:
         if all(self._find_difference(nodes, interrupts) for _ in range(1, ROUNDS)):
             raise problem
         self._warn(f"{problem} Training continues, because the difference did not repeat.")
+
+    def _admit_early(self, nodes: list[Node]) -> bool:
+        """Admit the hosts if all have reproduced the preflight while it ran, which also shows that it is not random."""
+        expected = self.expected
+        noise = Noise(rounding=expected.loss_rounding)
+        verdicts = []
+        for node in nodes:
+            facts = self._outcome(node)
+            if not isinstance(facts, Facts) or facts.device != expected.device or noise_between(expected, facts).random:
+                return False
+            verdicts.append(compare(node.name, expected, facts, noise))
+        if any(verdict.error for verdict in verdicts):
+            return False
+        self.noise = noise
+        for verdict in verdicts:
+            verdict.report(self.log.emit)
+        return True
 
     def _find_difference(self, nodes: list[Node], interrupts: Interrupts) -> WeftError | None:
         results: dict[Node, Facts | str | None] = dict.fromkeys(nodes)
@@ -92,21 +109,25 @@ class HostCheck:
         if node not in self._due_at:
             self._due_at[node] = time.monotonic() + session.setup_s
             session.start_check(node, msgspec.to_builtins(self.job))
+        result = self._outcome(node)
+        if result is not None:
+            del self._due_at[node]
+            return result
+        waits = (time.monotonic() - self._due_at[node]) / self.job.config.deadline_s
+        if waits > WARN_WAITS:
+            self._warn(f"Waiting for the check of host {node.name}.")
+        if waits > CHECK_WAITS:
+            session.kill_check(node)
+        return None
+
+    def _outcome(self, node: Node) -> Facts | str | None:
         match node.check_events:
             case [*_, Message(_, data), Exited()] if "facts" in data:  # status messages come first
-                result: Facts | str = msgspec.convert(data["facts"], Facts, strict=False)
-                session.setup_s = max(session.setup_s, data["seconds"])
+                self.session.setup_s = max(self.session.setup_s, data["seconds"])
+                return msgspec.convert(data["facts"], Facts, strict=False)
             case [*_, Exited() as exited]:
-                result = failure_of(exited, "preflight").cause
-            case _:
-                waits = (time.monotonic() - self._due_at[node]) / self.job.config.deadline_s
-                if waits > WARN_WAITS:
-                    self._warn(f"Waiting for the check of host {node.name}.")
-                if waits > CHECK_WAITS:
-                    session.kill_check(node)
-                return None
-        del self._due_at[node]
-        return result
+                return failure_of(exited, "preflight").cause
+        return None
 
     def _compare(self, node: Node, facts: Facts) -> WeftError | None:
         """Return why the host must not train, or None."""

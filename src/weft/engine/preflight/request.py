@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
 from weft.config import Config
@@ -26,6 +26,7 @@ class PreflightRequest:
         measures_rounding: Whether to measure ``Facts.loss_rounding``.
         resume_step: The step of the checkpoint to resume from.
         recorded: The results of an earlier preflight of the same code.
+        on_built: Called once ``data()`` and ``model()`` have returned, unless other hosts need the shards' indexes.
     """
 
     task: Task
@@ -39,3 +40,4 @@ class PreflightRequest:
     measures_rounding: bool = False
     resume_step: int = 0
     recorded: ProbeResults | None = None
+    on_built: Callable[[], None] = lambda: None

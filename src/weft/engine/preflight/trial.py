@@ -65,6 +65,8 @@ def collect_facts(trial: Trial) -> Facts:
     with recording_group_queries(trial.asking_at_build):
         model = prepare_model(trial)
     optimizer = prepare_optimizer(trial)
+    if not trial.data.indexes:
+        trial.request.on_built()
     with recording_group_queries(trial.asking_in_training):
         training = try_training(trial, model, optimizer)
 

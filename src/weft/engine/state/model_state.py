@@ -8,13 +8,17 @@ from typing import Any
 import torch
 from torch import nn
 
+from weft.comm.link import Link, all_gather_object
 from weft.engine.attributes.extra_state import place_extra_state
+from weft.engine.inspection.fingerprints import fingerprint
 from weft.engine.model.quantized_layers import load_scales, quantized_layers, scales_of
 from weft.engine.optimizers.optimizer_modes import evaluation_weights
 from weft.engine.optimizers.optimizer_state import load_optimizer_state_by_name
 from weft.engine.step.exchange import WorkerModel
 from weft.resilience.checkpoint import materialize
 from weft.resilience.checkpoint.same_model import fixed_shape
+
+MIN_COMPARED_BYTES = 1 << 20  # sending less is as fast as comparing it
 
 
 class ModelState:
@@ -52,8 +56,19 @@ class ModelState:
     def broadcast(self) -> None:
         """Copy rank 0's model to all ranks, in case the task initializes it differently despite the shared seed."""
         model = self.worker.model
-        tensors = [*model.parameters(), *model.buffers(), *scales_of(model)]
-        self.worker.link.broadcast([tensor.detach() for tensor in tensors])
+        tensors = [*parameters_to_send(model, self.worker.link), *model.buffers(), *scales_of(model)]
+        if tensors:
+            self.worker.link.broadcast([tensor.detach() for tensor in tensors])
+
+
+def parameters_to_send(model: nn.Module, link: Link) -> list[nn.Parameter]:
+    """Return the model's parameters, or none if checksums show that all ranks have built the same ones."""
+    params = list(model.parameters())
+    is_plain = all(type(p) is nn.Parameter and p.is_cpu and p.layout is torch.strided for p in params)
+    if link.world == 1 or not is_plain or sum(p.nbytes for p in params) < MIN_COMPARED_BYTES:
+        return params
+    digests = all_gather_object(link, fingerprint(params))
+    return [] if len(set(digests)) == 1 else params
 
 
 def load_weights(model: nn.Module, state: Mapping[str, Any], device: torch.device, only_matching: bool) -> None:

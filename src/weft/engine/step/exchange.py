@@ -172,8 +172,11 @@ class Exchange(ABC):  # noqa: B024  (a pattern overrides what it needs; doing no
 
     def agree(self, flags: Sequence[float]) -> None:
         """Set ``stop`` and ``snapshot`` from the ``request_flags`` of all ranks."""
-        self.stop = any(int(flag) & STOP for flag in flags)
-        self.snapshot = any(int(flag) & SNAPSHOT for flag in flags)
+        requests = 0
+        for flag in flags:
+            requests |= int(flag)
+        self.stop = bool(requests & STOP)
+        self.snapshot = bool(requests & SNAPSHOT)
 
     def before_step(self) -> None:
         """Prepare the model for a step, for example by undoing what ``flush`` did to it."""

@@ -109,6 +109,8 @@ class ForwardBackward:
         The factor is 1 except in float16, where small values would underflow if a pass started from a fraction of the
         global batch. As under DDP, the passes then compute the mean of the local batch, which the last one scales down.
         """
+        if len(microbatches) == 1 and not loaded:
+            return 0, 1.0
         worker = self.worker
         weights = [weight for _, weight in loaded]
         is_local = self.has_local_gradients and not worker.batch_group.communicates

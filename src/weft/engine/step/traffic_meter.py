@@ -24,6 +24,11 @@ class Meter:
         self.at_start = [(t.busy_s, t.wait_s, t.messages, t.bytes_sent) for t in self.traffics.values()]
 
     def end(self, report: StepReport) -> None:
+        if self.traffics:
+            self._add_traffic(report)
+        report.skew_s = min(report.skew_s, report.wait_s)
+
+    def _add_traffic(self, report: StepReport) -> None:
         for (name, t), (busy_s, wait_s, messages, sent_before) in zip(
             self.traffics.items(), self.at_start, strict=True
         ):
@@ -37,4 +42,3 @@ class Meter:
             report.bytes_sent += sent
             if len(self.traffics) > 1:
                 report.sent[name] = sent
-        report.skew_s = min(report.skew_s, report.wait_s)

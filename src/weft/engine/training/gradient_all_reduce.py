@@ -229,7 +229,9 @@ class GradientAllReduce(Exchange):
         if not update.weight and replica.ctx.world > 1:
             return update  # workers outside this group may still have examples
         self._check(replica.report.losses, [update.weight])
-        multiply(update.tensors(), replica.divisor / update.weight / replica.scaler.scale)
+        factor = replica.divisor / update.weight / replica.scaler.scale
+        if factor != 1.0:
+            multiply(update.tensors(), factor)
         return update
 
     def _sum_over_ranks(self, update: Update) -> Update:

@@ -246,7 +246,7 @@ class Replica(WorkerModel):
         seed_torch(self.data.seed_for(self.step))
         if isinstance(self.data, GroupedTrainingData):
             recheck_loss(self.passes, self.data, self.datasets)
-        with adding_rows(self._tables):
+        with adding_rows(self._tables) if self._tables else nullcontext():
             loss = self.passes.run(draw.indices)
         self.check_task_writes()
         update = Update({}, loss.weight, self.step, self.ctx.rank)

@@ -120,6 +120,12 @@ class Passes:
         self.keeps_random_layers = False
         self.operations = Operations()
         self.routers: set[str] = set()
+        self._locates_all = False
+
+    def share_random_layers(self, other: Passes) -> None:
+        """Use the random layers that ``other`` finds, which saves the pass that would reveal them again."""
+        self.in_eval_mode = other.in_eval_mode
+        self.skipping = other.skipping
 
     def compare(self, division: Division, backward: bool = False) -> Comparison:
         """Run a batch and its parts. For a loss that gathers, each part gets the rows that both parts contribute."""
@@ -136,6 +142,9 @@ class Passes:
     def run(self, examples: Sequence[int], backward: bool = False, rows: Sequence[Tensor] = ()) -> Result:
         """Run one pass, and repeat it without the random layers that it reveals."""
         result = self.run_batch(self.pool.batch(examples), backward, rows)
+        if None in self.sampling and not self._locates_all:
+            self._locates_all = True
+            return self.run(examples, backward, rows)
         layers = {module for module in self.sampling if module is not None} - self.in_eval_mode
         if layers and not self.keeps_random_layers:
             count = self.operations.count
@@ -159,7 +168,7 @@ class Passes:
                 torch.autograd.graph.save_on_cpu() if self.offloads else nullcontext(),
                 nullcontext() if backward or self.operations.computes_gradients else discarding_activations(),
                 Float32Forward() if self.upcasts and not backward else nullcontext(),  # type: ignore[no-untyped-call]
-                finding_random_layers(trial.model) as self.sampling,
+                finding_random_layers(trial.model, self._locates_all) as self.sampling,
                 self.operations,
                 RouterFinder(trial.model) as finder,
             ):

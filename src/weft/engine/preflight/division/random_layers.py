@@ -10,24 +10,39 @@ from contextlib import contextmanager
 from itertools import islice
 from typing import Any
 
+import torch
 from torch import nn
 from torch.nn.modules.module import register_module_forward_hook, register_module_forward_pre_hook
 
-from weft.engine.inspection.rng_state import random_state
+from weft.engine.inspection.rng_state import host_rng_state
 
 
 @contextmanager
-def finding_random_layers(model: nn.Module) -> Iterator[set[nn.Module | None]]:
-    """Collect the modules whose own code uses the global generators. None stands for code outside of any module."""
+def finding_random_layers(model: nn.Module, locates_all: bool) -> Iterator[set[nn.Module | None]]:
+    """Collect the modules whose own code uses the global generators. None stands for code outside of any module.
+
+    Reading NumPy's and Python's generators at every module can take as long as the pass. Without ``locates_all``, any
+    use of them therefore counts as None.
+    """
     found: set[nn.Module | None] = set()
     running: list[nn.Module | None] = [None]
-    params = list(islice(model.parameters(), 1))
-    state = random_state(params)
+    is_on_gpu = any(p.is_cuda for p in islice(model.parameters(), 1))
+
+    def read_state() -> list[bytes]:
+        states = [torch.get_rng_state()]
+        if is_on_gpu:
+            states.append(torch.cuda.get_rng_state())
+        if locates_all:
+            states.append(host_rng_state())
+        return [each.numpy().tobytes() for each in states]
+
+    state = read_state()
+    host_state = host_rng_state()
 
     def attribute() -> None:
         nonlocal state
         before = state
-        state = random_state(params)
+        state = read_state()
         if state != before:
             found.add(running[-1])
 
@@ -42,3 +57,5 @@ def finding_random_layers(model: nn.Module) -> Iterator[set[nn.Module | None]]:
     with register_module_forward_pre_hook(enter), register_module_forward_hook(leave, always_call=True):
         yield found
         attribute()
+    if not locates_all and not host_state.equal(host_rng_state()):
+        found.add(None)

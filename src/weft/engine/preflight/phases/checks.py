@@ -120,6 +120,7 @@ class DividedBatch(Check):
             sources.append(trial.data._replace(sampled=trial.data.sampled[-1:]))
         pools = (ExamplePool(trial, data, runner.loader) for data in sources)
         checks = [DivisionCheck(trial, pool, runner.limit, runner.chooses_sizes) for pool in pools]
+        checks[-1].passes.share_random_layers(checks[0].passes)
         outcome = worst_outcome(check.run() for check in checks)
         runner.may_normalize = outcome != PASSED or any(check.passes.operations.normalizes for check in checks)
         return outcome
