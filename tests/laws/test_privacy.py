@@ -20,6 +20,7 @@ from weft.errors import ConfigError, MemberFailed, RunFolderError
 from weft.events import read_events
 from weft.finished_run.difference import final_parameters
 from weft.patterns import registry
+from weft.privacy.noise import RandomStream
 from weft.report.progress import SEVERAL_PRIVATE_RUNS, ProgressObserver
 from weft.resilience import checkpoint
 from weft.settings.options import parse_assignments
@@ -82,6 +83,21 @@ def test_without_noise_or_clipping_a_private_run_is_plain_fedavg(tmp_path, monke
     run(tmp_path / "plain", **options)
     run(tmp_path / "private", privacy=Privacy(level, clip=1e3), stack=stack, **options)
     assert distance(final_parameters(tmp_path / "private"), final_parameters(tmp_path / "plain")) < 1e-9
+
+
+class ConstantRate(Regression):
+    def schedule(self, optimizer, total_steps):
+        return None
+
+
+@pytest.mark.full
+def test_server_momentum_over_single_steps_equals_dp_sgd_with_momentum(tmp_path, monkeypatch):
+    initialize = RandomStream.__init__
+    monkeypatch.setattr(RandomStream, "__init__", lambda self: initialize(self, key=bytes(32)))
+    options = {"clients": 1, "privacy": Privacy("example", clip=0.1)}
+    run(tmp_path / "client", ConstantRate("sgd"), rounds=1, local_steps=6, **options)
+    run(tmp_path / "server", ConstantRate("plain"), rounds=6, local_steps=1, server="momentum", **options)
+    assert distance(final_parameters(tmp_path / "server"), final_parameters(tmp_path / "client")) < 1e-9
 
 
 @pytest.mark.multiprocess
