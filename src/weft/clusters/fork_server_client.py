@@ -76,7 +76,7 @@ class ForkServerClient:
     def restore_environment(self, wanted: ProcessEnvironment) -> list[str]:
         if wanted.hash_seed not in (None, self.hash_seed):
             self._pipe.close()
-            self._kill()
+            self.kill()
             self._spawn(wanted.hash_seed)
         is_here = os.path.isdir(wanted.folder)
         self.send(path_command(self._preload, wanted.folder if is_here else ""))
@@ -110,14 +110,14 @@ class ForkServerClient:
         self._pipe.close()  # makes the fork server kill its children, clean up and exit
         with contextlib.suppress(subprocess.TimeoutExpired):
             self._process.wait(CLOSE_S)
-        self._kill()
+        self.kill()
 
     def abort(self) -> None:
         """Kill the fork server and its workers. This is safe to call from any thread, and makes ``poll`` raise."""
         # The fork server goes first, so that it does not report the workers' deaths.
         kill_trees(pid for pid in (self.pid, *psutil.pids()) if session_of(pid) == self.pid)
 
-    def _kill(self) -> None:
+    def kill(self) -> None:
         self.abort()
         self._process.wait()
 

@@ -10,6 +10,7 @@ from contextlib import contextmanager
 
 from weft.clusters.agents.session import LocalSession
 from weft.clusters.base import Cluster
+from weft.clusters.early_start import take_early_server
 from weft.clusters.fork_server_client import ForkServerClient, spawner_thread
 from weft.cost import HIERARCHICAL
 from weft.errors import ConfigError, Incompatible
@@ -26,7 +27,9 @@ class Local(Cluster):
 
     def open(self, preload: Sequence[str]) -> LocalSession:
         pools = [pool for pool in POOLS if pool.owner == os.getpid()]  # a forked child must not use its parent's pools
-        return LocalSession(pools[-1].acquire(preload) if pools else ForkServerClient(preload))
+        if pools:
+            return LocalSession(pools[-1].acquire(preload))
+        return LocalSession(take_early_server(preload) or ForkServerClient(preload))
 
     def check(self, transport: str) -> None:
         if transport == "inproc":

@@ -193,7 +193,7 @@ def takes_settings(
 
 def option(name: str, resuming: bool, is_open: bool, unset: str) -> inspect.Parameter:
     setting = SETTINGS[name]
-    kind = get_type_hints(Config)[name]
+    kind = TYPES[name]
     default = DEFAULTS[name]
 
     # Adapt the type and default of the Config field to the command line.
@@ -216,4 +216,5 @@ def option(name: str, resuming: bool, is_open: bool, unset: str) -> inspect.Para
     return inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=Annotated[kind, info])
 
 
+TYPES = get_type_hints(Config)
 DEFAULTS: dict[str, Any] = {field.name: field.default for field in msgspec.structs.fields(Config)}

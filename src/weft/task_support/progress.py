@@ -85,6 +85,13 @@ def set_progress(task: Any, is_training: bool = True, **values: int | None) -> N
     progress._pid = os.getpid() if is_training else 0
 
 
+def set_position(task: Any, step: int, epoch: int) -> None:
+    """Update the values that change in every step, in the process that has called ``set_progress``."""
+    values = vars(task)[PROGRESS_ATTR]._values
+    values["step"] = step
+    values["epoch"] = epoch
+
+
 @contextmanager
 def progress_at(task: Any, **values: int | None) -> Iterator[None]:
     """Show other values for a while, in any process. Reading them does not count for ``read_fields``."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 
 import torch
@@ -14,6 +15,7 @@ from weft.engine.step.training_data import TrainingData
 from weft.errors import TaskError
 
 LOSS, GRADIENT, UPDATE = range(3)  # the phases of a step, in order
+SMALL_BYTES = 1 << 20  # of gradients, below which a call per tensor costs more than reading them
 GRADIENT_ADVICE = (
     "Look for sqrt, log, norm or a division at 0 in the loss, lower the learning rate, or call "
     "torch.autograd.set_detect_anomaly(True) in the task to find the operation."
@@ -48,6 +50,12 @@ class FiniteCheck:
         self.findings: list[tuple[int, int, str, str]] = []  # step, phase, value, examples
         self.total: torch.Tensor | float = 0.0  # the largest of the latest gradients on a GPU
 
+        # GradScaler's kernel checks all tensors in one call. It writes them back, so no exchange may be using them.
+        params = replica.params.values()
+        is_plain = all(type(p) is torch.nn.Parameter and p.is_cpu for p in params)
+        self._is_fused = replica.ctx.world == 1 and is_plain and sum(p.nbytes for p in params) <= SMALL_BYTES
+        self._found, self._scale = torch.tensor([0, 1], dtype=torch.float32, device="cpu")
+
     def observe(self, gradients: list[torch.Tensor]) -> None:
         """Check the local loss and gradients. A finding makes the loss NaN, which the exchange shows to all ranks."""
         replica = self.replica
@@ -58,15 +66,26 @@ class FiniteCheck:
         if not math.isfinite(losses[0]) and replica.needs_finite_loss:
             self._record(LOSS, str(losses[0]))
 
-        gradients = local_tensors(gradients) if self.checks_gradients else []
-        if gradients and replica.ctx.device.type == "cuda":
-            self.total = largest_magnitude(gradients).to("cpu", non_blocking=True)
-        elif not all_finite(gradients):
-            self._record(GRADIENT)
+        if self.checks_gradients:
+            self._check_gradients(gradients)
         if self.findings:
             losses[0] = math.nan
             if self.is_local:
                 self.verify()
+
+    def _check_gradients(self, gradients: list[torch.Tensor]) -> None:
+        if self._is_fused:
+            with contextlib.suppress(RuntimeError):  # it rejects some dtypes and layouts
+                torch._amp_foreach_non_finite_check_and_unscale_(gradients, self._found, self._scale)
+                if not self._found.item():
+                    return
+            self._is_fused = False
+
+        gradients = local_tensors(gradients)
+        if gradients and self.replica.ctx.device.type == "cuda":
+            self.total = largest_magnitude(gradients).to("cpu", non_blocking=True)
+        elif not all_finite(gradients):
+            self._record(GRADIENT)
 
     def verify(self) -> None:
         """Raise TaskError for the earliest finding of any rank. All ranks must call this together."""

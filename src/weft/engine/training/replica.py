@@ -53,7 +53,7 @@ from weft.engine.update import Transform, Update, apply_all
 from weft.errors import TaskError
 from weft.machine.resource_usage import PeakMemory
 from weft.task import Parameters, Task
-from weft.task_support.progress import set_progress
+from weft.task_support.progress import set_position, set_progress
 
 
 class Replica(WorkerModel):
@@ -105,6 +105,7 @@ class Replica(WorkerModel):
         self.scaler = LossScaler(ctx.link, enabled=autocast == "fp16")
         self.batch_group = BatchGroup(ctx.facts.global_batch, self._batch_links())
         self.epoch = 0  # the number of completed epochs
+        self._has_rounds = ctx.pattern.workload.is_federated  # clients have no common epoch
         self._local_update = Update()  # its entries alias the parameters' gradients
         if ctx.device.type == "cuda":
             self.timer = GpuStepTimer(ctx.spans, ctx.device, ctx.link)
@@ -232,7 +233,7 @@ class Replica(WorkerModel):
         draw = self.data.next()
         self.epoch_ended = draw.last
         self.epoch = draw.epoch + draw.last
-        set_progress(self.task, step=self.step, epoch=draw.epoch)
+        set_position(self.task, self.step, draw.epoch)
         enter_epoch(self.schedule, draw.epoch)
         if self.averaged_over == 1:
             self.total_examples = float(len(draw.indices))
@@ -317,8 +318,7 @@ class Replica(WorkerModel):
             self.advance()
 
     def publish_progress(self) -> None:
-        has_rounds = self.ctx.pattern.workload.is_federated  # clients have no common epoch
-        set_progress(self.task, step=self.step, epoch=self.step if has_rounds else self.epoch)
+        set_position(self.task, self.step, self.step if self._has_rounds else self.epoch)
 
     def rebalance(self, seconds: Sequence[float]) -> None:
         if self.total_examples >= self.ctx.config.batch:  # a short batch's times are not comparable
