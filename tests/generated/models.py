@@ -689,7 +689,7 @@ MODELS = [
         "hooks",
         WithAverage,
         rejected={"hooks": HOOK_LIMIT},
-        flagged={"diloco": "state of worker 0"},
+        flagged=dict.fromkeys(["diloco", "every_auto"], "state of worker 0"),
     ),
     Model("hook_settings", WithSettings, rejected={"hook_settings": HOOK_LIMIT}),
     Model("unfrozen", Unfrozen, rejected={"unfrozen": HOOK_LIMIT}, never=PIPELINES),  # docs/recipes.md
