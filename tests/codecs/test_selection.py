@@ -80,9 +80,9 @@ MEDIUM = {
     ("mbit", "compute_s", "link_cores", "chosen"),
     [
         (100, 0.55, 0.05, "topk:0.01"),
-        (400, 0.55, 0.3, "topk:0.01"),  # PowerSGD also beats int8, but is slower
-        (950, 0.55, 0.45, "topk:0.01"),  # bench/slowlink.py --only gigabit
-        (950, 0.4, 0.45, "topk:0.01"),
+        (400, 0.55, 0.3, "powersgd:4"),  # top-k is a little faster, but loses more accuracy
+        (950, 0.55, 0.45, "powersgd:4"),
+        (950, 0.4, 0.45, "powersgd:4"),
         (950, 0.7, 0.45, "topk:0.01"),
         (950, 0.55, 0.1, "int8"),  # the backward pass hides most of the transfer
         (950, 1.3, 0.45, "int8"),

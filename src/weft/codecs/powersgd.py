@@ -74,6 +74,7 @@ class PowerSgd(Codec):
         self._lay_out(dict.fromkeys((name for name, _ in self.segments), rank))
         if self._q is None or self.matrices == before:
             return
+        self._scratch = Scratch()  # frees the larger payload, which at first has the size of the model
         old = dict(zip((m.name for m in before), self._each_q(self._q, before), strict=True))
         self._q = self._first_q(self._q)
         for m, q in zip(self.matrices, self._each_q(self._q, self.matrices), strict=True):

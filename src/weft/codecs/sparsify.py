@@ -44,7 +44,10 @@ class Sparsifier(Codec):
         self._scratch = Scratch()
 
     def warm_up(self, done: float) -> None:
-        self.ratio = warmup_value(1.0, self.final_ratio, done)
+        ratio = warmup_value(1.0, self.final_ratio, done)
+        if ratio < self.ratio:
+            self._scratch = Scratch()  # frees the larger payload, which at first has the size of the model
+        self.ratio = ratio
 
     def encode_with_momentum(self, x: Tensor, residual: Tensor, momentum: RunningMomentum, keys: CodecKeys) -> Tensor:
         """Update ``momentum`` with ``x``, and encode the result with error feedback. ``x`` may be overwritten.
