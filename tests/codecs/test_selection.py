@@ -7,7 +7,9 @@ import math
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 from tests.support.codec_probes import BF16, TOPK, UNCOMPRESSED, probe_of
+from tests.support.facts import facts_of
 from tests.support.few_examples import few_examples
 
 from weft.codecs.selection import (
@@ -22,6 +24,8 @@ from weft.codecs.selection import (
     hidden_share,
 )
 from weft.cost import LinkSpeed
+from weft.driver.planning.auto_choices import candidates_of
+from weft.engine.facts import OptimizerFacts
 from weft.patterns.allreduce.pattern import AllReduce
 
 FAST = LinkSpeed(10e-6, 20e9)
@@ -80,9 +84,9 @@ MEDIUM = {
     ("mbit", "compute_s", "link_cores", "chosen"),
     [
         (100, 0.55, 0.05, "topk:0.01"),
-        (400, 0.55, 0.3, "powersgd:4"),  # top-k is a little faster, but loses more accuracy
-        (950, 0.55, 0.45, "powersgd:4"),
-        (950, 0.4, 0.45, "powersgd:4"),
+        (400, 0.55, 0.3, "topk:0.01"),  # PowerSGD also beats int8, but is slower
+        (950, 0.55, 0.45, "topk:0.01"),
+        (950, 0.4, 0.45, "topk:0.01"),
         (950, 0.7, 0.45, "topk:0.01"),
         (950, 0.55, 0.1, "int8"),  # the backward pass hides most of the transfer
         (950, 1.3, 0.45, "int8"),
@@ -100,6 +104,12 @@ def test_the_choice_for_a_medium_transformer(mbit, compute_s, link_cores, chosen
             ExchangeOption(compress=compress, bytes_sent=megabytes * 1e6, rounds=rounds, encode_s=codec_s, **overlap)
         )
     assert choose(options[0], options[1:], LinkSpeed(5e-4, mbit * 1e6 / 8), 10**8, compute_s).compress == chosen
+
+
+@pytest.mark.parametrize(("name", "last"), [("SGD", "topk:0.01"), ("AdamW", "powersgd:4")])
+def test_the_least_preferred_codec_depends_on_the_optimizer(name, last):
+    facts = replace(facts_of(), optimizer=OptimizerFacts(name=name, momentum=(0.9, name == "AdamW")))
+    assert candidates_of(AllReduce(), facts)[0][-1] == last
 
 
 def test_no_codec_if_compute_dominates_the_step() -> None:

@@ -124,8 +124,8 @@ PATTERNS = [
         never=("tally",),
         flagged={"diloco": "Outer momentum"},
     ),
-    # A longer run may get other options than one that is extended.
-    Pattern("every_auto", "localsgd", {"every": "auto"}, is_exact=False, never=("tally", "extend")),
+    # The delay keeps saves from adding rounds. A longer run may get other options than one that is extended.
+    Pattern("every_auto", "localsgd", {"every": "auto", "delay_steps": 1}, is_exact=False, never=("tally", "extend")),
     Pattern("gossip_complete", "gossip", {"graph": "complete"}, needs_plain_sgd=True, **PEERS),
     Pattern(
         "federated",

@@ -22,12 +22,14 @@ from weft.scripts.request import check_options
 from weft.testing import raise_error
 
 
-def choose(mbit, latency_s=0.001, steps=1000, optimizer="AdamW", pattern="localsgd", step_s=1.0, **given):
+def choose(mbit, latency_s=0.001, steps=1000, optimizer="AdamW", pattern="localsgd", step_s=1.0, eval_every=0, **given):
     """Return the options for a model of 84 MB."""
     speed = LinkSpeed(latency_s, mbit * 1e6 / 8) if mbit else None
     facts = replace(facts_of(), step_s=step_s, speed=speed, optimizer=OptimizerFacts(name=optimizer))
     name, given = name_pattern(pattern, {"every": "auto"} | given if pattern == "localsgd" else {})
-    config = Config(task=TaskRef(name="task"), pattern=name, pattern_options=given, workers=2, steps=steps)
+    config = Config(
+        task=TaskRef(name="task"), pattern=name, pattern_options=given, workers=2, steps=steps, eval_every=eval_every
+    )
     options, why = registry.build(name, given).resolver.options_for_speed(facts, config)
     found = registry.build(name, given | options)
     return found.every, found.fragments, found.delay_steps, found.compress, found.outer.momentum, "still wait" in why
@@ -39,6 +41,10 @@ def choose(mbit, latency_s=0.001, steps=1000, optimizer="AdamW", pattern="locals
         ({"mbit": None}, (20, 1, 0, "none", 0.9, False)),
         ({"mbit": None, "steps": 700}, (10, 1, 0, "none", 0.51, False)),
         ({"mbit": None, "steps": 30}, (5, 1, 0, "none", 0.43, False)),
+        ({"mbit": None, "compress": "topk:0.01"}, (20, 1, 0, "topk:0.01", 0.0, False)),
+        ({"mbit": None, "eval_every": 3}, (20, 1, 0, "none", 0.0, False)),
+        ({"mbit": None, "steps": 700, "alpha": 0.0}, (10, 1, 1, "none", 0.51, False)),
+        ({"mbit": 1000, "eval_every": 3}, (20, 2, 2, "none", 0.9, False)),
         ({"mbit": 1000}, (20, 1, 0, "none", 0.9, False)),
         ({"mbit": 1000, "alpha": 0.3}, (20, 2, 2, "none", 0.9, False)),
         ({"mbit": 200}, (20, 1, 0, "int8", 0.9, False)),

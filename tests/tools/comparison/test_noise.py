@@ -37,6 +37,7 @@ SHORT = shares(305, 331, 345, 345)
 PERCENT = {"gossip": (10, [100 * x for x in LUCKY]), ONE: (10, [100 * x for x in SHORT])}
 SMOOTH = [3.731, 3.172, 3.026, 2.937, 2.894, 2.861]
 JAGGED = [2.013, 1.21, 1.33, 1.12, 1.26, 1.0, 1.13]
+STEADY = [count / 872 for count in (790, 797, 800, 803, 806, 807)]
 CASES = {
     "half an example": ("accuracy", 360, {"gossip": (10, LUCKY), ONE: (10, SHORT)}, ONE, "within the noise of"),
     "script": ("val_acc", 0, {"gossip": (10, LUCKY), ONE: (10, SHORT)}, ONE, "0.0139 worse"),
@@ -58,6 +59,21 @@ CASES = {
     "fast but worse": ("loss", 0, {"gossip": (10, SMOOTH[:5]), ONE: (20, SMOOTH)}, "gossip", "0.033 worse"),
     "spike": ("loss", 0, {"gossip": (10, [*SMOOTH, 9, 2.86, 2.85, 2.84])}, "gossip", "Use gossip"),
     "tiny loss": ("loss", 360, {"gossip": (10, [3e-5, 2e-5, 1e-5])}, "gossip", "Use gossip"),
+    "fine-tuning": ("accuracy", 872, {"gossip": (10, STEADY), "allreduce": (60, STEADY)}, "gossip", "6x faster"),
+    "only one pays": (
+        "loss",
+        0,
+        {"gossip": (0.1, SMOOTH), "allreduce": (0.19, SMOOTH), ONE: (0.18, SMOOTH)},
+        "gossip",
+        "1.8x",
+    ),
+    "none pays": (
+        "loss",
+        0,
+        {"gossip": (10, SMOOTH), "allreduce": (11, SMOOTH), ONE: (9, SMOOTH)},
+        ONE,
+        "pattern, gossip",
+    ),
     "chance": ("auc", 360, {"gossip": (10, [0.501, 0.52, 0.49, 0.53, 0.5, 0.51])}, "", "No pattern is recommended"),
 }
 

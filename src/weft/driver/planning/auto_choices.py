@@ -350,8 +350,10 @@ def with_compress(config: Config, compress: str) -> Config:
 
 
 def candidates_of(pattern: Pattern, facts: Facts) -> tuple[list[str], list[str]]:
-    """Return the codecs that "auto" may choose for this task, and a note on those that are excluded."""
+    """Return the codecs that "auto" may choose, in order of preference, and a note on those that are excluded."""
     codecs = list(pattern.capabilities.auto_codecs)
+    if facts.optimizer.name == "SGD":  # under which a sparsifier costs the most accuracy (bench/quality.py)
+        codecs.sort(key=lambda codec: parse(codec).takes_momentum)
     excluded = [codec for codec in codecs if parse(codec).takes_momentum]
     if not excluded or facts.optimizer.momentum is not None:
         return codecs, []

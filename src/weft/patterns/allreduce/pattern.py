@@ -113,7 +113,7 @@ class AllReduce(Pattern):
         step_may_read=("calls",),
         saves_attributes=True,
         # PowerSGD is last, because the high ranks early in its long warm-up cost more than their average suggests.
-        auto_codecs=("bf16", "int8", "powersgd:4", "topk:0.01"),
+        auto_codecs=("bf16", "int8", "topk:0.01", "powersgd:4"),
     )
     summary: ClassVar[str] = (
         "synchronous data parallelism: same result as a single process on the global batch; for fast links and "

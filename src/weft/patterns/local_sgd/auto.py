@@ -8,11 +8,12 @@ import math
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
-from weft.codecs.spec import NONE
+from weft.codecs.spec import NONE, parse
 from weft.cost import LinkSpeed
 from weft.engine.facts import Facts, OptimizerFacts
 from weft.engine.gradients.compression_plan import CompressionPlan
 from weft.engine.optimizers.outer_optimizer import DAMPED, Outer
+from weft.patterns.local_sgd.settings import LocalSGDOptions
 
 MIN_PERIOD = 5
 PERIOD = 10
@@ -21,6 +22,8 @@ MIN_ROUNDS = 10  # a run that would have fewer gets a shorter period
 DILOCO_ROUNDS = 40  # its high momentum needs about this many long periods to pay off
 MAX_GAIN = 5.0  # the most by which outer momentum otherwise lengthens a steady step
 OUTER_LR = 0.7
+MIN_RATIO = 0.25  # of a sparsifier that outer momentum is combined with
+MIN_ALPHA = 0.25  # with less, the merge after a delay hardly shortens an outer step
 ADAM = ("Adam", "AdamW")
 FRAGMENTS = (2, 4, 1)  # more take less bandwidth each, but each has the link's latency
 MARGIN = 1.25  # for errors in the measurements
@@ -49,7 +52,7 @@ class Schedule(NamedTuple):
 
 
 def choose_options(
-    given: Mapping[str, Any], facts: Facts, steps: int, workers: int, islands: int
+    given: Mapping[str, Any], facts: Facts, steps: int, workers: int, islands: int, pause_every: int
 ) -> tuple[dict[str, Any], str]:
     """Return the mildest options with which rounds add little to a step, and the reason.
 
@@ -59,6 +62,7 @@ def choose_options(
         steps: The number of local steps in the run.
         workers: The number of full models' deltas in a round.
         islands: The number of models that train independently.
+        pause_every: The steps between evaluations or saves, each of which adds a round unless rounds overlap.
     """
     preferred = LONG_PERIOD if suits_diloco(facts.optimizer, steps) else min(PERIOD, steps // MIN_ROUNDS)
     every = max(preferred, MIN_PERIOD, given.get("fragments", 1), given.get("delay_steps", 0) + 1)
@@ -66,7 +70,7 @@ def choose_options(
     why = "rounds on one host are too fast to be worth hiding"
     if speed := facts.speed:
         allowed_s = MAX_OVERHEAD * facts.step_s
-        candidates = schedules(every, given, facts, workers, speed)
+        candidates = schedules(every, pause_every, given, facts, workers, speed)
         options, round_s, overhead_s = min(candidates, key=lambda each: max(each.overhead_s, allowed_s))
         why = (
             f"at {8e-6 * speed.bytes_per_s:.1f} Mbit/s, a round takes {1e3 * round_s:.1f} ms and a step "
@@ -77,10 +81,19 @@ def choose_options(
     elif "alpha" in given:
         options["delay_steps"] = 1
 
-    is_delayed = bool((options | dict(given)).get("delay_steps"))
-    outer = choose_outer(facts.optimizer, islands, steps, options["every"], is_delayed)
-    options["outer"] = dataclasses.asdict(outer)
+    chosen = {"fragments": 1, "delay_steps": 0, "alpha": LocalSGDOptions.alpha, **options, **given}
+    is_streaming = chosen["fragments"] > 1 or chosen["delay_steps"] > 0
+    period = chosen["every"] if is_streaming else min(chosen["every"], pause_every)
+    is_delayed = chosen["delay_steps"] > 0 and chosen["alpha"] >= MIN_ALPHA
+    if not is_sparse(chosen["compress"]):
+        options["outer"] = dataclasses.asdict(choose_outer(facts.optimizer, islands, steps, period, is_delayed))
     return {name: value for name, value in options.items() if name not in given}, why
+
+
+def is_sparse(compress: str) -> bool:
+    """Return True if the codec holds back most of a delta for many rounds, whose late arrival momentum amplifies."""
+    arguments = {} if compress == NONE else parse(compress).arguments
+    return "rank" in arguments or arguments.get("ratio", 1) < MIN_RATIO
 
 
 def suits_diloco(inner: OptimizerFacts, steps: int) -> bool:
@@ -89,10 +102,10 @@ def suits_diloco(inner: OptimizerFacts, steps: int) -> bool:
 
 def choose_outer(inner: OptimizerFacts, islands: int, steps: int, every: int, is_delayed: bool) -> Outer:
     """Return the outer optimizer that makes up for the shrinking of the islands' steps when they are averaged."""
-    rounds = steps / every
-    if islands == 1:
+    if islands == 1 or every < MIN_PERIOD:
         return Outer()
-    if suits_diloco(inner, steps) and rounds >= DILOCO_ROUNDS:
+    rounds = steps / every
+    if suits_diloco(inner, steps) and every >= LONG_PERIOD and rounds >= DILOCO_ROUNDS:
         return Outer.presets["streaming" if is_delayed else "diloco"]
     if inner.name == "SGD" and inner.has_momentum:
         return DAMPED if every >= PERIOD and rounds >= MIN_ROUNDS else Outer()
@@ -110,12 +123,12 @@ def choose_outer(inner: OptimizerFacts, islands: int, steps: int, every: int, is
 
 
 def schedules(
-    shortest: int, given: Mapping[str, Any], facts: Facts, workers: int, speed: LinkSpeed
+    shortest: int, pause_every: int, given: Mapping[str, Any], facts: Facts, workers: int, speed: LinkSpeed
 ) -> Iterator[Schedule]:
     """Yield the candidates, mildest first."""
     codecs = [codec for codec in CODECS if facts.device == "cpu" or "topk" not in codec]  # it is packed on the CPU
     for every in (shortest, max(shortest, PERIOD), max(shortest, LONG_PERIOD)):
-        if "alpha" not in given:
+        if "alpha" not in given and every <= pause_every:
             for codec in (codec for codec in codecs if CODECS[codec].is_near_lossless):
                 yield rate_schedule(every, codec, 1, {"delay_steps": 0, **given}, facts, workers, speed)
         for codec, fragments in itertools.product(codecs, FRAGMENTS):

@@ -405,7 +405,8 @@ class LocalSGDResolver(OptionResolver[LocalSGD]):
         given = {name: value for name, value in given.items() if value != AUTO}
         steps = config.total_steps(facts.train_examples) - pattern.local_start_step(facts)
         part, workers = pattern.averaged_part(facts, config.workers)
-        return choose_options(given, part, steps, workers, pattern.num_islands(config.workers))
+        pause_every = min(config.eval_every or steps, config.save_every or steps)
+        return choose_options(given, part, steps, workers, pattern.num_islands(config.workers), pause_every)
 
     def suggested_options(self, facts: Facts, config: Config) -> dict[str, Any]:
         if self.pattern.is_streaming or self.needs_speed:

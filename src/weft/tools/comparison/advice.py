@@ -191,9 +191,15 @@ def against_baseline(
         if winner is None:
             facts += "no pattern reaches that goal within the budget"
         else:
-            best = contender(winner, goal, margin)
             leaders = [contender(row, goal, margin) for row in rows if row.entry in advice.leaders]
-            pays = not all(is_tied(leader, alone, SINGLE_RUN_NOISE) for leader in leaders)
+            paying = [leader for leader in leaders if not is_tied(leader, alone, SINGLE_RUN_NOISE)]
+            pays = bool(paying)
+            fastest = min(paying or leaders, key=lambda leader: (leader.has_missed, leader.seconds.middle))
+            best = next((leader for leader in paying if leader.row is winner), fastest)
+            if pays and best.row is not winner:  # the winner of the tie gains nothing over one process
+                text = f"Use {best.row.entry}: it {best.arrival(goal)}. Its lead over {winner.entry} may be noise."
+                advice = Advice(winner=best.row.entry, text=text, runner_up=winner.entry, is_close=True)
+            winner = best.row
             speedup = ratio(alone.seconds.middle, best.seconds.middle)
             if alone.has_missed or best.has_missed:
                 speedup = ratio(alone.near_s, best.near_s)

@@ -15,6 +15,7 @@ from weft.tools.comparison.results import Row, Spread
 NEAR = 0.1  # the default goal falls short of the best value by this fraction of the best pattern's progress
 NEAR_FINAL = 0.02  # or by this fraction of the value itself, if it was measured only once
 MIN_PROGRESS = 2.5  # in multiples of the metric's noise; a gain that does not last must be twice as large
+STEADY_RISES = 4
 
 
 def parse_target(text: str) -> tuple[str, str, float]:
@@ -96,8 +97,16 @@ def is_meaningless(rows: Sequence[Row], goal: Goal) -> bool:
 
     The time to reach such a goal says nothing about how fast a pattern learns.
     """
-    progress = [max(median(gains[len(gains) // 2 :]), max(gains) / 2) for gains in _gains(rows, goal)]
-    return not goal.asked and bool(progress) and max(progress) <= MIN_PROGRESS * metric_noise(rows, goal)
+    trials = _gains(rows, goal)
+    noise = metric_noise(rows, goal)
+    return not goal.asked and bool(trials) and not any(_exceeds_noise(gains, noise) for gains in trials)
+
+
+def _exceeds_noise(gains: list[float], noise: float) -> bool:
+    # A pretrained model learns most before its first evaluation, and then gains little, but steadily.
+    is_steady = gains == sorted(gains) and len({gain for gain in gains if gain > 0}) >= STEADY_RISES
+    lasting = max(median(gains[len(gains) // 2 :]), max(gains) / 2)
+    return lasting > (1 if is_steady else MIN_PROGRESS) * noise
 
 
 def goal_warnings(rows: Sequence[Row], goal: Goal | None) -> list[str]:
