@@ -147,7 +147,7 @@ def test_torchrun_workers_detect_whether_they_share_a_gpu(
     """Each of two processes sees one GPU, which is either its own or the same for both."""
     config = config_of(cluster="torchrun", device=asked)
 
-    def call(session: Any, observer: Any, entry: str, job: dict[str, Any]) -> dict[str, Any]:
+    def call(session: Any, observer: Any, entry: str, job: dict[str, Any], **_) -> dict[str, Any]:
         show(1)
         device, why = choose_device(config, None, job["per_host"], job["shares_gpus"])
         found = msgspec.structs.replace(facts_of(), device=device.type, why_device=why, gpus=1)

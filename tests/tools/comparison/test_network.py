@@ -178,4 +178,4 @@ def test_a_comparison_on_a_network_includes_automatic_local_sgd(tmp_path, monkey
     monkeypatch.setattr("weft.patterns.registry.PATTERNS", {"localsgd": weft.LocalSGD})
     found = compared(tmp_path, "all", "20mbit")
     assert found["localsgd:every=auto"].trials
-    assert any("Mbit/s, a fragment takes" in path.read_text() for path in tmp_path.rglob("plan.json"))
+    assert any("Mbit/s, a round takes" in path.read_text() for path in tmp_path.rglob("plan.json"))
