@@ -4,8 +4,8 @@
 
 The job trains all 22M parameters of facebook/dinov2-small on Fashion-MNIST (peers/fashion_tasks.py;
 peers/fashion_mnist.py has the data's source and credit). All arms have the same initial weights, batches of 32,
-optimizer and 120-step schedule. They classify 400 test images every 10 steps, and stop when 80% are correct. A plain
-loop gets there after about half of the schedule, which is how the target was fixed.
+optimizer and 120-step schedule. They classify 400 test images every 10 steps, and stop when 80% are correct. That target
+was fixed beforehand, from a plain loop that needed 60 steps with another order of the data.
 
 Each host is a rate-limited network namespace with one single-threaded worker, which needs Linux and root. The clock
 starts with torchrun, and includes the start and the evaluations. Weft has its default options, and so takes snapshots,
