@@ -140,6 +140,7 @@ def test_only_unchanged_frozen_tensors_are_shared(tmp_path):
     [lambda x: x.data.mul_(0.99), lambda x: x.data[:2].neg_(), lambda x: x.numpy().put([7, 8], [8, 7])],
     ids=["moving average", "two signs", "swap through numpy"],
 )
+@pytest.mark.full
 def test_a_late_write_to_a_frozen_tensor_is_saved_and_only_then_checksummed(tmp_path, change):
     model = {"base": torch.ones(9), "teacher": torch.arange(9, dtype=torch.float64)}
     part_writer = PartWriter(frozen=model)
