@@ -352,7 +352,7 @@ def with_compress(config: Config, compress: str) -> Config:
 def candidates_of(pattern: Pattern, facts: Facts) -> tuple[list[str], list[str]]:
     """Return the codecs that "auto" may choose, in order of preference, and a note on those that are excluded."""
     codecs = list(pattern.capabilities.auto_codecs)
-    if facts.optimizer.name == "SGD":  # under which a sparsifier costs the most accuracy (bench/quality.py)
+    if facts.optimizer.name == "SGD":  # sparsifiers lose the most accuracy with SGD (bench/quality.py)
         codecs.sort(key=lambda codec: parse(codec).takes_momentum)
     excluded = [codec for codec in codecs if parse(codec).takes_momentum]
     if not excluded or facts.optimizer.momentum is not None:

@@ -19,10 +19,10 @@ MIN_PERIOD = 5
 PERIOD = 10
 LONG_PERIOD = 20
 MIN_ROUNDS = 10  # a run that would have fewer gets a shorter period
-DILOCO_ROUNDS = 40  # its high momentum needs about this many long periods to pay off
+DILOCO_ROUNDS = 40  # DiLoCo's high momentum needs about this many long periods to pay off
 MAX_GAIN = 5.0  # the most by which outer momentum otherwise lengthens a steady step
 OUTER_LR = 0.7
-MIN_RATIO = 0.25  # of a sparsifier that outer momentum is combined with
+MIN_RATIO = 0.25  # a sparsifier with a lower ratio gets no outer momentum
 MIN_ALPHA = 0.25  # with less, the merge after a delay hardly shortens an outer step
 ADAM = ("Adam", "AdamW")
 FRAGMENTS = (2, 4, 1)  # more take less bandwidth each, but each has the link's latency
@@ -30,7 +30,7 @@ MARGIN = 1.25  # for errors in the measurements
 MAX_OVERHEAD = 0.1  # the share of a step that rounds may add, for the sake of milder options
 
 
-class Codec(NamedTuple):
+class CodecTraits(NamedTuple):
     max_delay: float  # the longest that is preferable to the next codec, as a part of the period
     s_per_byte: float  # a CPU core's approximate time to encode and decode a delta
     is_near_lossless: bool = False
@@ -38,10 +38,10 @@ class Codec(NamedTuple):
 
 #: The candidates, least lossy first.
 CODECS = {
-    NONE: Codec(max_delay=0.1, s_per_byte=0.0, is_near_lossless=True),
-    "int8": Codec(max_delay=0.2, s_per_byte=1e-9, is_near_lossless=True),
-    "topk:0.5:int2": Codec(max_delay=0.3, s_per_byte=30e-9),
-    "sign": Codec(max_delay=0.3, s_per_byte=2e-9),
+    NONE: CodecTraits(max_delay=0.1, s_per_byte=0.0, is_near_lossless=True),
+    "int8": CodecTraits(max_delay=0.2, s_per_byte=1e-9, is_near_lossless=True),
+    "topk:0.5:int2": CodecTraits(max_delay=0.3, s_per_byte=30e-9),
+    "sign": CodecTraits(max_delay=0.3, s_per_byte=2e-9),
 }
 
 
@@ -58,7 +58,7 @@ def choose_options(
 
     Args:
         given: The options that the user has set. They are kept.
-        facts: Their ``speed`` is None on one host.
+        facts: The results of the preflight. ``facts.speed`` is None on one host.
         steps: The number of local steps in the run.
         workers: The number of full models' deltas in a round.
         islands: The number of models that train independently.
@@ -71,6 +71,7 @@ def choose_options(
     if speed := facts.speed:
         allowed_s = MAX_OVERHEAD * facts.step_s
         candidates = schedules(every, pause_every, given, facts, workers, speed)
+        # Take the first candidate within the allowed overhead, or else the cheapest.
         options, round_s, overhead_s = min(candidates, key=lambda each: max(each.overhead_s, allowed_s))
         why = (
             f"at {8e-6 * speed.bytes_per_s:.1f} Mbit/s, a round takes {1e3 * round_s:.1f} ms and a step "
@@ -91,7 +92,7 @@ def choose_options(
 
 
 def is_sparse(compress: str) -> bool:
-    """Return True if the codec holds back most of a delta for many rounds, whose late arrival momentum amplifies."""
+    """Return True if the codec delays most of a delta by many rounds. Outer momentum amplifies such stale updates."""
     arguments = {} if compress == NONE else parse(compress).arguments
     return "rank" in arguments or arguments.get("ratio", 1) < MIN_RATIO
 
@@ -127,7 +128,7 @@ def schedules(
 ) -> Iterator[Schedule]:
     """Yield the candidates, mildest first."""
     codecs = [codec for codec in CODECS if facts.device == "cpu" or "topk" not in codec]  # it is packed on the CPU
-    for every in (shortest, max(shortest, PERIOD), max(shortest, LONG_PERIOD)):
+    for every in sorted({shortest, max(shortest, PERIOD), max(shortest, LONG_PERIOD)}):
         if "alpha" not in given and every <= pause_every:
             for codec in (codec for codec in codecs if CODECS[codec].is_near_lossless):
                 yield rate_schedule(every, codec, 1, {"delay_steps": 0, **given}, facts, workers, speed)
@@ -149,11 +150,11 @@ def rate_schedule(
     needed = math.ceil(MARGIN * round_s / facts.step_s) + 1  # a spare step absorbs the workers' jitter
     delay = given.get("delay_steps", min(needed, math.ceil(CODECS[codec].max_delay * every)))
     hidden_s = min(delay, every / fragments) * facts.step_s
-    period_s = max(0.0, MARGIN * round_s - hidden_s) * fragments
+    period_overhead_s = max(0.0, MARGIN * round_s - hidden_s) * fragments
     if facts.device == "cpu" and "compress" not in given:  # encoding competes with training for the cores
-        period_s += CODECS[codec].s_per_byte * facts.trainable_bytes
+        period_overhead_s += CODECS[codec].s_per_byte * facts.trainable_bytes
     options = {"every": every, "fragments": fragments, "delay_steps": delay, "compress": codec}
-    return Schedule(options, round_s, period_s / every)
+    return Schedule(options, round_s, period_overhead_s / every)
 
 
 def round_seconds(codec: str, fragments: int, facts: Facts, workers: int, speed: LinkSpeed) -> float:
