@@ -43,6 +43,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     gpu: int = 0  # the GPU that a preflight uses
     shares_gpus: bool = True  # False if an outer launcher may have given each process its own GPU
     is_checked: bool = False  # see Session.is_task_checked
+    is_timed: bool = True  # False for the check of a host, on which no plan is based
     measures_rounding: bool = False  # see PreflightRequest
     takes_faults: bool = False  # see Session.takes_faults
     pause_at: int = 0  # the step at which the run saves, evaluates and stops; 0 for none

@@ -104,6 +104,7 @@ def inspect_task(job: Job, on_built: Callable[[], None] = lambda: None) -> tuple
         saved_model=job.saved,
         shares_gpus=job.shares_gpus,
         is_checked=job.is_checked,
+        is_timed=job.is_timed,
         measures_rounding=job.measures_rounding,
         resume_step=job.resume_step,
         recorded=job.probes,

@@ -22,7 +22,7 @@ class EarlyChecks:
     """A context for one preflight. Afterward, each other host's ``check_events`` has a complete check or nothing."""
 
     def __init__(self, session: Session, config: Config, is_wanted: bool) -> None:
-        self.job = Job(config=config, run_dir="", is_checked=True)
+        self.job = Job(config=config, run_dir="", is_checked=True, is_timed=False)
         self.nodes: list[Node] = []
         self._has_started = False
         if is_wanted and isinstance(session, AgentSession) and not session.is_task_checked:

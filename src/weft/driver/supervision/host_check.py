@@ -40,7 +40,9 @@ class HostCheck:
         """Check hosts with the settings of ``prepared``, against the findings of its preflight."""
         self.expected = prepared.facts
         config = msgspec.structs.replace(prepared.config, device=prepared.facts.device)  # "auto" may hide a lost GPU
-        self.job = Job(config=config, run_dir=str(self.log.folder.path), is_checked=True, measures_rounding=True)
+        self.job = Job(
+            config=config, run_dir=str(self.log.folder.path), is_checked=True, is_timed=False, measures_rounding=True
+        )
 
     def check_all(self, interrupts: Interrupts) -> None:
         """Raise an error if a host keeps differing from the first. Its workers report any other problem."""

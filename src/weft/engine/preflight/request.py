@@ -23,6 +23,7 @@ class PreflightRequest:
         saved_model: The tensor shapes in the checkpoint to start from.
         shares_gpus: Whether all workers on this host see the same GPUs.
         is_checked: Whether to skip the slow checks that only lead to warnings, because an earlier run has made them.
+        is_timed: Whether to time a step for the plan.
         measures_rounding: Whether to measure ``Facts.loss_rounding``.
         resume_step: The step of the checkpoint to resume from.
         recorded: The results of an earlier preflight of the same code.
@@ -37,6 +38,7 @@ class PreflightRequest:
     saved_model: SavedModel | None = None
     shares_gpus: bool = True
     is_checked: bool = False
+    is_timed: bool = True
     measures_rounding: bool = False
     resume_step: int = 0
     recorded: ProbeResults | None = None

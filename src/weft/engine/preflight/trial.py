@@ -79,7 +79,8 @@ def collect_facts(trial: Trial) -> Facts:
     if optimizer.why_unsupported:
         raise Incompatible(optimizer.why_unsupported)
 
-    facts = add_timings(trial, facts)
+    if trial.request.is_timed:
+        facts = add_timings(trial, facts)
     facts = add_resumed_lr(trial, optimizer, facts)
     facts.warnings.extend(checks.run(DESTRUCTIVE_CHECKS))
     facts.unchecked.update(checks.unchecked())
