@@ -1,6 +1,6 @@
 """The time to fine-tune a pretrained model to a fixed accuracy on two hosts: Weft, DDP with its hooks, and one machine.
 
-    python bench/time_to_accuracy.py [--quick] [--rates RATE ...] [--arms ARM ...] [--seed N] [--save]
+    python bench/time_to_accuracy.py [--quick] [--rates RATE ...] [--arms ARM ...] [--seeds N ...] [--save]
 
 The job trains all 22M parameters of facebook/dinov2-small on Fashion-MNIST (peers/fashion_tasks.py;
 peers/fashion_mnist.py has the data's source and credit). All arms have the same initial weights, batches of 32,
@@ -14,7 +14,7 @@ machine runs a plain loop on one thread.
 
 An arm is "ddp", "ddp fp16", "ddp powersgd:RANK", "one machine", or "weft" followed by options of `weft run`.
 
-The last line is a JSON object by rate and arm. Its "seconds" are null if the arm missed the target.
+The last line is a JSON object by rate and seed, and then by arm. Its "seconds" are null if the arm missed the target.
 """
 
 from __future__ import annotations
@@ -41,11 +41,11 @@ POLL_S = 1.0
 ONE_MACHINE = "one machine"
 COMPRESSED = "weft --compress auto"
 LOCAL_SGD = "weft --pattern localsgd -o every=auto"
-#: At 100 Mbit/s, the fp16 hook's transfers alone take several times as long as a step with PowerSGD.
 ARMS = {
-    "100mbit": (COMPRESSED, "ddp powersgd:4", LOCAL_SGD, "ddp"),
+    "100mbit": (COMPRESSED, "ddp powersgd:4", LOCAL_SGD, "ddp fp16", "ddp"),
     "1gbit": ("ddp fp16", COMPRESSED, "ddp powersgd:4", LOCAL_SGD, "ddp", ONE_MACHINE),
 }
+SEEDS = {"100mbit": (0,), "1gbit": (0, 2)}  # seed 1 served for tuning
 
 
 class Job(NamedTuple):
@@ -87,10 +87,10 @@ def measure(arm: str, rate: str, job: Job, folder: Path) -> dict[str, Any]:
     }
 
 
-def describe(arm: str, rate: str, row: dict[str, Any]) -> Iterator[str]:
+def describe(arm: str, case: str, row: dict[str, Any]) -> Iterator[str]:
     outcome = f"{row['seconds']} s" if row["seconds"] else "target missed"
     yield (
-        f"{rate}, {arm}: {outcome}, {max(row['accuracy'])} steps, first step done after {row['first_step_s']} s, "
+        f"{case}, {arm}: {outcome}, {max(row['accuracy'])} steps, first step done after {row['first_step_s']} s, "
         f"median step {row['median_step_s']} s, {row['sent_mb']} MB sent per host, {row['peak_mb']} MB per process"
     )
     yield f"    accuracy: {', '.join(map(str, row['accuracy'].values()))}"
@@ -112,24 +112,26 @@ def main() -> None:
     parser.add_argument("--quick", action="store_true", help="smoke test: six steps at 1 Gbit/s")
     parser.add_argument("--rates", nargs="+", choices=ARMS)
     parser.add_argument("--arms", nargs="+")
-    parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--seeds", type=int, nargs="+")
     parser.add_argument("--save", action="store_true", help="write bench/results/time_to_accuracy.json and .md")
     args = parser.parse_args()
     if reason := why_not():
         raise SystemExit(f"This benchmark cannot run here: {reason}.")
-    job = Job(args.seed, steps=6, eval_every=6) if args.quick else Job(args.seed)
     where = machine()
     fill_caches()
 
     lines: list[str] = []
     figures: dict[str, dict[str, Any]] = {}
     for rate in args.rates or (["1gbit"] if args.quick else ARMS):
-        figures[rate] = {}
-        for arm in args.arms or ARMS[rate]:
-            with tempfile.TemporaryDirectory(prefix="weft-bench-") as folder:
-                figures[rate][arm] = row = measure(arm, rate, job, Path(folder))
-            lines += describe(arm, rate, row)
-            print(*describe(arm, rate, row), sep="\n", flush=True)
+        for seed in args.seeds or ([0] if args.quick else SEEDS[rate]):
+            job = Job(seed, steps=6, eval_every=6) if args.quick else Job(seed)
+            case = f"{rate}, seed {seed}"
+            figures[case] = {}
+            for arm in args.arms or ARMS[rate]:
+                with tempfile.TemporaryDirectory(prefix="weft-bench-") as folder:
+                    figures[case][arm] = row = measure(arm, rate, job, Path(folder))
+                lines += describe(arm, case, row)
+                print(*describe(arm, case, row), sep="\n", flush=True)
     if args.save:
         command = shlex.join(["python", "bench/time_to_accuracy.py", *sys.argv[1:]])
         save("time_to_accuracy", where, lines, figures, command)
