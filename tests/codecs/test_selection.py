@@ -23,6 +23,7 @@ from weft.codecs.selection import (
     format_time,
     hidden_share,
 )
+from weft.codecs.spec import delays_updates
 from weft.cost import LinkSpeed
 from weft.driver.planning.auto_choices import candidates_of
 from weft.engine.facts import OptimizerFacts
@@ -84,10 +85,9 @@ MEDIUM = {
     ("mbit", "compute_s", "link_cores", "chosen"),
     [
         (100, 0.55, 0.05, "topk:0.01"),
-        (400, 0.55, 0.3, "topk:0.01"),  # PowerSGD also beats int8, but is slower
-        (950, 0.55, 0.45, "topk:0.01"),
-        (950, 0.4, 0.45, "topk:0.01"),
-        (950, 0.7, 0.45, "topk:0.01"),
+        (200, 0.55, 0.15, "topk:0.01"),  # PowerSGD also beats int8, but is slower
+        (950, 0.55, 0.45, "int8"),  # top-k has faster steps, but needs more of them
+        (950, 0.4, 0.45, "int8"),
         (950, 0.55, 0.1, "int8"),  # the backward pass hides most of the transfer
         (950, 1.3, 0.45, "int8"),
         (950, 5.0, 0.45, "none"),
@@ -101,7 +101,14 @@ def test_the_choice_for_a_medium_transformer(mbit, compute_s, link_cores, chosen
         share = (1 - 1 / buckets) * hidden_share(link_cores, threads=1)
         overlap = {"overlap_share": share, "overlap_s": share * 0.6 * compute_s}
         options.append(
-            ExchangeOption(compress=compress, bytes_sent=megabytes * 1e6, rounds=rounds, encode_s=codec_s, **overlap)
+            ExchangeOption(
+                compress=compress,
+                bytes_sent=megabytes * 1e6,
+                rounds=rounds,
+                encode_s=codec_s,
+                delays_updates=delays_updates(compress),
+                **overlap,
+            )
         )
     assert choose(options[0], options[1:], LinkSpeed(5e-4, mbit * 1e6 / 8), 10**8, compute_s).compress == chosen
 

@@ -16,6 +16,9 @@ from weft.cost import LinkSpeed
 #: The step speedup that a codec must provide over no compression, and over the best earlier candidate.
 MIN_GAIN = 1.2
 MIN_FURTHER_GAIN = 1.1
+#: The steps that a codec which delays updates is assumed to need, over those of exact training. Long runs need hardly
+#: more (bench/quality.py), and short ones up to twice as many (bench/time_to_accuracy.py).
+DELAY_PENALTY = 1.5
 #: The compute time that a transfer costs, over the CPU time that its process is charged. An estimate that allows for
 #: the kernel's work on the packets and for the interruptions. Compare with `bench/slowlink.py --only overlap`.
 INTERFERENCE = 2.0
@@ -32,6 +35,7 @@ class ExchangeOption(msgspec.Struct, frozen=True, kw_only=True):
     arrivals: int = 1  # payloads that each worker decodes: one sum, or one per worker
     overlap_share: float = 0.0  # fraction of the transfer time that the backward pass can hide
     overlap_s: float = 0.0  # the most time that it can hide
+    delays_updates: bool = False
 
     def seconds(self, speed: LinkSpeed) -> float:
         return self.rounds * speed.latency_s + self.bytes_sent / speed.bytes_per_s + self.encode_s + self.decode_s
@@ -39,6 +43,11 @@ class ExchangeOption(msgspec.Struct, frozen=True, kw_only=True):
     def exposed_s(self, speed: LinkSpeed) -> float:
         """Return the time that the exchange adds to a step, which excludes transfers during the backward pass."""
         return self.seconds(speed) - min(self.overlap_s, self.overlap_share * self.bytes_sent / speed.bytes_per_s)
+
+    def cost_s(self, speed: LinkSpeed, compute_s: float) -> float:
+        """Return the time in which training makes the progress of one exact step."""
+        steps = DELAY_PENALTY if self.delays_updates else 1.0
+        return steps * (compute_s + self.exposed_s(speed))
 
 
 class CodecChoice(msgspec.Struct, frozen=True):
@@ -93,7 +102,7 @@ def choose(
 ) -> CodecChoice:
     """Choose a codec, or no compression, for a link with the given ``speed``.
 
-    The first codec must make a step ``MIN_GAIN`` times faster, and a later one ``MIN_FURTHER_GAIN`` times again.
+    The first codec must make training ``MIN_GAIN`` times faster, and a later one ``MIN_FURTHER_GAIN`` times again.
 
     Args:
         whole: Cost without compression.
@@ -104,7 +113,7 @@ def choose(
     best = whole
     for way in ways:
         required = MIN_GAIN if best is whole else MIN_FURTHER_GAIN
-        if between_s + best.exposed_s(speed) >= required * (between_s + way.exposed_s(speed)):
+        if best.cost_s(speed, between_s) >= required * way.cost_s(speed, between_s):
             best = way
     begin = (
         f"at {format_rate(speed.bytes_per_s)}, exchanging {format_size(nbytes)} takes "

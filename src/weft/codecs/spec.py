@@ -145,6 +145,15 @@ def is_compressed(shape: Sequence[int]) -> bool:
     return len(shape) >= 2 and math.prod(shape) >= MIN_NUMEL
 
 
+MIN_PROMPT_RATIO = 0.25
+
+
+def delays_updates(compress: str) -> bool:
+    """Return True if the codec holds back most of an update for many exchanges."""
+    arguments = {} if compress == NONE else parse(compress).arguments
+    return "rank" in arguments or arguments.get("ratio", 1) < MIN_PROMPT_RATIO
+
+
 #: The fraction of a run's exchanges used for warm-up (Codec.warm_up), unless the codec has an argument for it.
 WARMUP = 0.2
 

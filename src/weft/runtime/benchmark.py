@@ -17,7 +17,7 @@ from weft.clusters.base import ProcessHandle
 from weft.codecs import benchmark
 from weft.codecs.momentum import Momentum
 from weft.codecs.selection import ExchangeOption, LinkRow, hidden_share
-from weft.codecs.spec import NONE
+from weft.codecs.spec import NONE, delays_updates
 from weft.comm import link_benchmark
 from weft.comm.link import WORLD, Link, all_gather_object
 from weft.config import Config, Measurements
@@ -252,6 +252,7 @@ def measure_codec(
         encode_s=agree(timings.encode_s) * share,
         decode_s=agree(timings.decode_s) * share * arrivals,
         arrivals=arrivals,
+        delays_updates=delays_updates(compress),
     )
 
 

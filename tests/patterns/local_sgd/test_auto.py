@@ -81,7 +81,8 @@ def test_the_outer_optimizer_follows_the_run(name, has_momentum, islands, steps,
     inner = OptimizerFacts(name=name, has_momentum=has_momentum)
     outer = choose_outer(inner, islands, steps, every, is_delayed)
     assert (outer.lr, outer.momentum) == expected
-    assert not momentum_warnings(outer, inner)
+    assert not momentum_warnings(outer, inner, every)
+    assert bool(momentum_warnings(outer, inner, every=2)) == (expected == (0.5, 0.7))
 
 
 def test_a_script_cannot_be_measured():

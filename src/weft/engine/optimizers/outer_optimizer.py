@@ -54,11 +54,13 @@ class Outer:
 
 #: Momentum whose first step is shorter than plain averaging's, so that it can be added to the momentum of SGD.
 DAMPED = Outer(lr=0.5, momentum=0.7, nesterov=True)
+MIN_DAMPED_PERIOD = 10
 
 
-def momentum_warnings(outer: Outer, inner: OptimizerFacts) -> list[str]:
+def momentum_warnings(outer: Outer, inner: OptimizerFacts, every: int) -> list[str]:
     """Warn of outer momentum on top of SGD's. DiLoCo is designed for Adam, whose steps are bounded."""
-    if outer == DAMPED or not (outer.momentum and inner.name == "SGD" and inner.has_momentum):
+    is_damped = outer == DAMPED and every >= MIN_DAMPED_PERIOD
+    if is_damped or not (outer.momentum and inner.name == "SGD" and inner.has_momentum):
         return []
     return [
         f"Outer momentum ({outer.momentum:g}) on top of the momentum of the task's SGD can make training collapse, "

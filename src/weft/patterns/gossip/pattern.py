@@ -469,4 +469,4 @@ class GossipResolver(OptionResolver[Gossip]):
         return ({"graph": f"file:{os.path.abspath(path)}"} if path else {}), ""
 
     def warnings(self, facts: Facts, config: Config) -> list[str]:
-        return momentum_warnings(self.pattern.outer, facts.optimizer)
+        return momentum_warnings(self.pattern.outer, facts.optimizer, self.pattern.every)

@@ -8,11 +8,11 @@ import math
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
-from weft.codecs.spec import NONE, parse
+from weft.codecs.spec import NONE, delays_updates
 from weft.cost import LinkSpeed
 from weft.engine.facts import Facts, OptimizerFacts
 from weft.engine.gradients.compression_plan import CompressionPlan
-from weft.engine.optimizers.outer_optimizer import DAMPED, Outer
+from weft.engine.optimizers.outer_optimizer import DAMPED, MIN_DAMPED_PERIOD, Outer
 from weft.patterns.local_sgd.settings import LocalSGDOptions
 
 MIN_PERIOD = 5
@@ -22,7 +22,6 @@ MIN_ROUNDS = 10  # a run that would have fewer gets a shorter period
 DILOCO_ROUNDS = 40  # DiLoCo's high momentum needs about this many long periods to pay off
 MAX_GAIN = 5.0  # the most by which outer momentum otherwise lengthens a steady step
 OUTER_LR = 0.7
-MIN_RATIO = 0.25  # a sparsifier with a lower ratio gets no outer momentum
 MIN_ALPHA = 0.25  # with less, the merge after a delay hardly shortens an outer step
 ADAM = ("Adam", "AdamW")
 FRAGMENTS = (2, 4, 1)  # more take less bandwidth each, but each has the link's latency
@@ -86,15 +85,9 @@ def choose_options(
     is_streaming = chosen["fragments"] > 1 or chosen["delay_steps"] > 0
     period = chosen["every"] if is_streaming else min(chosen["every"], pause_every)
     is_delayed = chosen["delay_steps"] > 0 and chosen["alpha"] >= MIN_ALPHA
-    if not is_sparse(chosen["compress"]):
+    if not delays_updates(chosen["compress"]):  # outer momentum would amplify stale updates
         options["outer"] = dataclasses.asdict(choose_outer(facts.optimizer, islands, steps, period, is_delayed))
     return {name: value for name, value in options.items() if name not in given}, why
-
-
-def is_sparse(compress: str) -> bool:
-    """Return True if the codec delays most of a delta by many rounds. Outer momentum amplifies such stale updates."""
-    arguments = {} if compress == NONE else parse(compress).arguments
-    return "rank" in arguments or arguments.get("ratio", 1) < MIN_RATIO
 
 
 def suits_diloco(inner: OptimizerFacts, steps: int) -> bool:
@@ -109,7 +102,7 @@ def choose_outer(inner: OptimizerFacts, islands: int, steps: int, every: int, is
     if suits_diloco(inner, steps) and every >= LONG_PERIOD and rounds >= DILOCO_ROUNDS:
         return Outer.presets["streaming" if is_delayed else "diloco"]
     if inner.name == "SGD" and inner.has_momentum:
-        return DAMPED if every >= PERIOD and rounds >= MIN_ROUNDS else Outer()
+        return DAMPED if every >= MIN_DAMPED_PERIOD and rounds >= MIN_ROUNDS else Outer()
     if inner.name not in (*ADAM, "SGD"):
         return Outer()
 

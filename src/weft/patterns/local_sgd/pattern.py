@@ -395,7 +395,8 @@ class LocalSGDResolver(OptionResolver[LocalSGD]):
         return self.pattern.every == "auto"
 
     def warnings(self, facts: Facts, config: Config) -> list[str]:
-        return momentum_warnings(self.pattern.outer, facts.optimizer)
+        period = self.pattern.recovery.sync_period(facts, config)
+        return momentum_warnings(self.pattern.outer, facts.optimizer, period)
 
     def options_for_speed(self, facts: Facts, config: Config) -> tuple[dict[str, Any], str]:
         pattern = self.pattern
