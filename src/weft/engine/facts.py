@@ -258,6 +258,9 @@ class FederatedFacts(msgspec.Struct, frozen=True, kw_only=True):
     per_example_method: Literal["factored", "vmap", "loop"] = "loop"  # how DP-SGD computes its gradients
 
 
+LARGE_BYTES = 64 << 10  # deferred initialization creates smaller tensors immediately
+
+
 class ShardingFacts(msgspec.Struct, frozen=True, kw_only=True):
     block_bytes: dict[str, int] = {}  # parameter bytes, by block
     is_small: bool = False  # the model is gathered at once because of its size, so block_bytes is empty

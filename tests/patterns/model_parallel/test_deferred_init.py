@@ -17,7 +17,7 @@ from tests.support.split import STEPS, train
 from torch import nn
 
 from weft import Mesh
-from weft.patterns.model_parallel.replica.deferred_init import DeferredInit, all_tensors, why_not
+from weft.engine.model.deferred_init import DeferredInit, all_tensors, why_not
 from weft.tasks.codelm import CodeLM
 
 

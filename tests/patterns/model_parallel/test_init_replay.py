@@ -4,7 +4,7 @@ import pytest
 import safetensors.torch
 import torch
 
-from weft.patterns.model_parallel.replica.deferred_init import DeferredInit
+from weft.engine.model.deferred_init import DeferredInit
 
 pytestmark = pytest.mark.ci
 

@@ -9,8 +9,8 @@ import pytest
 import safetensors.torch
 import torch
 
+from weft.engine.model.deferred_init import DeferredInit, why_not
 from weft.errors import TaskError
-from weft.patterns.model_parallel.replica.deferred_init import DeferredInit, why_not
 
 transformers = pytest.importorskip("transformers")
 peft = pytest.importorskip("peft")

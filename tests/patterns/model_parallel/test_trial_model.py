@@ -14,12 +14,12 @@ from torch.utils.checkpoint import checkpoint
 
 import weft
 from weft.driver.request import make_config
+from weft.engine.model.deferred_init import DeferredInit, all_tensors
 from weft.engine.preflight.request import PreflightRequest
 from weft.engine.preflight.trial import preflight
 from weft.errors import Incompatible, MemberFailed, TaskError
 from weft.patterns.model_parallel import trial_model
 from weft.patterns.model_parallel.pipeline import stage_profiler
-from weft.patterns.model_parallel.replica.deferred_init import DeferredInit, all_tensors
 
 pytestmark = [pytest.mark.ci, pytest.mark.usefixtures("small_heap")]
 

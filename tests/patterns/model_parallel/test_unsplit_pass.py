@@ -9,7 +9,7 @@ from torch import nn
 from torch.multiprocessing.reductions import StorageWeakRef
 
 from weft.engine.model.activation_memory import discarding_activations
-from weft.patterns.model_parallel.replica.deferred_init import DeferredInit
+from weft.engine.model.deferred_init import DeferredInit
 from weft.patterns.model_parallel.replica.unsplit_pass import block_by_block
 
 

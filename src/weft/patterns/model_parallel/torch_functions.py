@@ -7,7 +7,8 @@ from typing import Any, cast
 
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_flatten
+
+from weft.engine.model.deferred_init import tensors_of
 
 #: Operations that use only the shape, dtype and device of one argument, mapped to the position of that argument.
 SHAPE_ONLY_ARGUMENT: dict[Any, int] = {
@@ -48,10 +49,6 @@ READS_VALUES = {
     *(Tensor.item, Tensor.tolist, Tensor.numpy),
     *(Tensor.__bool__, Tensor.__float__, Tensor.__int__, Tensor.__index__),
 }
-
-
-def tensors_of(output: Any) -> list[Tensor]:
-    return [t for t in tree_flatten(output)[0] if isinstance(t, Tensor)]
 
 
 def with_stand_in(func: Any, args: Sequence[Any], device: torch.device) -> Sequence[Any]:

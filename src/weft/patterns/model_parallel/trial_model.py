@@ -21,11 +21,18 @@ from torch.nn.utils.parametrize import type_before_parametrizations
 from weft.codecs.selection import format_size
 from weft.config import Config
 from weft.data.seeding import key_int
-from weft.engine.facts import Casting, ShardingFacts, summarize_names
+from weft.engine.facts import LARGE_BYTES, Casting, ShardingFacts, summarize_names
 from weft.engine.inspection.object_parts import PLAIN, hooks_of
 from weft.engine.inspection.rng_state import preserve_host_rng, seed_everything
+from weft.engine.model import deferred_init
 from weft.engine.model.batch_placement import place_model
 from weft.engine.model.blocks import find_blocks, with_own_parameters
+from weft.engine.model.deferred_init import (
+    DeferredInit,
+    all_tensors,
+    normalized_weights,
+    swap_values,
+)
 from weft.engine.model.parameters import check_not_compiled, hooked_parameter
 from weft.engine.model.quantized_layers import check_not_quantized
 from weft.engine.preflight.abridgement import Abridgement
@@ -34,15 +41,7 @@ from weft.errors import Incompatible, WeftError
 from weft.machine.out_of_memory import is_out_of_memory
 from weft.machine.resource_limits import memory_left
 from weft.patterns.model_parallel.base import SplitPattern
-from weft.patterns.model_parallel.forecast.plan_notes import LARGE_BYTES
 from weft.patterns.model_parallel.parameter_checks import check_hooks
-from weft.patterns.model_parallel.replica import deferred_init
-from weft.patterns.model_parallel.replica.deferred_init import (
-    DeferredInit,
-    all_tensors,
-    normalized_weights,
-    swap_values,
-)
 from weft.task import Task
 from weft.utils.tracebacks import one_line
 

@@ -7,14 +7,13 @@ from collections.abc import Iterator, Sequence
 
 from weft.codecs.selection import format_size, format_time
 from weft.codecs.spec import NONE, is_compressed
-from weft.engine.facts import summarize_names
+from weft.engine.facts import LARGE_BYTES, summarize_names
 from weft.patterns.model_parallel.device_mesh import TENSOR
 from weft.patterns.model_parallel.forecast.model_split import DEFAULT_PIPELINE_OPTIONS, ModelSplit
 from weft.patterns.model_parallel.forecast.replica_compression import compression
 from weft.patterns.model_parallel.pipeline.schedule_choice import min_step_s
 from weft.patterns.model_parallel.scaled_facts import compute_s
 
-LARGE_BYTES = 64 << 10  # deferred initialization creates smaller tensors immediately
 MAX_USEFUL_SHARE = 0.85  # a run warns if one worker holds more of the parameters
 NUM_LISTED = 3  # how many kinds of unsplit parameters the plan lists
 

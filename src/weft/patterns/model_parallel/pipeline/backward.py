@@ -13,9 +13,9 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.graph import get_gradient_edge
 
+from weft.engine.model.deferred_init import tensors_of
 from weft.patterns.model_parallel.dtensors import full_tensor
 from weft.patterns.model_parallel.pipeline.tape import Boundary
-from weft.patterns.model_parallel.torch_functions import tensors_of
 
 
 def needing_gradients(result: Any) -> list[Tensor]:

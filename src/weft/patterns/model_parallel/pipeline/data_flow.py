@@ -21,12 +21,13 @@ from weft.engine.facts import DataFlow
 from weft.engine.inspection.object_parts import PLAIN
 from weft.engine.model.activation_memory import version_of
 from weft.engine.model.blocks import kind_of
+from weft.engine.model.deferred_init import tensors_of
 from weft.engine.preflight.abridgement import Abridgement
 from weft.errors import TaskError
 from weft.patterns.model_parallel.pipeline.indirect_inputs import IndirectInputs
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel
 from weft.patterns.model_parallel.pipeline.tape import BLOCK, Boundary, Tape
-from weft.patterns.model_parallel.torch_functions import tensors_of, value_inputs
+from weft.patterns.model_parallel.torch_functions import value_inputs
 from weft.task import Task
 
 

@@ -14,8 +14,8 @@ from typing import Any
 from torch import Tensor, nn
 
 from weft.engine.inspection.traversal import ATOMS, ATTRIBUTE_LIMITS, Traversal, children, is_opaque
+from weft.engine.model.deferred_init import tensors_of
 from weft.engine.preflight.abridgement import Abridgement
-from weft.patterns.model_parallel.torch_functions import tensors_of
 
 Tensors = dict[int, Tensor]  # by ID
 

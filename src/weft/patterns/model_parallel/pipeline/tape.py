@@ -25,9 +25,10 @@ from torch.overrides import TorchFunctionMode
 
 from weft.engine.inspection.object_parts import PLAIN
 from weft.engine.model.activation_memory import local_tensor
+from weft.engine.model.deferred_init import tensors_of
 from weft.errors import TaskError
 from weft.patterns.model_parallel.dtensors import full_tensor
-from weft.patterns.model_parallel.torch_functions import tensors_of, value_inputs, with_stand_in
+from weft.patterns.model_parallel.torch_functions import value_inputs, with_stand_in
 
 LEARNED = "_weft_learned"  # tensor attribute: the tape's number, and the tensor's number on that tape
 STATE = (-1, -1)  # its value for parameters and running buffers

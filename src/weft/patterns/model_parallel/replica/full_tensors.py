@@ -12,11 +12,12 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_map_only
 from torch.utils.weak import WeakIdKeyDictionary
 
+from weft.engine.model.deferred_init import tensors_of
 from weft.engine.state.task_hooks import GET_DATA, SET_DATA
 from weft.errors import Incompatible
 from weft.patterns.model_parallel.dtensors import distributed_like, full_tensor
 from weft.patterns.model_parallel.replica.borrowed_parameters import BorrowedParameters
-from weft.patterns.model_parallel.torch_functions import READS_METADATA, tensors_of
+from weft.patterns.model_parallel.torch_functions import READS_METADATA
 
 #: Operations on the tensor object, and not on its values.
 FLAGS = {Tensor.requires_grad_, Tensor.requires_grad.__set__, Tensor.grad.__get__}  # type: ignore[attr-defined, union-attr]

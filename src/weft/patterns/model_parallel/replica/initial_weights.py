@@ -15,10 +15,10 @@ from torch import Tensor, nn
 
 from weft.comm.link import all_gather_object, name_ranks
 from weft.engine.inspection.fingerprints import fingerprint
+from weft.engine.model.deferred_init import DeferredInit, all_tensors, swap_values
 from weft.errors import TaskError
 from weft.machine.resource_limits import memory_left, memory_limits
 from weft.patterns.model_parallel.device_mesh import DATA, PIPELINE, SHARDED, TENSOR
-from weft.patterns.model_parallel.replica.deferred_init import DeferredInit, all_tensors, swap_values
 from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
 
 MAX_HOST_FRACTION = 0.5  # of the free host memory, for values that are read ahead

@@ -21,9 +21,9 @@ from torch.distributed.tensor import DTensor
 from weft.comm.nccl_groups import make_mesh, nccl_groups
 from weft.comm.process_group_backend import process_groups
 from weft.engine.facts import TensorFacts
+from weft.engine.model.deferred_init import all_tensors, normalized_weights
 from weft.patterns.model_parallel.device_mesh import AXES, DATA, SHARDED, TENSOR
 from weft.patterns.model_parallel.pipeline.executor import drop_unused_parameters
-from weft.patterns.model_parallel.replica.deferred_init import all_tensors, normalized_weights
 from weft.patterns.model_parallel.replica.fsdp_hooks import (
     GatherLog,
     install_hooks,

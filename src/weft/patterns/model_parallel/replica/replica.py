@@ -16,6 +16,7 @@ from weft.engine.evaluation.validation import Validation
 from weft.engine.feed.shared_batches import SharedBatches
 from weft.engine.model.batch_placement import place_model
 from weft.engine.model.blocks import find_blocks
+from weft.engine.model.deferred_init import DeferredInit
 from weft.engine.optimizers.parameter_replacement import keeping_attributes
 from weft.engine.state.model_state import ModelState, first_names
 from weft.engine.state.task_hooks import TaskHooks
@@ -33,7 +34,6 @@ from weft.patterns.model_parallel.pipeline.executor import PipelineExecutor
 from weft.patterns.model_parallel.pipeline.schedule.schedules import find
 from weft.patterns.model_parallel.pipeline.schedule_choice import AUTO, CHANNEL, ChosenPipeline
 from weft.patterns.model_parallel.replica.collective_order import CollectiveOrder
-from weft.patterns.model_parallel.replica.deferred_init import DeferredInit
 from weft.patterns.model_parallel.replica.fsdp_hooks import GatherLog, explain_mismatch
 from weft.patterns.model_parallel.replica.fsdp_layout import gather_in
 from weft.patterns.model_parallel.replica.initial_weights import InitialWeights

@@ -16,9 +16,9 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.utils.weak import WeakTensorKeyDictionary
 
+from weft.engine.model.deferred_init import tensors_of
 from weft.patterns.model_parallel.tensor.external_kernels import kernel_in
 from weft.patterns.model_parallel.tensor.sharded_ops import SLICES, VIEWS, WeightMode, as_product, is_lookup
-from weft.patterns.model_parallel.torch_functions import tensors_of
 
 
 @dataclass(eq=False)

@@ -34,12 +34,11 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 
+from weft.engine.facts import LARGE_BYTES
 from weft.engine.inspection.fingerprints import fingerprint
 from weft.engine.inspection.object_parts import hooks_of
 from weft.engine.model.batch_placement import is_dense
 from weft.engine.model.lazy_safetensors import FileTensor, lazy_safetensors
-from weft.patterns.model_parallel.forecast.plan_notes import LARGE_BYTES
-from weft.patterns.model_parallel.torch_functions import tensors_of
 from weft.utils.tracebacks import is_library, one_line
 
 CPU = torch.device("cpu")
@@ -138,6 +137,10 @@ class AppearOnCpu(TorchFunctionMode):
             raise
         finally:
             self.meta_means_cpu = False
+
+
+def tensors_of(tree: Any) -> list[Tensor]:
+    return [leaf for leaf in tree_leaves(tree) if isinstance(leaf, Tensor)]
 
 
 def with_index_tensors(index: Any) -> Any:
