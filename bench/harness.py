@@ -121,13 +121,13 @@ def _environment(place: Path, requirements: Path) -> str:
     return str(place / "bin" / "python")
 
 
-def peer_extra(name: str) -> str | None:
+def peer_extra(name: str, *pip_options: str) -> str | None:
     """Install requirements-NAME.txt into the baselines' environment. Return the end of pip's error output, or None."""
     wanted, ready = PEERS / f"requirements-{name}.txt", PEERS / ".venv" / f".ready-{name}"
     python = peer_python()
     if ready.exists() and ready.read_text() == wanted.read_text():
         return None
-    command = [python, "-m", "pip", "install", "--quiet", "-r", str(wanted)]
+    command = [python, "-m", "pip", "install", "--quiet", *pip_options, "-r", str(wanted)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=1800, check=False)
     if done.returncode:
         return done.stderr.strip()[-500:]

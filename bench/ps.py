@@ -19,14 +19,14 @@ Parts:
         docs/ps_growth.svg.
     hosts: Steps per second of four worker hosts with one and with two dedicated server hosts, for a 1 MB model. The
         hosts are network namespaces with 100 Mbit/s links. It needs root and sshd, so it runs only on request.
-    sparse: `wordvec` with a million-row table. The results are the bytes sent relative to the size of the rows in use,
-        and the throughput relative to dense pushes.
+    sparse: A click model with 1 and 10 million rows in four tables, on two workers and two servers, and under TorchRec
+        on two ranks. The results are the examples per second, and the peak memory of a worker and of a server.
 
 --quick skips growth, the 1 MB and 100 MB sizes, "bare", the permanent straggler, and Ray, which takes 6 s to start.
 --sizes, --workers and --peers select cases of pushpull. --save adds the selection to the names of the result files.
 
 The last line is a JSON object with pushpull_25MB_GBps, pushpull_100MB_over_copy, 25MB_over_bare, vs_best_peer_1MB,
-vs_best_peer_25MB, rtt_vs_best_peer, straggler_gain, sparse_bytes_ratio, sparse_vs_dense, failover_p95_s, stopped_p95_s,
+vs_best_peer_25MB, rtt_vs_best_peer, straggler_gain, sparse, failover_p95_s, stopped_p95_s,
 lost and twice.
 """
 
@@ -52,6 +52,7 @@ from typing import Any
 import numpy as np
 import torch
 from harness import PEERS, Sample, machine, peer_extra, peer_python, ratio, run, save
+from ps_tables import sparse
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
@@ -60,7 +61,6 @@ from weft.data.seeding import key_int
 from weft.events import losses_of, read_events
 from weft.finished_run.difference import final_parameters
 from weft.storage.run_folder import RunFolder
-from weft.tasks.wordvec import WordVec
 from weft.testing import slow
 
 SIZES = {"4KB": 1 << 10, "1MB": 1 << 18, "25MB": 25 << 18, "100MB": 100 << 18}  # float32 elements
@@ -299,78 +299,6 @@ def step_s(run_dir: Path) -> float:
         if earlier.values["last"] >= WARM_UP and later.values["last"] > earlier.values["last"]
     ]
     return statistics.median(pairs) if pairs else (events[-1].time - events[0].time) / (events[-1].values["last"] - 1)
-
-
-class Counted(WordVec):
-    """A variant of WordVec that reports how many rows each embedding lookup uses."""
-
-    def model(self) -> nn.Module:
-        model = super().model()
-        for module in model.modules():
-            if isinstance(module, nn.Embedding):
-                module.register_forward_pre_hook(print_rows_used)
-        return model
-
-
-def print_rows_used(module: nn.Module, args: tuple[Any, ...]) -> None:
-    if torch.is_grad_enabled():
-        print("rows", args[0].unique().numel(), flush=True)
-
-
-class Dense(WordVec):
-    """A variant of WordVec with dense gradients."""
-
-    def model(self) -> nn.Module:
-        model = super().model()
-        for module in model.modules():
-            if isinstance(module, nn.Embedding):
-                module.sparse = False
-        return model
-
-
-def sparse(rounds: int, quick: bool, say: Any) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Compare sparse with dense pushes, and compare the bytes sent with the size of the rows read and pushed."""
-    rows, dim = (50_000 if quick else 1_000_000), 64
-    found: dict[str, list[float]] = {"rows": [], "dense": [], "bytes": []}
-    made = []
-    for _ in range(rounds):
-        with tempfile.TemporaryDirectory(prefix="weft-bench-") as folder:
-            made.append(bytes_over_rows(Path(folder) / "run", rows, dim))
-        for arm, task in (
-            ("rows", WordVec(rows=rows, dim=dim, rule="sgd")),
-            ("dense", Dense(rows=rows, dim=dim, rule="sgd")),
-        ):
-            with tempfile.TemporaryDirectory(prefix="weft-bench-") as folder:
-                steps = (40 if quick else 100) if arm == "rows" else 6
-                settings: dict[str, Any] = {
-                    "workers": 2,
-                    "steps": steps,
-                    "save_every": 0,
-                    "run_dir": Path(folder) / "run",
-                }
-                result = weft.run(task, "ps", pattern_options={"servers": 1}, batch=256, **settings)
-                found[arm].append(result.examples_per_s)
-    gain = ratio(Sample(found["rows"]), Sample(found["dense"]))
-    say(
-        f"sparse, a table of {rows:,} x {dim}: {Sample(found['rows']).text(1, ' examples/s', 0)}, dense {Sample(found['dense']).text(1, '', 0)}: {gain.text()} x"
-    )
-    say(f"    bytes over those of the touched rows: {Sample(made).text(digits=3)}")
-    found["bytes"] = made
-    return {"sparse_bytes_ratio": round(Sample(made).median, 3), "sparse_vs_dense": round(gain.median, 2)}, found
-
-
-def bytes_over_rows(run_dir: Path, rows: int, dim: int, steps: int = 20) -> float:
-    settings: dict[str, Any] = {"workers": 2, "steps": steps, "save_every": 0, "run_dir": run_dir, "batch": 256}
-    weft.run(Counted(rows=rows, dim=dim, rule="sgd"), "ps", pattern_options={"servers": 1}, **settings)
-    touched = sum(
-        int(line.split()[1])
-        for log in (run_dir / "logs").glob("worker-[01].log")
-        for line in log.read_text().splitlines()
-        if line.startswith("rows ")
-    )
-    # The first evaluation's reads come after the last training tick, so they are not counted.
-    sent = sum(e.values["bytes_sent"] for e in read_events(run_dir / "events.jsonl") if e.kind == "ticks")
-    return float(sent / (2 * touched * dim * 4))
 
 
 class Counting(weft.Task):

@@ -208,6 +208,23 @@ class DecaysPerEpoch(Plain):
         return torch.optim.lr_scheduler.StepLR(optimizer, 8, 0.3)  # the steps in an epoch
 
 
+class LargeTable(Plain):
+    """Has a sparse table that is large enough for parameter servers to slice it."""
+
+    spacing = 10_007
+
+    def build(self):
+        net = Net()
+        net.embedding = nn.Embedding(VOCABULARY * self.spacing, WIDTH, sparse=True, dtype=torch.float64)
+        return net
+
+    def logits(self, model, tokens):
+        return model(tokens * self.spacing)
+
+    def optimizer(self, params):
+        return torch.optim.Adagrad(params, lr=self.lr, initial_accumulator_value=0.1)
+
+
 class Tied(Plain):
     def build(self):
         net = Net()
@@ -645,6 +662,7 @@ MODELS = [
         never=("federated",),
         rejected={"ps": "does not support weft.PerEpoch"},
     ),
+    Model("large_table", LargeTable, only={"pattern": ("ps",)}, never=("to_sharded", "to_pipeline", "clip")),
     Model("tied", Tied),
     Model("frozen", Frozen),
     Model("adapter", WithAdapter, imports=PEFT),

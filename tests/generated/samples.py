@@ -27,6 +27,7 @@ FULL = [
     "settling,powersgd,workers3,autocast_fp16,stop",
     "float32,sharded,adam,clip,autocast_fp16,kill",
     "summed_loss,augmented",
+    "large_table,ps,accumulate3,recompute,to_allreduce",
     "frozen,every_auto,workers3,adam,kill",
     "per_epoch,weighted_sampler,adam,kill,step8",
     "plain,mesh_pipeline,workers4,per_example",

@@ -863,16 +863,6 @@ class WideNet(nn.Module):
         return self.table(rows).sum(1, keepdim=True)
 
 
-class FunctionalLookup(Wide):
-    """Reads the embedding's weight without calling the module."""
-
-    def loss(self, model: nn.Module, batch: Any) -> Tensor:
-        x, y = batch
-        rows = (x.sum(1) * 1e4).long() % 30_000
-        table = cast(WideNet, model).table.weight
-        return (torch.nn.functional.embedding(rows, table, sparse=True).sum(1, keepdim=True) - y).pow(2).mean()
-
-
 class Bounded(Wide):
     def model(self) -> nn.Module:
         net = WideNet()
@@ -882,8 +872,6 @@ class Bounded(Wide):
 
 @pytest.mark.full
 def test_unsupported_uses_of_sparse_embeddings_are_rejected(tmp_path: Path) -> None:
-    with pytest.raises(weft.WeftError, match=r"table.weight.*nn.Embedding.*sparse=False"):
-        train(tmp_path / "a", FunctionalLookup(), 2, ParameterServer(), batch=24)
     with pytest.raises(weft.WeftError, match=r"table.weight.*max_norm"):
         train(tmp_path / "b", Bounded(), 2, ParameterServer(), batch=24)
     with pytest.raises(ConfigError, match=r"correction=dc.*table.weight.*correction=rate"):

@@ -154,6 +154,10 @@ class CostModel(Aspect[P_co], ABC):
         """Return the memory of process ``member`` in bytes, by purpose. Override this for roles other than workers."""
         return self.worker_memory(facts, workers, transport)
 
+    def servers_needed(self, facts: Facts, workers: int, transport: str, room: int) -> int:
+        """Return the fewest servers of which each needs at most ``room`` bytes, or 0 if no number is enough."""
+        return 0
+
     def exchanges_per_step(self, facts: Facts, config: Config) -> float:
         return 1.0
 
@@ -344,6 +348,10 @@ class Recovery(Aspect[P_co]):
 
         Return 0 if there is no such interval.
         """
+        return 1
+
+    def num_writers(self, facts: Facts) -> int:
+        """Return how many processes divide the writing of a model that workers do not split."""
         return 1
 
     def longest_save_interval(self, total_steps: int) -> int:

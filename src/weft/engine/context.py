@@ -27,7 +27,12 @@ if TYPE_CHECKING:
     from weft.config import Config
     from weft.data.load_balancing import Rebalancing
     from weft.engine.update import Update
+    from weft.resilience.checkpoint import Part, Slice
     from weft.task import Task
+
+#: An optional entry of ``SafePoint.parts``, which is called with the name of the save's destination. It has other
+#: processes call ``Context.write_slices``, and returns all their results.
+DELEGATED = "$delegated"
 
 
 @dataclass(frozen=True)
@@ -70,6 +75,7 @@ class Context:
     run_dir: str = ""
     save_every: int = 0  # 0 saves only at the end
     snapshot_due: Callable[[], bool] = lambda: False  # whether this process asks for an adaptive save
+    write_slices: Callable[[str, list[Slice]], list[Part]] | None = None  # see DELEGATED
     pause_at: int = 0  # the step at which to save, evaluate and stop; 0 for never
     emit: Callable[..., None] = lambda kind, **values: None  # emits an event
     elastic: ElasticContext = ElasticContext()

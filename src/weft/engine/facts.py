@@ -270,6 +270,9 @@ class ShardingFacts(msgspec.Struct, frozen=True, kw_only=True):
     skipped_blocks: int = 0  # repeated blocks that the preflight did not build (see preflight/abridgement.py)
     why_not_abridged: str = ""  # the error that made the preflight build them after all
     was_tried_on_cpu: bool = False  # the preflight did not fit on one GPU
+    sliced_tables: list[str] = []  # the sparse tables that parameter servers build, save and load in ranges of rows
+    read_tables: dict[str, str] = {}  # those that the task reads as a whole, with the line that does
+    max_table_bytes: int = 0  # the largest of them that a process may hold as a whole, or 0 for no limit
 
 
 #: How ``__getitem__`` is seeded: once per "batch", per "example", or per example from its first random number on.
@@ -415,6 +418,10 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
             msgspec.structs.replace(p, dtype=self.gather_dtype, nbytes=p.nbytes // 2) if p.name in names else p
             for p in self.params
         ]
+
+    @property
+    def sliced_bytes(self) -> int:
+        return sum(p.nbytes for p in self.params if p.name in self.sharding.sliced_tables)
 
     @property
     def trainable_bytes(self) -> int:

@@ -1,8 +1,7 @@
-"""Writers of safetensors and torch files that hold one tensor in memory at a time."""
+"""Writers of safetensors and torch files that hold a part of one tensor in memory at a time."""
 
 from __future__ import annotations
 
-import mmap
 import tempfile
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -33,7 +32,7 @@ def write_safetensors(
     with path.open("wb") as file:
         file.write(header)
         for name, tensor in ordered.items():
-            file.write(bytes_of(read(name) if read else tensor.read()))
+            file.writelines(map(bytes_of, [read(name)] if read else tensor.blocks()))
 
 
 def write_torch(path: Path, state: Mapping[str, Any]) -> None:
@@ -50,12 +49,10 @@ def file_backed(value: Any, folder: Path) -> Any:
     """Load a stored value. A tensor is backed by an unlinked file in ``folder``."""
     if not isinstance(value, StoredTensor) or not value.nbytes:
         return materialize(value)
-    # A mapping returns to the kernel when it is freed. Heap blocks would leave holes that add up over many tensors.
-    buffer = torch.frombuffer(mmap.mmap(-1, value.nbytes, flags=mmap.MAP_PRIVATE), dtype=value.dtype)
-    tensor = buffer.view(value.shape) if value.stride is None else buffer.as_strided(value.shape, value.stride)
-    value.read_into(tensor)
     with tempfile.NamedTemporaryFile(dir=folder) as file:
-        file.write(bytes_of(buffer))  # in memory order, to keep the strides
+        file.writelines(map(bytes_of, value.blocks()))  # unlike a write to the mapping, this reports a full disk
         file.flush()
-        flat = torch.from_file(file.name, shared=True, size=tensor.numel(), dtype=tensor.dtype)
-    return flat.as_strided(tensor.shape, tensor.stride())
+        flat = torch.from_file(file.name, shared=True, size=value.shape.numel(), dtype=value.dtype)
+    if value.stride is None:
+        return flat.view(value.shape)
+    return value.read_into(flat.as_strided(value.shape, value.stride))

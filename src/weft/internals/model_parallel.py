@@ -1,7 +1,7 @@
 """The private names of torch behind the patterns that split the model."""
 
 from weft.internals.feature import Feature
-from weft.internals.training import COMPILED_MODEL
+from weft.internals.training import COMPILED_MODEL, DEFERRED_INIT
 
 # The four patterns share their modules. A name that one of those imports at its top therefore belongs to SPLITTING.
 FSDP = "torch.distributed.fsdp._fully_shard"
@@ -12,12 +12,9 @@ SPLITTING = Feature(
     "Splitting a model",
     {
         **COMPILED_MODEL,
-        "torch": "_weight_norm",
-        "torch:UntypedStorage": "_cdata",
+        **DEFERRED_INIT,
         "torch:ops.aten": "_fused_rms_norm _local_scalar_dense _log_softmax_backward_data _to_copy",
-        "torch._C": "_storage_Use_Count",
         "torch._C._distributed_c10d": "HashStore _create_work_from_future _resolve_process_group",
-        "torch.nn.init": "_no_grad_trunc_normal_",
         "torch._subclasses.fake_tensor": "is_fake",
         "torch.distributed:Backend": "_plugins",
         "torch.distributed.distributed_c10d": "_abort_process_group",

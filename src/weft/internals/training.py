@@ -38,6 +38,25 @@ COMPILED_MODEL = {"torch._dynamo.eval_frame:OptimizedModule": "_orig_mod", "torc
 
 RECOMPUTE = Feature("recompute=true", COMPILED_MODEL, alternative="remove the option")
 
+DEFERRED_INIT = {
+    "torch": "_weight_norm",
+    "torch:UntypedStorage": "_cdata",
+    "torch._C": "_storage_Use_Count",
+    "torch.nn.init": "_no_grad_trunc_normal_",
+}
+
+REMOTE_TABLES = Feature(
+    "The parameter server",
+    {
+        **DEFERRED_INIT,
+        "torch:Tensor": "_make_wrapper_subclass",
+        "torch:_C": "DisableTorchFunctionSubclass",
+        "torch:ops.aten": "_embedding_bag _embedding_bag_forward_only _embedding_bag_per_sample_weights_backward",
+        "torch._ops:OpOverload": "decompose",
+    },
+    alternative="use --pattern allreduce",
+)
+
 COMPILE = Feature(
     "compile=true",
     {

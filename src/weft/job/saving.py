@@ -91,7 +91,7 @@ def host_share(config: Config, facts: Facts, pattern: Pattern) -> float:
 def worker_share(config: Config, facts: Facts, pattern: Pattern) -> float:
     """Return the largest share of the model that one worker saves."""
     if not pattern.capabilities.splits_model:
-        return 1.0
+        return 1 / pattern.recovery.num_writers(facts)
     return host_share(config, facts, pattern) / max(map(len, facts.hosts), default=config.workers)
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -19,7 +19,7 @@ from weft.clusters.gateway import Call, shared_client
 from weft.comm.link import Link, SoloLink
 from weft.config import COMMON_PART
 from weft.engine.attributes.saved_attributes import ATTRIBUTES
-from weft.engine.context import SafePoint
+from weft.engine.context import DELEGATED, SafePoint
 from weft.engine.pattern import Pattern
 from weft.errors import CheckpointError
 from weft.job.spec import Job
@@ -30,9 +30,10 @@ from weft.resilience.checkpoint.joint_save import retry, together, write_and_com
 from weft.resilience.checkpoint.mapped_files import MappedFiles
 from weft.resilience.checkpoint.parts import FileContent
 from weft.resilience.checkpoint.state import encode_meta
-from weft.resilience.checkpoint.store import save_jointly
-from weft.resilience.checkpoint.writer import PartWriter
+from weft.resilience.checkpoint.store import DryRun, save_jointly
+from weft.resilience.checkpoint.writer import SLICES, Destination, PartWriter
 from weft.resilience.checkpoint_copies import is_disk_error
+from weft.resilience.checkpoint_files import Staging
 from weft.resilience.checkpoint_folder import is_frozen
 from weft.resilience.deletion import report_deletions
 from weft.resilience.intervals import DISK_WAITS, SaveTimer
@@ -58,7 +59,7 @@ class Saver:
         self.reporter = reporter
         self.member = member
         self.verifier = Verifier(reporter.send)
-        self.writer = PartWriter(frozen=[p.name for p in job.facts.params if not p.trainable])
+        self.writer = DelegatingWriter(frozen=[p.name for p in job.facts.params if not p.trainable])
         saving = job.saving
         # On CPUs, a mapping copies only a little faster than write(), which repays its setup for large snapshots.
         is_mapped = saving.in_memory and (saving.is_single or job.facts.device == "cuda")
@@ -122,6 +123,15 @@ class Saver:
         for traffic, before in sent:  # otherwise the bytes that a run reports would depend on timing
             traffic.bytes_sent = before
         self.timer.record(time.perf_counter() - begun if is_saved else None)
+
+    def write_slices(self, destination: str, slices: list[checkpoint.Slice]) -> list[checkpoint.Part]:
+        """Add slices to a save that another process has begun. ``destination`` is from ``name_of``."""
+        kind, _, place = destination.partition(":")
+        write = partial(PartWriter().write, {SLICES: slices}, rank=0)
+        if kind == "snapshot":
+            with explaining_snapshot_errors():
+                return write(self._snapshot_destination(int(place)))
+        return write(DryRun(Path(place)) if kind == "dry run" else Staging(Path(place)))
 
     def _describe(
         self, point: SafePoint, parts: Parts, scores: Scores, also_kept: Best | None = None
@@ -205,25 +215,18 @@ class Saver:
         """
         launcher = shared_client(self.job.gateway)
 
-        @contextlib.contextmanager
-        def explained() -> Iterator[None]:
-            try:
-                yield
-            except OSError as error:
-                raise CheckpointError(f"Cannot keep a snapshot in memory: {error.strerror}.") from error
-
-        @explained()
+        @explaining_snapshot_errors()
         def begin() -> Any:
             if link.rank != 0 or not (to_disk or self._has_memory()):
                 return None
             return launcher("begin", may_skip=not (is_required or to_disk), is_single=self.job.saving.is_single)
 
-        @explained()
+        @explaining_snapshot_errors()
         def write() -> list[checkpoint.Part]:
-            destination = SnapshotDestination(partial(launcher, sequence=sequence, member=self.member), self.mapped)
+            destination = self._snapshot_destination(sequence)
             return self.writer.write(parts, destination, link.rank, self.job.hosts)
 
-        @explained()
+        @explaining_snapshot_errors()
         def commit(written: list[checkpoint.Part]) -> Any:
             meta = encode_meta(known["meta"])
             manifest = checkpoint.Manifest(step=known["step"], world=known["world"], meta=meta, parts=written)
@@ -241,6 +244,10 @@ class Saver:
             return False, None
         return True, write_and_commit(link, self.writer, write, commit, share_outcome=is_required or not to_disk)
 
+    def _snapshot_destination(self, sequence: int) -> SnapshotDestination:
+        launcher = partial(shared_client(self.job.gateway), sequence=sequence, member=self.member)
+        return SnapshotDestination(launcher, self.mapped, sequence)
+
     def _has_memory(self) -> bool:
         """Return True if the plan has room for snapshots, or if one would take at most half of the free memory."""
         saving = self.job.saving
@@ -256,10 +263,39 @@ class Saver:
             self.reporter.send("warning", text=text)
 
 
+@contextlib.contextmanager
+def explaining_snapshot_errors() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise CheckpointError(f"Cannot keep a snapshot in memory: {error.strerror}.") from error
+
+
+class DelegatingWriter(PartWriter):
+    """A writer that also has other processes write their files, if ``parts`` has the entry ``DELEGATED``."""
+
+    def write(
+        self, parts: Parts, destination: Destination, rank: int, hosts: Sequence[Sequence[int]] = ()
+    ) -> list[checkpoint.Part]:
+        own = dict(parts)
+        delegate = own.pop(DELEGATED, None)
+        entries = super().write(own, destination, rank, hosts)
+        return entries + delegate(name_of(destination)) if delegate else entries
+
+
+def name_of(destination: Destination) -> str:
+    if isinstance(destination, SnapshotDestination):
+        return f"snapshot:{destination.sequence}"
+    assert isinstance(destination, Staging)
+    kind = "dry run" if isinstance(destination, DryRun) else "folder"
+    return f"{kind}:{destination.path.absolute()}"
+
+
 class SnapshotDestination:
     """The ``Destination`` for a snapshot, whose files the keeper on this host holds."""
 
-    def __init__(self, launcher: Call, mapped: MappedFiles | None = None) -> None:
+    def __init__(self, launcher: Call, mapped: MappedFiles | None = None, sequence: int = 0) -> None:
+        self.sequence = sequence
         self.launcher = launcher
         self.mapped = mapped
 

@@ -312,6 +312,7 @@ class RoleProcess:
             run_dir=job.run_dir,
             save_every=job.saving.every,
             snapshot_due=self.saver.is_snapshot_due,
+            write_slices=self.saver.write_slices,
             pause_at=job.pause_at,
             emit=self.reporter.send,
             stop_requested=handle.stop_requested,

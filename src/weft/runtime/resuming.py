@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+from torch.utils._pytree import tree_leaves
 
 from weft.clusters.agents.host_store import HostStore
 from weft.clusters.gateway import shared_client
@@ -82,7 +83,8 @@ def load_checkpoint(job: Job, pattern: Pattern, rank: int) -> Resume:
         only = None
         if is_same_layout or (was_split and INNER not in lost):
             only = (COMMON_PART, part_of(writer))
-        is_lazy = pattern.capabilities.splits_model or (was_split and INNER in lost)
+        tables = job.facts.sharding.sliced_tables if job.facts else []
+        is_lazy = pattern.capabilities.splits_model or bool(tables) or (was_split and INNER in lost)
         lazy = checkpoint.LARGE_STATE if is_lazy else (TASK_STATE,)
         loaded = load(only=only, lazy=(*lazy, HOST_RANDOM))
         parts = without_task_states(loaded.parts)
@@ -101,7 +103,7 @@ def load_checkpoint(job: Job, pattern: Pattern, rank: int) -> Resume:
         if lost:
             parts = drop_extra_state(parts, lost)
         if is_lazy and not pattern.capabilities.splits_model:
-            parts = checkpoint.materialize(parts)
+            parts = checkpoint.materialize(parts, keep=tensors_of_tables(parts[COMMON_PART], tables))
     return Resume(
         loaded.step,
         loaded.world,
@@ -112,6 +114,12 @@ def load_checkpoint(job: Job, pattern: Pattern, rank: int) -> Resume:
         is_stored=True,
         witness=job.witness,
     )
+
+
+def tensors_of_tables(common: Mapping[str, Any], names: list[str]) -> set[checkpoint.StoredTensor]:
+    """Return the stored tables ``names`` and their optimizer state, of which each server reads only its rows."""
+    entries = [(common["model"].get(name), common["optimizer"]["state"].get(name)) for name in names]
+    return {each for each in tree_leaves(entries) if isinstance(each, checkpoint.StoredTensor) and each.shape}
 
 
 def has_momentum_moved(load: Load, job: Job, saved: Pattern, pattern: Pattern) -> bool:

@@ -18,6 +18,7 @@ PROCESS_BYTES = 150_000_000  # what each forked process adds, if its task import
 class Shortage:
     text: str
     certain: bool  # the training state alone does not fit
+    is_of_servers: bool = False  # no setting of the workers can help
 
 
 def memory_of(pattern: Pattern, facts: Facts, config: Config, transport: str) -> dict[str, int]:
@@ -31,13 +32,19 @@ def memory_of(pattern: Pattern, facts: Facts, config: Config, transport: str) ->
 def host_memory_of(pattern: Pattern, facts: Facts, config: Config, transport: str, session: Session) -> dict[str, int]:
     """Return the predicted bytes of main memory on the first host, by category and without snapshots."""
     workers = _local_workers(facts, config)
-    servers = [
-        sum(pattern.costs.process_memory(role.name, member, facts, config.workers, transport).values())
+    servers = [sum(each.values()) for each in _local_servers(pattern, facts, config, transport, session)]
+    memory = {purpose: workers * nbytes for purpose, nbytes in _main_memory(pattern, facts, config, transport).items()}
+    return memory | {"servers": sum(servers), "Python": LIBRARY_BYTES + (workers + len(servers)) * PROCESS_BYTES}
+
+
+def _local_servers(
+    pattern: Pattern, facts: Facts, config: Config, transport: str, session: Session
+) -> list[dict[str, int]]:
+    return [
+        pattern.costs.process_memory(role.name, member, facts, config.workers, transport)
         for member, role in enumerate_processes(pattern.roles(config.workers))
         if member >= config.workers and session.is_on_first_host(member)
     ]
-    memory = {purpose: workers * nbytes for purpose, nbytes in _main_memory(pattern, facts, config, transport).items()}
-    return memory | {"servers": sum(servers), "Python": LIBRARY_BYTES + (workers + len(servers)) * PROCESS_BYTES}
 
 
 def _local_workers(facts: Facts, config: Config) -> int:
@@ -46,8 +53,10 @@ def _local_workers(facts: Facts, config: Config) -> int:
 
 def _staged_bytes(pattern: Pattern, facts: Facts) -> int:
     """Return the most bytes of full parameters that a worker has in main memory while it builds or saves the model."""
-    if facts.sharding.why_not_deferred or not pattern.capabilities.splits_model:
+    if facts.sharding.why_not_deferred:
         return facts.param_bytes
+    if not pattern.capabilities.splits_model:
+        return facts.param_bytes - facts.sliced_bytes
     return max(p.nbytes for p in facts.params)
 
 
@@ -77,8 +86,43 @@ def worker_room(facts: Facts, config: Config) -> tuple[int, str]:
     return min((room for room in rooms if room[0] > 0), default=(0, ""))
 
 
+def _table_shortage(
+    pattern: Pattern, facts: Facts, config: Config, transport: str, session: Session
+) -> Shortage | None:
+    """Return the shortage of the first host's servers if they hold sliced tables, or None."""
+    servers = _local_servers(pattern, facts, config, transport, session)
+    if not (facts.sliced_bytes and servers):
+        return None
+    least = min(each["parameters"] + each["optimizer"] for each in servers)
+    peak = max(sum(each.values()) for each in servers) + PROCESS_BYTES
+    under_limit = facts.limits.process_bytes - facts.limits.used_bytes
+    budgets = [
+        (
+            len(servers),
+            facts.memory_left,
+            "this machine",
+            "of memory is free",
+            ", each on its own such machine (--hosts)",
+        ),
+        (1, under_limit, "a server", "is left under ulimit -d", ""),
+    ]
+    shortages = []
+    for count, left, consumer, limit, where in budgets:
+        if 0 < left < count * peak:
+            needed = pattern.costs.servers_needed(facts, config.workers, transport, left - PROCESS_BYTES)
+            remedy = f"Use -o servers={needed} or more{where}." if needed else "Give the servers more memory."
+            text = (
+                f"For its share of the tables and their optimizer state, {consumer} needs about "
+                f"{format_bytes(count * peak)}, but only {format_bytes(left)} {limit}. {remedy}"
+            )
+            shortages.append(Shortage(text, certain=left < count * least, is_of_servers=True))
+    return max(shortages, key=lambda each: each.certain, default=None)
+
+
 def shortage_of(pattern: Pattern, facts: Facts, config: Config, transport: str, session: Session) -> Shortage | None:
     """Return the worst shortage on the first worker's GPU, in its process or on its host, or None if the run fits."""
+    if shortage := _table_shortage(pattern, facts, config, transport, session):
+        return shortage
     each = memory_of(pattern, facts, config, transport)
     workers = _local_workers(facts, config)
 

@@ -19,7 +19,7 @@ import threading
 import traceback
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from types import FrameType
@@ -357,13 +357,17 @@ class DeferredInit(TorchDispatchMode):
             generator = done.kwargs.get("generator") or torch.default_generator
             done = done._replace(generator=generator, began=generator.get_state())
             if self.is_exact:
-                scratch: dict[int, torch.UntypedStorage] = {}
-                for key in done.reads - done.writes:  # such as probabilities
-                    scratch |= self._memory({key}, len(self.log))
-                self._replay(done, scratch)  # advance the generator as usual
+                self._advance_generator(done, generator)
             else:
                 generator.manual_seed(int(torch.randint(1 << 62, (), generator=generator, device=CPU)))
         self.log.append(done)
+
+    def _advance_generator(self, done: RecordedOp, generator: torch.Generator) -> None:
+        """Leave ``generator`` in the state in which the random operation would leave it."""
+        scratch: dict[int, torch.UntypedStorage] = {}
+        for key in done.reads - done.writes:  # such as probabilities
+            scratch |= self._memory({key}, len(self.log))
+        self._replay(done, scratch)
 
     def _with_writes(self, func: Any, args: Any, kwargs: Any) -> Iterator[tuple[Tensor, bool]]:
         for k, argument in enumerate(func._schema.arguments):
@@ -420,14 +424,30 @@ class DeferredInit(TorchDispatchMode):
                 except RuntimeError as error:
                     raise CannotDefer(reason_of(error), self.line_of(tensor)) from error
 
-    def check_source(self, model: nn.Module) -> None:
-        """Raise CannotDefer if many of the large parameters of ``model`` were not deferred, or share storage."""
+    def materialize_leftovers(self) -> None:
+        """Materialize the tensors of an abandoned model that the task has cached."""
+        with suppress(Exception):
+            self.materialize(each for each in gc.get_objects() if issubclass(type(each), Tensor))
+
+    def try_building(self, make: Callable[[], nn.Module]) -> nn.Module:
+        """Record ``make`` for the first time, and raise CannotDefer if it does what recording would miss."""
+        # Failing inside torch.save would leave a damaged file, which the next attempt may load.
+        no_saving = patch("torch.save", side_effect=CannotDefer("it calls torch.save"))
+        with self, self.forbidding_threads(), no_saving:
+            return build_model(make)
+
+    def check_unshared(self, model: nn.Module) -> None:
+        """Raise CannotDefer if different tensors of ``model`` share a deferred storage."""
         owners: dict[int, tuple[str, Tensor]] = {}
         for name, tensor in all_tensors(model):
             if self.is_deferred(tensor):
                 first_name, first = owners.setdefault(self._key(tensor), (name, tensor))
                 if first is not tensor:
                     raise CannotDefer(f"{first_name} and {name} share storage", self.line_of(tensor))
+
+    def check_source(self, model: nn.Module) -> None:
+        """Raise CannotDefer if many of the large parameters of ``model`` were not deferred, or share storage."""
+        self.check_unshared(model)
         eager_bytes = sum(p.nbytes for p in model.parameters() if not p.is_meta and p.nbytes >= LARGE_BYTES)
         if eager_bytes > MAX_EAGER_FRACTION * sum(p.nbytes for p in model.parameters()):
             raise CannotDefer(

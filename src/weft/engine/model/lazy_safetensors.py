@@ -51,6 +51,10 @@ class FileTensor:
     def empty(self, device: str) -> Tensor:
         return torch.empty(self.shape, dtype=DTYPE_OF[self.dtype], device=device)
 
+    def rows(self, start: int, stop: int) -> FileTensor:
+        row_bytes = self.empty("meta")[0].nbytes
+        return FileTensor(self.file, self.dtype, [stop - start, *self.shape[1:]], self.offset + start * row_bytes)
+
     def read(self) -> Tensor:
         tensor = self.empty("cpu")
         self.file.read_into(bytes_of(tensor), self.offset)

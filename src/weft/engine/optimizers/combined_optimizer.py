@@ -25,6 +25,11 @@ def build_optimizer(task: Task, params: Parameters) -> Optimizer:
     return cast(Optimizer, result)  # the preflight rejects anything else
 
 
+def parts_of(optimizer: Optimizer) -> Sequence[Optimizer]:
+    """Return the optimizers that the task has created."""
+    return optimizer.parts if isinstance(optimizer, CombinedOptimizer) else [optimizer]
+
+
 class CombinedOptimizer(Optimizer):
     """An optimizer that owns the parameter groups and the state of several others, and steps them in order."""
 

@@ -24,6 +24,7 @@ from weft.engine.model.activation_memory import SavedBytes
 from weft.engine.step.step_timer import synchronized_time
 
 ATTRIBUTE = "_weft_abridgement"
+FULL_SHAPE = "_weft_full_shape"  # parameter attribute: it holds only a part of a tensor with this shape
 SEEN = "_weft_seen"  # tensor attribute: a representative has received the tensor
 
 
@@ -74,6 +75,9 @@ class Abridgement:
     def full_size(self, tensors: Iterable[tuple[str, Tensor]]) -> dict[str, Tensor]:
         """Return the model's named parameters or buffers, with each skipped one replaced by its representative."""
         by_name = dict(tensors)
+        for name, tensor in by_name.items():
+            if FULL_SHAPE in vars(tensor):
+                by_name[name] = tensor.new_empty(vars(tensor)[FULL_SHAPE], device="meta")
         return {name: by_name.get(self.source(name), tensor) for name, tensor in by_name.items()}
 
     @property

@@ -36,6 +36,10 @@ from weft.resilience.checkpoint import check_same_model
 from weft.task import Task
 
 
+class TooLarge(BaseException):
+    """Raised to abandon ``Task.model``. It is not an Exception, so that the task's code does not catch it."""
+
+
 class ModelBuilder:
     """Builds the preflight's model. A pattern may provide a subclass that builds only a part of it."""
 

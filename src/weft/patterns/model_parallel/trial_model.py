@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import gc
 import inspect
 import math
 import threading
@@ -15,7 +14,7 @@ from typing import Any
 from unittest.mock import patch
 
 import torch
-from torch import Tensor, nn
+from torch import nn
 from torch.nn.utils.parametrize import type_before_parametrizations
 
 from weft.codecs.selection import format_size
@@ -36,7 +35,7 @@ from weft.engine.model.deferred_init import (
 from weft.engine.model.parameters import check_not_compiled, hooked_parameter
 from weft.engine.model.quantized_layers import check_not_quantized
 from weft.engine.preflight.abridgement import Abridgement
-from weft.engine.preflight.model import ModelBuilder, restored_on_error
+from weft.engine.preflight.model import ModelBuilder, TooLarge, restored_on_error
 from weft.errors import Incompatible, WeftError
 from weft.machine.out_of_memory import is_out_of_memory
 from weft.machine.resource_limits import memory_left
@@ -84,10 +83,7 @@ class SplitModelBuilder(ModelBuilder):
             self.is_large = True
             seed_everything(key_int(self.config.seed, "init"))
         self._deferred = DeferredInit(is_exact=False, limits_reads=True)
-        # Failing inside torch.save would leave a damaged file, which the next attempt may load.
-        no_saving = patch("torch.save", side_effect=deferred_init.CannotDefer("it calls torch.save"))
-        with self._deferred, self._deferred.forbidding_threads(), no_saving:
-            return deferred_init.build_model(task.model)
+        return self._deferred.try_building(task.model)
 
     def quantize(self, task: Task, model: nn.Module, device: torch.device) -> None:
         check_not_quantized(model, type(task).__name__)
@@ -168,14 +164,9 @@ class SplitModelBuilder(ModelBuilder):
 
     def clean_up(self) -> None:
         super().clean_up()
-        if self._deferred is not None:  # the task may have cached some of the tensors
-            with suppress(Exception):
-                self._deferred.materialize(each for each in gc.get_objects() if issubclass(type(each), Tensor))
+        if self._deferred is not None:
+            self._deferred.materialize_leftovers()
             self._deferred = None
-
-
-class TooLarge(BaseException):
-    """Raised to abandon ``Task.model``. It is not an Exception, so that the task's code does not catch it."""
 
 
 @contextmanager

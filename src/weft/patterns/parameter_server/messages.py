@@ -6,6 +6,7 @@ A frame's metadata holds the message as msgpack with a fixed schema, and its pay
     worker       coordinator   Join, Ask, TaskState                  Welcome, Moved, an order (such as TrainOrder)
     worker       server        Pull, PullRows, Push                  Values, RowValues, Ack, Rejection
     coordinator  server        Close, Apply, Collect, Scored, Leave  UpdateReplicated, State
+    coordinator  server        WriteTables                           TablesWritten
     server       next replica  ForwardUpdate
     server       new replica   State
     candidate    all           Propose                               Grant, Deny
@@ -27,6 +28,7 @@ import msgspec
 
 from weft.errors import CommError
 from weft.patterns.parameter_server.membership import ServerStatus, View
+from weft.resilience.checkpoint_folder import Part
 from weft.resilience.scoreboard import Scores
 from weft.task_support.logged_values import LoggedSums
 
@@ -288,15 +290,26 @@ class State(ProtocolMessage, frozen=True):
     tensors: list[tuple[str, list[int], str]]
 
 
+class WriteTables(ProtocolMessage, frozen=True):
+    """An order for a server to add its rows of the sliced tables to the checkpoint or snapshot ``destination``."""
+
+    epoch: int
+    destination: str
+
+
+class TablesWritten(ProtocolMessage, frozen=True):
+    epoch: int
+    files: list[Part]
+    error: str = ""
+    is_disk_error: bool = False
+
+
 class Leave(ProtocolMessage, frozen=True):
     """A notice that the run has ended."""
 
 
 class Busy(ProtocolMessage, frozen=True):
-    """A notice that the coordinator is starting or finishing an evaluation or checkpoint.
-
-    The coordinator sends no heartbeats while it is busy.
-    """
+    """A notice that a server starts or finishes long work, such as a save, during which it sends no heartbeats."""
 
     epoch: int
     busy: bool
@@ -391,6 +404,8 @@ Any = (
     | Scored
     | Collect
     | State
+    | WriteTables
+    | TablesWritten
     | Leave
     | Busy
     | Unreachable

@@ -33,6 +33,8 @@ from weft.engine.option_checks import (
 from weft.engine.pattern import CommGroup, Role
 from weft.engine.report_sections import Section
 from weft.errors import ConfigError, Incompatible
+from weft.internals.feature import Feature
+from weft.internals.training import REMOTE_TABLES
 from weft.patterns.parameter_server import sharding
 from weft.patterns.parameter_server.report import staleness_sections
 from weft.patterns.parameter_server.settings import ParameterServerOptions
@@ -53,6 +55,7 @@ SYNC_FRACTION = 1 / 3  # the initial fraction of the run that is synchronous, wh
 PATIENCE = 1.0
 AHEAD = 0.75
 MAX_SHM_PUSHES = 8  # the most pending pushes per worker in shared memory; further ones use sockets
+MAX_ADVISED_SERVERS = 10_000
 ROWWISE = ("SparseAdam",)  # optimizers that are elementwise on sparse gradients, in addition to ELEMENTWISE
 
 #: The end of the error message for a task that modifies parameters (see ``changed_parameters``).
@@ -94,6 +97,7 @@ class ParameterServer(ParameterServerOptions):
 
     name: ClassVar[str] = "ps"
     tier: ClassVar[Literal["beta"]] = "beta"
+    preflight: ClassVar[str] = "weft.patterns.parameter_server.tables.preflight"
     capabilities: ClassVar[Capabilities] = Capabilities(
         is_elastic=True, sends_from_host=True, workers_run_optimizer=False
     )
@@ -128,6 +132,9 @@ class ParameterServer(ParameterServerOptions):
                 uses_gpu=False,
             ),
         )
+
+    def torch_features(self, workers: int) -> list[Feature]:
+        return [*super().torch_features(workers), REMOTE_TABLES]
 
     def leader(self, workers: int) -> int:
         return workers
@@ -223,7 +230,7 @@ class ParameterServer(ParameterServerOptions):
 
     def cuts(self, facts: Facts) -> bool:
         """Return True if a parameter may be split across servers."""
-        return facts.optimizer.is_elementwise or facts.optimizer.name in ROWWISE
+        return facts.optimizer.is_elementwise or facts.optimizer.name in ROWWISE or bool(facts.sharding.sliced_tables)
 
     def pieces(self, facts: Facts) -> list[list[Piece]]:
         """Return the parameter slices that each server holds.
@@ -272,6 +279,12 @@ class ParameterServer(ParameterServerOptions):
             )
         if sparse := [p.name for p in facts.params if p.sparse]:
             result.append(f"Sparse gradients ({', '.join(sparse)}): workers pull and push only the rows that they use.")
+        for name, line in facts.sharding.read_tables.items():
+            result.append(f"{line or 'The task'} reads all of {name}, so a worker then pulls the whole table.")
+        if why := facts.sharding.why_not_deferred:
+            result.append(f"Each process first builds the whole tables ({why}).")
+        if why := facts.sharding.why_not_abridged:
+            result.append(f"Each process builds the whole tables, and servers keep them for saving ({why}).")
         if not self.cuts(facts) and self.servers > 1:
             result.append(
                 f"{facts.optimizer.name} is not known to be elementwise, so no parameter is split across servers. If "
@@ -334,9 +347,11 @@ class ParameterServerCosts(CostModel[ParameterServer]):
         comes_apart = pattern.servers > 1 and not is_read_in_place  # shards are then assembled in the model's memory
         slots = pattern.push_slots if lent and pattern.compress == NONE else 1
         with_server = pattern.borrowed_bytes(facts) if is_read_in_place else 0
+        tables = {p.name: p.nbytes for p in facts.params if p.sparse}  # the rows in use count as activations
+        remote = sum(nbytes for name, nbytes in tables.items() if name not in facts.sharding.read_tables)
         return {
-            "parameters": facts.param_bytes + dense * comes_apart - with_server,
-            "gradients": facts.trainable_bytes + dense,  # autograd's and the send buffer
+            "parameters": facts.param_bytes - remote + dense * comes_apart - with_server,
+            "gradients": facts.trainable_bytes - sum(tables.values()) + dense,  # autograd's and the send buffer
             "pushed": (slots - 1) * dense,  # pending pushes that servers read in place
             "activations": (facts.activation_bytes + facts.recomputed_bytes) // pattern.accumulate,
             "buffers": sum(b.nbytes for b in facts.buffers),
@@ -346,10 +361,10 @@ class ParameterServerCosts(CostModel[ParameterServer]):
         pattern = self.pattern
         if role != SERVER:
             return self.worker_memory(facts, workers, transport)
-        model_bytes = facts.param_bytes
-        trained = facts.trainable_bytes
+        model_bytes = facts.param_bytes - facts.sliced_bytes
+        trained = facts.trainable_bytes - facts.sliced_bytes
         part = trained // pattern.servers
-        optimizer = facts.optimizer.state_bytes
+        optimizer = facts.optimizer.state_bytes * trained // max(1, facts.trainable_bytes)
         # The number of versions still in use by workers, and of gradients that wait for their batch.
         late = 0 if pattern.staleness == 0 else workers
         # Uncompressed pushes over shared memory stay in the workers' buffers.
@@ -361,11 +376,22 @@ class ParameterServerCosts(CostModel[ParameterServer]):
             "parameters": model_bytes + kept * part,  # the full model is needed for sharding and saving
             "gradients": (2 * pattern.replicas - 1) * part,  # aggregated and forwarded gradients
             "pushed": came * part,
-            "optimizer": pattern.replicas * optimizer // pattern.servers,
+            "optimizer": pattern.replicas * facts.optimizer.state_bytes // pattern.servers,
         }
+        if facts.sliced_bytes:
+            result["parameters"] += pattern.replicas * facts.sliced_bytes // pattern.servers
+            if 1 < pattern.replicas < pattern.servers:  # it may take over a shard of a failed server
+                result["failover"] = (facts.sliced_bytes + facts.optimizer.state_bytes) // pattern.servers
         if member == pattern.leader(workers) and pattern.servers > 1:
             result["saving"] = other + max(other and (trained + optimizer) // pattern.servers, optimizer)
         return result
+
+    def servers_needed(self, facts: Facts, workers: int, transport: str, room: int) -> int:
+        for servers in range(self.pattern.replicas, MAX_ADVISED_SERVERS):
+            costs = replace(self.pattern, servers=servers).costs
+            if sum(costs.process_memory(SERVER, workers, facts, workers, transport).values()) <= room:
+                return servers
+        return 0
 
 
 class ParameterServerWorkload(Workload[ParameterServer]):
@@ -388,6 +414,9 @@ class ParameterServerRecovery(Recovery[ParameterServer]):
         return not self.pattern.runs_ahead
 
     replays_bad_steps = is_reproducible
+
+    def num_writers(self, facts: Facts) -> int:
+        return self.pattern.servers if facts.sharding.sliced_tables else 1
 
     def elastic_options(self, workers: int) -> dict[str, Any]:
         return {"num_shares": workers}

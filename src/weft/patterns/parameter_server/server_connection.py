@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple, cast
 
 import numpy as np
-import torch
 
 from weft.comm.endpoint import Arrival, Joined, Lost, Sending, Silent
 from weft.comm.framing import Head
@@ -59,6 +58,7 @@ class ServerConnection:
         self.values: dict[int, Bytes] = {}  # the received values by shard, possibly in the server's shared memory
         self.lent: set[int] = set()  # the shards whose values are in shared memory
         self._receive_buffers: dict[int, Bytes] = {}  # receive buffers for values that are not read in place
+        self._row_buffers: dict[int, memoryview] = {}  # for the rows that each shard has yet to send
         self.invalidate()
         for server in self.servers:
             self.endpoint.patience[server] = self.detect_s
@@ -195,9 +195,9 @@ class ServerConnection:
                 self._receive_buffers[shard] = self.layouts[shard].memory()
             self.values[shard] = self._receive_buffers[shard]
             return [self.values[shard].data]
-        memory = np.empty(head.payload_bytes, np.uint8)
         if isinstance(message, m.RowValues) and message.epoch == self.epoch:
-            self.rows = memory
+            return [self._row_buffers[message.shard]]
+        memory = np.empty(head.payload_bytes, np.uint8)
         if isinstance(message, m.Welcome):
             self.welcome = memory
         return [memory.data]
@@ -208,7 +208,7 @@ class ServerConnection:
         if isinstance(message, m.TrainOrder) and message.included_version >= 0:
             return self._values_bytes(0)
         if isinstance(message, m.RowValues):
-            return self.expected_row_bytes
+            return len(self._row_buffers.get(message.shard, b""))
         return self.welcome_bytes if isinstance(message, m.Welcome) else 0
 
     def _may_be_rows(self, rows: m.RowValues, head: Head) -> bool:
@@ -300,17 +300,19 @@ class ServerConnection:
         self.grads = [buffers.take() for buffers in self.buffers]
         return self.grads
 
-    def pull_rows(self, shard: int, table: int, indices: torch.Tensor, version: int) -> torch.Tensor:
-        """Fetch rows of a sparse table from its server.
+    def pull_rows(self, requests: Iterable[tuple[int, int, IndexedRows]], version: int) -> None:
+        """Fetch rows of a sparse table from all its servers at once.
 
-        ``indices`` holds K row indices, and the result has shape (K, width).
+        Each request has a shard, the table's number in it, and the indices whose values are to be filled in.
         """
-        sparse_table = self.layouts[shard].tables[table]
-        self.expected_row_bytes = len(indices) * sparse_table.row_bytes
-        request = m.PullRows(self.epoch, shard, version, table, len(indices))
-        self.send(self.view.chains[shard][0], request, [bytes_of(indices)])
-        self.expect(m.RowValues)
-        return torch.from_numpy(self.rows).view(sparse_table.dtype).view(len(indices), sparse_table.width)
+        self._row_buffers = {}
+        for shard, table, (indices, values) in requests:
+            if count := len(indices):
+                self._row_buffers[shard] = bytes_of(values)
+                request = m.PullRows(self.epoch, shard, version, table, count)
+                self.send(self.view.chains[shard][0], request, [bytes_of(indices)])
+        while self._row_buffers:
+            self._row_buffers.pop(self.expect(m.RowValues).shard, None)
 
     def push(self, done: m.Done, absent: Sequence[list[int]], rows: Sequence[Sequence[IndexedRows]]) -> None:
         """Send the dense gradients in ``self.grads`` and the sparse gradients in ``rows`` to the servers.

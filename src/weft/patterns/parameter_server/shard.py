@@ -22,7 +22,6 @@ from weft.engine.context import Context
 from weft.engine.facts import Facts
 from weft.engine.gradients.flat_buffers import all_finite
 from weft.engine.inspection.rng_state import optimizer_step_rng, seed_everything
-from weft.engine.model.batch_placement import place_model
 from weft.engine.model.quantized_layers import load_scales, scales_of
 from weft.engine.optimizers.combined_optimizer import build_optimizer
 from weft.engine.optimizers.elementwise_optimizers import has_hooks, is_per_element
@@ -34,6 +33,9 @@ from weft.engine.state.model_state import first_names, load_weights, retie_weigh
 from weft.engine.step.exchange import needs_exact_weights, trainable
 from weft.errors import Incompatible, TaskError
 from weft.patterns.parameter_server.pattern import ParameterServer
+from weft.patterns.parameter_server.sharding import Piece
+from weft.patterns.parameter_server.tables.building import build_model, replace_table
+from weft.patterns.parameter_server.tables.sliced_tables import SlicedTables
 from weft.patterns.parameter_server.tensor_layout import IndexedRows, ShardLayout, pieces_with_widths
 from weft.resilience.checkpoint import check_same_model
 from weft.resilience.checkpoint.same_model import fixed_shape
@@ -79,7 +81,7 @@ class FullModel:
     """The full model on a server, freshly initialized or loaded from a checkpoint.
 
     Each server copies its shards out of this model. The coordinator also uses it to reassemble the shards for a
-    checkpoint.
+    checkpoint. Its ``sliced`` tables have no values.
     """
 
     def __init__(self, ctx: Context) -> None:
@@ -99,9 +101,11 @@ class FullModel:
         seed_everything(key_int(config.seed, "data"))
         self.train, _ = self.task.data()  # as on workers, because model() may depend on it
         seed_everything(key_int(config.seed, "init"))
-        self.model = place_model(self.task.model(), ctx.device, ctx.facts.casting)
+        self.model, init = build_model(ctx)
+        self.sliced = SlicedTables(self.model, ctx.facts.sharding.sliced_tables, init)
         self.first_names = first_names(self.model)
-        self.params = trainable(self.model)
+        trained = {*trainable(self.model), *self.sliced.shapes}
+        self.params = {name: p for name, p in self.model.named_parameters() if name in trained}
         for p in self.params.values():
             p.data = p.data.contiguous()  # pieces are ranges of the flattened parameter
         self.version = ctx.resume.step if ctx.resume else 0
@@ -109,13 +113,15 @@ class FullModel:
         self.verifier = ctx.verifier
         self._has_saved_weights = False
         if ctx.initial_weights is not None:
-            load_weights(self.model, ctx.initial_weights, ctx.device, config.init_matching)
+            weights = self.sliced.take_weights(ctx.initial_weights, self.model)
+            load_weights(self.model, weights, ctx.device, config.init_matching)
 
     def _load_saved_weights(self) -> None:
         if self.resume is None or self._has_saved_weights:
             return
         saved = self.resume.parts[COMMON_PART]["model"]
         check_same_model(saved, self.model)
+        saved = self.sliced.take_weights(saved, self.model)
         self.model.load_state_dict(load_scales(self.model, saved))
         verify_weights(self.verifier, self.model.state_dict(), saved, self.first_names)
         self._has_saved_weights = True
@@ -128,6 +134,7 @@ class FullModel:
         """Free the checkpoint. Later shards get their state from other servers."""
         self._load_saved_weights()
         self.resume = None
+        self.sliced.release()
 
     def optimizer(self, params: Mapping[str, nn.Parameter]) -> tuple[torch.optim.Optimizer, Any]:
         """Create the task's optimizer and scheduler for ``params``, and load their saved state when resuming."""
@@ -147,7 +154,7 @@ class FullModel:
             saved = self.resume.parts[COMMON_PART]
             set_progress(self.task, step=self.version)
             adopt_hyperparameters(self.resume, optimizer, schedule)
-            load_optimizer_state_by_name(optimizer, params, saved["optimizer"])
+            load_optimizer_state_by_name(optimizer, params, self.sliced.take_optimizer_state(saved["optimizer"]))
             verify_optimizer(self.verifier, optimizer_state_by_name(optimizer, params), saved["optimizer"])
             if schedule is not None and saved["schedule"] is not None:
                 schedule.load_state_dict(saved["schedule"])
@@ -159,18 +166,28 @@ class FullModel:
 
 
 class ShardStore:
-    """One server's replica of a shard, with the optimizer that updates it."""
+    """One server's replica of a shard, with the optimizer that updates it.
+
+    Args:
+        state: The state of another replica, which the caller will pass to ``load_state``.
+    """
 
     receives_means = False  # see ``FullModel``
 
-    def __init__(self, full_model: FullModel, layout: ShardLayout, pattern: ParameterServer) -> None:
+    def __init__(
+        self,
+        full_model: FullModel,
+        layout: ShardLayout,
+        pattern: ParameterServer,
+        state: Mapping[str, Any] | None = None,
+    ) -> None:
         self.layout = layout
         self.pattern = pattern
         self.receives_means = full_model.receives_means
         #: The parameter objects that the optimizer receives and may keep references to. Their data is later redirected
         #: to this shard's memory. A single server uses the model's own parameters, because hooks may inspect the model.
         self.optimizer_params = full_model.params
-        if pattern.servers > 1:
+        if pattern.servers > 1 or full_model.sliced:
             self.optimizer_params = {n: nn.Parameter(p.detach()) for n, p in full_model.params.items()}
         # The task may have kept a reference to its model, and take the optimizer's parameters from there.
         with replaced_parameters(
@@ -192,13 +209,13 @@ class ShardStore:
         self.buffers = SendBufferPool(full_model.endpoint, layout.nbytes)
         self.memory = self.buffers.take()
         self.values, self.running = layout.views(self.memory)
-        self._take_pieces(full_model)
+        self._take_pieces(full_model, state)
         self.versions: dict[int, Bytes] = {}  # versions that were read; the newest is ``memory`` itself
         self.ahead: tuple[int, Bytes] | None = None  # the base version and the values predicted from it
         self.set_gradient(layout.memory(), frozenset(), [])
 
     @torch.no_grad()
-    def _take_pieces(self, full_model: FullModel) -> None:
+    def _take_pieces(self, full_model: FullModel, state: Mapping[str, Any] | None) -> None:
         """Copy this shard's parameter slices from the full model, and restrict the optimizer and its state to them."""
         shapes = {n: p.shape for n, p in full_model.params.items()}
         self.stepped: dict[str, nn.Parameter] = {}
@@ -208,12 +225,7 @@ class ShardStore:
             is_whole = piece.size == full_param.numel()
             self.stepped[piece.name] = self.optimizer_params[piece.name]
             self.optimizer_params[piece.name].data = values.view(full_param.shape) if is_whole else values
-        self.tables = []
-        for piece, _, _ in self.layout.tables:
-            full_param = full_model.params[piece.name]
-            self.tables.append(full_param[piece.start : piece.stop].detach().clone())
-            self.stepped[piece.name] = self.optimizer_params[piece.name]
-            self.optimizer_params[piece.name].data = self.tables[-1]
+        self.tables = [self._take_table(full_model, table.piece, state) for table in self.layout.tables]
         buffers = dict(full_model.model.named_buffers())
         for fact, running in zip(self.layout.running, self.running, strict=True):
             running.copy_(buffers[fact.name].reshape(-1))
@@ -226,11 +238,24 @@ class ShardStore:
         for piece, width in pieces_with_widths(self.layout):
             p = self.stepped[piece.name]
             numel = shapes[piece.name].numel()
-            if p.numel() < numel and p in self.optimizer.state:
+            if piece.name not in full_model.sliced and p.numel() < numel and p in self.optimizer.state:
                 piece_state = slice_state(self.optimizer.state[p], piece.start * width, piece.stop * width)
                 self.optimizer.state[p] = {
                     k: v.view(p.shape) if is_per_element(k, v) else v for k, v in piece_state.items()
                 }
+
+    def _take_table(self, full_model: FullModel, piece: Piece, state: Mapping[str, Any] | None) -> Tensor:
+        """Give the optimizer this shard's rows of a table, and return them."""
+        name = piece.name
+        p = self.stepped[name] = self.optimizer_params[name]
+        if name not in full_model.sliced:
+            p.data = full_model.params[name][piece.start : piece.stop].clone()
+        elif state is not None:  # there may be no room for a copy
+            replace_table(name, p, state["values"][name])
+        else:
+            replace_table(name, p, full_model.sliced.rows(piece))
+            full_model.sliced.fill_state(self.optimizer, p, piece)
+        return p.data
 
     # -- versions
 
@@ -470,10 +495,15 @@ def merge_shard_states(
 
     ``parts`` must be in shard order. The values are also copied into ``full_model.model``.
     """
+    parts = list(map(full_model.sliced.with_references, parts))
+    references = {}
     with torch.no_grad():
         buffers = dict(full_model.model.named_buffers())
         for part, layout in zip(parts, layouts, strict=True):
             for piece, width in pieces_with_widths(layout):
+                if piece.name in full_model.sliced:
+                    references[piece.name] = part["values"][piece.name]
+                    continue
                 values = full_model.params[piece.name].view(-1)[piece.start * width : piece.stop * width]
                 values.copy_(part["values"][piece.name].reshape(-1))
             for name, running in part["running"].items():
@@ -489,7 +519,7 @@ def merge_shard_states(
     ]
     order = [name for group_names in full_model.groups for name in group_names if name in states]
     return {
-        "model": retie_weights(dict(full_model.model.state_dict()), full_model.first_names),
+        "model": retie_weights(dict(full_model.model.state_dict()) | references, full_model.first_names),
         "optimizer": {"state": {name: states[name] for name in order}, "param_groups": groups},
         "schedule": parts[0]["schedule"],
     }

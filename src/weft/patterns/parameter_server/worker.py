@@ -22,7 +22,6 @@ from weft.engine.update import Dense, Update
 from weft.errors import TaskError
 from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.changed_parameters import ChangedParameters
-from weft.patterns.parameter_server.embedding_lookup import EmbeddingLookup
 from weft.patterns.parameter_server.pattern import ParameterServer
 from weft.patterns.parameter_server.server_connection import EvaluationResult, RunEnded, ServerConnection, ViewChanged
 from weft.patterns.parameter_server.shard import describe, untrained
@@ -51,7 +50,7 @@ class ParameterTransfer:
         self.movable = {}
         self._strides = {}
         self._placeholders = {}  # what a parameter points at after its buffer is released
-        for name, p in movable(replica.params).items():
+        for name, p in movable({n: p for n, p in replica.params.items() if n not in replica.sparse}).items():
             if p.is_cpu and sizes.get(name) == p.numel():
                 self.movable[name] = p
                 self._strides[name] = p.stride()
@@ -144,21 +143,21 @@ def work(ctx: Context) -> Iterator[SafePoint]:
     """Run a worker until the run ends. This is the entry point of the worker role."""
     pattern = cast(ParameterServer, ctx.pattern)
     connection = ServerConnection(ctx, shard_layouts(pattern, ctx.facts))
-    replica = WorkerReplica(ctx)
     step = ctx.resume.step if ctx.resume else 0
     with suppress(RunEnded):
+        replica = WorkerReplica(ctx, connection)
         join_run(replica, connection)
         transfer = ParameterTransfer(
             replica,
             connection,
             borrows=pattern.borrows(ctx.facts),
         )
-        lookup = EmbeddingLookup(replica, connection)
         dense = {n: p for n, p in replica.model.named_parameters() if n not in replica.sparse}
         changed = ChangedParameters(dense, type(replica.task).__name__)
         memory = replica.memory
         measured_steps = 0
-        has_exact_parameters = not (replica.sparse or pattern.predicts or pattern.compress_values != NONE)
+        may_pull_newer_rows = bool(replica.sparse) and pattern.runs_ahead
+        has_exact_parameters = not (may_pull_newer_rows or pattern.predicts or pattern.compress_values != NONE)
         result: m.Done | EvaluationResult | None = None  # of the previous order
 
         while not connection.has_ended:
@@ -182,7 +181,6 @@ def work(ctx: Context) -> Iterator[SafePoint]:
                 if (order.share if isinstance(order, m.TrainOrder) else order.part) == 0:
                     replica.on_parameters(min(connection.versions), has_exact_parameters)
                 pulled_at = time.perf_counter()
-                lookup.begin(order.version)
 
                 # An evaluation has no gradients. Its metrics are sent with the next request.
                 if isinstance(order, m.EvaluateOrder):
@@ -208,7 +206,7 @@ def work(ctx: Context) -> Iterator[SafePoint]:
 
                 # Push them to the servers.
                 absent = transfer.write_gradients(update)
-                sparse = lookup.sparse_gradients(update)
+                sparse = replica.sparse_gradients(update)
                 result = m.Done(
                     batch=order.batch,
                     share=order.share,
@@ -271,6 +269,8 @@ def pull_parameters(
     else:
         shards = connection.pull(order.version, exact=pattern.predicts)
     transfer.load_parameters(shards)
+    for table in transfer.replica.tables:
+        table.begin(order.version, is_training=isinstance(order, m.TrainOrder))
     if pattern.runs_ahead:  # release the read buffers before other workers' gradients are applied
         connection.endpoint.poll((), "a check for messages")
 

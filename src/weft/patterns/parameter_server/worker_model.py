@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, cast
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.utils.data import IterableDataset
 
 from weft.config import COMMON_PART
@@ -20,12 +20,20 @@ from weft.engine.context import Context
 from weft.engine.feed.data_feed import Feed, SampledFeed, Split, make_feed
 from weft.engine.feed.loading.epochs import Epochs
 from weft.engine.inspection.rng_state import seed_everything
+from weft.engine.model.batch_placement import place_model
+from weft.engine.state.model_state import ModelState, first_names
 from weft.engine.step.forward_backward import ForwardBackward, Precision
+from weft.engine.step.global_batch.batch_norm import convert_batch_norms
 from weft.engine.training.hook_access import warn_of_gradient
 from weft.engine.training.replica import Replica
-from weft.engine.update import Update
+from weft.engine.update import SparseEntry, Update
 from weft.errors import Incompatible, TaskError
 from weft.patterns.parameter_server.pattern import ParameterServer
+from weft.patterns.parameter_server.server_connection import ServerConnection
+from weft.patterns.parameter_server.tables.building import build_model, replace_table, split_off_tables
+from weft.patterns.parameter_server.tables.pulled_rows import PulledRows
+from weft.patterns.parameter_server.tables.remote_table import RemoteTable
+from weft.patterns.parameter_server.tensor_layout import IndexedRows
 
 
 class LocalBatchFeeds:
@@ -106,12 +114,29 @@ def server_attribute_error(error: AttributeError, method: str) -> TaskError:
     )
 
 
+def check_no_max_norm(model: nn.Module, name: str) -> None:
+    max_norm = getattr(model.get_submodule(name.rpartition(".")[0]), "max_norm", None)
+    if max_norm is not None:
+        raise TaskError(
+            f"Sparse embedding {name!r} has max_norm={max_norm}, which renormalizes rows in place on the worker. The "
+            "parameter servers store those rows and would not see the change. Remove max_norm."
+        )
+
+
+class WorkerModelState(ModelState):
+    def load(self, state: Mapping[str, Any], only_matching: bool = False) -> None:
+        rest, _ = split_off_tables(state, self.worker.model, self.worker.sparse)
+        super().load(rest, only_matching)
+
+
 class WorkerReplica(Replica):
     """A replica whose parameters are held and updated by the servers."""
 
     why_buffers_fixed = "the buffers that servers hold were determined before training"
 
-    def __init__(self, ctx: Context) -> None:
+    def __init__(self, ctx: Context, connection: ServerConnection) -> None:
+        self.connection = connection
+        self.tables: list[PulledRows] = []
         pattern = cast(ParameterServer, ctx.pattern)
         # Start with any valid local batch index. Each order sets the actual one.
         index = ctx.rank % pattern.workload.num_local_batches(ctx.world)
@@ -169,6 +194,20 @@ class WorkerReplica(Replica):
             with recording_witness(self, self._first_feed):
                 pass
 
+    def _make_model(self) -> ModelState:
+        ctx = self.ctx
+        model, _ = build_model(ctx)
+        for name in [p.name for p in ctx.facts.params if p.sparse]:
+            check_no_max_norm(model, name)
+            table = model.get_parameter(name)
+            self.tables.append(PulledRows(name, table, ctx, self.connection))
+            replace_table(name, table, RemoteTable(self.tables[-1]))
+        place_model(model, ctx.device, ctx.facts.casting)
+        convert_batch_norms(self.task, model, ctx.facts.global_batch)
+        self.split_check.measure_reference(model)
+        self.set_model(model, type(self.task).__name__)
+        return WorkerModelState(self, first_names(model))
+
     def _make_optimizer(self) -> torch.optim.Optimizer:
         # This optimizer never steps. The task's own could allocate state as large as an embedding table.
         return torch.optim.SGD(list(self.params.values()), lr=0.0)
@@ -187,6 +226,14 @@ class WorkerReplica(Replica):
         self.global_batch_size = draw.total
         self.step = batch
         return self.gradients()
+
+    def sparse_gradients(self, update: Update) -> list[list[IndexedRows]]:
+        """Split the sparse gradients by shard and table."""
+        result: list[list[IndexedRows]] = [[] for _ in self.connection.layouts]
+        for table in self.tables:
+            for shard, _, rows in table.split_gradient(cast(SparseEntry, update.entries[table.name])):
+                result[shard].append(rows)
+        return result
 
 
 class FixedDrawFeed:

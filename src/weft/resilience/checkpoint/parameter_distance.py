@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
 import torch
@@ -11,8 +11,7 @@ from torch import Tensor
 
 from weft.errors import ConfigError
 from weft.resilience.checkpoint.same_model import QUANTIZATION_SETTINGS, describe_differences
-from weft.resilience.checkpoint.state import materialize
-from weft.resilience.checkpoint.stored_tensor import StoredTensor
+from weft.resilience.checkpoint.stored_tensor import StoredTensor, block_rows
 
 BLOCK_ELEMENTS = 1 << 20
 
@@ -62,5 +61,9 @@ def largest_difference(a: Mapping[str, Tensor | StoredTensor], b: Mapping[str, T
 
 def _blocks(tensor: Tensor | StoredTensor) -> Iterator[Tensor]:
     """Yield the elements in double precision, a block at a time."""
-    for block in materialize(tensor).detach().reshape(-1).split(BLOCK_ELEMENTS):
+    if isinstance(tensor, StoredTensor):
+        parts: Iterable[Tensor] = tensor.blocks()
+    else:
+        parts = torch.atleast_1d(tensor.detach()).split(block_rows(tensor.shape))
+    for block in (block for part in parts for block in part.reshape(-1).split(BLOCK_ELEMENTS)):
         yield block.cpu().to(torch.complex128 if block.is_complex() else torch.float64)

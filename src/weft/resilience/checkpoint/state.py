@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
 from typing import Any, TypeAlias
@@ -73,9 +73,10 @@ class Slice:
     cuts: Cuts = ()
 
 
-def materialize(state: State) -> State:
-    """Return ``state`` with each ``StoredTensor`` read into memory. Tied tensors stay tied."""
-    return tree_map_only(StoredTensor, cache(StoredTensor.read), state)
+def materialize(state: State, keep: Collection[StoredTensor] = ()) -> State:
+    """Return ``state`` with each ``StoredTensor`` read into memory, except those in ``keep``. Tied ones stay tied."""
+    read = cache(StoredTensor.read)
+    return tree_map_only(StoredTensor, lambda stored: stored if stored in keep else read(stored), state)
 
 
 def encode(part: str, state: State) -> tuple[Json, dict[str, Tensor]]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -17,6 +17,11 @@ from weft.resilience.checkpoint_folder import Region
 from weft.resilience.slice_index import StoredSlice
 
 BLOCK_BYTES = 16 << 20  # the most to read at once, unless a single row is larger
+
+
+def block_rows(shape: Sequence[int]) -> int:
+    """Return the rows that fill a block in single precision."""
+    return max(1, BLOCK_BYTES // 4 // max(1, math.prod(shape[1:])))
 
 
 def bytes_of(tensor: Tensor) -> memoryview:
@@ -54,6 +59,17 @@ class StoredTensor:
         if self.stride is not None:
             return self.read_into(torch.empty_strided(self.shape, self.stride, dtype=self.dtype, device="cpu"))
         return self.read_into(torch.empty(self.shape, dtype=self.dtype, device="cpu"))
+
+    def blocks(self) -> Iterator[Tensor]:
+        """Yield the tensor in contiguous blocks of ``block_rows`` rows."""
+        if not (self.shape and self.nbytes):
+            yield self.read()
+            return
+        rows, *rest = self.shape
+        step = block_rows(self.shape)
+        for start in range(0, rows, step):
+            block = torch.empty(min(step, rows - start), *rest, dtype=self.dtype, device="cpu")
+            yield self.read_into(block, (start, *[0] * len(rest)))
 
     def read_into(self, out: Tensor, offsets: Sequence[int] = ()) -> Tensor:
         """Fill ``out``, of any dtype and device, with the region that begins at ``offsets``, and return it."""

@@ -86,6 +86,10 @@ class Fitter:
             return fitted
         if not (choices.shortage and choices.shortage.certain):
             return choices
+        if choices.shortage.is_of_servers:
+            if only_plan:
+                return choices
+            raise ConfigError(choices.shortage.text)
 
         fitted = self.fit(shortfall_of(choices), choose, checkpoint)
         if fitted is None and not only_plan:

@@ -142,7 +142,9 @@ def try_evaluation(trial: Trial) -> None:
                 f"--eval-batch cannot be applied, because {trial.name} calls weft.gather and its metrics are defined "
                 "on global batches. Remove the option."
             )
-    if not (trial.pattern.capabilities.splits_model or trial.task.private_data):  # such runs render no pictures
+    capabilities = trial.pattern.capabilities
+    has_whole_model = capabilities.workers_run_optimizer and not capabilities.splits_model
+    if has_whole_model and not trial.task.private_data:  # other runs render no pictures
         check_picture(trial.task, trial.model)
 
 

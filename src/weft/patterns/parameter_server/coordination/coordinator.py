@@ -10,9 +10,9 @@ from typing import Any
 import msgspec
 
 from weft.comm.endpoint import Lost, Silent
-from weft.engine.context import LeadershipLost, SafePoint, StepReport
+from weft.engine.context import DELEGATED, LeadershipLost, SafePoint, StepReport
 from weft.engine.evaluation.metrics import MetricTotals
-from weft.errors import Incompatible, PeerLost
+from weft.errors import CheckpointError, Incompatible, PeerLost
 from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.coordination.batch_closing import BatchClosing
 from weft.patterns.parameter_server.coordination.checkpoint_builder import CheckpointBuilder
@@ -25,6 +25,7 @@ from weft.patterns.parameter_server.shard import describe, untrained
 from weft.patterns.parameter_server.task_states import TaskStates
 from weft.patterns.parameter_server.tensor_layout import bytes_of
 from weft.patterns.parameter_server.work_queue import Patience, Share, WorkQueue
+from weft.resilience.checkpoint_folder import Part
 from weft.task_support.logged_values import TaskLog
 
 SMALL_SHARD_BYTES = 64 << 10  # up to this size, saving two messages matters more than transferring shards in parallel
@@ -56,6 +57,7 @@ class Coordinator:
         self.applied: deque[tuple[int, StepReport]] = deque()  # updates that have not been reported yet
         self.evaluation = DistributedEvaluation(MetricTotals(ctx.task, ctx.facts.sums))
         self.states: dict[int, dict[str, Any]] = {}  # by shard, for a checkpoint
+        self.written: dict[int, m.TablesWritten] = {}  # by server, for a checkpoint
         self.task_states = TaskStates()
         self.stopping = False
         self.announced = server.version  # the last update that was reported
@@ -66,6 +68,7 @@ class Coordinator:
             m.Ask: self.on_ask,
             m.UpdateReplicated: self.on_replicated,
             m.State: self.on_state,
+            m.TablesWritten: self.on_tables_written,
             m.TaskState: self.task_states.on_state,
         }
         self.reset_queue()
@@ -139,20 +142,10 @@ class Coordinator:
 
     def at_pause(self, version: int, report: StepReport) -> Iterator[SafePoint]:
         epoch = self.server.epoch
-        self.broadcast_busy(True)
-        yield self.safe_point(version, report)
-        if self.leads and self.server.epoch == epoch:  # otherwise the new coordinator repeats this pause
-            self.announced = version
-        self.broadcast_busy(False)
-
-    def broadcast_busy(self, busy: bool) -> None:
-        """Tell the other processes that the coordinator is starting or finishing an evaluation or checkpoint.
-
-        It sends no heartbeats in between, which could otherwise trigger a failover. Without replicas, nothing is sent.
-        """
-        if self.pattern.replicas > 1:
-            for member in self.endpoint.peers:
-                self.outbox.send(member, m.Busy(self.server.epoch, busy))
+        with self.server.busy():
+            yield self.safe_point(version, report)
+            if self.leads and self.server.epoch == epoch:  # otherwise the new coordinator repeats this pause
+                self.announced = version
 
     def is_due(self, version: int) -> bool:
         """Return True if an evaluation or checkpoint is due at ``version`` and may not have finished yet."""
@@ -359,7 +352,24 @@ class Coordinator:
         parts = self.checkpoint.parts([self.states[shard] for shard in sorted(self.states)], server.version)
         if self.ctx.facts.saves_task_state:
             self.add_task_states(parts)
+        if server.full_model.sliced:
+            parts[DELEGATED] = self.write_tables
         return parts
+
+    def on_tables_written(self, peer: int, written: m.TablesWritten, _: Any) -> None:
+        self.written[peer] = written
+
+    def write_tables(self, destination: str) -> list[Part]:
+        """Have all servers write their rows of the sliced tables, and return the entries of those files."""
+        self.send_to_followers(m.WriteTables(self.server.epoch, destination))
+        self.written = {self.rank: self.server.write_tables(destination)}
+        while self.voter.view.servers - self.written.keys():
+            self.serve_as_coordinator()
+        replies = [self.written[server] for server in sorted(self.written)]
+        for reply in replies:
+            if reply.error:
+                raise CheckpointError(reply.error) from (OSError() if reply.is_disk_error else None)
+        return [file for reply in replies for file in reply.files]
 
     def add_task_states(self, parts: dict[str, Any]) -> None:
         states = self.task_states

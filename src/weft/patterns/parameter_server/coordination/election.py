@@ -122,8 +122,7 @@ class ElectionManager:
             self.request_votes([peer])
 
     def on_busy(self, peer: int, busy: m.Busy, _: Any) -> None:
-        if peer == self.voter.view.lead:
-            self.endpoint.patience[peer] = self.endpoint.deadline_s if busy.busy else self.server.pattern.detect_s
+        self.endpoint.patience[peer] = self.endpoint.deadline_s if busy.busy else self.server.pattern.detect_s
 
     def tick(self) -> None:
         """Update the failure detection and advance any election. Call this periodically and after every event."""

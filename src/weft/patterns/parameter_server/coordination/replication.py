@@ -167,9 +167,10 @@ class Replication:
             self.coordinator.on_state(peer, state, payload)
             return
         server = self.server
-        shard = ServedShard(state.shard, ShardStore(server.full_model, server.layouts[state.shard], server.pattern))
-        shard.store.load_state(decode_state(peer, state, payload), state.version)
-        server.shards[state.shard] = shard
+        values = decode_state(peer, state, payload, copies=not server.full_model.sliced)
+        store = ShardStore(server.full_model, server.layouts[state.shard], server.pattern, values)
+        store.load_state(values, state.version)
+        server.shards[state.shard] = ServedShard(state.shard, store)
         self.expected.remove(state.shard)
         self.send_ready()
 

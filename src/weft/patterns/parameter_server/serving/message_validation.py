@@ -21,9 +21,9 @@ from weft.patterns.parameter_server.tensor_layout import INDEX_BYTES, ShardLayou
 FROM_WORKERS = (m.Join, m.Ask, m.TaskState, m.Pull, m.PullRows, m.Push)
 FROM_SERVERS = (
     *(m.Close, m.ForwardUpdate, m.UpdateReplicated, m.Apply, m.Scored, m.Collect, m.State, m.Leave),
-    *(m.Busy, m.Unreachable, m.Propose, m.Install, m.ViewInstalled),
+    *(m.Busy, m.Unreachable, m.Propose, m.Install, m.ViewInstalled, m.WriteTables, m.TablesWritten),
 )
-FROM_COORDINATOR = (m.Close, m.Apply, m.Scored, m.Collect)
+FROM_COORDINATOR = (m.Close, m.Apply, m.Scored, m.Collect, m.WriteTables)
 GRADIENTS = (m.Push, m.ForwardUpdate)
 SHARD_REQUESTS = (m.Pull, m.PullRows, m.Push)
 VIEWS = (m.Propose, m.Grant, m.Install)

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from typing import Any, cast
 
 from weft.comm.endpoint import Lost
@@ -11,7 +12,7 @@ from weft.comm.send_buffers import Bytes
 from weft.engine.context import Context, SafePoint, StepReport
 from weft.engine.optimizers.metric_schedule import step_on_scores
 from weft.engine.update import EPSILON
-from weft.errors import CommError
+from weft.errors import CheckpointError, CommError
 from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.compression import shard_compressors
 from weft.patterns.parameter_server.membership import ServerStatus, Voter, first_view
@@ -26,6 +27,7 @@ from weft.patterns.parameter_server.serving.state_transfer import encode_state
 from weft.patterns.parameter_server.shard import FullModel, PushedGradient, ShardStore, check_finite
 from weft.patterns.parameter_server.tensor_layout import ShardLayout, are_valid_indices, rows_in
 from weft.patterns.parameter_server.work_queue import Share
+from weft.resilience.checkpoint_copies import is_disk_error
 from weft.resilience.scoreboard import Scores
 
 Handlers = dict[type, Callable[..., None]]
@@ -45,9 +47,11 @@ class ShardServer:
         pushes = shard_compressors(ctx, self.pattern.compress, layouts)
         reads = shard_compressors(ctx, self.pattern.compress_values, layouts)
         self.voter = Voter(first_view(self.servers, self.pattern.replicas))
-        self.full_model = FullModel(ctx)
+        self.outbox = Outbox(ctx)
         held = self.voter.view.held_by(self.rank) if ctx.elastic.remembered is None else []
-        self.shards = {n: ServedShard(n, ShardStore(self.full_model, self.layouts[n], self.pattern)) for n in held}
+        with self.busy() if held and ctx.facts.sharding.sliced_tables else nullcontext():
+            self.full_model = FullModel(ctx)
+            self.shards = {n: ServedShard(n, ShardStore(self.full_model, layouts[n], self.pattern)) for n in held}
         self.full_model.finish_restore()
         self.version = self.full_model.version
         self.open_from = self.version  # all earlier batches are closed
@@ -55,7 +59,6 @@ class ShardServer:
         self.pending: PendingUpdate | None = None  # the update that is closed but not yet applied
         self.norm = 0.0  # the norm of the last applied update
         self.has_ended = False
-        self.outbox = Outbox(ctx)
         self.validator = MessageValidator(ctx, self.layouts, pushes)
         self.gradients = GradientBuffers(self.layouts, pushes)
         self.chains = ChainReplication(self.rank, self.voter, self.outbox, self.gradients)
@@ -69,6 +72,7 @@ class ShardServer:
             m.Apply: self.on_apply,
             m.Scored: self.on_scored,
             m.Collect: self.on_collect,
+            m.WriteTables: self.on_write_tables,
             m.Leave: self.on_leave,
         }
 
@@ -93,6 +97,18 @@ class ShardServer:
     @property
     def epoch(self) -> int:
         return self.voter.view.epoch
+
+    @contextmanager
+    def busy(self) -> Iterator[None]:
+        """Tell the other processes that this server sends no heartbeats for a while, so that they start no failover."""
+        self._send_busy(True)
+        yield
+        self._send_busy(False)
+
+    def _send_busy(self, busy: bool) -> None:
+        if self.pattern.replicas > 1:
+            for member in self.endpoint.peers:
+                self.outbox.send(member, m.Busy(self.epoch, busy))
 
     # -- workers
 
@@ -226,11 +242,31 @@ class ShardServer:
                 step_on_scores(shard.store.schedule, scores)
 
     def on_collect(self, peer: int, collect: m.Collect, _: Any) -> None:
-        self.send_state(peer, self.shards[collect.shard])
+        store = self.shards[collect.shard].store
+        state = self.full_model.sliced.without_rows(store.state())
+        self.outbox.send(peer, *encode_state(self.epoch, collect.shard, store.version, state))
 
     def send_state(self, peer: int, shard: ServedShard) -> None:
-        message, payload = encode_state(self.epoch, shard.number, shard.store.version, shard.store.state())
-        self.outbox.send(peer, message, payload)
+        """Initialize a new replica. Large tables need no copy, because no update follows until they have arrived."""
+        store = shard.store
+        copies = not self.full_model.sliced
+        self.outbox.send(peer, *encode_state(self.epoch, shard.number, store.version, store.state(), copies))
+
+    def on_write_tables(self, peer: int, order: m.WriteTables, _: Any) -> None:
+        with self.busy():
+            self.outbox.send(peer, self.write_tables(order.destination))
+
+    def write_tables(self, destination: str) -> m.TablesWritten:
+        """Add the sliced tables of the shards that this server serves to a checkpoint or a snapshot."""
+        assert self.ctx.write_slices is not None
+        files = []
+        try:
+            for number in self.voter.view.served_by(self.rank):
+                store = self.shards[number].store
+                files += self.ctx.write_slices(destination, self.full_model.sliced.slices(store.state(), store.layout))
+        except CheckpointError as error:
+            return m.TablesWritten(self.epoch, [], f"Server {self.rank}: {error.message}", is_disk_error(error))
+        return m.TablesWritten(self.epoch, files)
 
     def on_leave(self, peer: int, leave: m.Leave, _: Any) -> None:
         self.has_ended = True

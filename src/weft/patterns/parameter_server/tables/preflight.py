@@ -1,0 +1,230 @@
+"""Decides in the preflight which tables are *sliced*: built, saved and loaded in ranges of rows, never as a whole."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+import math
+import threading
+from collections.abc import Callable, Iterator
+from typing import Any
+from unittest.mock import patch
+
+import torch
+from msgspec.structs import replace
+from torch import nn
+
+from weft.codecs.selection import format_size
+from weft.config import Config
+from weft.data.seeding import key_int
+from weft.engine.facts import Casting, Facts, ShardingFacts
+from weft.engine.inspection.rng_state import seed_everything
+from weft.engine.model.deferred_init import describe_failure
+from weft.engine.model.deferred_rows import RowwiseInit
+from weft.engine.optimizers.combined_optimizer import parts_of
+from weft.engine.optimizers.elementwise_optimizers import ELEMENTWISE, has_hooks, is_per_element
+from weft.engine.pattern import Pattern
+from weft.engine.preflight.mixed_precision import FORWARD_METHODS
+from weft.engine.preflight.model import ModelBuilder, TooLarge, restored_on_error
+from weft.engine.preflight.tried_task import TriedTask
+from weft.engine.state.model_state import first_names
+from weft.errors import Incompatible, WeftError
+from weft.machine.out_of_memory import is_out_of_memory
+from weft.machine.resource_limits import memory_left, memory_limits
+from weft.patterns.parameter_server.tables.building import materialize_others
+from weft.patterns.parameter_server.tables.pulled_rows import whole_table_error
+from weft.patterns.parameter_server.tables.trial_table import TRIAL_ROWS, ReadsWholeTable, TrialTable
+from weft.task import Task
+from weft.utils.tracebacks import one_line
+
+MAX_UNSLICED_BYTES = 16 << 20  # of all sparse tables together
+MAX_WHOLE_SHARE = 0.5  # of a process's free memory, for a table that it needs as a whole
+LAYERS = (nn.Embedding, nn.EmbeddingBag)
+
+
+class CannotSlice(Exception):
+    """Raised when the servers need whole tables. The message says why."""
+
+
+class TableModelBuilder(ModelBuilder):
+    """Replaces large tables with stand-ins. Where the task needs more and memory allows, it falls back to real ones."""
+
+    def __init__(self, seed: int) -> None:
+        self.seed = seed
+        self.is_large = False
+        self.table_bytes = 0
+        self.max_bytes = 0
+        self.why_not_deferred = ""
+        self.why_not_sliced = ""
+        self.read_tables: dict[str, str] = {}  # the line that reads each one as a whole
+        self._init: RowwiseInit | None = None  # set until the model has its values
+        self._stand_ins: list[TrialTable] = []
+
+    def build(self, task: Task) -> Any:
+        if not self.is_large:
+            self.max_bytes = int(MAX_WHOLE_SHARE * free_bytes())
+            try:
+                with restored_on_error(task), counting_tables(self._count):
+                    return task.model()
+            except (TooLarge, Exception) as error:  # from_pretrained(torch.randn(...)) allocates before it is counted
+                if isinstance(error, Exception) and not is_out_of_memory(error):
+                    raise
+            self.is_large = True
+            seed_everything(key_int(self.seed, "init"))
+        if self.why_not_deferred or self.why_not_sliced:
+            return task.model()
+        self._init = RowwiseInit(self.max_bytes or math.inf)
+        with counting_tables(self._count):
+            return self._init.try_building(task.model)
+
+    def _count(self, nbytes: int) -> None:
+        self.table_bytes = nbytes
+        if nbytes > MAX_UNSLICED_BYTES and not self.is_large:
+            raise TooLarge
+
+    @property
+    def slices_tables(self) -> bool:
+        return self.is_large and not self.why_not_sliced
+
+    def shrink(self, task: Task, model: nn.Module) -> None:
+        if not self.slices_tables:
+            return
+        init = self._init or RowwiseInit(math.inf)
+        init.check_unshared(model)
+        methods = {getattr(inspect.unwrap(getattr(type(task), name)), "__code__", None) for name in FORWARD_METHODS}
+        self._stand_ins = [
+            TrialTable.convert(name, table, init.rows(table, 0, TRIAL_ROWS), methods)
+            for name, table in sparse_tables(model).items()
+            if len(table) > TRIAL_ROWS and name not in self.read_tables
+        ]
+        materialize_others(init, model, tables=())
+        init.check_complete()
+        self._init = None
+
+    def sharding_facts(self, task: Task, model: nn.Module, casting: Casting) -> ShardingFacts:
+        if not self.slices_tables:
+            return ShardingFacts(why_not_abridged=self.why_not_sliced)
+        return ShardingFacts(
+            why_not_deferred=self.why_not_deferred,
+            sliced_tables=list(sparse_tables(model)),
+            read_tables=self.read_tables,
+            max_table_bytes=self.max_bytes,
+        )
+
+    def fall_back(self, error: Exception) -> bool:
+        stand_ins = self._stand_ins
+        self._stand_ins = []
+        for table in stand_ins:
+            if table.read_at is not None:
+                nbytes = table.nbytes // TRIAL_ROWS * table.full_rows
+                if 0 < self.max_bytes < nbytes:
+                    raise whole_table_error(table.table_name, table.read_at, nbytes, self.max_bytes) from None
+                self.read_tables[table.table_name] = table.read_at
+                return True
+
+        if is_out_of_memory(error) or (isinstance(error, WeftError) and not error.is_first_loss_non_finite):
+            return False
+        if self._init is not None:
+            self.why_not_deferred = describe_failure(error, "")
+            remedy = "Initialize them with torch.nn.init or elementwise operations, or load them from safetensors."
+            self._require_room(self.why_not_deferred, remedy)
+            return True
+        if isinstance(error, CannotSlice):
+            self.why_not_sliced = str(error)
+            self._require_room(str(error), "Use torch's Adagrad, SparseAdam, or SGD without momentum.")
+            return True
+        if not stand_ins:
+            return False
+        error.add_note(f"The preflight built only the first {TRIAL_ROWS:,} rows of each large sparse table.")
+        self.why_not_sliced = f"the task fails with fewer rows: {one_line(error)}"
+        return not 0 < self.max_bytes < self.table_bytes
+
+    def _require_room(self, why: str, remedy: str) -> None:
+        if 0 < self.max_bytes < self.table_bytes:
+            raise Incompatible(
+                f"The sparse tables would have to be built in full ({why}). They take at least "
+                f"{format_size(self.table_bytes)}, but a process has room for {format_size(self.max_bytes)}. {remedy}"
+            )
+
+    def clean_up(self) -> None:
+        super().clean_up()
+        if self._init is not None:
+            self._init.materialize_leftovers()
+            self._init = None
+
+
+def model_builder(pattern: Pattern, config: Config) -> ModelBuilder:
+    return TableModelBuilder(config.seed)
+
+
+def learn(pattern: Pattern, tried: TriedTask, facts: Facts) -> Facts:
+    """Confirm that the tables can be sliced, and correct the facts that were measured on stand-ins."""
+    stand_ins = {name: p for name, p in tried.model.named_parameters() if isinstance(p, TrialTable)}
+    if any(table.read_at is not None for table in stand_ins.values()):  # the task has caught the exception
+        raise ReadsWholeTable
+    params = [replace(p, sparse=p.sparse or p.name in stand_ins) for p in facts.params]  # a batch may not use them all
+    sliced = [p.name for p in params if p.sparse and p.name in facts.sharding.sliced_tables]
+    if sliced:
+        check_rowwise(tried.optimizer)
+
+    state_bytes = facts.optimizer.state_bytes
+    for table in stand_ins.values():
+        state = tried.optimizer.state.get(table, {})
+        row_bytes = sum(value[0].nbytes for key, value in state.items() if is_per_element(key, value))
+        state_bytes += row_bytes * (table.full_rows - TRIAL_ROWS)
+    names = first_names(tried.model)
+    return replace(
+        facts,
+        params=params,
+        optimizer=replace(facts.optimizer, state_bytes=state_bytes),
+        sharding=replace(facts.sharding, sliced_tables=sliced),
+        initial_values={name: each for name, each in facts.initial_values.items() if names.get(name) not in stand_ins},
+    )
+
+
+def check_rowwise(optimizer: torch.optim.Optimizer) -> None:
+    for part in parts_of(optimizer):
+        name = type(part).__name__
+        if type(part) not in (*ELEMENTWISE, torch.optim.SparseAdam):
+            raise CannotSlice(f"{name} is not known to update each row independently")
+        if has_hooks(part):
+            raise CannotSlice(f"{name} has hooks")
+    if any(getattr(value, "is_sparse", False) for state in optimizer.state.values() for value in state.values()):
+        raise CannotSlice("SGD's momentum updates every row that was ever used")
+
+
+def sparse_tables(model: nn.Module) -> dict[str, nn.Parameter]:
+    layers = [module for module in model.modules() if isinstance(module, LAYERS) and module.sparse]
+    weights = {id(layer._parameters.get("weight")) for layer in layers}
+    return {name: p for name, p in model.named_parameters() if id(p) in weights and p.requires_grad}
+
+
+def free_bytes() -> int:
+    """Return the memory that this process can still allocate, or 0 if that is unknown."""
+    limits = memory_limits()
+    return min((room for room in (memory_left(), limits.process_bytes - limits.used_bytes) if room > 0), default=0)
+
+
+@contextlib.contextmanager
+def counting_tables(report: Callable[[int], None]) -> Iterator[None]:
+    """Call ``report`` with the bytes of all sparse tables so far, before this thread allocates each one."""
+    thread = threading.get_ident()
+    total = 0
+
+    def counted(constructor: Callable[..., None]) -> Callable[..., None]:
+        def construct(*args: Any, **kwargs: Any) -> None:
+            nonlocal total
+            given = inspect.signature(constructor).bind(*args, **kwargs).arguments
+            if given.get("sparse") and threading.get_ident() == thread:
+                dtype = given.get("dtype") or torch.get_default_dtype()
+                total += int(given["num_embeddings"]) * int(given["embedding_dim"]) * dtype.itemsize
+                report(total)
+            constructor(*args, **kwargs)
+
+        return functools.wraps(constructor)(construct)
+
+    with contextlib.ExitStack() as patches:
+        for layer in LAYERS:
+            patches.enter_context(patch.object(layer, "__init__", counted(layer.__init__)))
+        yield

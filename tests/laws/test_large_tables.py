@@ -1,0 +1,176 @@
+"""Sparse tables under the parameter server: the results of a plain loop, without a whole table in any process."""
+
+import copy
+import json
+import re
+import resource
+import shutil
+import subprocess
+import sys
+
+import numpy as np
+import pytest
+import torch
+import torch.nn.functional as F
+from safetensors import safe_open
+from tests.support import recommender
+from tests.support.preflight import facts_of
+from tests.support.recommender import ITEMS, WIDTH, Clicks
+from tests.support.reference import distance, seed
+
+import weft
+from weft import ParameterServer
+from weft.data.sampler import Sampler
+from weft.data.seeding import key_int
+from weft.finished_run.difference import final_parameters
+from weft.patterns.parameter_server.tables import preflight
+from weft.testing import kill
+
+pytestmark = [pytest.mark.full, pytest.mark.multiprocess, pytest.mark.filterwarnings("ignore:Sparse invariant")]
+
+JOB = {"workers": 2, "dtype": "float64"}
+TABLES = ["users.weight", "items.weight", "tags.weight"]
+
+
+def plain_loop(task, initial=None):
+    seed(key_int(0, "init"))
+    model = task.model().double()
+    if initial:
+        model.load_state_dict(initial)
+    examples, _ = task.data()
+    optimizers = task.optimizer(weft.task.Parameters(dict(model.named_parameters())))
+    sampler = Sampler(len(examples), 24, 0, 1, 0)
+    for _ in range(12):
+        model.zero_grad()
+        task.loss(model, task.collate([examples[k] for k in sampler.next().indices])).backward()
+        for optimizer in optimizers if isinstance(optimizers, list) else [optimizers]:
+            optimizer.step()
+    return model
+
+
+def assert_equals(folder, model):
+    assert distance(final_parameters(folder), model.state_dict()) < 1e-9
+
+
+@pytest.mark.parametrize("rule", ["sgd", "adagrad", "adam"])
+def test_a_replicated_run_and_its_resume_equal_a_plain_loop(rule, tmp_path):
+    task = Clicks(rule)
+    pattern = ParameterServer(servers=3, replicas=2)
+    assert facts_of(task, pattern, 2, 24).sharding.sliced_tables == TABLES
+    weft.run(task, pattern, steps=7, run_dir=tmp_path, **JOB)
+    result = weft.resume(tmp_path, pattern=ParameterServer(servers=2, accumulate=2), task=task, steps=12)
+    assert_equals(tmp_path, plain_loop(task))
+    assert "witness_loss" in result.verified["checked"]
+
+
+@pytest.mark.parametrize(("replicas", "server"), [(1, 1), (2, 0), (2, 2)])
+def test_a_killed_server_changes_nothing(replicas, server, tmp_path):
+    pattern = ParameterServer(servers=3, replicas=replicas)
+    weft.run(Clicks("adam"), pattern, faults=[kill(rank=2 + server, step=6)], save_every=4, run_dir=tmp_path, **JOB)
+    assert "SIGKILL" in (tmp_path / "events.jsonl").read_text()
+    assert_equals(tmp_path, plain_loop(Clicks("adam")))
+
+
+def test_tables_are_loaded_from_another_pattern_and_another_run(tmp_path):
+    weft.run(Clicks(), "allreduce", steps=5, run_dir=tmp_path / "a", **JOB)
+    weft.resume(tmp_path / "a", pattern=ParameterServer(), task=Clicks(), steps=12)
+    weft.run(Clicks(), ParameterServer(servers=2), init_from=tmp_path / "a", run_dir=tmp_path / "b", **JOB)
+    assert_equals(tmp_path / "b", plain_loop(Clicks(), plain_loop(Clicks()).state_dict()))
+
+
+class Ranking(Clicks):
+    """Reads the whole table of items in several ways."""
+
+    def evaluate(self, model, batch):
+        with torch.inference_mode():
+            scores = model.users(batch["user"]) @ model.items.weight.T  # the first read
+            logits = model(batch)
+        table = model.items.weight
+        total = table.detach().cpu().numpy().sum() + copy.deepcopy(table).sum() + table[5000].sum()
+        return {"score": ((scores.logsumexp(1) + logits + total).sum(), len(logits))}
+
+
+class Tied(Clicks):
+    def loss(self, model, batch):
+        scores = F.linear(model.users(batch["user"]), model.items.weight)
+        return super().loss(model, batch) + F.cross_entropy(scores, batch["friend"] % ITEMS)
+
+
+class Functional(Clicks):
+    """Reads rows without calling the layer, and scales their gradient in a hook."""
+
+    def model(self):
+        model = super().model()
+        model.users.weight.register_hook(lambda gradient: 0.5 * gradient)
+        return model
+
+    def loss(self, model, batch):
+        return super().loss(model, batch) + F.embedding(batch["user"] // 2, model.users.weight, sparse=True).mean()
+
+
+class FromNumpy(Clicks):
+    def model(self):
+        model = super().model()
+        model.items.weight.data.copy_(torch.from_numpy(np.random.default_rng(0).random((ITEMS, WIDTH))))  # the copy
+        return model
+
+
+class LateRead(Clicks):
+    def loss(self, model, batch):
+        scale = model.items.weight.detach().std() if self.progress.step == 5 else 1  # the late read
+        return scale * super().loss(model, batch)
+
+
+@pytest.mark.parametrize("users", [100, 250_003])
+def test_a_validation_sees_all_current_rows(users, tmp_path):
+    task = Ranking(users=users)
+    result = weft.run(task, ParameterServer(servers=2), eval_every=5, run_dir=tmp_path, **JOB)
+    batch = task.collate(task.data()[1])
+    model = plain_loop(task).requires_grad_(False)
+    assert result.metrics["score"] == pytest.approx(float(task.evaluate(model, batch)["score"][0]) / 30, rel=1e-9)
+
+
+@pytest.mark.parametrize("task", [Tied(), Functional(), FromNumpy(), Clicks("momentum")], ids=type)
+def test_other_uses_of_tables_that_fit_equal_a_plain_loop(task, tmp_path):
+    weft.run(task, ParameterServer(), run_dir=tmp_path, **JOB)
+    assert_equals(tmp_path, plain_loop(task))
+
+
+@pytest.mark.parametrize(("kind", "comment"), [(Ranking, "first read"), (FromNumpy, "copy"), (LateRead, "late read")])
+def test_an_error_names_the_line_that_needs_a_table_that_does_not_fit(kind, comment, tmp_path, monkeypatch):
+    monkeypatch.setattr(preflight, "free_bytes", lambda: 1 << 20)
+    with open(__file__) as file:
+        line = next(number for number, text in enumerate(file, 1) if text.endswith(f"# the {comment}\n"))
+    with pytest.raises(weft.WeftError, match=rf"test_large_tables.py:{line}\b.*has room for"):
+        weft.run(kind(), "ps", cluster="inprocess", run_dir=tmp_path, **JOB)
+
+
+def test_a_table_trains_although_it_exceeds_the_limit_of_every_process(tmp_path):
+    limit = 1_100_000_000
+    users = limit // (4 * WIDTH) + 1000
+
+    def command(*arguments, status=0):
+        done = subprocess.run(
+            [sys.executable, "-m", "weft", *map(str, arguments)],
+            preexec_fn=lambda: resource.setrlimit(resource.RLIMIT_DATA, (limit, limit)),
+            capture_output=True,
+            text=True,
+            timeout=300,
+            check=False,
+        )
+        assert done.returncode == status, done.stdout + done.stderr
+        return " ".join(done.stderr.split())
+
+    run = ["run", recommender.__file__, "-t", "rule=sgd", "-t", f"users={users}", "--pattern", "ps", "--workers", 2]
+    servers = int(re.search(r"servers=(\d+) or more", command(*run, "--run-dir", tmp_path / "few", status=2))[1])
+    folder = tmp_path / "run"
+    command(*run, "-o", f"servers={servers}", "--run-dir", folder, "--keep", 1)
+    command("resume", folder, "-o", f"servers={servers + 1}", "--steps", 14)
+    command("export", folder)
+    worker = json.loads((folder / "plan.json").read_text())["members"][0]
+    assert sum(worker["memory"].values()) < 1e6
+    with safe_open(folder / "model.safetensors", "pt") as file:
+        table = file.get_slice("users.weight")
+        assert table.get_shape() == [users, WIDTH]
+        assert table[users - 1000 :].std() == pytest.approx(0.1, abs=0.01)
+    shutil.rmtree(folder)
