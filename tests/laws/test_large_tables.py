@@ -22,6 +22,7 @@ import weft
 from weft import ParameterServer
 from weft.data.sampler import Sampler
 from weft.data.seeding import key_int
+from weft.engine.gradients.collected_gradients import summed_rows
 from weft.finished_run.difference import final_parameters
 from weft.patterns.parameter_server.tables import preflight
 from weft.testing import kill
@@ -76,6 +77,17 @@ def test_tables_are_loaded_from_another_pattern_and_another_run(tmp_path):
     weft.resume(tmp_path / "a", pattern=ParameterServer(), task=Clicks(), steps=12)
     weft.run(Clicks(), ParameterServer(servers=2), init_from=tmp_path / "a", run_dir=tmp_path / "b", **JOB)
     assert_equals(tmp_path / "b", plain_loop(Clicks(), plain_loop(Clicks()).state_dict()))
+
+
+@pytest.mark.parametrize(("count", "width"), [(0, 4), (1, 1), (5000, 1), (5000, 7), (40_000, 64)])
+def test_summing_rows_gives_the_bits_of_coalesce(count, width):
+    torch.manual_seed(0)
+    gradient = torch.sparse_coo_tensor(
+        torch.randint(300, (1, count)) * 10**7, torch.randn(count, width), (1 << 32, width)
+    )
+    indices, values = summed_rows(gradient)
+    assert torch.equal(indices, gradient.coalesce().indices()[0])
+    assert torch.equal(values, gradient.coalesce().values())
 
 
 class Ranking(Clicks):

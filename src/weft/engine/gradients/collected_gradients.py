@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
+import numpy as np
 import torch
+import torch.nn.functional as F
 from torch import Tensor, nn
 
 from weft.engine.model.memory_layout import in_layout_of
@@ -57,10 +59,25 @@ def sparse_rows(name: str, p: nn.Parameter) -> SparseEntry:
     if p.grad is None:
         grad = torch.sparse_coo_tensor(p.new_zeros(1, 0, dtype=torch.int64), p.new_zeros(0, *p.shape[1:]), p.shape)
     elif p.grad.is_sparse:
-        grad = p.grad.coalesce()
+        grad = p.grad
     else:
         raise TaskError(
             f"Parameter {name!r} had sparse gradients at first, but now has a dense one. Use it only in sparse "
             "lookups, or make it dense (sparse=False)."
         )
-    return SparseEntry(grad.coalesce().indices()[0], grad.coalesce().values(), tuple(p.shape))
+    return SparseEntry(*summed_rows(grad), tuple(p.shape))
+
+
+def summed_rows(grad: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the row indices and the values of ``grad.coalesce()``, which is several times slower on a CPU."""
+    values = grad._values()
+    is_table = grad.dim() == values.dim() == 2 and values.numel() > 0
+    if not (is_table and grad.is_cpu and grad.dtype == torch.float32):
+        grad = grad.coalesce()
+        return grad.indices()[0], grad.values()
+    # NumPy sorts numbers much faster than it finds their order, so each number carries its position.
+    count = len(values)
+    ids, order = np.divmod(np.sort(grad._indices()[0].numpy() * count + np.arange(count)), count)
+    starts = np.flatnonzero(np.diff(ids, prepend=-1))
+    sums = F.embedding_bag(torch.from_numpy(order), values, torch.from_numpy(starts), mode="sum")
+    return torch.from_numpy(ids[starts]), sums

@@ -11,6 +11,7 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Any, cast
 
+import numpy as np
 import torch
 from torch import Tensor
 from torch.utils._pytree import tree_leaves, tree_map_only
@@ -30,6 +31,11 @@ POINTWISE = {
     *(name + suffix for name in ("empty", "zeros", "ones", "full") for suffix in ("", "_like")),
     *("_to_copy", "clone"),
 }
+
+
+def empty_rows(rows: int, width: int, dtype: torch.dtype) -> Tensor:
+    """Allocate a matrix for random access. Unlike torch, NumPy asks for huge pages, which make that faster."""
+    return torch.from_numpy(np.empty((rows, width * dtype.itemsize), np.uint8)).view(dtype)
 
 
 def name_of(done: RecordedOp) -> str:
@@ -167,7 +173,7 @@ class RowwiseInit(DeferredInit):
     @torch.no_grad()
     def rows(self, matrix: Tensor, start: int, stop: int) -> Tensor:
         """Return a copy of ``matrix[start:stop]``. The matrix need not be deferred."""
-        result = torch.empty(stop - start, *matrix.shape[1:], dtype=matrix.dtype, device=CPU)
+        result = empty_rows(stop - start, matrix.shape[1], matrix.dtype)
         if not self.is_deferred(matrix):
             return result.copy_(matrix[start:stop])
         spec = self._spec_of(matrix)

@@ -18,6 +18,7 @@ from weft.comm.framing import Head
 from weft.comm.send_buffers import Bytes
 from weft.engine.context import Context, SafePoint
 from weft.errors import CommError, DeadlineExceeded, PeerLost, TaskError
+from weft.machine.allocator import reuse_memory_between_steps
 from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.coordination.coordinator import Coordinator
 from weft.patterns.parameter_server.coordination.replication import Replication
@@ -42,6 +43,8 @@ def serve(ctx: Context) -> Iterator[SafePoint]:
             f"{type(ctx.task).__name__} uses a GPU on a parameter server, but servers run on the CPU. Use self.device "
             "instead of .cuda() or 'cuda' in data(), model() and optimizer()."
         ) from error
+    if ctx.facts.sharding.sliced_tables and ctx.config.cluster != "inprocess":
+        reuse_memory_between_steps("cpu", ctx.pattern.name)
     yield from process.run()
 
 

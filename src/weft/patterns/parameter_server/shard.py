@@ -20,6 +20,7 @@ from weft.engine.attributes.extra_state import tensors_of
 from weft.engine.checks.restored_state import verify_optimizer, verify_weights
 from weft.engine.context import Context
 from weft.engine.facts import Facts
+from weft.engine.gradients.collected_gradients import summed_rows
 from weft.engine.gradients.flat_buffers import all_finite
 from weft.engine.inspection.rng_state import optimizer_step_rng, seed_everything
 from weft.engine.model.quantized_layers import load_scales, scales_of
@@ -384,12 +385,12 @@ class ShardStore:
     def _aggregate_rows(self, k: int, pushed: Sequence[PushedGradient], factor: float) -> IndexedRows:
         """Aggregate the gradients of sparse table ``k``, summing duplicate rows."""
         indices = torch.cat([each.rows[k].indices for each in pushed])
-        values = torch.cat(
-            [each.rows[k].values * scale for each, scale in zip(pushed, self._scales(pushed), strict=True)]
-        )
+        scaled = zip((each.rows[k].values for each in pushed), self._scales(pushed), strict=True)
+        values = torch.cat([rows if scale == 1.0 else rows * scale for rows, scale in scaled])
+        if factor != 1.0:
+            values.mul_(factor)
         shape = (len(self.tables[k]), self.layout.tables[k].width)
-        grad = torch.sparse_coo_tensor(indices[None], values * factor, shape, check_invariants=False).coalesce()
-        return IndexedRows(grad._indices()[0], grad._values())
+        return IndexedRows(*summed_rows(torch.sparse_coo_tensor(indices[None], values, shape, check_invariants=False)))
 
     def _scales(self, pushed: Sequence[PushedGradient]) -> list[float]:
         if not self.receives_means:

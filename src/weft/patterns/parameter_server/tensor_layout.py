@@ -157,7 +157,7 @@ def tensor_view(memory: Bytes, begin: int, numel: int, dtype: torch.dtype) -> Te
 
 def are_valid_indices(indices: Tensor, rows: int) -> bool:
     """Return True if all ``indices`` are valid indices into a table with ``rows`` rows."""
-    return not len(indices) or bool((indices.min() >= 0) & (indices.max() < rows))
+    return not len(indices) or bool(indices.numpy().view(np.uint64).max() < rows)  # a negative one wraps around
 
 
 def bytes_of(tensor: Tensor) -> memoryview:

@@ -20,6 +20,7 @@ from weft.engine.gradients.flat_buffers import movable
 from weft.engine.step.memory_meter import MEMORY_STEPS
 from weft.engine.update import Dense, Update
 from weft.errors import TaskError
+from weft.machine.allocator import reuse_memory_between_steps
 from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.changed_parameters import ChangedParameters
 from weft.patterns.parameter_server.pattern import ParameterServer
@@ -236,6 +237,7 @@ def work(ctx: Context) -> Iterator[SafePoint]:
                 measured_steps += 1
                 if measured_steps >= MEMORY_STEPS:
                     memory = None
+                    reuse_memory_between_steps(ctx.device.type, pattern.name)
             report.wait_s = assigned_at - started_at
             report.exchange_s = pulled_at - assigned_at + time.perf_counter() - computed_at
             report.bytes_sent = connection.bytes_sent - bytes_before

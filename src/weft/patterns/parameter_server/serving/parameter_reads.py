@@ -79,7 +79,7 @@ class ParameterReads:
         return shard.compressed[ahead][1]
 
     def _send_rows(self, peer: int, request: m.PullRows, payload: Sequence[Any], shard: ServedShard) -> None:
-        indices = torch.from_numpy(np.frombuffer(payload[0], np.int64).copy()) if payload else torch.empty(0).long()
+        indices = torch.from_numpy(np.frombuffer(payload[0], np.int64)) if payload else torch.empty(0).long()
         table = shard.store.tables[request.table]
         if not are_valid_indices(indices, len(table)):
             self.outbox.refuse(
@@ -87,5 +87,7 @@ class ParameterReads:
             )
             return
         self.outbox.send(
-            peer, m.RowValues(self.voter.view.epoch, request.shard, request.table), [bytes_of(table[indices])]
+            peer,
+            m.RowValues(self.voter.view.epoch, request.shard, request.table),
+            [bytes_of(table.index_select(0, indices))],
         )

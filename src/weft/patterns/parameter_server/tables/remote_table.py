@@ -17,11 +17,11 @@ class Lookup(NamedTuple):
     """The positions of a lookup's arguments. The IDs follow the table."""
 
     table: int
-    padding_idx: int
+    padding_idx: int = -1  # if it affects the result
 
 
 LOOKUPS = {
-    aten.embedding.default: Lookup(table=0, padding_idx=2),
+    aten.embedding.default: Lookup(table=0),
     aten._embedding_bag.default: Lookup(table=0, padding_idx=8),
     aten._embedding_bag_forward_only.default: Lookup(table=0, padding_idx=8),
     aten._embedding_bag_per_sample_weights_backward.default: Lookup(table=1, padding_idx=6),
@@ -84,7 +84,7 @@ def on_pulled_rows(lookup: Lookup, args: list[Any]) -> list[Any]:
     """Return a lookup's arguments with the pulled rows as its table, and their positions as its IDs."""
     table, ids = args[lookup.table : lookup.table + 2]
     wanted = ids.reshape(-1).cpu()
-    has_padding = len(args) > lookup.padding_idx and args[lookup.padding_idx] >= 0
+    has_padding = lookup.padding_idx in range(len(args)) and args[lookup.padding_idx] >= 0
     if has_padding:
         wanted = torch.cat([wanted, wanted.new_full((1,), args[lookup.padding_idx])])
     rows, positions = table.pulled.find(wanted)

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils._pytree import tree_map_only
 
-from weft.engine.model.deferred_rows import RowwiseInit
+from weft.engine.model.deferred_rows import RowwiseInit, empty_rows
 from weft.engine.optimizers.combined_optimizer import parts_of
 from weft.engine.optimizers.elementwise_optimizers import is_per_element
 from weft.patterns.parameter_server.sharding import Piece
@@ -62,7 +62,8 @@ class SlicedTables:
             if piece.name in self._saved_state:
                 state[key] = read_rows(self._saved_state[piece.name][key], rows.dtype, piece.start, piece.stop)
             else:  # only Adagrad has state before its first step
-                state[key] = torch.full_like(rows, owner_of(rows, optimizer).defaults["initial_accumulator_value"])
+                initial = owner_of(rows, optimizer).defaults["initial_accumulator_value"]
+                state[key] = empty_rows(piece.size, rows.shape[1], rows.dtype).fill_(initial)
 
     def release(self) -> None:
         self._readers = {}
@@ -99,7 +100,7 @@ class SlicedTables:
 
 
 def read_rows(stored: StoredTensor, dtype: torch.dtype, start: int, stop: int) -> Tensor:
-    return stored.read_into(torch.empty(stop - start, stored.shape[1], dtype=dtype, device="cpu"), (start, 0))
+    return stored.read_into(empty_rows(stop - start, stored.shape[1], dtype), (start, 0))
 
 
 def owner_of(parameter: nn.Parameter, optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
