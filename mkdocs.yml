@@ -101,6 +101,7 @@ nav:
       - pipeline: pipeline.md
       - mesh: mesh.md
       - ps: parameter_server.md
+      - Large embedding tables: embeddings.md
       - federated: federated.md
   - Machines and networks:
       - GPUs: gpus.md

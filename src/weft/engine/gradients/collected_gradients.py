@@ -69,15 +69,12 @@ def sparse_rows(name: str, p: nn.Parameter) -> SparseEntry:
 
 
 def summed_rows(grad: Tensor) -> tuple[Tensor, Tensor]:
-    """Return the row indices and the values of ``grad.coalesce()``, which is several times slower on a CPU."""
+    """Return the row indices and the values of ``grad.coalesce()``, in less time on a CPU."""
     values = grad._values()
     is_table = grad.dim() == values.dim() == 2 and values.numel() > 0
     if not (is_table and grad.is_cpu and grad.dtype == torch.float32):
         grad = grad.coalesce()
         return grad.indices()[0], grad.values()
-    # NumPy sorts numbers much faster than it finds their order, so each number carries its position.
-    count = len(values)
-    ids, order = np.divmod(np.sort(grad._indices()[0].numpy() * count + np.arange(count)), count)
-    starts = np.flatnonzero(np.diff(ids, prepend=-1))
-    sums = F.embedding_bag(torch.from_numpy(order), values, torch.from_numpy(starts), mode="sum")
-    return torch.from_numpy(ids[starts]), sums
+    ids, order = grad._indices()[0].sort()  # the same unstable sort, and so the same rounding
+    starts = torch.from_numpy(np.flatnonzero(np.diff(ids.numpy(), prepend=-1)))
+    return ids[starts], F.embedding_bag(order, values, starts, mode="sum")
