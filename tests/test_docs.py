@@ -157,11 +157,10 @@ def shortened(args: list[str]) -> list[str]:
 def workdir(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """A working directory with the files that the docs refer to, and a finished run."""
     place = tmp_path_factory.mktemp("docs")
-    sine = next(block.text for block in blocks() if block.text.startswith("# sine.py"))
-    (place / "sine.py").write_text(sine)
-    (place / "resumable.py").write_text(
-        next(block.text for block in blocks() if block.text.startswith("# resumable.py"))
-    )
+    for block in reversed(list(blocks())):
+        if named := re.match(r"# (\w+\.py)\n", block.text):
+            (place / named[1]).write_text(block.text)
+    sine = (place / "sine.py").read_text()
     (place / "edges.txt").write_text(
         re.findall(r"^```\n(0 1\n.*?)```", (ROOT / "docs/gossip.md").read_text(), re.M | re.S)[0]
     )

@@ -38,7 +38,8 @@ from weft.events import losses_of, read_events
 from weft.finished_run.difference import final_parameters
 from weft.patterns.parameter_server import messages, worker
 from weft.patterns.parameter_server.compression import ShardCompressor
-from weft.patterns.parameter_server.shard import PushedGradient, ShardStore, compensate_delay
+from weft.patterns.parameter_server.pushed_gradient import PushedGradient
+from weft.patterns.parameter_server.shard import ShardStore, compensate_delay
 from weft.patterns.parameter_server.sharding import Piece
 from weft.patterns.parameter_server.tensor_layout import ShardLayout
 from weft.report.html import write_report

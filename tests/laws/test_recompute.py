@@ -114,7 +114,13 @@ def test_sparse_rows_are_not_pulled_again(tmp_path, monkeypatch):
     """With staleness, a second pull could return newer rows than the forward pass has used."""
     pulls = []
     pull_rows = ServerConnection.pull_rows
-    monkeypatch.setattr(ServerConnection, "pull_rows", lambda *args: pulls.append(recompute) or pull_rows(*args))
+
+    def counted(connection, *args):
+        if connection.has_joined:  # before that, the run verifies its recomputation
+            pulls.append(recompute)
+        pull_rows(connection, *args)
+
+    monkeypatch.setattr(ServerConnection, "pull_rows", counted)
     expected = train_reference(Deep("sparse"), steps=4, batch=24)
     for recompute in (False, True):
         folder = tmp_path / str(recompute)

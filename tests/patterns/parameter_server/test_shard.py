@@ -20,7 +20,8 @@ from weft.comm.inproc import inproc_endpoints
 from weft.comm.send_buffers import SendBufferPool
 from weft.patterns.parameter_server import shard as shard_module
 from weft.patterns.parameter_server import tensor_layout
-from weft.patterns.parameter_server.shard import PushedGradient, ShardStore, compensate_delay
+from weft.patterns.parameter_server.pushed_gradient import PushedGradient
+from weft.patterns.parameter_server.shard import ShardStore, compensate_delay
 from weft.patterns.parameter_server.sharding import Piece
 from weft.patterns.parameter_server.tensor_layout import ShardLayout, copy_all
 

@@ -17,7 +17,7 @@ from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.compression import shard_compressors
 from weft.patterns.parameter_server.membership import View, Voter, first_view
 from weft.patterns.parameter_server.pattern import ParameterServer
-from weft.patterns.parameter_server.shard import PushedGradient, check_finite
+from weft.patterns.parameter_server.pushed_gradient import PushedGradient, check_finite
 from weft.patterns.parameter_server.tensor_layout import IndexedRows, ShardLayout, bytes_of, pack_rows
 
 BETWEEN_EPOCHS = (m.Propose, m.Moved, m.Busy)

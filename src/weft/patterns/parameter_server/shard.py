@@ -6,7 +6,6 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import nullcontext
 from copy import deepcopy
-from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
@@ -21,7 +20,6 @@ from weft.engine.checks.restored_state import verify_optimizer, verify_weights
 from weft.engine.context import Context
 from weft.engine.facts import Facts
 from weft.engine.gradients.collected_gradients import summed_rows
-from weft.engine.gradients.flat_buffers import all_finite
 from weft.engine.inspection.rng_state import optimizer_step_rng, seed_everything
 from weft.engine.model.quantized_layers import load_scales, scales_of
 from weft.engine.optimizers.combined_optimizer import build_optimizer
@@ -32,8 +30,9 @@ from weft.engine.optimizers.optimizer_state import load_optimizer_state_by_name,
 from weft.engine.optimizers.parameter_replacement import replaced_parameters
 from weft.engine.state.model_state import first_names, load_weights, retie_weights
 from weft.engine.step.exchange import needs_exact_weights, trainable
-from weft.errors import Incompatible, TaskError
+from weft.errors import Incompatible
 from weft.patterns.parameter_server.pattern import ParameterServer
+from weft.patterns.parameter_server.pushed_gradient import PushedGradient
 from weft.patterns.parameter_server.sharding import Piece
 from weft.patterns.parameter_server.tables.building import build_model, replace_table
 from weft.patterns.parameter_server.tables.sliced_tables import SlicedTables
@@ -60,22 +59,6 @@ def untrained(model: nn.Module, facts: Facts) -> list[Tensor]:
     return [t.detach() for t in (*frozen, *scales_of(model))] + [
         b for n, b in model.named_buffers() if n not in running
     ]
-
-
-@dataclass
-class PushedGradient:
-    """The gradients that a worker sent for one shard and one local batch.
-
-    ``version`` is the parameter version that they were computed with. ``absent`` holds the indices of the parameter
-    slices that have no gradient.
-    """
-
-    memory: Bytes
-    version: int
-    weight: float
-    worker: int
-    absent: frozenset[int] = frozenset()
-    rows: Sequence[IndexedRows] = ()  # by table
 
 
 class FullModel:
@@ -552,20 +535,6 @@ def compensate_delay(grad: Tensor, displacement: Tensor, strength: float) -> Ten
         strength: The strength of the correction (lambda in the paper).
     """
     return grad.addcmul(grad.abs(), displacement.mul(strength).clamp_(-1, 1))
-
-
-def check_finite(layout: ShardLayout, pushed: PushedGradient, batch: int) -> None:
-    given = [*layout.parameters(pushed.memory), *(some.values for some in pushed.rows)]
-    if all_finite(given):
-        return
-    views = [*layout.views(pushed.memory)[0], *(some.values for some in pushed.rows)]
-    names = [piece.name for piece, _ in pieces_with_widths(layout)]
-    name = next(name for name, view in zip(names, views, strict=True) if not view.isfinite().all())
-    raise TaskError(
-        f"Worker {pushed.worker} pushed a non-finite gradient for parameter {name!r} at step {batch + 1}, although "
-        "the loss was finite. The batch was not applied. Check the loss for sqrt, log, norm or division at 0, lower "
-        "the learning rate, or call torch.autograd.set_detect_anomaly(True) in the task to find the operation."
-    ).at_bad_step(batch + 1, pushed.worker)
 
 
 def slice_state(state: Mapping[str, Any], start: int, stop: int) -> dict[str, Any]:

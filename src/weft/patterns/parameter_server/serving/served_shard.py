@@ -7,7 +7,8 @@ from typing import Any, NamedTuple
 from weft.comm.send_buffers import Bytes
 from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.membership import CopyState
-from weft.patterns.parameter_server.shard import PushedGradient, ShardStore
+from weft.patterns.parameter_server.pushed_gradient import PushedGradient
+from weft.patterns.parameter_server.shard import ShardStore
 from weft.patterns.parameter_server.work_queue import Share
 
 

@@ -17,6 +17,7 @@ from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.compression import shard_compressors
 from weft.patterns.parameter_server.membership import ServerStatus, Voter, first_view
 from weft.patterns.parameter_server.pattern import ParameterServer
+from weft.patterns.parameter_server.pushed_gradient import PushedGradient, check_finite
 from weft.patterns.parameter_server.serving.chain_replication import ChainReplication
 from weft.patterns.parameter_server.serving.gradient_buffers import GradientBuffers
 from weft.patterns.parameter_server.serving.message_validation import MessageValidator
@@ -24,7 +25,7 @@ from weft.patterns.parameter_server.serving.outbox import Outbox
 from weft.patterns.parameter_server.serving.parameter_reads import ParameterReads
 from weft.patterns.parameter_server.serving.served_shard import PendingUpdate, ServedShard
 from weft.patterns.parameter_server.serving.state_transfer import encode_state
-from weft.patterns.parameter_server.shard import FullModel, PushedGradient, ShardStore, check_finite
+from weft.patterns.parameter_server.shard import FullModel, ShardStore
 from weft.patterns.parameter_server.tensor_layout import ShardLayout, are_valid_indices, rows_in
 from weft.patterns.parameter_server.work_queue import Share
 from weft.resilience.checkpoint_copies import is_disk_error
