@@ -13,6 +13,7 @@ import pytest
 import torch
 import torch.nn.functional as F
 from safetensors import safe_open
+from safetensors.torch import load, save
 from tests.support import recommender
 from tests.support.preflight import facts_of
 from tests.support.recommender import ITEMS, WIDTH, Clicks
@@ -27,7 +28,12 @@ from weft.finished_run.difference import final_parameters
 from weft.patterns.parameter_server.tables import preflight
 from weft.testing import kill
 
-pytestmark = [pytest.mark.full, pytest.mark.multiprocess, pytest.mark.filterwarnings("ignore:Sparse invariant")]
+pytestmark = [
+    pytest.mark.warm,
+    pytest.mark.full,
+    pytest.mark.multiprocess,
+    pytest.mark.filterwarnings("ignore:Sparse invariant"),
+]
 
 JOB = {"workers": 2, "dtype": "float64"}
 TABLES = ["users.weight", "items.weight", "tags.weight"]
@@ -99,6 +105,7 @@ class Ranking(Clicks):
             logits = model(batch)
         table = model.items.weight
         total = table.detach().cpu().numpy().sum() + copy.deepcopy(table).sum() + table[5000].sum()
+        total += np.from_dlpack(table.detach()).sum() + load(save({"table": table.detach()}))["table"].sum()
         return {"score": ((scores.logsumexp(1) + logits + total).sum(), len(logits))}
 
 
@@ -127,6 +134,45 @@ class FromNumpy(Clicks):
         return model
 
 
+class InitInOptimizer(Clicks):
+    def optimizer(self, params):
+        dict(params.named_parameters())["items.weight"].data.mul_(0.1)  # the write
+        return super().optimizer(params)
+
+
+class Masked(Clicks):
+    def model(self):
+        model = super().model()
+        model.items.weight.register_hook(lambda gradient: gradient * (torch.arange(ITEMS) > 20_000)[:, None])
+        return model
+
+
+class Perturbed(Clicks):
+    def loss(self, model, batch):
+        original = model.items.weight.data.clone()
+        model.items.weight.data.mul_(2)
+        targets = model(batch).detach()
+        model.items.weight.data = original
+        return (model(batch) - targets).square().mean()
+
+
+class Aliased(Clicks):
+    def model(self):
+        model = super().model().double()
+        self.vectors = model.users.weight.data
+        return model
+
+    def loss(self, model, batch):
+        return (model(batch) - self.vectors[batch["user"]].sum(1)).square().mean()
+
+
+class LateWrite(Clicks):
+    def loss(self, model, batch):
+        if self.progress.step == 5:
+            model.items.weight.data[0] = 0
+        return super().loss(model, batch)
+
+
 class LateRead(Clicks):
     def loss(self, model, batch):
         scale = model.items.weight.detach().std() if self.progress.step == 5 else 1  # the late read
@@ -142,13 +188,26 @@ def test_a_validation_sees_all_current_rows(users, tmp_path):
     assert result.metrics["score"] == pytest.approx(float(task.evaluate(model, batch)["score"][0]) / 30, rel=1e-9)
 
 
-@pytest.mark.parametrize("task", [Tied(), Functional(), FromNumpy(), Clicks("momentum")], ids=type)
+@pytest.mark.parametrize(
+    "task",
+    [Tied(), Functional(), FromNumpy(), InitInOptimizer(), Masked(), Perturbed(), Aliased(), Clicks("momentum")],
+    ids=lambda task: type(task).__name__,
+)
 def test_other_uses_of_tables_that_fit_equal_a_plain_loop(task, tmp_path):
     weft.run(task, ParameterServer(), run_dir=tmp_path, **JOB)
     assert_equals(tmp_path, plain_loop(task))
+    assert ("shares memory" in (tmp_path / "events.jsonl").read_text()) == isinstance(task, Aliased)
 
 
-@pytest.mark.parametrize(("kind", "comment"), [(Ranking, "first read"), (FromNumpy, "copy"), (LateRead, "late read")])
+def test_a_late_write_to_a_table_is_an_error(tmp_path):
+    with pytest.raises(weft.WeftError, match=r"changes the sparse table 'items\.weight'"):
+        weft.run(LateWrite(users=100), "ps", cluster="inprocess", run_dir=tmp_path, **JOB)
+
+
+@pytest.mark.parametrize(
+    ("kind", "comment"),
+    [(Ranking, "first read"), (FromNumpy, "copy"), (InitInOptimizer, "write"), (LateRead, "late read")],
+)
 def test_an_error_names_the_line_that_needs_a_table_that_does_not_fit(kind, comment, tmp_path, monkeypatch):
     monkeypatch.setattr(preflight, "free_bytes", lambda: 1 << 20)
     with open(__file__) as file:

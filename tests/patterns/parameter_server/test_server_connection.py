@@ -49,7 +49,12 @@ def connection_of(endpoint: Scripted, joins: bool) -> ServerConnection:
         rank=0,
         elastic=ElasticContext(endpoint=endpoint, is_joiner=joins),
     )
-    ctx.facts, ctx.total_steps, ctx.config, ctx.stop_requested = SimpleNamespace(params=[]), 10, config, lambda: False
+    ctx.facts, ctx.total_steps, ctx.config, ctx.stop_requested = (
+        SimpleNamespace(sparse=(), params=[]),
+        10,
+        config,
+        lambda: False,
+    )
     layout: Any = SimpleNamespace(nbytes=8)
     return ServerConnection(ctx, [layout, layout])
 
@@ -82,7 +87,7 @@ def test_release_keeps_copied_parameters_that_replaced_borrowed_ones() -> None:
     p = nn.Parameter(torch.zeros(2))
     layout = ShardLayout([Piece("p", 0, 2)], {"p": torch.float32}, [])
     connection: Any = SimpleNamespace(layouts=[layout], lent=set[int](), pop_values=lambda shard: came)
-    transfer = ParameterTransfer(SimpleNamespace(params={"p": p}, running={}), connection, borrows=True)  # type: ignore[arg-type]
+    transfer = ParameterTransfer(SimpleNamespace(sparse=(), params={"p": p}, running={}), connection, borrows=True)  # type: ignore[arg-type]
     came = np.array([1, 2], np.float32).view(np.uint8)
     connection.lent = {0}
     transfer.load_parameters([0])

@@ -28,7 +28,7 @@ RANDOM = {"normal", "normal_", "uniform_", "rand", "rand_like", "randn", "randn_
 #: The operations that treat all elements alike, although they lack torch's pointwise tag.
 POINTWISE = {
     *(name.removeprefix("aten::") for name in OVERWRITING),
-    *(name + suffix for name in ("empty", "zeros", "ones", "full") for suffix in ("", "_like")),
+    *("empty", "zeros", "ones", "full", "empty_like", "zeros_like", "ones_like", "full_like"),
     *("_to_copy", "clone"),
 }
 
@@ -83,7 +83,7 @@ class RandomRows:
         spec, *others = specs_of(done)
         has_inputs = bool(others) or any(isinstance(each, Tensor) for each in done.args)
         is_matrix = len(spec.size) == 2 and all(spec.size) and spec.stride == (spec.size[1], 1)
-        return is_matrix and name_of(done) in RANDOM and (not has_inputs or name_of(done).endswith("_like"))
+        return is_matrix and name_of(done) in RANDOM and (not has_inputs or name_of(done).endswith("like"))
 
     def rewind(self) -> None:
         """Free the current block."""

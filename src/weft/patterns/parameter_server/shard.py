@@ -86,7 +86,7 @@ class FullModel:
         self.train, _ = self.task.data()  # as on workers, because model() may depend on it
         seed_everything(key_int(config.seed, "init"))
         self.model, init = build_model(ctx)
-        self.sliced = SlicedTables(self.model, ctx.facts.sharding.sliced_tables, init)
+        self.sliced = SlicedTables(self.task, self.model, ctx.facts.sharding.sliced_tables, init)
         self.first_names = first_names(self.model)
         trained = {*trainable(self.model), *self.sliced.shapes}
         self.params = {name: p for name, p in self.model.named_parameters() if name in trained}

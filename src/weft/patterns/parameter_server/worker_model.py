@@ -115,7 +115,7 @@ def server_attribute_error(error: AttributeError, method: str) -> TaskError:
 
 
 def check_no_max_norm(model: nn.Module, name: str) -> None:
-    max_norm = getattr(model.get_submodule(name.rpartition(".")[0]), "max_norm", None)
+    max_norm = getattr(dict(model.named_modules())[name.rpartition(".")[0]], "max_norm", None)
     if max_norm is not None:
         raise TaskError(
             f"Sparse embedding {name!r} has max_norm={max_norm}, which renormalizes rows in place on the worker. The "
@@ -199,9 +199,12 @@ class WorkerReplica(Replica):
         model, _ = build_model(ctx)
         for name in [p.name for p in ctx.facts.params if p.sparse]:
             check_no_max_norm(model, name)
-            table = model.get_parameter(name)
-            self.tables.append(PulledRows(name, table, ctx, self.connection))
-            replace_table(name, table, RemoteTable(self.tables[-1]))
+            table = dict(model.named_parameters())[name]
+            initial = table.data
+            pulled = PulledRows(name, table, ctx, self.connection)
+            replace_table(name, table, RemoteTable(pulled))
+            pulled.keep_if_aliased(initial)
+            self.tables.append(pulled)
         place_model(model, ctx.device, ctx.facts.casting)
         convert_batch_norms(self.task, model, ctx.facts.global_batch)
         self.split_check.measure_reference(model)

@@ -25,21 +25,21 @@ from weft.engine.model.deferred_rows import RowwiseInit
 from weft.engine.optimizers.combined_optimizer import parts_of
 from weft.engine.optimizers.elementwise_optimizers import ELEMENTWISE, has_hooks, is_per_element
 from weft.engine.pattern import Pattern
-from weft.engine.preflight.mixed_precision import FORWARD_METHODS
 from weft.engine.preflight.model import ModelBuilder, TooLarge, restored_on_error
 from weft.engine.preflight.tried_task import TriedTask
 from weft.engine.state.model_state import first_names
-from weft.errors import Incompatible, WeftError
+from weft.errors import Incompatible, TaskError, WeftError
 from weft.machine.out_of_memory import is_out_of_memory
 from weft.machine.resource_limits import memory_left, memory_limits
 from weft.patterns.parameter_server.tables.building import materialize_others
 from weft.patterns.parameter_server.tables.pulled_rows import whole_table_error
-from weft.patterns.parameter_server.tables.trial_table import TRIAL_ROWS, ReadsWholeTable, TrialTable
+from weft.patterns.parameter_server.tables.stand_in import SERVER_REMEDY, StandIn
 from weft.task import Task
 from weft.utils.tracebacks import one_line
 
 MAX_UNSLICED_BYTES = 16 << 20  # of all sparse tables together
 MAX_WHOLE_SHARE = 0.5  # of a process's free memory, for a table that it needs as a whole
+TRIAL_ROWS = 4096
 LAYERS = (nn.Embedding, nn.EmbeddingBag)
 
 
@@ -59,7 +59,7 @@ class TableModelBuilder(ModelBuilder):
         self.why_not_sliced = ""
         self.read_tables: dict[str, str] = {}  # the line that reads each one as a whole
         self._init: RowwiseInit | None = None  # set until the model has its values
-        self._stand_ins: list[TrialTable] = []
+        self._stand_ins: list[StandIn] = []
 
     def build(self, task: Task) -> Any:
         if not self.is_large:
@@ -92,12 +92,10 @@ class TableModelBuilder(ModelBuilder):
             return
         init = self._init or RowwiseInit(math.inf)
         init.check_unshared(model)
-        methods = {getattr(inspect.unwrap(getattr(type(task), name)), "__code__", None) for name in FORWARD_METHODS}
-        self._stand_ins = [
-            TrialTable.convert(name, table, init.rows(table, 0, TRIAL_ROWS), methods)
-            for name, table in sparse_tables(model).items()
-            if len(table) > TRIAL_ROWS and name not in self.read_tables
-        ]
+        self._stand_ins = []
+        for name, table in sparse_tables(model).items():
+            rows = len(table) if name in self.read_tables else min(len(table), TRIAL_ROWS)
+            self._stand_ins.append(StandIn.convert(name, table, init.rows(table, 0, rows), task))
         materialize_others(init, model, tables=())
         init.check_complete()
         self._init = None
@@ -116,6 +114,10 @@ class TableModelBuilder(ModelBuilder):
         stand_ins = self._stand_ins
         self._stand_ins = []
         for table in stand_ins:
+            if table.server_use:
+                self.why_not_sliced = table.server_use
+                self._require_room(table.server_use, SERVER_REMEDY)
+                return True
             if table.read_at is not None:
                 nbytes = table.nbytes // TRIAL_ROWS * table.full_rows
                 if 0 < self.max_bytes < nbytes:
@@ -123,7 +125,9 @@ class TableModelBuilder(ModelBuilder):
                 self.read_tables[table.table_name] = table.read_at
                 return True
 
-        if is_out_of_memory(error) or (isinstance(error, WeftError) and not error.is_first_loss_non_finite):
+        if is_out_of_memory(error) or (
+            isinstance(error, WeftError) and not (stand_ins and isinstance(error, TaskError))
+        ):
             return False
         if self._init is not None:
             self.why_not_deferred = describe_failure(error, "")
@@ -160,9 +164,10 @@ def model_builder(pattern: Pattern, config: Config) -> ModelBuilder:
 
 def learn(pattern: Pattern, tried: TriedTask, facts: Facts) -> Facts:
     """Confirm that the tables can be sliced, and correct the facts that were measured on stand-ins."""
-    stand_ins = {name: p for name, p in tried.model.named_parameters() if isinstance(p, TrialTable)}
-    if any(table.read_at is not None for table in stand_ins.values()):  # the task has caught the exception
-        raise ReadsWholeTable
+    tables = {name: p for name, p in tried.model.named_parameters() if isinstance(p, StandIn)}
+    for table in tables.values():
+        table.check_sufficient()  # the task may have caught the error
+    stand_ins = {name: table for name, table in tables.items() if table.is_partial}
     params = [replace(p, sparse=p.sparse or p.name in stand_ins) for p in facts.params]  # a batch may not use them all
     sliced = [p.name for p in params if p.sparse and p.name in facts.sharding.sliced_tables]
     if sliced:

@@ -13,9 +13,11 @@ from torch import Tensor
 
 from weft.codecs.selection import format_size
 from weft.engine.context import Context
+from weft.engine.inspection.fingerprints import checksum
 from weft.engine.model.deferred_init import current_line
 from weft.engine.update import SparseEntry
 from weft.errors import TaskError
+from weft.patterns.parameter_server.pattern import LOST_CHANGE
 from weft.patterns.parameter_server.server_connection import ServerConnection, ViewChanged
 from weft.patterns.parameter_server.tensor_layout import IndexedRows
 
@@ -42,6 +44,10 @@ class PulledRows:
             for number, each in enumerate(layout.tables)
             if each.piece.name == name
         ]
+        self.emit = ctx.emit
+        self._whole: Tensor | None = None
+        self._checksum = 0  # of the whole table when it was pulled
+        self._alias: Tensor | None = None  # memory that the task regards as the table's
         self.begin(version=0, is_training=True)
 
     def begin(self, version: int, is_training: bool) -> None:
@@ -50,7 +56,25 @@ class PulledRows:
         self.is_training = is_training
         self._ids: NDArray[Any] = np.empty(0, np.int64)  # sorted
         self._rows: Tensor | None = None
-        self._whole: Tensor | None = None
+        if self._whole is not None:
+            if checksum(self._whole) != self._checksum:
+                raise TaskError(f"The task changes the sparse table {self.name!r}, {LOST_CHANGE}")
+            self.keep_if_aliased(self._whole)
+            self._whole = None
+        if self._alias is not None and not is_training:
+            self.whole()
+
+    def keep_if_aliased(self, table: Tensor) -> None:
+        """Keep updating a copy of the table if the task has another tensor in the same memory."""
+        users = torch._C._storage_Use_Count(table.untyped_storage()._cdata) - 1  # without the storage object
+        if self._alias is None and users > 1 and table.device.type == self.device.type:
+            self._alias = table
+            text = (
+                f"The task keeps a tensor that shares memory with the sparse table {self.name!r}. So each worker "
+                "holds the whole table, and in training only the rows that its batch has looked up are current. Read "
+                "layer.weight where you need it, or keep a clone."
+            )
+            self.emit("warning", text=text, once=True)
 
     def find(self, ids: Tensor) -> tuple[Tensor, Tensor]:
         """Return rows that include those of ``ids``, and the position of each ID among them."""
@@ -70,6 +94,8 @@ class PulledRows:
             missing = np.delete(np.arange(len(merged)), known.numpy())
             rows = rows.new_empty(len(merged), *self.shape[1:]).index_copy_(0, known.to(self.device), rows)
             rows.index_copy_(0, torch.from_numpy(missing).to(self.device), self._pull(merged[missing]))
+        if self._alias is not None:
+            self._alias.index_copy_(0, torch.from_numpy(merged).to(self.device), rows)
         if self.is_training:  # a validation would accumulate the rows of all its batches
             self._ids = merged
             self._rows = rows
@@ -80,8 +106,10 @@ class PulledRows:
             return self._whole
         if self.nbytes > self.max_bytes:
             raise whole_table_error(self.name, current_line(), self.nbytes, self.max_bytes)
-        with torch.inference_mode(False):
-            table = torch.empty(self.shape, dtype=self.dtype, device=self.device)
+        table = self._alias
+        if table is None:
+            with torch.inference_mode(False):
+                table = torch.empty(self.shape, dtype=self.dtype, device=self.device)
         start = 0
         for block in table.chunk(math.ceil(self.nbytes / BLOCK_BYTES)):
             block.copy_(self._pull(np.arange(start, start + len(block))))
@@ -89,6 +117,7 @@ class PulledRows:
         if self._rows is not None:
             table.index_copy_(0, torch.from_numpy(self._ids).to(self.device), self._rows)
         self._whole = table
+        self._checksum = checksum(table)
         return table
 
     def _pull(self, ids: NDArray[Any]) -> Tensor:

@@ -45,7 +45,8 @@ class RemoteTable(Tensor):
         return table
 
     @classmethod
-    def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         if func in LOOKUPS:
             return func(*on_pulled_rows(LOOKUPS[func], list(args)), **kwargs)
@@ -64,7 +65,27 @@ class RemoteTable(Tensor):
     def __repr__(self) -> str:  # type: ignore[override]
         return f"RemoteTable({self.pulled.name!r}, shape={tuple(self.shape)}, dtype={self.dtype})"
 
-    # These read a tensor's memory without an operation.
+    # These access a tensor's memory without an operation.
+
+    @property
+    def data(self) -> Tensor:
+        return RemoteTable(self.pulled)
+
+    @data.setter
+    def data(self, values: Tensor) -> None:
+        if getattr(values, "pulled", None) is not self.pulled:
+            self.pulled.whole().copy_(values.detach())
+
+    # Weft compares the addresses of parameters, whereas a library that gets a detached table reads from its address.
+
+    def data_ptr(self) -> int:
+        return super().data_ptr() if isinstance(self, torch.nn.Parameter) else self.pulled.whole().data_ptr()
+
+    def untyped_storage(self) -> torch.UntypedStorage:
+        return Tensor.untyped_storage(self if isinstance(self, torch.nn.Parameter) else self.pulled.whole())
+
+    def __dlpack__(self, **options: Any) -> Any:
+        return self.pulled.whole().__dlpack__(**options)
 
     def numpy(self, *, force: bool = False) -> Any:
         return self.pulled.whole().numpy(force=force)

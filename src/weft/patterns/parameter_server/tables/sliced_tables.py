@@ -14,23 +14,25 @@ from weft.engine.model.deferred_rows import RowwiseInit, empty_rows
 from weft.engine.optimizers.combined_optimizer import parts_of
 from weft.engine.optimizers.elementwise_optimizers import is_per_element
 from weft.patterns.parameter_server.sharding import Piece
-from weft.patterns.parameter_server.tables.building import replace_table, split_off_tables
+from weft.patterns.parameter_server.tables.building import split_off_tables
+from weft.patterns.parameter_server.tables.stand_in import StandIn
 from weft.patterns.parameter_server.tensor_layout import ShardLayout
 from weft.resilience.checkpoint import Slice, StoredTensor
 from weft.resilience.checkpoint.writer import slices_in
+from weft.task import Task
 
 
 class SlicedTables:
     """Moves the tables ``names`` of a server's model to the meta device, and keeps track of where their values are."""
 
-    def __init__(self, model: nn.Module, names: list[str], init: RowwiseInit) -> None:
+    def __init__(self, task: Task, model: nn.Module, names: list[str], init: RowwiseInit) -> None:
         self.shapes = {name: model.get_parameter(name).shape for name in names}
         self._readers: dict[str, Callable[[int, int], Tensor]] = {}
         self._saved_state: Mapping[str, Any] = {}
         for name in names:
             table = model.get_parameter(name)
             self._readers[name] = partial(init.rows, table.data)
-            replace_table(name, table, torch.empty(table.shape, dtype=table.dtype, device="meta"))
+            StandIn.convert(name, table, torch.empty(table.shape, dtype=table.dtype, device="meta"), task)
 
     def __contains__(self, name: str) -> bool:
         return name in self.shapes
