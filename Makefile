@@ -100,9 +100,14 @@ check: install
 	touch $@
 
 # Build the manual in site/. A broken link or anchor is an error.
-.PHONY: docs docs-serve
+.PHONY: api docs docs-serve
 docs: .venv-docs/.installed
+	.venv-docs/bin/python docs/make_api.py --check
 	$(MKDOCS) build --strict
+
+# Write docs/api.md from the docstrings.
+api: .venv-docs/.installed
+	.venv-docs/bin/python docs/make_api.py
 
 # Serve the manual at http://127.0.0.1:8000. Browsers run its search only on pages that come from a server.
 docs-serve: .venv-docs/.installed

@@ -39,32 +39,17 @@ markdown_extensions:
 plugins:
   - search:
       separator: '[\s\-.,:=()\[\]"/]+'
-  - mkdocstrings:
-      handlers:
-        python:
-          paths: [src]
-          options:
-            allow_inspection: false
-            extensions: [griffe_sphinx, "docs/site_hooks.py:ReadableAPI"]
-            docstring_section_style: list
-            filters: ["!^_", "!^(of_task|from_json)$"]
-            heading_level: 3
-            line_length: 100
-            members_order: source
-            merge_init_into_class: true
-            separate_signature: true
-            show_bases: false
-            show_root_heading: true
-            show_source: false
 
 nav:
   - Overview: index.md
   - Start:
       - Getting started: getting_started.md
       - Tutorial: tutorial.md
+      - Concepts: concepts.md
       - Choosing a pattern: choosing.md
       - Features by pattern: features.md
-      - Debugging: debugging.md
+      - From Lightning or Trainer: migrating.md
+      - Weft and its alternatives: alternatives.md
       - Troubleshooting: troubleshooting.md
   - Everyday work:
       - Listing and comparing runs: runs.md
@@ -77,7 +62,6 @@ nav:
   - Existing scripts:
       - Unmodified scripts: scripts.md
       - Single-process scripts: attach.md
-      - torchrun's options: torchrun.md
       - Recovering scripts: script_recovery.md
   - Models and data:
       - Pretrained models: pretrained.md
@@ -88,9 +72,8 @@ nav:
       - Grouping by length: lengths.md
       - Loaders: loaders.md
       - Streams: streams.md
-      - The memory plan: memory.md
+      - Memory and compilation: memory.md
       - Running out of memory: out_of_memory.md
-      - Recomputing and compiling: recompute_and_compile.md
   - Patterns:
       - allreduce: allreduce.md
       - localsgd: local_sgd.md
@@ -110,7 +93,6 @@ nav:
       - Restarted jobs: job_restarts.md
       - Compression: compression.md
       - Runs in a bucket: buckets.md
-      - Checking a machine: doctor.md
   - Across organizations:
       - Real sites: sites.md
       - Privacy: privacy.md
@@ -119,7 +101,6 @@ nav:
       - What a run verifies: verification.md
       - Fault handling: faults.md
       - Bad steps: bad_steps.md
-      - Chaos testing: chaos.md
       - Equivalence check: equivalence.md
   - Reference:
       - Options: options.md

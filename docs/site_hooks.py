@@ -1,4 +1,4 @@
-"""MkDocs hooks that adapt pages written for GitHub, and docstrings written for ``help()``, to the site.
+"""MkDocs hooks that adapt pages written for GitHub to the site.
 
 A link such as ``../examples/fine_tune.py`` leaves docs/. The site gets its own page for each such target.
 """
@@ -7,11 +7,9 @@ from __future__ import annotations
 
 import os
 import re
-import textwrap
 from pathlib import Path
 from typing import Any
 
-import griffe
 from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files, InclusionLevel
 
@@ -19,7 +17,6 @@ DOCS = Path(__file__).resolve().parent
 ROOT = DOCS.parent
 #: Matches code too, so that a link inside code is left alone.
 CODE_OR_LINK = re.compile(r"(`+).*?\1|(?<=\]\()(?P<path>[^\s:#)]+)(?=[#)])", re.DOTALL)
-EXAMPLE = re.compile(r"^Example:\n((?: {4}.*\n?|\n)+)", re.MULTILINE)
 UNSEARCHED = "---\nsearch:\n  exclude: true\n---\n"
 
 
@@ -78,23 +75,3 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
 def on_page_content(html: str, **_: Any) -> str:
     """Remove the backslash that GitHub requires before a pipe in a table's code."""
     return re.sub(r"<td.*?</td>", lambda cell: cell[0].replace("\\|", "|"), html)
-
-
-def fence_example(match: re.Match[str]) -> str:
-    code = textwrap.dedent(match[1]).strip()
-    language = "pycon" if code.startswith(">>>") else "python"
-    return f"**Example:**\n\n```{language}\n{code}\n```\n\n"
-
-
-class ReadableAPI(griffe.Extension):
-    """Adjustments to the API reference."""
-
-    def on_instance(self, *, obj: griffe.Object, **_: Any) -> None:
-        """Render the ``Example:`` section of a docstring as code instead of prose."""
-        if obj.docstring is not None:
-            obj.docstring.value = EXAMPLE.sub(fence_example, obj.docstring.value)
-
-    def on_attribute_instance(self, *, attr: griffe.Attribute, **_: Any) -> None:
-        """Show ``option_field(default, help)`` as its default."""
-        if isinstance(attr.value, griffe.ExprCall) and str(attr.value.function) == "option_field":
-            attr.value = attr.value.arguments[0]

@@ -73,6 +73,8 @@ def blocks() -> Iterator[Block]:
     for page in PAGES:
         if page.name == "pretrained.md":  # test_pretrained.py runs its blocks, with a model that needs no download
             continue
+        if page.name == "api.md":  # it has signatures and fragments
+            continue
         if page.name == "tutorial.md":  # test_tutorial.py runs it
             continue
         if page.name == "sites.md":  # its commands depend on each other, so they run as one script
@@ -367,7 +369,7 @@ def test_a_generated_page_is_up_to_date(name: str) -> None:
 
 
 def test_the_api_reference_lists_every_public_name() -> None:
-    listed = re.findall(r"^::: weft\.(\w+)$", (ROOT / "docs" / "api.md").read_text(), re.MULTILINE)
+    listed = re.findall(r"^### `weft\.(\w+)`$", (ROOT / "docs" / "api.md").read_text(), re.MULTILINE)
     assert set(weft.__all__) - set(listed) == {"__version__"}
 
 
@@ -391,7 +393,7 @@ def anchors(page: Path) -> set[str]:
 
 
 def test_relative_links_and_anchors_resolve() -> None:
-    for page in [*PAGES, ROOT / "ARCHITECTURE.md", ROOT / "SECURITY.md"]:
+    for page in [*PAGES, ROOT / "ARCHITECTURE.md", ROOT / "SECURITY.md", ROOT / "CHANGELOG.md"]:
         for link in re.findall(r"\]\(([^)]+)\)", page.read_text()):
             name, _, anchor = link.partition("#")
             if not name.startswith("http"):
