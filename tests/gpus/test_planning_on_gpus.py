@@ -169,5 +169,5 @@ def test_a_comparison_names_the_devices_if_they_differ(tmp_path, monkeypatch):
     assert any("(allreduce on cpu; one process on cuda)" in text for text in found.warnings)
     console = Console(record=True, width=200)  # longer timings would wrap the first column
     console.print(table.render(found))
-    assert re.search(r"^one process .*\n( threads=.*\n)? on cuda", console.export_text(), re.MULTILINE)
+    assert re.search(r"^One process .*\n( threads=.*\n)? on cuda", console.export_text(), re.MULTILINE)
     assert '<td class="n" data-value="cuda">cuda</td>' in page.render(found)

@@ -44,7 +44,10 @@ def tune(**more):
 
 @pytest.mark.parametrize(
     ("call", "status", "line", "column"),
-    [(compare, "localsgd, 2 of 2", "localsgd: loss", "per sec"), (tune, "1 of 2 ended", "Searching lr", "train loss")],
+    [
+        (compare, "Local SGD (2 of 2)", "Local SGD: loss", "per sec"),
+        (tune, "1 of 2 ended", "Searching lr", "train loss"),
+    ],
 )
 def test_progress_and_table(call, status, line, column, capsys, monkeypatch):
     display = Mock()

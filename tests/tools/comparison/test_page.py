@@ -27,6 +27,7 @@ from weft.report.formatting import format_seconds
 from weft.report.measurement import Goal, Trial
 from weft.tools.comparison import table
 from weft.tools.comparison.advice import advise
+from weft.tools.comparison.headline import labeled_advice
 from weft.tools.comparison.page import render, reproduce_command, write_page
 from weft.tools.comparison.pictures import MAX_TIME_RATIO, accuracy_note
 from weft.tools.comparison.results import Comparison, Prediction, Row
@@ -104,7 +105,7 @@ def test_the_page_shows_the_recommendation_and_its_evidence() -> None:
     found = usual(warnings=["2 workers share 1 core"], predictions=predictions())
     text = Text(render(found)).text
     for words in (
-        *(found.advice.text, "allreduce reaches accuracy 0.9 first", "digits · 2 workers · 3 epochs", "this machine"),
+        *("Use All-reduce: it", "Plain all-reduce is the fastest", "digits · 2 workers · 3 epochs", "this machine"),
         *("2 workers share 1 core", "it takes 4 workers", "not reached", "Results", "total bytes sent"),
         *(
             "Time breakdown",
@@ -128,12 +129,13 @@ def test_the_output_ends_with_the_table_the_recommendation_and_its_command():
     found = usual(warnings=["ps: careful"], predictions=predictions())
     found = msgspec.structs.replace(found, advice=msgspec.structs.replace(found.advice, command="weft run digits"))
     text = printed(found)
-    *_, last_row, _, advice, _, command = text.splitlines()
-    assert last_row.startswith("ps ")
-    assert (advice, command) == (found.advice.text, "weft run digits")
+    *_, last_row, _, headline, advice, _, command = text.splitlines()
+    assert last_row.startswith("Parameter server ")
+    assert headline == "Plain all-reduce is the fastest pattern."
+    assert (advice, command) == (labeled_advice(found), "weft run digits")
     assert text.startswith("warning: ps: careful")
     assert "Predicted" not in text
-    assert "Predicted fastest at 100 Mbit/s: localsgd" in printed(found, verbose=True)
+    assert "Predicted fastest at 100 Mbit/s: Local SGD" in printed(found, verbose=True)
     assert printed(found, verbose=True).endswith(text)
 
 
@@ -142,7 +144,7 @@ def test_the_baseline_has_its_own_color(patterns):
     rows = [row(f"pattern {number}", learning(1.0 + number / 10)) for number in range(patterns)]
     page = render(comparison(*rows, baseline=row("one process", learning(2.0))))
     colors = {label: color for color, label in re.findall(r"--own:var\(--(\w+)\);--lane.*?<b>(.*?)</b>", page)}
-    own = colors.pop("one process")
+    own = colors.pop("One process")
     assert len(colors) == patterns
     assert own not in colors.values()
     assert f"--{own}:" in page
@@ -158,8 +160,8 @@ def test_a_tie_has_no_winner() -> None:
 @pytest.mark.parametrize("predicted", [[], predictions()])
 def test_a_pattern_without_a_prediction_is_named(predicted: list[Prediction]) -> None:
     found = usual(predictions=predicted)
-    assert "No prediction for ps," in printed(found, verbose=True)
-    assert "No prediction for ps," in render(found)
+    assert "No prediction for Parameter server," in printed(found, verbose=True)
+    assert "No prediction for Parameter server," in render(found)
 
 
 def test_rows_are_sorted_by_time_to_goal_without_javascript() -> None:
@@ -189,7 +191,9 @@ def test_user_text_is_escaped_everywhere() -> None:
     told = [Prediction(entry=r.entry, workers=2, mbit=10, seconds=1, measured=2) for r in rows]
     given = {"task": EVIL, "task_options": {EVIL: EVIL}, "settings": {EVIL: EVIL}, "budget": EVIL, "network": EVIL}
     plain = Text(
-        render(comparison(*[row("allreduce", learning(1.0)), row("ps", learning(2.0))], predictions=predictions()))
+        render(
+            comparison(*[row("allreduce", learning(1.0)), row("localsgd", learning(2.0))], predictions=predictions())
+        )
     )
     page = render(comparison(*rows, goal=goal, predictions=told, warnings=[EVIL], folder=EVIL, **given))
     parsed = Text(page)
@@ -265,13 +269,15 @@ def test_flags_leave_no_lane_empty(flags: list[tuple[float, float]]) -> None:
 def test_prediction_table_shows_the_fastest_and_the_prediction_error() -> None:
     """Measured times take precedence over predicted ones."""
     page = render(usual(predictions=predictions()))
-    first = re.findall(r'<td style="--own:var\(--c\d\)"><b>(\w+)</b>', page)
-    assert first == ["localsgd", "allreduce"]
-    assert "allreduce 10 s" in page, "the others are read aloud"
+    first = re.findall(r'<td style="--own:var\(--c\d\)"><b>(.+?)</b>', page)
+    assert first == ["Local SGD", "All-reduce"]
+    assert "All-reduce 10 s" in page, "the others are read aloud"
     assert "off by 15 % (median)" in accuracy_note(predictions())
     assert "No run" in accuracy_note(predictions()[2:])
     wrong = [msgspec.structs.replace(predictions()[1], measured=30.0), predictions()[0]]
-    assert re.findall(r'<td style="--own:var\(--c\d\)"><b>(\w+)</b>', render(usual(predictions=wrong))) == ["allreduce"]
+    assert re.findall(r'<td style="--own:var\(--c\d\)"><b>(.+?)</b>', render(usual(predictions=wrong))) == [
+        "All-reduce"
+    ]
     never = Prediction(entry="ps", workers=2, mbit=10, seconds=math.inf)
     assert "never" in render(usual(predictions=[never]))
 
@@ -300,14 +306,14 @@ def test_the_page_in_chromium(tmp_path: Path) -> None:
             assert chromium.value(names) == (4 if width > 640 else 5), (
                 "flags where there is room, else a legend with the goal"
             )
-        assert sorted_names(chromium) == ["allreduce", "allreduce:compress=topk:0.01", "localsgd", "ps"]
+        assert sorted_names(chromium) == ["All-reduce", "All-reduce, top-k 0.01", "Local SGD", "Parameter server"]
         chromium.value("document.querySelectorAll('.sortable button')[4].focus()")
         press_enter(chromium)
-        assert sorted_names(chromium)[0] == "allreduce"
+        assert sorted_names(chromium)[0] == "All-reduce"
         assert chromium.value("document.querySelectorAll('.sortable th')[4].ariaSort") == "ascending"
         chromium.value("document.querySelectorAll('.sortable button')[0].click()")
         chromium.value("document.querySelectorAll('.sortable button')[0].click()")
-        assert sorted_names(chromium) == ["ps", "localsgd", "allreduce:compress=topk:0.01", "allreduce"]
+        assert sorted_names(chromium) == ["Parameter server", "Local SGD", "All-reduce, top-k 0.01", "All-reduce"]
         assert chromium.value("document.querySelectorAll('[aria-sort]').length") == 1
         assert set(chromium.requests) == {page.as_uri()}
         assert chromium.complaints == []
@@ -352,7 +358,7 @@ def test_a_task_that_was_given_as_an_object_has_no_command(tmp_path: Path) -> No
     found = weft.compare(Regression(), "allreduce", workers=1, steps=3, batch=4, rounds=1, run_dir=tmp_path / "race")
     page = (tmp_path / "race" / "comparison.html").read_text()
     assert "To reproduce this comparison" not in page
-    assert found.advice.text in Text(page).text
+    assert labeled_advice(found) in Text(page).text
 
 
 def weft_says(*words: str) -> str:

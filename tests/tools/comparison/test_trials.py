@@ -211,7 +211,7 @@ def test_a_pattern_that_is_far_behind_is_stopped(tmp_path: Path, monkeypatch: py
     assert [text for text in found.warnings if "top" in text] == [
         "Stopped early, after 3x the training time of the fastest pattern: ps. Their figures cover only part of the budget."
     ]
-    assert "ps (stopped early)" in (tmp_path / "comparison.html").read_text()
+    assert "Parameter server (stopped early)" in (tmp_path / "comparison.html").read_text()
     assert read(tmp_path) == found
     assert weft.compare(Slow(), "allreduce,ps,localsgd", **settings) == found, "the stopped run was repeated"
 

@@ -62,6 +62,12 @@ def contender(row: Row, goal: Goal, margin: float = 0.0) -> Contender:
     )
 
 
+def speedup_over(first: Contender, other: Contender) -> float:
+    if first.has_missed or other.has_missed:
+        return ratio(other.near_s, first.near_s)
+    return ratio(other.seconds.middle, first.seconds.middle)
+
+
 def is_tied(first: Contender, other: Contender, max_timing_noise: float = math.inf) -> bool:
     """Return True if noise can explain the lead of ``first``.
 
@@ -200,9 +206,7 @@ def against_baseline(
                 text = f"Use {best.row.entry}: it {best.arrival(goal)}. Its lead over {winner.entry} may be noise."
                 advice = Advice(winner=best.row.entry, text=text, runner_up=winner.entry, is_close=True)
             winner = best.row
-            speedup = ratio(alone.seconds.middle, best.seconds.middle)
-            if alone.has_missed or best.has_missed:
-                speedup = ratio(alone.near_s, best.near_s)
+            speedup = speedup_over(best, alone)
             noise = max(noise, best.noise)
             facts += f"the best pattern, {winner.entry}, {best.arrival(goal)}"
             if speedup > 1 and (evidence := contradiction(winner, baseline, goal)):

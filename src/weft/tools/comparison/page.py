@@ -24,7 +24,7 @@ from weft.settings.run_settings import SETTINGS
 from weft.storage.atomic import write_atomically
 from weft.storage.run_folder import RunFolder
 from weft.tools.comparison.folder import PAGE
-from weft.tools.comparison.goal import is_meaningless
+from weft.tools.comparison.headline import headlines, labeled_advice
 from weft.tools.comparison.pictures import map_of_winners, metric_over_bytes, metric_over_seconds
 from weft.tools.comparison.results import FIGURES, Comparison, Row
 from weft.tools.comparison.table import STOPPED, format_speedup, measured_note, time_to_goal
@@ -64,6 +64,8 @@ class ComparisonPage:
     def __init__(self, found: Comparison) -> None:
         self.found = found
         self.measured = [row for row in found.all_rows if row.trials]
+        self.headlines = headlines(found)  # the title of the main chart, which is often shared on its own
+        self.advice = labeled_advice(found)
         self.command = Redaction(found.advice.command).settings
         self.script = Markup(files("weft.tools.comparison").joinpath("templates/sort.js").read_text("utf-8"))
         self.script_hash = f"sha256-{base64.b64encode(hashlib.sha256(self.script.encode()).digest()).decode()}"
@@ -86,21 +88,6 @@ class ComparisonPage:
         ]
 
     @property
-    def headline(self) -> str:
-        """The title of the main chart. It states the result, because the chart is often shared on its own."""
-        advice = self.found.advice
-        goal = self.found.goal
-        if goal and not advice.leaders and is_meaningless(self.found.rows, goal):
-            return f"No pattern improves {goal.metric}"
-        if advice.use_one_process:
-            return f"No pattern reaches {goal} clearly sooner than one process"
-        if not advice.winner:
-            return f"No pattern reaches {goal}"
-        if advice.is_close:
-            return f"{advice.winner} and {advice.runner_up} tie for first to reach {goal}"
-        return f"{advice.winner} reaches {goal} first"
-
-    @property
     def conditions(self) -> str:
         comparison = self.found
         most = max(len(row.trials) for row in self.measured)
@@ -117,6 +104,7 @@ class ComparisonPage:
     def parts(self) -> list[PageSection]:
         comparison = self.found
         goal = self.found.goal
+        labels = comparison.labels
         parts = list[PageSection]()
         if self.measured:
             parts.append(PageSection("table", "Results", figures_table(comparison) + note(measured_note(comparison))))
@@ -125,14 +113,14 @@ class ComparisonPage:
             chart = metric_over_bytes(comparison, goal) if sent else note("No data was sent.")
             parts.append(PageSection("bytes", "Communication", chart))
         if self.measured:
-            parts.append(PageSection("time", "Time breakdown", time_split(self.measured)))
+            parts.append(PageSection("time", "Time breakdown", time_split(self.measured, labels)))
         entries = [row.entry for row in self.measured]
-        winners = [map_of_winners(comparison.predictions, entries)] if comparison.predictions else []
+        winners = [map_of_winners(comparison.predictions, entries, labels)] if comparison.predictions else []
         if predicted := [*winners, *map(note, comparison.prediction_notes())]:
             parts.append(PageSection("map", "Predictions for other networks", concat(predicted)))
-        if fates := [(", ".join(entries), fate) for fate, entries in comparison.fates()]:
+        if fates := [(comparison.join_labels(entries), fate) for fate, entries in comparison.fates()]:
             parts.append(PageSection("failures", "If a process fails", html_table(["patterns", "what happens"], fates)))
-        if failures := [(row.entry, row.failure) for row in comparison.all_rows if row.failure]:
+        if failures := [(labels[row.entry], row.failure) for row in comparison.all_rows if row.failure]:
             parts.append(PageSection("left-out", "Failed or skipped", html_table(["pattern", "reason"], failures)))
         return [*parts, PageSection("settings", "Settings", settings(comparison))]
 
@@ -145,8 +133,8 @@ def figures_table(found: Comparison) -> Markup:
     body = []
     for row in found.ranking:
         speed, sent, memory = (row.spread(name).middle for name in FIGURES)
-        label = " ".join(filter(None, [row.entry, row.hidden_options])) + STOPPED * row.stopped
-        columns: dict[str, tuple[float | str, str]] = {"pattern": (row.entry, label)}
+        label = ", ".join([found.labels[row.entry], *found.unlabeled_options(row)]) + STOPPED * row.stopped
+        columns: dict[str, tuple[float | str, str]] = {"pattern": (label, label)}
         if goal:
             columns[f"time to {goal}"] = row.seconds_to(goal).middle, time_to_goal(row, goal)
             end = row.at_end(goal.metric).middle
@@ -182,14 +170,14 @@ def _cells(cells: list[tuple[float | str, str]]) -> Iterator[Markup]:
         yield markup('<{} {} data-value="{}">{}</{}>', tag, kind, value if known else "", text, tag)
 
 
-def time_split(rows: list[Row]) -> Markup:
+def time_split(rows: list[Row], labels: Mapping[str, str]) -> Markup:
     names = list(dict.fromkeys(name for row in rows for name in row.time))
     legend = "; ".join(f"{name}: {PARTS_OF_TIME[name]}" for name in names if name in PARTS_OF_TIME)
-    shares = [(row.entry, *(format_share(row.time.get(name, 0.0)) for name in names)) for row in rows]
+    shares = [(labels[row.entry], *(format_share(row.time.get(name, 0.0)) for name in names)) for row in rows]
     return (
         note(f"How the workers spent their training time. {legend[:1].upper()}{legend[1:]}.")
         + share_legend(names)
-        + share_bars([(row.entry, row.time) for row in rows])
+        + share_bars([(labels[row.entry], row.time) for row in rows])
         + markup("<details><summary>Table</summary>{}</details>", html_table(["pattern", *names], shares))
     )
 
@@ -212,10 +200,10 @@ def settings(found: Comparison) -> Markup:
     given["runs per pattern"] = max((len(row.trials) for row in found), default=0)
     parts.append(html_table(["setting", "value"], [(name, _text(value)) for name, value in given.items()]))
     entry_rows = [
-        (row.entry, row.pattern, _text(row.options), ", ".join(t.run_dir for t in row.trials) or "-")
+        (found.labels[row.entry], row.entry, _text(row.options), ", ".join(t.run_dir for t in row.trials) or "-")
         for row in found.all_rows
     ]
-    parts.append(html_table(["entry", "pattern", "options", "run folders"], entry_rows))
+    parts.append(html_table(["pattern", "entry", "options", "run folders"], entry_rows))
     if configs:
         first = next(iter(configs.values()))
         first = {**first, "task": first["task"] | {"options": hide(first["task"]["options"])}}

@@ -58,7 +58,7 @@ def _picture(
         end: The time in seconds at which to cut off the x axis, or None if x is not a time.
     """
     rows = [row for row in found.all_rows if row.entry in arrivals]
-    lines = [_median_line(row, goal.metric, x_of) for row in rows]
+    lines = [_median_line(row, found.labels[row.entry], goal.metric, x_of) for row in rows]
     repeats = [[_line(trial, goal.metric, x_of) for trial in row.trials] if len(row.trials) > 1 else [] for row in rows]
     flags = list[Flag]()
     for n, (row, line) in enumerate(zip(rows, lines)):
@@ -89,18 +89,18 @@ def _line(trial: Trial, metric: str, x_of: Callable[[Evaluation], float]) -> Lin
     return Line("", [x_of(each) for each in known], [each.metrics.get(metric, math.nan) for each in known])
 
 
-def _median_line(row: Row, metric: str, x_of: Callable[[Evaluation], float]) -> Line:
+def _median_line(row: Row, label: str, metric: str, x_of: Callable[[Evaluation], float]) -> Line:
     """Return a chart line through the median of the row's runs at each evaluation."""
     lines = [_line(trial, metric, x_of) for trial in row.trials]
     xs = [median(x for x in at if x is not None) for at in zip_longest(*(line.xs for line in lines))]
     ys = [Spread.of(y for y in at if y is not None).middle for at in zip_longest(*(line.ys for line in lines))]
-    return Line(row.entry, xs, ys)
+    return Line(label, xs, ys)
 
 
 # -- predicted winners ----------------------------------------------------------------------------------------------
 
 
-def map_of_winners(predictions: Sequence[Prediction], entries: Sequence[str]) -> Markup:
+def map_of_winners(predictions: Sequence[Prediction], entries: Sequence[str], labels: Mapping[str, str]) -> Markup:
     """Return a grid of the predicted winner by worker count and link speed. ``entries`` sets the order of colors."""
     cells: dict[tuple[int, float], list[Prediction]] = {}
     for each in predictions:
@@ -115,7 +115,7 @@ def map_of_winners(predictions: Sequence[Prediction], entries: Sequence[str]) ->
         markup(
             '<tr><th scope="row">{}</th>{}</tr>',
             counted(workers, "worker"),
-            concat(_cell(cells.get((workers, mbit), []), colors) for mbit in links),
+            concat(_cell(cells.get((workers, mbit), []), colors, labels) for mbit in links),
         )
         for workers in counts
     )
@@ -127,33 +127,33 @@ def map_of_winners(predictions: Sequence[Prediction], entries: Sequence[str]) ->
         head,
         body,
         accuracy_note(predictions),
-        _all_predictions(cells, list(colors)),
+        _all_predictions(cells, {entry: labels[entry] for entry in colors}),
     )
 
 
-def _cell(predictions: Iterable[Prediction], colors: Mapping[str, int]) -> Markup:
+def _cell(predictions: Iterable[Prediction], colors: Mapping[str, int], labels: Mapping[str, str]) -> Markup:
     """Return a cell that shows the fastest pattern and lists the others for screen readers."""
     order = by_time(p for p in predictions if math.isfinite(p.known))
     if not order:
         return Markup("<td>-</td>")
     first, *others = order
-    then = "".join(f", {p.entry} {format_seconds(p.known)}" for p in others)
+    then = "".join(f"; {labels[p.entry]} {format_seconds(p.known)}" for p in others)
     return markup(
         '<td style="--own:var(--c{})"><b>{}</b> {}<span class="aloud">{}</span>{}</td>',
         colors[first.entry],
-        first.entry,
+        labels[first.entry],
         format_seconds(first.known),
         then,
         Markup(' <small title="checked with a real run">measured</small>') if any(p.measured for p in order) else "",
     )
 
 
-def _all_predictions(cells: Mapping[tuple[int, float], Sequence[Prediction]], entries: Sequence[str]) -> Markup:
+def _all_predictions(cells: Mapping[tuple[int, float], Sequence[Prediction]], labels: Mapping[str, str]) -> Markup:
     rows = []
     for (workers, mbit), predictions in sorted(cells.items()):
         seconds = {p.entry: _with_measured(p) for p in predictions}
-        rows.append((workers, format_link(mbit), *(seconds.get(entry, "-") for entry in entries)))
-    return html_table(["workers", "link speed", *entries], rows, "Predicted time to the goal")
+        rows.append((workers, format_link(mbit), *(seconds.get(entry, "-") for entry in labels)))
+    return html_table(["workers", "link speed", *labels.values()], rows, "Predicted time to the goal")
 
 
 def _with_measured(p: Prediction) -> str:

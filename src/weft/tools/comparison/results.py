@@ -12,6 +12,7 @@ import msgspec
 from weft.report.measurement import Goal, Trial
 from weft.report.notebook import PrintedResult
 from weft.tools.comparison.entries import BASELINE
+from weft.tools.comparison.labels import make_labels, split_entry, worker_noun
 from weft.utils.safe_text import hide_options
 from weft.utils.shell_commands import assignments
 
@@ -182,6 +183,23 @@ class Comparison(PrintedResult, msgspec.Struct, frozen=True, kw_only=True, forbi
         return [*self.rows, *filter(None, [self.baseline])]
 
     @property
+    def worker_noun(self) -> str:
+        return worker_noun(self.workers, self.asked_network, self.hosts)
+
+    @property
+    def labels(self) -> dict[str, str]:
+        """The name of each entry in the reports, such as "Local SGD, int8"."""
+        return make_labels((row.entry for row in self.rows), self.worker_noun)
+
+    def join_labels(self, entries: Iterable[str]) -> str:
+        return "; ".join(self.labels[entry] for entry in entries)
+
+    def unlabeled_options(self, row: Row) -> list[str]:
+        """Return the row's options that its label does not show."""
+        periods = [option for option in split_entry(row.entry) if option.startswith("every=")]
+        return [option for option in periods if option not in self.labels[row.entry]] + row.hidden_options.split()
+
+    @property
     def mixes_devices(self) -> bool:
         return bool(device_warnings(self.all_rows))
 
@@ -225,13 +243,13 @@ class Comparison(PrintedResult, msgspec.Struct, frozen=True, kw_only=True, forbi
         notes = []
         if assumed := [entry for entry in missed if entry in predicted]:
             notes.append(
-                f"Predicted without having reached the goal: {', '.join(assumed)}. A pattern that is equivalent to a "
-                "single process is assumed to need as many examples as the patterns that did reach it."
+                f"Predicted without having reached the goal: {self.join_labels(assumed)}. A pattern that is equivalent "
+                "to a single process is assumed to need as many examples as the patterns that did reach it."
             )
         if unknown := [entry for entry in missed if entry not in predicted]:
             notes.append(
-                f"No prediction for {', '.join(unknown)}, which did not reach the goal and might win on another link. "
-                "Train for longer or set an easier --target."
+                f"No prediction for {self.join_labels(unknown)}, which did not reach the goal and might win on another "
+                "link. Train for longer or set an easier --target."
             )
         return notes
 

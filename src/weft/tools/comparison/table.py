@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import math
-import re
 import textwrap
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from statistics import median
 
@@ -27,6 +26,8 @@ from weft.report.measurement import Goal, Trial
 from weft.report.status_display import StatusDisplay
 from weft.tools.comparison.checks import MBIT
 from weft.tools.comparison.folder import PAGE
+from weft.tools.comparison.headline import headlines, labeled_advice
+from weft.tools.comparison.labels import label_of
 from weft.tools.comparison.results import Comparison, Row, Spread, by_time, format_link, relative_errors
 from weft.tools.comparison.trials import Watcher
 from weft.utils.name_lists import counted
@@ -45,9 +46,16 @@ class ComparisonDisplay(StatusDisplay, Watcher):
     first_status = "Planning each pattern"
     doing = ""
     left = ""
+    labels: Mapping[str, str] = {}
+
+    def on_labels(self, labels: dict[str, str]) -> None:
+        self.labels = labels
+
+    def _label(self, entry: str) -> str:
+        return self.labels.get(entry) or label_of(entry)  # Weft may add entries after the first round
 
     def on_begin(self, entry: str, number: int, of: int) -> None:
-        self.doing = f"{entry}, {number} of {of}"
+        self.doing = f"{self._label(entry)} ({number} of {of})"
         self.set_status(self.doing + self.left)
 
     def on_progress(self, part: float) -> None:
@@ -58,13 +66,13 @@ class ComparisonDisplay(StatusDisplay, Watcher):
 
     def on_trial(self, entry: str, trial: Trial) -> None:
         trained = f"{format_seconds(trial.seconds)} of training{STOPPED * trial.stopped}"
-        self.print(f"{entry}: {last_metrics(trial)} after {trained}{self.left}")
+        self.print(f"{self._label(entry)}: {last_metrics(trial)} after {trained}{self.left}")
 
     def on_failure(self, entry: str, why: str) -> None:
-        self.print(f"{entry}: skipped: {why}")
+        self.print(f"{self._label(entry)}: skipped: {why}")
 
     def on_check(self, entry: str) -> None:
-        self.set_status(f"Checking the prediction for {entry} at {MBIT} Mbit/s")
+        self.set_status(f"Checking the prediction for {self._label(entry)} at {MBIT} Mbit/s")
 
 
 def print_comparison(found: Comparison, console: Console, verbose: bool = False) -> None:
@@ -88,6 +96,11 @@ def print_comparison(found: Comparison, console: Console, verbose: bool = False)
 
 def render(found: Comparison) -> RenderableType:
     title = Text(f"\n{found.task} · {found.workers} workers · {found.budget} · {found.network}", style="bold")
+    answers = Text("\n".join(["", *headlines(found)]), style="bold")
+    return Group(title, results_table(found), answers, Text(labeled_advice(found)))
+
+
+def results_table(found: Comparison) -> Table:
     table = Table(box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False, padding=(0, 1, 0, 0))
     table.add_column("pattern", overflow="fold")
     rows = [(row, cells(found, row)) for row in found.ranking]
@@ -95,20 +108,20 @@ def render(found: Comparison) -> RenderableType:
         for name in rows[0][1]:
             table.add_column(name, justify="right", no_wrap=True)
     for row, texts in rows:
-        lines = [*re.split(r":(?=[\w.]+=)", row.entry), *row.hidden_options.split()]
+        lines = [found.labels[row.entry], *found.unlabeled_options(row)]
         if row.stopped:
             lines.append("(stopped)")
         lines += [f"on {row.device}"] if row.device and found.mixes_devices else []
         style = "bold green" if row.entry in found.advice.leaders else ""
         table.add_row(Text("\n ".join(lines)), *texts.values(), style=style)
-    return Group(title, table, Text(f"\n{found.advice.text}", style="bold"))
+    return table
 
 
 def measured_note(found: Comparison) -> str:
     basis = "time to the goal" if found.goal else "throughput"
     text = MEASURED
     if found.baseline is not None:
-        text += f" The speedup compares the {basis} with that of one process."
+        text += f" The speedup compares the {basis} with that of one {found.worker_noun}."
     if not found.is_script:
         text += MEMORY
     return text
@@ -123,8 +136,8 @@ def prediction_lines(found: Comparison) -> Iterator[str]:
             there = [each for each in predictions if (each.mbit, each.workers) == (mbit, workers)]
             if there:
                 first.setdefault(by_time(there)[0].entry, []).append(workers)
-        yield f"Predicted fastest at {format_link(mbit)}: " + ", ".join(
-            f"{entry} with {', '.join(map(str, workers))} workers" for entry, workers in first.items()
+        yield f"Predicted fastest at {format_link(mbit)}: " + "; ".join(
+            f"{found.labels[entry]} with {', '.join(map(str, workers))} workers" for entry, workers in first.items()
         )
     yield from found.prediction_notes()
     if off := relative_errors(predictions):
@@ -187,4 +200,6 @@ def with_spread(spread: Spread) -> str:
 
 def failure_behavior(found: Comparison) -> str:
     """Describe what happens under each pattern when a process fails."""
-    return "\n".join(f"If a process fails under {', '.join(entries)}: {fate}." for fate, entries in found.fates())
+    return "\n".join(
+        f"If a process fails under {found.join_labels(entries)}: {fate}." for fate, entries in found.fates()
+    )

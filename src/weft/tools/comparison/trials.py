@@ -33,6 +33,7 @@ from weft.tools.comparison.advice import (
 from weft.tools.comparison.entries import BASELINE, Entry, folder_name, parse_entry
 from weft.tools.comparison.folder import holds_finished_run, save
 from weft.tools.comparison.goal import derive_goal, goal_from_target, goal_warnings
+from weft.tools.comparison.labels import make_labels, worker_noun
 from weft.tools.comparison.results import Comparison, Prediction, Row, device_warnings
 from weft.tools.comparison.time_limit import is_far_behind
 from weft.tools.comparison.tracking import log_run
@@ -46,6 +47,9 @@ NETWORK_BOUND = 0.3
 
 class Watcher:
     """The base class for a comparison's progress callbacks. Its methods do nothing, so override the ones you need."""
+
+    def on_labels(self, labels: dict[str, str]) -> None:
+        """Called first, with the readable label of each listed entry."""
 
     def on_begin(self, entry: str, number: int, of: int) -> None:
         pass
@@ -171,6 +175,8 @@ class Trials(ABC):
 
     def make_plans(self) -> None:
         """Plan every entry before training starts. Record why an entry cannot run, and raise if no pattern can."""
+        noun = worker_noun(self.asked.workers, self.asked.network, self.hosts)
+        self.watcher.on_labels(make_labels((entry.text for entry in self.entries), noun))
         errors = dict[str, WeftError]()
         for number, entry in enumerate(self.entries):
             if entry.refusal:
