@@ -50,7 +50,7 @@ def draw_memory(axes: Any, found: dict[str, list[dict[str, Any]]]) -> None:
             below += nbytes / 1e6
         peak = statistics.median(run["peak_bytes"] for run in runs) / 1e6
         axes.plot(k, peak, **MEASURED, label="measured" if k == 0 else None)
-    names = ["one worker" if name == "allreduce" else f"{name}, 4" for name in found]
+    names = ["one worker" if name == "allreduce" else f"{name},\n4 workers" for name in found]
     axes.set(ylabel="MB per worker", title="codelm large: predicted and measured memory")
     axes.set_xticks(range(len(names)), names)
     axes.legend(frameon=False, fontsize=9, loc="upper right")
@@ -69,14 +69,13 @@ def draw_steps(axes: Any, found: dict[str, dict[str, list[dict[str, Any]]]]) -> 
             at = place + (k - 2) * width
             measured = statistics.median(run["step_s"] for run in each[name])
             axes.bar(at, measured, 0.9 * width, color=colour, label=legend if place == 0 else None)
-            if planned := statistics.median(run["predicted_s"] for run in each[name]):
+            planned = statistics.median(run["predicted_s"] for run in each[name])
+            top = (at, max(measured, planned))
+            axes.annotate(f"{measured:.1f}", top, xytext=(0, 5), textcoords="offset points", ha="center", fontsize=8)
+            if planned:
                 label = "predicted" if place == 0 and name == "sharded" else None
                 axes.plot(at, planned, **MEASURED, label=label, markerfacecolor="white")
-    axes.set_yscale("log")
-    axes.yaxis.set_major_formatter(plt.FuncFormatter(lambda value, _: f"{value:g}"))
-    axes.yaxis.set_minor_formatter(
-        plt.FuncFormatter(lambda value, _: f"{value:g}" if f"{value:.0e}"[0] in "25" else "")
-    )
+    axes.margins(y=0.1)
     axes.set(ylabel="seconds per step", title="codelm medium, 2 workers: measured step time")
     axes.set_xticks(range(len(found)), list(found))
     axes.legend(frameon=False, fontsize=9)
