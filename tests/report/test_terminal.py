@@ -3,6 +3,7 @@
 import io
 import math
 import re
+import warnings
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +19,7 @@ from weft.events import Event, EventLog, read_events
 from weft.patterns.registry import PATTERNS
 from weft.plan import LinkPlan, MemberPlan
 from weft.report.run_state import SHARES
+from weft.report.run_display import RunDisplay
 from weft.report.summary import Summary
 from weft.report.terminal import (
     LINE_EVERY_S,
@@ -147,7 +149,7 @@ def test_automatic_choices_are_listed_under_one_label() -> None:
 def test_a_brief_plan_names_choices_without_their_reasons() -> None:
     plan = make_plan(choices={"link": "shm (all workers on one host)", "device": "cpu (auto)"}, notes=["no BatchNorm"])
     whole, brief = (" ".join(text_of(render_plan(plan, brief)).split()) for brief in (False, True))
-    assert "auto link = shm, device = cpu (see weft explain for the reasons)" in brief
+    assert "auto link = shm, device = cpu (--verbose shows the full plan)" in brief
     assert "no BatchNorm" in brief
     assert "all workers on one host" in whole
     assert "where do parameters live" in whole
@@ -187,8 +189,6 @@ def test_non_interactive_output_has_no_control_codes(force_terminal: bool) -> No
         "restart 1, from step 2",
         "warning: hot red [bold]",
         "step 2: stopped, asked to",
-        text.splitlines()[9],
-        text.splitlines()[10],
         "1| said red",
         "1| and more",
     ]
@@ -328,7 +328,7 @@ def test_closing_summary_of_a_finished_run() -> None:
     assert len(text.splitlines()) <= 13
     flat = " ".join(text.split())
     for told in (
-        "codelm · allreduce · 2 workers · local · done",
+        "done · 300 steps",
         "validation loss 2.440 accuracy 0.9712",
         "0.87 below unigram entropy 3.31",
         "300 steps in 41.2 s · 523 examples/s while training",
@@ -346,7 +346,7 @@ def test_closing_summary_of_a_finished_run() -> None:
 def test_closing_summary_shows_the_size_after_a_resize() -> None:
     summary = closed()
     summary.add(Event(kind="resized", values={"workers": 5, "before": 2, "reason": "", "notes": []}))
-    assert "allreduce · 5 workers" in text_of(closing_summary(result(), summary, make_plan()))
+    assert "ended with 5 workers" in text_of(closing_summary(result(), summary, make_plan()))
 
 
 def test_local_batches_and_bottleneck_are_displayed() -> None:
@@ -374,13 +374,66 @@ def test_closing_summary_of_a_stopped_run_shows_the_resume_command() -> None:
 
 def test_summary_of_a_resumed_run_separates_total_and_resumed_steps() -> None:
     whole = result(resumed_at=120, seconds=12.0, whole_seconds=42.0)
-    lines = text_of(closing_summary(whole, Summary(), make_plan())).splitlines()
-    begin = next(k for k, line in enumerate(lines) if line.startswith("whole run"))
-    assert [" ".join(line.split()) for line in lines[begin : begin + 3]] == [
-        "whole run 300 steps in 42 s",
-        "resumed at step 120; since then:",
-        "throughput 180 steps in 12 s · 523 examples/s while training",
+    flat = " ".join(text_of(closing_summary(whole, Summary(), make_plan())).split())
+    assert flat.startswith("done · 180 more steps in 12 s · 523 examples/s while training")
+    assert "whole run 300 steps in 42 s" in flat
+
+
+def displayed(events: list[Event], **values: object) -> str:
+    """Return the default output of a run with these events and result values."""
+    screen = io.StringIO()
+    display = RunDisplay(Console(file=screen, width=120))
+    display.on_plan(make_plan(choices={"overlap": "on (3 buckets)", "compress": "int8 (auto: the link is slow)"}))
+    for event in events:
+        display.on_event(event)
+    display.show_result(result(**values))
+    return screen.getvalue()
+
+
+def test_the_default_output_shows_what_matters_once() -> None:
+    verified = {"checked": ["split_loss"], "differed": {"witness_loss": ""}, "repaired": {}, "not_checked": {}}
+    text = displayed([Event(kind="eval", step=300, values={"loss": 2.44})], verified=verified)
+    for shown in ("codelm · allreduce", "loss 2.440", "compress = int8", "differed: witness loss"):
+        assert text.count(shown) == 1
+    for omitted in ("overlap", "split loss", "per process per step"):
+        assert omitted not in text
+
+
+def test_the_last_validation_is_shown_if_the_run_then_fails() -> None:
+    screen = io.StringIO()
+    view = LiveView(make_plan(), Console(file=screen), interactive=False)
+    view.on_event(Event(kind="eval", step=300, values={"loss": 2.44}))
+    assert not screen.getvalue()
+    view.__exit__(OSError)
+    assert screen.getvalue() == "step 300: validation loss 2.440\n"
+
+
+@pytest.mark.parametrize(
+    ("peak", "fitted", "is_compared"),
+    [(7_000_000, None, False), (10**10, None, True), (10**10, {"pattern": "sharded"}, False)],
+)
+def test_peak_memory_is_compared_only_with_a_current_prediction_that_was_far_too_low(peak, fitted, is_compared) -> None:
+    events = [
+        Event(kind="memory", member=0, values={"peak_bytes": peak}),
+        Event(kind="memory", role="server", member=2, values={"peak_bytes": 5_000_000}),
     ]
+    text = displayed(events, fitted=fitted)
+    assert "5 MB per server" in text
+    assert ("predicted" in text) == is_compared
+
+
+@pytest.mark.parametrize("message", ["a view", "a view\nof a tensor"])
+def test_a_python_warning_is_shown_once_for_all_processes(message: str) -> None:
+    warning = warnings.formatwarning(message, UserWarning, "torch/module.py", 7, line="hook(output)")
+    screen = io.StringIO()
+    display = RunDisplay(Console(file=screen))
+    display.on_output(-1, warning)
+    display.on_plan(make_plan())
+    for line in f"{warning}  own output\n{warning.replace('a view', 'a copy')}".splitlines(keepends=True):
+        for member in range(2):
+            display.on_output(member, line)
+    counts = {"a view": 1, "a copy": 1, "hook(output)": 2, "own output": 2, "of a tensor": 2 * message.count("\n")}
+    assert {text: screen.getvalue().count(text) for text in counts} == counts
 
 
 def test_a_loss_above_its_baseline_is_flagged_and_other_notes_are_listed() -> None:

@@ -112,6 +112,14 @@ Verbose = Annotated[
     bool,
     typer.Option("--verbose", help="Log the decisions of the supervisor and agents.", callback=_show_debug_log),
 ]
+VerboseRun = Annotated[
+    bool,
+    typer.Option(
+        "--verbose",
+        help="Print the full plan and summary, and log the decisions of the supervisor and agents.",
+        callback=_show_debug_log,
+    ),
+]
 VerboseComparison = Annotated[
     bool,
     typer.Option(

@@ -39,15 +39,18 @@ class Terminal(RunDisplay):
     Args:
         as_json: Whether to print the result as JSON. All other output then goes to stderr.
         quiet: Whether another process of the run is responsible for printing the output.
+        verbose: Whether to print the full plan and summary.
     """
 
-    def __init__(self, as_json: bool, quiet: bool) -> None:
+    def __init__(self, as_json: bool, quiet: bool, verbose: bool = False) -> None:
         super().__init__(PipedConsole(stderr=as_json))
         self.as_json = as_json
         self.quiet = quiet
+        self.brief = not verbose
+        self.shows_status = True
 
     def on_status(self, text: str) -> None:
-        if self.brief or self.console.is_terminal:  # `weft explain > FILE` writes only the plan
+        if self.shows_status:
             super().on_status(text)
 
     def close_with(self, result: Any) -> None:
@@ -74,8 +77,8 @@ class Terminal(RunDisplay):
 
 
 @contextmanager
-def open_terminal(as_json: bool, quiet: bool) -> Iterator[Terminal]:
-    terminal = Terminal(as_json, quiet)
+def open_terminal(as_json: bool, quiet: bool, verbose: bool = False) -> Iterator[Terminal]:
+    terminal = Terminal(as_json, quiet, verbose)
     try:
         with status_to(terminal.on_status):
             yield terminal

@@ -7,7 +7,7 @@ from typing import Annotated, Any
 
 import typer
 
-from weft.cli.arguments import Compress, Json, PatternSettings, TaskArgument, TaskSettings, Verbose
+from weft.cli.arguments import Compress, Json, PatternSettings, TaskArgument, TaskSettings, VerboseRun
 from weft.cli.console import echo, open_terminal
 from weft.cli.training import open_run
 from weft.errors import reject_urls
@@ -36,7 +36,7 @@ def serve(
     *,
     run_dir: Annotated[Path | None, typer.Option(help="The run folder. [default: a new folder in runs/]")] = None,
     json_: Json = False,
-    verbose: Verbose = False,
+    verbose: VerboseRun = False,
     **settings: Any,
 ) -> None:
     """Run the server of a federation between real sites.
@@ -52,7 +52,7 @@ def serve(
     if compress:
         o.append(f"compress={compress}")
     session, config = open_run(task, t, "federated", o, "local", settings | {"workers": 1, "partition": "shuffle"})
-    with session, open_terminal(json_, quiet=False) as terminal:
+    with session, open_terminal(json_, quiet=False, verbose=verbose) as terminal:
         terminal.close_with(driver.start(config, session, terminal, run_dir, driver.Interrupts(lasting=True)))
 
 

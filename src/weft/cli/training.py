@@ -20,6 +20,7 @@ from weft.cli.arguments import (
     TaskArgument,
     TaskSettings,
     Verbose,
+    VerboseRun,
     data_option,
     with_default_steps,
 )
@@ -55,7 +56,7 @@ def _training_command(act: Callable[[Config, Session, Terminal, str | None], Non
         run_dir: RunDir = None,
         cluster: Cluster = "auto",
         json_: Json = False,
-        verbose: Verbose = False,
+        verbose: VerboseRun = False,
         **settings: Any,
     ) -> None:
         from weft.clusters import is_follower
@@ -65,7 +66,7 @@ def _training_command(act: Callable[[Config, Session, Terminal, str | None], Non
         if compress is not None:
             o = [*o, f"compress={compress}"]
         session, config = open_run(task, t, pattern, o, cluster, settings)
-        with session, open_terminal(json_, is_follower(config.cluster)) as terminal:
+        with session, open_terminal(json_, is_follower(config.cluster), verbose) as terminal:
             act(config, session, terminal, run_dir)
 
     command.__doc__ = act.__doc__
@@ -91,6 +92,7 @@ def _explain(config: Config, session: Session, terminal: Terminal, run_dir: str 
             f"run_dir={str(run_dir)!r} is not supported, because `weft explain` writes no files. Remove --run-dir."
         )
     terminal.brief = False
+    terminal.shows_status = terminal.console.is_terminal  # `weft explain > FILE` writes only the plan
     plan = driver.explain(config, session, terminal)
     if terminal.as_json:
         import msgspec
@@ -114,7 +116,7 @@ def resume(
     cluster: Annotated[str | None, typer.Option(help="Switch to this cluster: local, inprocess or torchrun.")] = None,
     *,
     json_: Json = False,
-    verbose: Verbose = False,
+    verbose: VerboseRun = False,
     **settings: Any,
 ) -> None:
     """Resume a run from its latest checkpoint, or extend a finished one.
@@ -128,7 +130,7 @@ def resume(
     if compress is not None:
         o = [*o, f"compress={compress}"]
     options = parse_assignments(o, "pattern")
-    with open_terminal(json_, cluster in (None, "auto", "torchrun") and is_follower("torchrun")) as terminal:
+    with open_terminal(json_, cluster in (None, "auto", "torchrun") and is_follower("torchrun"), verbose) as terminal:
         result = driver.resume(
             run_dir,
             task_options=parse_assignments(t, "task"),

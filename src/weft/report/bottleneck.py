@@ -19,6 +19,7 @@ from weft.utils.name_lists import counted
 MIN_OVERHEAD = 0.2  # an overhead below this fraction of the time is not reported
 COMPUTE = 0.6  # compute counts as the bottleneck from this fraction of the time
 STRAGGLER_FACTOR = 1.2  # a worker is a straggler if it takes this multiple of the others' median time
+NO_DIAGNOSIS = "nothing to report"
 PER_MESSAGE_S = 200e-6  # fixed cost of a message: system calls, headers and Python overhead
 
 
@@ -74,12 +75,12 @@ def diagnose(workers: Sequence[MemberTotals], setup: RunSetup) -> Diagnosis:
     The bottleneck is the largest overhead if it is significant, and otherwise compute if that dominates.
     """
     if not workers or any(w.steps == 0 for w in workers):
-        return Diagnosis("nothing", "nothing to report: too few steps were measured.")
+        return Diagnosis("nothing", f"{NO_DIAGNOSIS}: too few steps were measured.")
     profiles = _step_profiles(workers, setup)
     seconds = {name: sum(getattr(w, name) for w in profiles) for name in _StepProfile._fields if name != "bytes_sent"}
     total_s = sum(seconds.values())
     if total_s <= 0:
-        return Diagnosis("nothing", "nothing to report: no time was measured.")
+        return Diagnosis("nothing", f"{NO_DIAGNOSIS}: no time was measured.")
     shares = {name: seconds[name] / total_s for name in seconds}
     overhead = max((name for name in shares if name != "compute"), key=lambda name: shares[name])
     if shares[overhead] >= MIN_OVERHEAD:
@@ -90,7 +91,7 @@ def diagnose(workers: Sequence[MemberTotals], setup: RunSetup) -> Diagnosis:
         return _compute(len(workers), setup, shares["compute"])
     parts = sorted(shares.items(), key=lambda item: -item[1])
     named = ", ".join(f"{name} {share:.0%}" for name, share in parts if share >= 0.05)
-    return Diagnosis("nothing", f"nothing dominates: {named} of the time. No single change would help much.")
+    return Diagnosis("nothing", f"nothing dominates: {named} of the time.")
 
 
 def _step_profiles(workers: Sequence[MemberTotals], setup: RunSetup) -> list[_StepProfile]:
@@ -189,21 +190,29 @@ def _cores(num_workers: int, setup: RunSetup, share: float) -> Diagnosis:
 
     Shared memory has almost no latency, so a long wait means that another worker was not scheduled.
     """
-    waited = f"workers spend {share:.0%} of the time waiting for one that is not scheduled"
-    if setup.is_crowded(num_workers):
-        threads = f"{counted(setup.threads, 'thread')} each"
-        if setup.servers:
-            threads += f" and {counted(setup.servers, 'server')}"
+    waited = f"{share:.0%} of the time is spent waiting for a process that is not scheduled"
+    cores = counted(setup.cores, "core")
+    if not setup.is_crowded(num_workers):
+        fewer = ", or use fewer --workers" if num_workers > 1 else ""
         return Diagnosis(
             "waiting",
-            f"waiting for a core: {num_workers} workers with {threads} share {setup.cores} cores, and {waited}. Use "
-            f"at most --workers {max(1, (setup.cores - setup.servers) // setup.threads)} on this machine.",
+            f"waiting for a core: other programs also use the {cores}, and {waited}. Stop those programs{fewer}.",
         )
-    return Diagnosis(
-        "waiting",
-        f"waiting for a core: other programs also use the {setup.cores} cores, and {waited}. Stop those programs, "
-        "or use fewer --workers.",
-    )
+    processes = f"{counted(num_workers, 'worker')} with {counted(setup.threads, 'thread')}"
+    if num_workers > 1:
+        processes += " each"
+    if setup.servers:
+        processes += f" and {counted(setup.servers, 'server')}"
+    remedy = _crowding_remedy(num_workers, setup)
+    return Diagnosis("waiting", f"waiting for a core: {processes} share {cores}, and {waited}.{remedy}")
+
+
+def _crowding_remedy(num_workers: int, setup: RunSetup) -> str:
+    free = setup.cores - setup.servers
+    if free >= num_workers:
+        return f" Use --threads {free // num_workers} on this machine."
+    most = max(1, free // setup.threads)
+    return f" Use at most --workers {most} on this machine." if most < num_workers else ""
 
 
 def _bandwidth(profiles: Sequence[_StepProfile], setup: RunSetup, share: float) -> Diagnosis:
@@ -256,17 +265,14 @@ def _threads(shares: dict[str, float]) -> Diagnosis:
 
 def _compute(num_workers: int, setup: RunSetup, share: float) -> Diagnosis:
     idle = setup.cores - num_workers * setup.threads
-    if idle >= setup.threads:
-        remedy = f"{idle} of {setup.cores} cores are idle, so use more --workers or more --threads."
-    else:
-        remedy = (
-            f"More workers will not help, because all {setup.cores} cores are used by {num_workers} "
-            f"worker{'s' if num_workers > 1 else ''}. Use a faster machine or a GPU."
-        )
+    remedy = ""
+    if idle >= setup.threads and setup.transport != "nccl":
+        verb = "is" if idle == 1 else "are"
+        remedy = f" {idle} of {setup.cores} cores {verb} idle, so use more --workers or more --threads."
     return Diagnosis(
         "compute",
         f"compute: the {'script' if setup.is_script else 'task'}'s own computation takes {share:.0%} of "
-        f"the time. {remedy}",
+        f"the time.{remedy}",
     )
 
 

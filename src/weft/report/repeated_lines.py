@@ -1,4 +1,4 @@
-"""Merges the lines that many workers print at about the same time."""
+"""Merges the lines that many workers print at about the same time, and recognizes repeated Python warnings."""
 
 from __future__ import annotations
 
@@ -16,6 +16,42 @@ MAX_WAIT_S = 3.0
 MAX_HELD = 100_000
 MAX_VARIANTS = 4  # more lines than this that differ only in their numbers are shown as one
 NUMBER = re.compile(r" *(?:0x[0-9a-f]+|-?\d[\d.]*(?:e[-+]?\d+)?)")
+WARNING_START = re.compile(r".+?\.py:\d+: (\w*Warning: .*)")
+MAX_WARNING_LINES = 20
+KEPT_WARNINGS = 1000
+
+
+class RepeatedWarnings:
+    """A filter for the Python warnings that some process of the run has already printed.
+
+    Python prints the location and the message, which may have several lines, and then an indented line of source code.
+    """
+
+    def __init__(self) -> None:
+        self._seen: dict[str, list[str]] = {}  # the further lines of each message, by its first line
+        self._open: dict[int, tuple[list[str], bool]] = {}  # each process's current warning, and whether it repeats
+
+    def is_repeat(self, member: int, line: str) -> bool:
+        """Return True if ``line`` belongs to a repeated warning. Pass every line of a process, in order."""
+        if start := WARNING_START.match(line):
+            if len(self._seen) >= KEPT_WARNINGS:
+                self._seen.clear()
+            repeats = start[1] in self._seen
+            self._open[member] = (self._seen.setdefault(start[1], []), repeats)
+            return repeats
+        if member not in self._open:
+            return False
+
+        further, repeats = self._open.pop(member)
+        is_source = line.startswith("  ")
+        if is_source:
+            return repeats
+        if not repeats and len(further) < MAX_WARNING_LINES:
+            further.append(line)
+        if line not in further:
+            return False
+        self._open[member] = (further, repeats)
+        return repeats
 
 
 class MergedLine(NamedTuple):

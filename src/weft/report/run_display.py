@@ -26,9 +26,10 @@ class RunDisplay:
     def __init__(self, console: Console, notebook: bool = False) -> None:
         self.console = console
         self.notebook = notebook
-        self.brief = True  # whether to omit the explanations from the plan
+        self.brief = True  # whether to omit the details of the plan and the summary
         self.view: LiveView | None = None
         self._is_training = False
+        self._statuses: set[str] = set()
 
     @cached_property
     def printout(self) -> Printout:
@@ -38,7 +39,8 @@ class RunDisplay:
 
     def on_status(self, text: str) -> None:
         """Print what the run is doing before it trains. A spinner would garble the prompts of ssh and debuggers."""
-        if not self._is_training:  # a resize repeats the preflight
+        if not self._is_training and text not in self._statuses:  # a resize or a memory fit repeats the preflight
+            self._statuses.add(text)
             self.printout.clear_bar()
             self.console.print(f"{text}...", style="dim", markup=False, highlight=False)
 
@@ -50,6 +52,7 @@ class RunDisplay:
         console = self.console
         console.print(render_plan(plan, self.brief))
         self.view = NotebookView(plan, console) if self.notebook else LiveView(plan, console, console.is_terminal)
+        self.view.python_warnings = self.printout.python_warnings
 
     def on_event(self, event: Event) -> None:
         if event.kind == "tracker":
@@ -89,7 +92,7 @@ class RunDisplay:
 
         if (view := self.view) is not None:
             self.leave(None)
-            self.console.print(closing_summary(result, view.summary, view.plan))
+            self.console.print(closing_summary(result, view.summary, view.plan, self.brief))
 
     def leave(self, error: BaseException | None) -> None:
         if "printout" in vars(self):  # otherwise, do not import the terminal's modules

@@ -15,7 +15,6 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, Self, TypeVar
 
-from msgspec.structs import replace
 from rich.ansi import AnsiDecoder
 from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderResult
 from rich.control import Control
@@ -35,6 +34,7 @@ from weft.events import (
     number,
 )
 from weft.plan import MemberPlan, Plan
+from weft.report.bottleneck import NO_DIAGNOSIS
 from weft.report.formatting import (
     count_members,
     describe_mean,
@@ -55,7 +55,7 @@ from weft.report.formatting import (
 )
 from weft.report.intervals import MANY_WORKERS
 from weft.report.lines import LineBuffer
-from weft.report.repeated_lines import MergedLine, RepeatedLines
+from weft.report.repeated_lines import MergedLine, RepeatedLines, RepeatedWarnings
 from weft.report.run_state import SHARES
 from weft.report.summary import MAX_WARNINGS, RESULT_KEYS, Summary, verified_key
 from weft.report.totals import TRAIN_LOSS_STEPS
@@ -75,6 +75,11 @@ REFRESH_S = 0.25
 LINE_EVERY_S = 5.0
 MAX_ROWS = 8  # processes listed individually in the live view
 KEPT_EVALS = 1000  # the latest one is shown, also after a rollback
+#: The choices that affect only the speed, by the first word of their names. A brief plan omits them.
+SPEED_CHOICES = {"collective", "loaders", "overlap", "shared_step", "stack"}
+#: A peak is compared with its prediction only above both margins, because the plan ignores small fixed overheads.
+MEMORY_MARGIN = 1.25
+MEMORY_MARGIN_BYTES = 100_000_000
 TIER_STYLE = {"stable": "green", "beta": "yellow", "contrib": "magenta", "custom": "cyan"}
 
 
@@ -84,25 +89,17 @@ TIER_STYLE = {"stable": "green", "beta": "yellow", "contrib": "magenta", "custom
 def render_plan(plan: Plan, brief: bool = False) -> RenderableType:
     """Render the plan: processes, traffic, memory and step time.
 
-    ``brief`` omits the explanations and breakdowns that ``weft explain`` shows.
+    ``brief`` omits the details that only ``weft explain`` and ``--verbose`` show.
     """
-    head = [_title(plan, _tier(plan.tier)), Text(f"{plan_size(plan)} · {plan.dtype} · {plan_examples(plan)}"), Text()]
+    head = [_title(plan), Text(f"{plan_size(plan)} · {plan.dtype} · {plan_examples(plan)}"), Text()]
     if plan.advice:
         head = [Text(plan.advice, style="yellow"), Text(), *head]
-    resources: Rows = [
-        *_member_facts(plan),
-        *_link_facts(plan, brief),
-        *_memory_facts(plan, brief),
-        *_step_facts(plan),
-    ]
-    rate: Rows = [("lr", plan.learning_rate)] if plan.learning_rate else []
-    training: Rows = [("length", plan_length(plan)), *rate, ("checkpoints", plan.checkpoints)]
     notes: Rows = [("note", note) for note in plan.notes]
     if brief:
-        if plan.choices:
-            chosen = ", ".join(f"{name} = {why.partition(' (')[0]}" for name, why in plan.choices.items())
-            training.append(("auto", f"{chosen} (see weft explain for the reasons)"))
-        return Group(*head, LabeledRows([*resources, *training, *notes]))
+        return Group(*head, LabeledRows([*_brief_facts(plan), *notes]))
+    resources: Rows = [*_member_facts(plan), *_link_facts(plan), *_memory_facts(plan), *_step_facts(plan)]
+    rate: Rows = [("lr", plan.learning_rate)] if plan.learning_rate else []
+    training: Rows = [("length", plan_length(plan)), *rate, ("checkpoints", plan.checkpoints)]
     reasons: Rows = [("auto", Text.assemble((name, "bold"), f" = {why}")) for name, why in plan.choices.items()]
     return Group(
         *head,
@@ -112,6 +109,20 @@ def render_plan(plan: Plan, brief: bool = False) -> RenderableType:
         Text(),
         LabeledRows([*training, *reasons, *notes]),
     )
+
+
+def _brief_facts(plan: Plan) -> Rows:
+    rows: Rows = [("length", plan_length(plan)), *_memory_facts(plan, brief=True)]
+    if "snapshots" not in plan.host_memory:  # a failure may then lose more steps than usual
+        rows.append(("checkpoints", plan.checkpoints))
+    chosen = [
+        f"{name} = {why.partition(' (')[0]}"
+        for name, why in plan.choices.items()
+        if name.partition(" ")[0] not in SPEED_CHOICES
+    ]
+    if chosen:
+        rows.append(("auto", f"{', '.join(chosen)} (--verbose shows the full plan)"))
+    return rows
 
 
 def _who(role: str, members: list[MemberPlan]) -> str:
@@ -131,14 +142,14 @@ def _member_facts(plan: Plan) -> Rows:
     ]
 
 
-def _link_facts(plan: Plan, brief: bool) -> Rows:
+def _link_facts(plan: Plan) -> Rows:
     groups = _group_by(plan.links, lambda link: (link.transport, link.bytes_per_step, link.what))
     rows: Rows = []
     for (transport, num_bytes, what), links in groups.items():
         members = links[0].members
         if len(links) > 1:
             members += f" … {links[-1].members} ({len(links)} links)"
-        way = f" over {transport}" if brief else f": {what} · {members}, over {transport}"
+        way = f": {what} · {members}, over {transport}"
         text = Text.assemble((format_bytes(num_bytes), "bold"), f" per process per step{way}")
         if num_bytes and transport not in SAME_MEMORY:
             slow, fast = (format_seconds(8 * num_bytes / bits_per_s) for bits_per_s in (100e6, 1e9))
@@ -147,7 +158,7 @@ def _link_facts(plan: Plan, brief: bool) -> Rows:
     return rows
 
 
-def _memory_facts(plan: Plan, brief: bool) -> Rows:
+def _memory_facts(plan: Plan, brief: bool = False) -> Rows:
     groups = _group_by(plan.members, lambda m: (m.role, tuple(m.memory.items())))
     users = [
         ("per process" if len(groups) == 1 else _who(role, members), memory)
@@ -197,6 +208,9 @@ class LiveView:
         self._start = self._shown = clock()
         self._saved = Text()
         self._lines = LineBuffer()
+        self.python_warnings = RepeatedWarnings()
+        self._printed_progress: object = None
+        self._printed_bars: dict[int, str] = {}
         self._output = RepeatedLines(clock)
         self._warnings = RepeatedLines(clock)
         self._warned: dict[str, int] = {}  # a bit for each worker that has sent the text
@@ -217,6 +231,8 @@ class LiveView:
             self._draw()
             self._live.transient = kind is None
             self._live.stop()
+        elif kind and (metrics := dict(self.summary.evals).get(self.plan.steps)):  # no summary will show them
+            self._print_plain(f"step {self.plan.steps}: validation {format_metrics(metrics)}")
 
     def on_event(self, event: Event) -> None:
         if event.kind == "warning" and self._is_one_of_many(event.member) and event.role == "worker":
@@ -245,6 +261,8 @@ class LiveView:
             self._print_output(member, line)
 
     def _print_output(self, member: int, line: str) -> None:
+        if self._printed_bars.pop(member, None) == line or self.python_warnings.is_repeat(member, line):
+            return
         if self._is_one_of_many(member):
             self._output.add(member, line)
         else:
@@ -280,17 +298,28 @@ class LiveView:
         if self._live and waited >= REFRESH_S:
             self._draw()
         elif not self._live and waited >= LINE_EVERY_S:
-            for member, line in self._lines.unfinished.items():
-                self._print_output(member, line)
-            if self.summary.members or self.summary.missing_workers or "sites" in self.summary.latest_values:
-                self._print_plain(self._line())
+            self._print_progress()
             self._shown = self._clock()
+
+    def _print_progress(self) -> None:
+        """Print the progress of the run and the processes' own progress bars, if they have changed."""
+        for member, line in self._lines.unfinished.items():
+            self._print_output(member, line)
+            self._printed_bars[member] = line
+        s = self.summary
+        sites = s.latest(SitesPayload)
+        progress = (s.step, s.missing_workers, sites)
+        if (s.members or s.missing_workers or sites) and progress != self._printed_progress:
+            self._printed_progress = progress
+            self._print_plain(self._line())
 
     def _message_for(self, event: Event) -> Text | None:
         """Return a one-line message for the event, or None if the event should not be announced."""
         values = event.values
         step = event.step
         match event.kind:
+            case "eval" | "best" if step == self.plan.steps:  # the closing summary follows
+                return None
             case "eval":
                 return Text(f"step {step}: validation {format_metrics(values)}")
             case "saved":
@@ -307,8 +336,6 @@ class LiveView:
                 return Text(f"{format_members(event.role, [event.member])} failed: {cause}", "bold red")
             case "best" if values["step"] == step:
                 return Text(f"step {step}: best {values['metric']} so far")
-            case "ended_early":
-                return Text(f"step {step}: ending early, {values['reason']}", "bold")
             case "stopped":
                 return Text(f"step {step}: stopped, {values['reason']}", "yellow")
         return self._membership_message(event)
@@ -393,8 +420,9 @@ class LiveView:
         steps = self.plan.steps
         sites = s.latest(SitesPayload)
         privacy = s.latest(PrivacyPayload)
-        elapsed = Text(f"{format_seconds(round(self._clock() - self._start))} elapsed", "dim")
-        title = _title(self.plan, elapsed, s.resized_to)
+        title = Text(f"{format_seconds(round(self._clock() - self._start))} elapsed", "dim")
+        if s.resized_to:
+            title.append(f" · now {counted(s.resized_to, 'worker')}")
         if s.missing_workers:
             waiting = Text(f"step {s.step}/{steps}: {self._waiting()}", "yellow")
             return Group(title, waiting, self._saved, *self._unfinished())
@@ -469,6 +497,7 @@ class Printout:
         self._lines = LineBuffer()
         self._other_lines = LineBuffer()
         self._repeated = RepeatedLines(time.monotonic)
+        self.python_warnings = RepeatedWarnings()
 
     def clear_bar(self) -> None:
         if self._console.is_terminal and self._lines.unfinished:
@@ -483,12 +512,14 @@ class Printout:
             self.flush()
         if member >= MANY_WORKERS:
             for line in self._other_lines.add(member, text):
-                self._repeated.add(member, line)
+                if not self.python_warnings.is_repeat(member, line):
+                    self._repeated.add(member, line)
             return
         self.clear_bar()
         lines = self._lines.add(member, text)
         for line in lines:
-            print_unwrapped(output_line(member, line), self._console)
+            if not self.python_warnings.is_repeat(member, line):
+                print_unwrapped(output_line(member, line), self._console)
         if self._console.is_terminal:
             for line in self._lines.unfinished.values():
                 bar = unfinished_line(member, line[: self._console.width - 1])
@@ -525,9 +556,14 @@ class _MemberShares:
 # --------------------------------------------------------------------------------------------------- closing summary
 
 
-def closing_summary(result: Mapping[str, Any], summary: Summary, plan: Plan) -> RenderableType:
-    """Render the summary shown when a run ends. ``result`` is the content of the run's result.json."""
-    rows = _metric_rows(result, summary, plan)
+def closing_summary(result: Mapping[str, Any], summary: Summary, plan: Plan, brief: bool = False) -> RenderableType:
+    """Render the summary shown when a run ends.
+
+    Args:
+        result: The content of the run's result.json.
+        brief: Whether to omit the details that only ``--verbose`` shows, such as the checks that have passed.
+    """
+    rows = _metric_rows(result, summary, plan, brief)
     finished = summary.latest(FinishedPayload)
     collapse = finished.get("collapse") if finished else ""
     if collapse:
@@ -537,25 +573,23 @@ def closing_summary(result: Mapping[str, Any], summary: Summary, plan: Plan) -> 
     if participation := summary.latest(ParticipationPayload):
         counts = [f"{name} {count} of {result['steps']}" for name, count in participation["updates"].items()]
         rows.append(("updates used", sanitize(" · ".join(counts))))
-    rows += _speed(result)
-    rows += _worker_rows(summary, plan)
-    rows += _finding_rows(result)
-    rows += [
-        ("checkpoints", _checkpoints(summary)),
-        ("run folder", Text(result["run_dir"], "bold")),
-        ("next", Text(_next_commands(result, plan), "cyan")),
-    ]
-    if isinstance(result.get("fitted"), dict):  # the pattern may have changed since the plan
-        plan = replace(plan, pattern=result["fitted"].get("pattern", plan.pattern))
+    if result.get("resumed_at"):
+        seconds = format_seconds(number(result["whole_seconds"]))
+        rows.append(("whole run", f"{format_count(result['steps'])} steps in {seconds}"))
+    rows += _worker_rows(result, summary, plan, brief)
+    rows += _finding_rows(result, brief)
+    if summary.restarts or not brief:
+        rows.append(("checkpoints", _checkpoints(summary)))
+    rows += [("run folder", Text(result["run_dir"], "bold")), ("next", Text(_next_commands(result, plan), "cyan"))]
     is_done = _is_done(result, plan)
     outcome = "done" if is_done else f"stopped at step {result['steps']} of {plan.steps}"
     if collapse:
         outcome += ", but training collapsed"
     status = Text(outcome, "bold green" if is_done and not collapse else "bold yellow")
-    return Group(_title(plan, status, summary.resized_to), LabeledRows(rows))
+    return Group(Text(), Text.assemble(status, " · ", _speed(result)), LabeledRows(rows))
 
 
-def _metric_rows(result: Mapping[str, Any], summary: Summary, plan: Plan) -> Rows:
+def _metric_rows(result: Mapping[str, Any], summary: Summary, plan: Plan, brief: bool) -> Rows:
     """Return the summary rows for the validation metrics and the training loss."""
     loss = number(result["loss"])
     notes: Mapping[str, float] = result.get("notes") or {}
@@ -579,17 +613,23 @@ def _metric_rows(result: Mapping[str, Any], summary: Summary, plan: Plan) -> Row
         rows.append(("ended early", f"at step {result['steps']} of {plan.steps}: {result['ended_early']}"))
     if summary.has_loss:
         meaning = describe_mean(min(result["steps"], TRAIN_LOSS_STEPS))
-        rows.append(("train loss", CurvePlot(summary.curve.points, 3, number(result["train_loss"]), meaning)))
+        mean = number(result["train_loss"])
+        shown = f"{format_metric(mean)} ({meaning})" if brief else CurvePlot(summary.curve.points, 3, mean, meaning)
+        rows.append(("train loss", shown))
     return rows
 
 
-def _worker_rows(summary: Summary, plan: Plan) -> Rows:
+def _worker_rows(result: Mapping[str, Any], summary: Summary, plan: Plan, brief: bool) -> Rows:
     """Return the summary rows for what the workers measured, such as their time, traffic and memory."""
     rows: Rows = []
+    if summary.resized_to:
+        rows.append(("resized", f"ended with {counted(summary.resized_to, 'worker')}"))
     if summary.members:
-        rows += [("time", _shares_text(summary.total.shares)), ("sent", _sent(summary))]
-    if summary.memory:
-        rows.append(("memory", _memory(summary, plan)))
+        rows.append(("time", _shares_text(summary.total.shares)))
+    if summary.total.bytes_sent and not brief:
+        rows.append(("sent", _sent(summary)))
+    is_replanned = summary.resized_to or isinstance(result.get("fitted"), dict)
+    rows += _peak_memory(summary, [] if is_replanned else plan.members)
     if agreed := summary.latest(AgreedPayload):
         rows.append(("peers", _agreement(agreed)))
     if summary.balances:
@@ -597,18 +637,20 @@ def _worker_rows(summary: Summary, plan: Plan) -> Rows:
     return rows
 
 
-def _finding_rows(result: Mapping[str, Any]) -> Rows:
+def _finding_rows(result: Mapping[str, Any], brief: bool) -> Rows:
     """Return the summary rows for the run-time checks and the bottleneck."""
     rows: Rows = []
     if isinstance(result.get("fitted"), dict):
         rows.append(("fitted", Text.assemble("next time, start with ", (format_arguments(result["fitted"]), "bold"))))
-    if result.get("equivalence"):
+    if result.get("equivalence") and not brief:  # it was announced before the first step
         rows.append(("equivalence", result["equivalence"]))
     if verified := result.get(verified_key(result)):
-        rows.append(("verified", Text(describe_verified(verified), "bold yellow" if verified["differed"] else "")))
+        if not brief or verified["differed"] or verified["repaired"] or verified["not_checked"]:
+            outcomes = describe_verified({**verified, "checked": []} if brief else verified)
+            rows.append(("verified", Text(outcomes, "bold yellow" if verified["differed"] else "")))
         if lost := describe_not_restored(verified):
             rows.append(("not restored", Text(lost)))
-    if result.get("bottleneck"):
+    if result.get("bottleneck") and not result["bottleneck"].startswith(NO_DIAGNOSIS):
         rows.append(("bottleneck", Text(result["bottleneck"], "bold")))
     return rows
 
@@ -617,21 +659,15 @@ def _is_done(result: Mapping[str, Any], plan: Plan) -> bool:
     return bool(result["steps"] >= plan.steps or result.get("ended_early"))
 
 
-def _speed(result: Mapping[str, Any]) -> Rows:
-    """Return the summary rows for duration and throughput.
-
-    For a resumed run, the first row covers the whole run, and the throughput covers only the steps since the resume.
-    """
-    steps = result["steps"]
+def _speed(result: Mapping[str, Any]) -> str:
+    """Describe the duration and the throughput. For a resumed run, they cover only the steps since the resume."""
     begun = result.get("resumed_at") or 0
-    speed = f"{format_count(steps - begun)} steps in {format_seconds(result['seconds'])}"
+    steps = result["steps"] - begun
+    unit = "step" if steps == 1 else "steps"
+    speed = f"{format_count(steps)} {'more ' if begun else ''}{unit} in {format_seconds(result['seconds'])}"
     if result["examples_per_s"]:
         speed += f" · {format_count(result['examples_per_s'])} examples/s while training"
-    rows: Rows = [("throughput", speed)]
-    if begun:
-        duration = f"{format_count(steps)} steps in {format_seconds(number(result['whole_seconds']))}"
-        rows = [("whole run", duration), ("resumed", f"at step {begun:,}; since then:"), *rows]
-    return rows
+    return speed
 
 
 def _note(name: str, value: float, loss: float) -> str:
@@ -671,14 +707,22 @@ def _sent(summary: Summary) -> str:
     return f"{format_bytes(summary.total.bytes_sent)} total · {between} per process per step"
 
 
-def _memory(summary: Summary, plan: Plan) -> str:
-    """Describe the highest peak memory of any process, next to the plan's prediction for that process."""
-    highest, most = max(summary.memory.items(), key=lambda item: item[1])
-    predicted = next((sum(m.memory.values()) for m in plan.members if (m.role, m.member) == highest), 0)
-    text = f"{format_bytes(most)} peak per process during a step · {format_bytes(predicted)} predicted"
-    if len(summary.memory) > MANY_WORKERS:
-        text += f" · highest on {highest[0]} {highest[1]}"
-    return text
+def _peak_memory(summary: Summary, planned: list[MemberPlan]) -> Rows:
+    """Return each role's highest memory during a step, with the prediction in ``planned`` if that was far too low."""
+    predictions = {(m.role, m.member): sum(m.memory.values()) for m in planned}
+    by_number = sorted(summary.memory, key=lambda key: key[1])
+    rows: Rows = []
+    for role, members in _group_by(by_number, lambda key: key[0]).items():
+        highest = max(members, key=lambda key: summary.memory[key])
+        peak = summary.memory[highest]
+        text = f"{format_bytes(peak)} per {role}"
+        predicted = predictions.get(highest, peak)
+        if peak > max(MEMORY_MARGIN * predicted, predicted + MEMORY_MARGIN_BYTES):
+            text += f", but {format_bytes(predicted)} was predicted"
+        if len(members) > MANY_WORKERS:
+            text += f" · highest on {role} {highest[1]}"
+        rows.append(("peak memory", text))
+    return rows
 
 
 def _shares_of_batch(summary: Summary) -> str:
@@ -786,13 +830,11 @@ def _list(rows: Iterable[Mapping[str, Any]], flag: str) -> RenderableType:
 # -------------------------------------------------------------------------------------------------------------- helpers
 
 
-def _title(plan: Plan, right: Text, workers: int = 0) -> Text:
+def _title(plan: Plan) -> Text:
     counts = Counter(m.role for m in plan.members)
-    if workers:
-        counts["worker"] = workers
     processes = " + ".join(f"{n} {role}{'s' if n > 1 else ''}" for role, n in counts.items())
     return Text.assemble(
-        (plan.task, "bold"), " · ", (plan.pattern, "bold"), f" · {processes} · {plan.cluster} · ", right
+        (plan.task, "bold"), " · ", (plan.pattern, "bold"), f" · {processes} · {plan.cluster} · ", _tier(plan.tier)
     )
 
 
