@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Literal
 
 from weft.errors import CheckpointError, DataError, Incompatible, WeftError
+from weft.utils.manual_pages import with_page
 
 Outcome = Literal["checked", "repaired", "differed", "not_checked", "not_restored"]
 EPOCH_STEPS = 32  # shorter epochs are not all checked
@@ -72,6 +73,11 @@ FATAL: Mapping[Check, type[WeftError]] = {
 }
 
 
+def check_warning(text: str) -> str:
+    """Return the warning for a check that has found ``text``."""
+    return with_page(text, "verification")
+
+
 class Verifier:
     """Acts on the outcomes of one process's checks.
 
@@ -92,7 +98,7 @@ class Verifier:
 
     def repaired(self, check: Check, text: str) -> None:
         """Record a mismatch that the caller has repaired. ``text`` says what differed and what was done."""
-        self._report(check, "repaired", text)
+        self._report(check, "repaired", check_warning(text))
 
     def reset(self, check: Check, names: str) -> None:
         """Record that a restore has lost ``names``. This gives no warning, because they may be caches or timers."""
@@ -102,7 +108,7 @@ class Verifier:
         """Stop the run if training would certainly be meaningless, and warn otherwise. ``text`` ends with a remedy."""
         if check in FATAL and is_certain:
             raise FATAL[check](text)
-        self._report(check, "differed", text)
+        self._report(check, "differed", check_warning(text))
 
     def _report(self, check: Check, outcome: Outcome, text: str) -> None:
         if (check, outcome) not in self._reported:

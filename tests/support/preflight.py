@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from tests.support.warning_rule import checked_warning
+
 import weft
 from weft.driver.request import make_config
 from weft.engine.pattern import Pattern
@@ -13,7 +15,10 @@ def facts_of(task, pattern=None, workers=2, batch=24, is_checked=False, **settin
     """Run the preflight in this process."""
     pattern = pattern or weft.AllReduce()
     config = make_config(task, pattern, "local", {}, {}, batch, workers, partition="shuffle", **settings)
-    return preflight(PreflightRequest(task, pattern, config, is_checked=is_checked))
+    facts = preflight(PreflightRequest(task, pattern, config, is_checked=is_checked))
+    for text in facts.warnings:
+        checked_warning(text)
+    return facts
 
 
 def prepare(task: weft.Task, pattern: Pattern, workers: int, batch: int = 24) -> None:

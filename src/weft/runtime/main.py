@@ -51,6 +51,7 @@ from weft.storage.bounded_json import decode_json
 from weft.storage.run_folder import CHECKPOINTS, DATA, RunFolder
 from weft.task import Task
 from weft.task_support.members import double_call_warning, watching_after_update
+from weft.utils.manual_pages import with_page
 from weft.utils.run_record import plain_value
 from weft.utils.status import status_to
 
@@ -341,7 +342,7 @@ def warning_of_own_calls(task: Task, hooks: list[str], reporter: Reporter) -> co
     def warn(hook: str) -> None:
         if hook in unreported:
             unreported.remove(hook)
-            reporter.send("warning", text=double_call_warning(task, hook), once=True)
+            reporter.send("warning", text=with_page(double_call_warning(task, hook), "recipes"), once=True)
 
     return watching_after_update(task, warn)
 

@@ -33,6 +33,7 @@ from weft.task import Parameters, Task
 from weft.task_support.progress import set_progress
 from weft.tasks.identity import identity_of
 from weft.utils.digests import hex_digest
+from weft.utils.manual_pages import with_page
 
 
 def make_model(task: Task, seed: int, dtype: str) -> nn.Module:
@@ -128,7 +129,7 @@ def facts_without_data(task: Task, pattern: DeployedFederated, config: Config) -
         schedule_metric=monitored_metric(task, mode, goals),
         notes={},
         learning_rate=rates,
-        warnings=[warning] if warning else [],
+        warnings=[with_page(warning, "recipes")] if warning else [],
         record=record_hyperparameters(optimizer, schedule),
         device="cpu",
         why_device="the server only aggregates",

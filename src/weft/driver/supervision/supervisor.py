@@ -36,7 +36,7 @@ from weft.resilience.inventory import stored_best
 from weft.resilience.scoreboard import Scores
 from weft.storage.run_folder import RESULT, RunFolder
 from weft.user_code.pinned_sources import read_pattern_sources
-from weft.verification import Check, Verifier
+from weft.verification import Check, Verifier, check_warning
 
 
 def supervise(
@@ -139,7 +139,7 @@ def log_preflight_checks(prepared: Prepared, log: RunLog) -> None:
     verifier = Verifier(log.emit)
     if prepared.facts.is_divisible:
         verifier.passed(Check.DIVIDED_BATCH)
-    elif prepared.facts.about_loss in prepared.warnings:  # the log does not repeat that warning
+    elif check_warning(prepared.facts.about_loss) in prepared.warnings:  # the log does not repeat that warning
         verifier.mismatch(Check.DIVIDED_BATCH, prepared.facts.about_loss)
     for name, why in prepared.facts.unchecked.items():
         verifier.skipped(Check(name), why)

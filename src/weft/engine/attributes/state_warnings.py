@@ -77,5 +77,5 @@ def changed_keys_warning(names: Sequence[str]) -> str:
     return (
         f"Training has added, removed or reshaped {abbreviate_names(names)}. A restart, a resume and result.model() "
         "load the checkpoint into a new model, and fail if its tensors differ. Create them in model() in their final "
-        "form. For a layer that is pruned later, call torch.nn.utils.prune.identity there."
+        "form, with torch.nn.utils.prune.identity for a layer that is pruned later."
     )

@@ -97,8 +97,8 @@ class ReplicaComparison:
 
 def describe_mismatch(names: list[str], step: int) -> str:
     return (
-        f"After step {step}, the workers have different values in {abbreviate_names(names)}. They therefore train "
-        "different models, of which only one is saved. Whatever after_update or loss writes there must be the same on "
-        "all workers. For a statistic of the batch, use weft.gather in loss, or write it to a floating-point buffer in "
+        f"After step {step}, the workers have different values in {abbreviate_names(names)}, so they train different "
+        "models, of which only one is saved. Whatever after_update or loss writes there must be the same on all "
+        "workers. For a statistic of the batch, use weft.gather in loss, or write it to a floating-point buffer in "
         "the forward pass, which Weft averages before after_update."
     )

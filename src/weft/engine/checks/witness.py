@@ -212,9 +212,9 @@ def report_difference(verifier: Verifier, before: Witness, now: Witness, allowan
         return
     verifier.mismatch(
         Check.WITNESS_LOSS,
-        f"{finding}, so the result may differ from an undisturbed run. That exceeds the measured effect of rounding. "
-        "Check whether the loss reads something that the checkpoint does not hold, such as a global variable, a file "
-        "or a non-persistent buffer. Keep what training changes in a buffer of the model or in the task's state_dict.",
+        f"{finding}, so the result may differ from an undisturbed run. Rounding does not explain that, so the loss "
+        "may read something that the checkpoint does not hold, such as a global variable, a file or a non-persistent "
+        "buffer. Keep what training changes in a buffer of the model or in the task's state_dict.",
     )
 
 

@@ -36,6 +36,7 @@ from weft.engine.feed.loading.streams import StreamReader
 from weft.engine.feed.stream_ties import tie_to_task
 from weft.errors import DataError
 from weft.task import Task
+from weft.utils.manual_pages import with_page
 
 #: Limits for a validation stream, which is read into memory.
 MAX_VALIDATION_EXAMPLES = 200_000
@@ -318,9 +319,9 @@ def as_indexable(dataset: Any, index: Index | None, warn: Warn = warnings.warn) 
     return dataset
 
 
-def report_once(ctx: Context, text: str) -> None:
+def report_once(ctx: Context, text: str, page: str = "data") -> None:
     """Send a warning to the run's output, unless any process of the run has already sent it."""
-    ctx.emit("warning", text=text, once=True)
+    ctx.emit("warning", text=with_page(text, page), once=True)
 
 
 def read_validation_stream(dataset: Any, seed: int) -> Any:
@@ -358,6 +359,7 @@ def divides_stream(stream: Any, ctx: Context) -> bool:
             ctx,
             f"The stream's stage {stage} may yield other examples if it is applied to each shard, as --partition "
             f"{DIVIDED} does. {outcome}",
+            page="streams",
         )
     return is_divided
 

@@ -45,6 +45,7 @@ from weft.engine.pattern import Pattern
 from weft.errors import ConfigError, DataError, Incompatible, TaskError
 from weft.task import Task
 from weft.task_support.progress import LENGTH_FIELDS, read_fields
+from weft.utils.manual_pages import with_page
 
 ASSIGNMENT_BYTES = 24  # the least memory per example while the examples are assigned to their owners
 INFERRED_TYPES = (
@@ -271,6 +272,7 @@ def drop_small_clients(data: Data, task: Task, config: Config, pattern: Pattern,
     if pattern.workload.has_private_data:  # do not name them
         warning = "Clients with a single example are excluded, because BatchNorm cannot normalize it. Use GroupNorm."
     clients, judged = count_clients(data.train, data.test, task, config, pattern.workload.num_clients, least)
+    warning = with_page(warning, "federated")
     return data._replace(clients=clients, evaluated_clients=judged, warnings=[*data.warnings, warning])
 
 

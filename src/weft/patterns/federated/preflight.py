@@ -21,6 +21,8 @@ from weft.patterns.federated.pattern import MIN_VECTORIZED_CLIENTS, Federated
 from weft.patterns.federated.privacy_plan import plan_noise
 from weft.task import Task
 from weft.task_support.progress import read_fields
+from weft.utils.manual_pages import with_page
+from weft.verification import check_warning
 
 UNEQUAL_WEIGHTS = (
     "The task's loss is not a plain mean over the examples of a batch. Run the task without privacy on public data to "
@@ -82,9 +84,10 @@ def check_same_momentum(tried: TriedTask) -> None:
 
 def redacted(pattern: Federated, task: Task, facts: Facts) -> Facts:
     """Return ``facts`` without the details that would reveal private data, and with the warnings for privacy."""
-    warnings = [UNEQUAL_WEIGHTS if text == facts.about_loss else text for text in facts.warnings]  # it quotes data
+    about_loss = check_warning(facts.about_loss)  # it quotes data
+    warnings = [with_page(UNEQUAL_WEIGHTS, "privacy") if text == about_loss else text for text in facts.warnings]
     if pattern.privacy.level == "example" and type(task).num_examples is not Task.num_examples:
-        warnings.append(IGNORED_WEIGHTS)
+        warnings.append(with_page(IGNORED_WEIGHTS, "privacy"))
     facts = replace(facts, notes={}, warnings=warnings)  # the notes are computed from the data
     # The exact size would reveal the length of the longest example in the trial batch.
     return replace(facts, activation_bytes=2 ** facts.activation_bytes.bit_length() // 2)

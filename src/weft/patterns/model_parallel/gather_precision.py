@@ -19,6 +19,7 @@ from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.tried_task import TriedTask
 from weft.engine.side_effects import preserve_model_state
 from weft.patterns.model_parallel.parameter_checks import check_results
+from weft.utils.manual_pages import with_page
 from weft.utils.tracebacks import one_line
 
 
@@ -70,10 +71,11 @@ def with_half_gathers(
                 if reshards:  # the backward pass now reads the parameters instead of autocast's copies
                     check_results(tried.task, model, loss)
     except Exception as error:
-        facts.warnings.append(
+        text = (
             f"Parameters are gathered in float32, which doubles that traffic, because a trial with {dtype_name} failed "
             f"({one_line(error)}). The result is not affected."
         )
+        facts.warnings.append(with_page(text, "mixed_precision"))
         return facts
     return replace(
         facts,

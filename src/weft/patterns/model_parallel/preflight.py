@@ -42,6 +42,7 @@ from weft.patterns.model_parallel.tensor.external_kernels import guard_addresses
 from weft.patterns.model_parallel.tensor.partition_plan import SequenceParallelRequest
 from weft.patterns.model_parallel.tensor.partition_plan import learn as learn_tensor
 from weft.patterns.model_parallel.trial_model import SplitModelBuilder
+from weft.utils.manual_pages import with_page
 
 model_builder = SplitModelBuilder
 
@@ -209,8 +210,9 @@ def plan_pipeline(
         known = replace(known, unsplit=f"with {options[0]}=true, each part would repeat the work of a whole block")
     eager = [item.name for item in known.items if kind_of(item.name) in known.flow.opened]
     if pattern.compile and eager:
-        facts.warnings.append(
+        text = (
             f"compile=true does not apply to {summarize_names(eager)}, because a pipeline must follow the tensors "
             "that leave these blocks through hooks or attributes. To compile them, use --pattern sharded."
         )
+        facts.warnings.append(with_page(text, "memory"))
     return learn_chunks(task, model, tried.batch(examples), known, chunks)

@@ -71,7 +71,7 @@ class BatchComparison:
         else:
             text += " Loading may depend on the process, or on a file or value that changes during training."
             if earlier > 0:
-                text += f" The {earlier} batches before it were not compared. Use --loaders 0 to rule out old ones."
+                text += f" The {earlier} batches before it were not compared, so use --loaders 0 to rule out old ones."
         self.verifier.repaired(Check.LOADER_BATCHES, text)
         return False
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import suppress
 
 import numpy as np
@@ -15,11 +16,14 @@ from weft.engine.preflight.division.examples import Division, has_rows
 from weft.engine.preflight.division.passes import Comparison, Passes
 from weft.engine.preflight.outcome import Cause, Failed
 from weft.engine.preflight.trial_state import Trial
+from weft.utils.manual_pages import with_page
 
 TOLERANCE = 0.01  # of a part's share in a mean
-COUPLED = "Each worker and micro-batch computes it on its own part of the batch, so the result depends on their number."
-SUM_OF_MEANS = (
-    "If the loss adds several terms, divide each by the number of examples (reduction='sum', then / len(targets))"
+#: A finding with this clause has two sentences, so that ``coupling_warning`` can add a third.
+COUPLED = "so the result depends on the number of workers and micro-batches"
+UNDIVIDED_PIPELINE = (
+    "The pipeline does not divide batches into micro-batches, so its stages wait for each other. Confirm this with "
+    "-o microbatches=1, or choose a higher number, which is faster but changes the loss."
 )
 
 
@@ -31,8 +35,7 @@ def of_loss(passes: Passes, division: Division, found: Comparison, rounding: flo
     with suppress(Exception):  # the difference stands, even if a test of its cause breaks
         if depends_on_padding(passes, division, found, rounding):
             return Failed(
-                f"{name}.loss depends on the padding, so it changes with the longest example in a batch. {COUPLED} "
-                "Mask the padding in the model and in the loss.",
+                f"{name}.loss depends on the padding, {COUPLED}. Mask the padding in the model and in the loss.",
                 Cause.COUPLING,
             )
     with suppress(Exception):
@@ -105,10 +108,10 @@ def wrong_weights(passes: Passes, division: Division, found: Comparison, roundin
     if not (min(of_first, of_second) > 0 and abs(predicted - both) <= min(rounding, abs(found.error) / 10)):
         return None
     return Failed(
-        f"{name}.loss is a mean, but not over examples. A batch of {len(first)} counts {ratio:.3g} times as much in it "
-        f"as another batch of {len(second)}, but num_examples gives a ratio of {declared:.3g}. Workers and "
-        "micro-batches are weighted by num_examples. Define num_examples(self, batch) to return the count that the "
-        "loss averages over (non-padding tokens, nodes, or the sum of weights)."
+        f"{name}.loss is a mean, but not over examples. A batch of {len(first)} counts {ratio:.3g} times as much in "
+        f"it as another batch of {len(second)}, but Weft weights them by num_examples, which gives a ratio of "
+        f"{declared:.3g}. Define num_examples(self, batch) to return the count that the loss averages over "
+        "(non-padding tokens, nodes, or the sum of weights)."
     )
 
 
@@ -119,26 +122,26 @@ def weight_ratio(one: float, other: float, mean: float) -> float:
 
 def coupling(name: str, found: Comparison) -> Failed:
     return Failed(
-        f"{name}.loss depends on which examples are together in a batch. It is {found.whole.loss:.6g} for a small "
-        f"batch, but {found.mean_loss:.6g} on average for its two parts. {COUPLED} {SUM_OF_MEANS}. If it compares "
-        "examples with each other, a larger --batch gives each part more of them.",
+        f"{name}.loss depends on which examples are together in a batch ({found.whole.loss:.6g} for a small batch, "
+        f"but {found.mean_loss:.6g} on average for its two parts), {COUPLED}. If the loss adds several terms, sum "
+        "them over the batch and divide each by the number of examples.",
         Cause.COUPLING,
     )
 
 
 def undefined(name: str, size: int) -> Failed:
     return Failed(
-        f"{name}.loss is finite for a small batch, but not for {size} of its examples. {COUPLED} Define "
-        "num_examples(self, batch) to return the count that the loss averages over, so that Weft skips a part that has "
-        "no targets.",
+        f"{name}.loss is finite for a small batch, but not for {size} of its examples, {COUPLED}. Define "
+        "num_examples(self, batch) to return the count that the loss averages over, so that Weft skips a part that "
+        "has no targets.",
         Cause.COUPLING,
     )
 
 
 def class_weights(name: str) -> Failed:
     return Failed(
-        f"{name}.loss has a class-weighted mean, which divides by the sum of the weights in a batch. But workers and "
-        "micro-batches are weighted by their number of examples. If that is the loss's only term, define "
+        f"{name}.loss has a class-weighted mean, which divides by the sum of the weights in a batch, but Weft weights "
+        "workers and micro-batches by their number of examples. If that is the loss's only term, define "
         "num_examples(self, batch) to return that sum (float(weight[targets].sum())). Otherwise, divide each term by "
         "the number of examples (reduction='sum', then / len(targets)), or accept the difference, which DDP has too."
     )
@@ -149,15 +152,14 @@ def of_gradient(name: str, routers: list[str]) -> Failed:
     if routers:
         return Failed(
             f"The gradients of the router weights {summarize_names(routers)} depend on which examples are together in "
-            f"a batch. This happens when {name}.loss includes the auxiliary load-balancing loss of a mixture of "
-            f"experts. {COUPLED} Larger micro-batches reduce the difference, and turning off the auxiliary loss "
-            "removes it.",
+            f"a batch, {COUPLED}. Use larger micro-batches to reduce the difference, or remove the auxiliary "
+            f"load-balancing loss from {name}.loss.",
             Cause.ROUTERS,
         )
     return Failed(
-        f"The gradient of {name}.loss on a full batch is not the mean of its parts' gradients, although the losses "
-        f"agree. Look for a detached value that is computed from the whole batch. {COUPLED} If the loss is a mean over "
-        "tokens or pixels, define num_examples(self, batch) to return their count.",
+        f"The gradient of {name}.loss on a full batch is not the mean of its parts' gradients, {COUPLED}. Look for a "
+        "detached value that is computed from the whole batch, or define num_examples(self, batch) if the loss is a "
+        "mean over tokens or pixels.",
         Cause.COUPLING,
     )
 
@@ -165,23 +167,20 @@ def of_gradient(name: str, routers: list[str]) -> Failed:
 def coupling_warning(about_loss: str, name: str, workload: Workload[Pattern], config: Config) -> str:
     """Add the remedy for this run to ``about_loss``. Return "" if the user's options keep each batch together."""
     flags = workload.whole_batch_flags(config.workers)
-    chooses_microbatches = workload.chooses_microbatches(config.workers)
-    sentences = [about_loss]
     if flags:
-        sentences.append(f"To match a single process, use {' and '.join(flags)}.")
-    elif chooses_microbatches:
-        sentences = [f"{name}.loss depends on which examples are together in a batch."]
-    elif not workload.is_federated:
-        return ""
-    if workload.num_local_batches(config.workers) > 1:
-        sentences.append("On several workers, --pattern tensor and --pattern pipeline keep a batch together.")
-        if not workload.is_federated:
-            sentences.append("Under allreduce and sharded, weft.gather(tensor) gives the loss the rows of all workers.")
-    if chooses_microbatches:
-        sentences.append(
-            "The pipeline does not divide batches into micro-batches, so its stages wait for each other. To confirm "
-            "this, use -o microbatches=1. A higher number is faster, but changes the loss."
-        )
+        remedy = f"To match a single process, use {' and '.join(flags)}"
+        if workload.num_local_batches(config.workers) > 1 and not workload.is_federated:
+            remedy += ", or keep each batch together with weft.gather, --pattern tensor or --pattern pipeline"
+        return f"{about_loss} {remedy}."
+    if workload.chooses_microbatches(config.workers):
+        return f"{name}.loss depends on which examples are together in a batch. {UNDIVIDED_PIPELINE}"
+    return about_loss if workload.is_federated else ""
+
+
+def slowdown_warnings(workload: Workload[Pattern], config: Config) -> Iterator[str]:
+    """Yield a warning for each speedup that a coupled loss rules out, unless ``coupling_warning`` names it."""
+    if workload.chooses_microbatches(config.workers) and workload.whole_batch_flags(config.workers):
+        yield with_page(UNDIVIDED_PIPELINE, "pipeline")
     if config.balance == "auto":
-        sentences.append("--balance auto keeps the local batches equal, because a smaller one would change the loss.")
-    return " ".join(sentences)
+        text = "--balance auto keeps the local batches equal, because a smaller one would change the loss."
+        yield with_page(text, "allreduce")

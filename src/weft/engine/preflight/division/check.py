@@ -111,7 +111,8 @@ class DivisionCheck:
             with at_later_step(trial.task, trial.model, trial.progress_of(step)):
                 outcome = self._check_step()
             if isinstance(outcome, Failed):
-                outcome = replace(outcome, finding=f"{outcome.finding} Weft found this at progress.step = {step}.")
+                what, _, rest = outcome.finding.partition(". ")
+                outcome = replace(outcome, finding=f"{what} (found at progress.step = {step}). {rest}")
             yield outcome
 
     def _check_step(self) -> Outcome:

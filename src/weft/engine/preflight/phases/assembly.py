@@ -20,6 +20,7 @@ from weft.engine.preflight.probes.grouping import has_batch_norm
 from weft.engine.preflight.trial_state import Trial
 from weft.machine.linux import processor_name
 from weft.task import Parameters
+from weft.utils.manual_pages import with_page
 
 
 def assemble_facts(
@@ -148,7 +149,7 @@ def add_learning_rate(trial: Trial, setup: OptimizerSetup, facts: Facts) -> Fact
     length = final_length(trial, facts)
     text, warning = forecast_rates(trial.task, Parameters(trial.params), length, trial.schedule, setup.largest_lr)
     if warning:
-        facts.warnings.append(warning)
+        facts.warnings.append(with_page(warning, "recipes"))
     return replace(facts, learning_rate=text)
 
 

@@ -7,14 +7,15 @@ from typing import NamedTuple
 import torch
 
 from weft.engine.inspection.fingerprints import fingerprint
-from weft.engine.preflight.division.causes import coupling_warning
+from weft.engine.preflight.division.causes import coupling_warning, slowdown_warnings
 from weft.engine.preflight.outcome import PASSED, finding_of, shows_coupling
 from weft.engine.preflight.phases.checks import WORKER_CHECKS, CheckRunner, DividedBatch
 from weft.engine.preflight.probes.batches import min_batch_size
 from weft.engine.preflight.trial_state import Trial
 from weft.task_support.progress import read_fields
+from weft.utils.manual_pages import with_page
 from weft.utils.run_origin import ProbeResults
-from weft.verification import Check
+from weft.verification import Check, check_warning
 from weft.version import __version__
 
 
@@ -34,9 +35,11 @@ def check_batch_division(runner: CheckRunner) -> DivisionFindings:
     torch.set_num_threads(trial.threads.timed)
 
     about_loss = probes.about_loss
+    slowdowns: list[str] = []
     if probes.couples_examples and not runner.is_grouped:
         about_loss = coupling_warning(about_loss, trial.name, trial.pattern.workload, trial.config)
-    warnings = [about_loss] if about_loss and runner.is_thorough else []
+        slowdowns += slowdown_warnings(trial.pattern.workload, trial.config)
+    warnings = [check_warning(about_loss), *slowdowns] if about_loss and runner.is_thorough else []
     warnings += probes.warnings
     min_batch = trial.min_batch or probes.least_examples
     if min_batch > 1:
@@ -103,4 +106,4 @@ def batch_norm_warnings(trial: Trial, min_batch: int) -> list[str]:
             f"normalize. They compute it together with a second example. Use --batch {min_batch * max_workers} or more "
             "to avoid that."
         )
-    return warnings
+    return [with_page(text, "allreduce") for text in warnings]

@@ -35,6 +35,7 @@ from weft.engine.preflight.probes.written_parameters import probe_parameter_writ
 from weft.engine.preflight.trial_state import Trial
 from weft.engine.preflight.trial_step import probe_repeated_writes
 from weft.engine.step_options import validation_batch_size
+from weft.utils.manual_pages import with_page
 from weft.verification import Check as Name
 
 
@@ -42,6 +43,7 @@ class Check(ABC):
     """A question about a task that has passed its trial step."""
 
     name: Name  # under which the result reports it
+    page = "verification"  # of the manual, which its warning names
 
     def applies(self, trial: Trial, runner: CheckRunner) -> bool:
         """Return True if this run needs the answer."""
@@ -90,7 +92,7 @@ class CheckRunner:
                 outcome = attempt(partial(check.run, self.trial, self), self.trial.is_private)
                 self.outcomes[check.name] = outcome
                 if isinstance(outcome, Failed):
-                    findings.append(outcome.finding)
+                    findings.append(with_page(outcome.finding, check.page))
         return findings
 
     def unchecked(self) -> dict[str, str]:
@@ -130,6 +132,7 @@ class MetricSums(Check):
     """The workers' metrics can be combined."""
 
     name = Name.METRIC_SUMS
+    page = "metrics"
 
     def applies(self, trial: Trial, runner: CheckRunner) -> bool:
         return runner.is_thorough and not trial.is_single and not trial.gathers
@@ -217,6 +220,7 @@ class StateLoading(Check):
     """The model can load its own state."""
 
     name = Name.STATE_LOADING
+    page = "resume"
 
     def run(self, trial: Trial, runner: CheckRunner) -> Outcome:
         return probe_state_loading(trial.model, trial.name, trial.device)

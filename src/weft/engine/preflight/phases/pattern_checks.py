@@ -13,6 +13,7 @@ from weft.engine.preflight.phases.checks import MICROBATCH_CHECKS, CheckRunner
 from weft.engine.preflight.step_cost import is_light
 from weft.engine.preflight.trial_state import Trial
 from weft.engine.preflight.tried_task import TriedTask
+from weft.utils.manual_pages import with_page
 
 
 def check_pattern(runner: CheckRunner, facts: Facts) -> Facts:
@@ -56,8 +57,9 @@ def check_schedule_metric(trial: Trial, facts: Facts) -> Facts:
     mode = trial.schedule.mode if isinstance(trial.schedule, ReduceLROnPlateau) else ""
     facts = replace(facts, schedule_metric=monitored_metric(task, mode, trial.pattern.metric_goals(facts)))
     if task.schedule_metric and not mode:
-        facts.warnings.append(
+        text = (
             f"schedule_metric={task.schedule_metric!r} has no effect, because the task's schedule() does not return a "
             "ReduceLROnPlateau."
         )
+        facts.warnings.append(with_page(text, "best_and_early"))
     return facts

@@ -45,6 +45,7 @@ from weft.machine.resource_limits import memory_limits
 from weft.task import Parameters, PerEpoch
 from weft.task_support.members import recording_sampler_calls, watching_after_update
 from weft.task_support.progress import set_progress
+from weft.utils.manual_pages import with_page
 from weft.utils.run_record import RunRecord, plain_value
 from weft.utils.status import report_status
 
@@ -144,7 +145,7 @@ def prepare_model(trial: Trial) -> ModelSetup:
         global_batch=global_batch,
         sharding=sharding,
         trainable_ratio=trial.abridgement.trainable_ratio,
-        warnings=[precision_warning, norm_warning],
+        warnings=[with_page(precision_warning, "data"), norm_warning],
     )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -31,6 +32,7 @@ from weft.errors import Incompatible
 from weft.machine.allocator import reuse_memory_between_steps
 from weft.machine.out_of_memory import begin_phase, in_phase
 from weft.machine.resource_limits import usable_cores
+from weft.utils.manual_pages import with_page
 from weft.utils.status import report_status
 
 
@@ -155,7 +157,8 @@ def try_loading(trial: Trial) -> None:
     if data.first is not None:
         data.notes.append(describe_stream(data.train, config, loading))
     if config.loaders and loading.why_in_worker:
-        data.warnings.append(f"--loaders {config.loaders} starts no processes, because {loading.why_in_worker}.")
+        text = f"--loaders {config.loaders} starts no processes, because {loading.why_in_worker}."
+        data.warnings.append(with_page(text, "loaders"))
     trial.loading = loading
 
 
@@ -164,15 +167,21 @@ def setup_warnings(trial: Trial, model_setup: ModelSetup) -> list[str]:
     model = trial.model
     name = trial.name
     autocast = trial.pattern.step_options.autocast_dtype
-    warnings = [
-        *model_setup.warnings,
-        *trial.hook_warnings,
-        trial.evaluation.warning,
-        *tested_name_warnings(trial.task),
-        eval_mode_warning(model, name),
-        gradient_hook_warning(model, name, trial.num_local_batches),
-        max_norm_warning(model, name, trial.num_local_batches),
-        *dict.fromkeys(trial.data.warnings),
-        *half_precision_warnings(name, trial.params, trial.step.backward_dtypes, autocast, trial.worker_device),
-    ]
-    return [text for text in warnings if text]
+    by_page: dict[str, Iterable[str]] = {
+        "recipes": [
+            *model_setup.warnings,
+            *trial.hook_warnings,
+            trial.evaluation.warning,
+            *tested_name_warnings(trial.task),
+        ],
+        "troubleshooting": [eval_mode_warning(model, name)],
+        "equivalence": [
+            gradient_hook_warning(model, name, trial.num_local_batches),
+            max_norm_warning(model, name, trial.num_local_batches),
+        ],
+        "data": dict.fromkeys(trial.data.warnings),
+        "mixed_precision": half_precision_warnings(
+            name, trial.params, trial.step.backward_dtypes, autocast, trial.worker_device
+        ),
+    }
+    return [with_page(text, page) for page, texts in by_page.items() for text in texts if text]

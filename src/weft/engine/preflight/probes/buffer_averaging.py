@@ -55,8 +55,8 @@ def probe_buffer_averaging(
         return PASSED if known == names else Inconclusive("a buffer depends on random numbers")
     return Failed(
         f"Training writes to buffer {describe_buffers(model, differing)} of {type(task).__name__}'s model. Workers "
-        "average their copies (or take the maximum of integers), which differs from a single process here. Averaging "
-        "suits a running mean, but not a sum, maximum or queue. Store a mean over the batch, or use --workers 1."
+        "average their copies (or take the maximum of integers), which differs from a single process here. Store a "
+        "mean over the batch instead of a sum, maximum or queue, or use --workers 1."
     )
 
 

@@ -34,6 +34,7 @@ from weft.engine.preflight.probes.batches import spread_indices
 from weft.engine.side_effects import preserve_model_state
 from weft.errors import Incompatible
 from weft.task import Task
+from weft.utils.manual_pages import with_page
 from weft.utils.tracebacks import one_line
 from weft.verification import Check
 
@@ -128,7 +129,7 @@ class GroupingProbe:
     def complete(self, facts: Facts) -> Facts:
         """Return ``facts`` with the grouping, or with the advice to use it. Raise Incompatible if it is not exact."""
         if self.warning:
-            return replace(facts, warnings=[*facts.warnings, self.warning])
+            return replace(facts, warnings=[*facts.warnings, with_page(self.warning, "lengths")])
         if self.grouping is None:
             return replace(facts, about_data=[*facts.about_data, *self._advice(facts)])
         if why := self._why_coupled(facts):

@@ -16,6 +16,7 @@ from torch import nn
 
 from weft.engine.preflight.outcome import PASSED, Failed, Inconclusive, Outcome
 from weft.errors import Incompatible
+from weft.utils.manual_pages import with_page
 
 FRAMEWORKS = {"torch", "transformers"}  # they ask for other reasons, such as logging
 NO_GROUP_ERROR = "Default process group has not been initialized"
@@ -63,11 +64,12 @@ def judge_with_group(layer: str, shares_batches: bool) -> Outcome:
     """Judge a layer that will find the group of a split model."""
     if not shares_batches:
         return Inconclusive(f"{layer} looks for torch.distributed, so it may synchronize its buffers itself")
-    return Failed(
+    text = (
         f"{layer} looks for torch.distributed, and finds a group in which several workers share each batch. A sum over "
         "that group counts examples repeatedly, and in a pipeline it waits for stages that never take part. Use "
         "--pattern sharded, where each worker has its own examples."
     )
+    return Failed(with_page(text, "recipes"))
 
 
 def judge_without_group(layer: str, averaging: Outcome, asks_in_training: bool) -> Outcome:
@@ -77,7 +79,8 @@ def judge_without_group(layer: str, averaging: Outcome, asks_in_training: bool) 
     differs = "differs" if isinstance(averaging, Failed) else "may differ"
     when = "under this pattern" if asks_in_training else "while the model is built"
     remedy = "Use --pattern sharded, which has such a group." if asks_in_training else KEEP_BATCHES
-    return Failed(
+    text = (
         f"{layer} looks for a process group of torch.distributed, but finds none {when}. Each worker therefore updates "
         f"the layer's buffers from its own examples, and their average {differs} from a single process. {remedy}"
     )
+    return Failed(with_page(text, "recipes"))

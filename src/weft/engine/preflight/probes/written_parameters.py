@@ -34,7 +34,7 @@ def probe_parameter_writes(task: Task, new_model: Callable[[], nn.Module], one: 
     if not differing:
         return PASSED if len(repeatable) == len(first) else Inconclusive("a parameter differs between equal calls")
     return Failed(
-        f"{type(task).__name__}.loss sets parameter {abbreviate_names(differing)} from the examples in its batch. Each "
-        "worker has different examples, so their models will differ. If this initializes a layer, run a batch "
-        "through it in model(). Otherwise use --workers 1."
+        f"{type(task).__name__}.loss sets parameter {abbreviate_names(differing)} from the examples in its batch, so "
+        "the workers' models will differ. If this initializes a layer, run a batch through it in model(). Otherwise "
+        "use --workers 1."
     )

@@ -31,6 +31,7 @@ from weft.scripts.recorder import describe_pattern
 from weft.scripts.request import has_settings
 from weft.scripts.spec import say
 from weft.user_code.patching import Patches
+from weft.utils.manual_pages import with_page
 from weft.utils.name_lists import abbreviate_names
 from weft.verification import Check, Verifier, is_due
 
@@ -371,6 +372,7 @@ class TrainingCall:
 
     def _differs(self, check: Check, why: str) -> None:
         text = f"The resumed run may differ from an uninterrupted one, because {why}."
+        text = with_page(text, "script_recovery")
         self._is_exact &= check is Check.OUTPUT_FILES
         self.verifier.mismatch(check, text)
         self.recorder.warn(text, on_any_rank=True)  # a result keeps only the first text of each check
