@@ -59,6 +59,7 @@ CASES: dict[str, tuple[list[MemberTotals], RunSetup, str, str]] = {
         r"95% of the time\.$",
     ),
     "threads take cores": (EVEN[:2], replace(HERE, threads=2), "compute", r"of the time\.$"),
+    "servers use the other cores": (EVEN[:2], replace(HERE, servers=2), "compute", r"of the time\.$"),
     "GPUs leave cores idle": (EVEN[:2], replace(HERE, transport="nccl"), "compute", r"of the time\.$"),
     "one worker among servers": (FAR[:1], replace(HERE, transport="shm", servers=4), "waiting", r"scheduled\.$"),
     "too many threads": (FAR[:1], replace(HERE, transport="shm", threads=4, servers=1), "waiting", "--threads 3 on"),

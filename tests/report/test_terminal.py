@@ -18,8 +18,8 @@ from weft.errors import ConfigError, Interrupted, MemberFailed, UnknownName
 from weft.events import Event, EventLog, read_events
 from weft.patterns.registry import PATTERNS
 from weft.plan import LinkPlan, MemberPlan
-from weft.report.run_state import SHARES
 from weft.report.run_display import RunDisplay
+from weft.report.run_state import SHARES
 from weft.report.summary import Summary
 from weft.report.terminal import (
     LINE_EVERY_S,

@@ -264,7 +264,7 @@ def _threads(shares: dict[str, float]) -> Diagnosis:
 
 
 def _compute(num_workers: int, setup: RunSetup, share: float) -> Diagnosis:
-    idle = setup.cores - num_workers * setup.threads
+    idle = setup.cores - num_workers * setup.threads - setup.servers
     remedy = ""
     if idle >= setup.threads and setup.transport != "nccl":
         verb = "is" if idle == 1 else "are"

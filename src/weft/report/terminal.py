@@ -309,7 +309,8 @@ class LiveView:
         s = self.summary
         sites = s.latest(SitesPayload)
         progress = (s.step, s.missing_workers, sites)
-        if (s.members or s.missing_workers or sites) and progress != self._printed_progress:
+        is_training = s.members and s.step != self.plan.steps
+        if (is_training or s.missing_workers or sites) and progress != self._printed_progress:
             self._printed_progress = progress
             self._print_plain(self._line())
 
