@@ -32,6 +32,7 @@ from weft.sites.site import TASK_FAILED, Site
 from weft.sites.site_file import SiteFile
 from weft.task import Task
 from weft.task_support.logged_values import PREFIX
+from weft.utils.manual_pages import with_page
 from weft.utils.safe_text import sanitize
 
 __all__ = ["client_app", "server_app"]
@@ -165,7 +166,7 @@ def _field(message: Message, key: str, kind: type) -> Any:
 
 
 def _warn(text: str) -> None:
-    log.warning(sanitize(text))
+    log.warning(sanitize(with_page(text, "flower")))
 
 
 class _Server:
@@ -268,7 +269,7 @@ class _Server:
                     why = federation.admit(name, answer)
                 if why:
                     self.rejected[node] = name
-                    _warn(f"Node {node} was not admitted as site {name[:100]!r}. {why}")
+                    _warn(f"Node {node} was not admitted as site {name[:100]!r}: {why}")
                 else:
                     self.nodes[name] = node
 

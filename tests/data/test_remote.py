@@ -114,7 +114,7 @@ def test_a_reader_reports_a_key_that_stays_expired(s3, renew_key, tmp_path, monk
     shards = Shards(f"{s3.url}/a/*")
     reader = Reader(shards, shards.scan(), lambda text: None)
     s3.valid_key = "none"
-    with pytest.raises(BucketError, match="Renew them"):
+    with pytest.raises(BucketError, match="renew them"):
         reader[0]
     renew_key()
     assert read_all(reader) == read_all(Reader(local, local.scan()))

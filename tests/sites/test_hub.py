@@ -83,7 +83,7 @@ def test_malformed_and_oversized_answers_are_dropped_and_the_others_count(served
     north.send(bytes(messages.size_limit(served.hub.federation.offer) + 1))
     send(west, Metrics({}))
     assert list(asked.result()) == ["west"]
-    assert "Dropped the answer of site east, which sent a malformed message." in served.texts
+    assert "Dropped the answer of site east, which sent a malformed message. (see docs/sites.md)" in served.texts
     assert any("site north, which sent a message of" in text for text in served.texts)
     assert "more than" in receive(north).error
 

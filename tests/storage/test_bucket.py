@@ -89,7 +89,7 @@ def test_a_request_waits_for_a_late_renewal(s3, renew_key, tmp_path, caplog):
     renewal.start()
     assert path.read_bytes() == b"1"
     renewal.join()
-    assert "Renew them" in caplog.text
+    assert "renew them" in caplog.text
     assert not path.expiry
 
 

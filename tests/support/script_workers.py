@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 import torch
 import torch._dynamo  # each optimizer imports it
+from tests.support.warning_rule import checked_warning
 
 import weft.scripts.api
 import weft.scripts.attached.sharded  # noqa: F401
@@ -55,7 +56,8 @@ def verdict_of(script: Callable[[], Any], folder: Path, workers: int = 2) -> str
 
 
 def warnings_in(folder: Path) -> list[str]:
-    return [event.values["text"] for event in read_events(folder / "run" / "events.jsonl") if event.kind == "warning"]
+    events = read_events(folder / "run" / "events.jsonl")
+    return [checked_warning(event.values["text"]) for event in events if event.kind == "warning"]
 
 
 def from_source(source: str) -> Callable[[], Any]:

@@ -22,6 +22,7 @@ from weft.job.spec import Job
 from weft.job.task_digest import version_of
 from weft.report.exporters import SilentObserver
 from weft.user_code.pinned_sources import read_run_sources
+from weft.utils.manual_pages import with_page
 
 REPEATS = 4  # a task with an unseeded generator may repeat its loss by chance
 
@@ -43,14 +44,14 @@ def check_joiner(session: Session, pipe: Pipe, place: Admission, job: Job, say: 
     except DataError as error:
         verdict = Verdict(error)
     except WeftError as error:  # the worker reports it too, unless only the preflight is affected
-        text = f"Host {platform.node()} did not complete its check."
-        verdict = Verdict(warning=f"{text} {error.message}", why_unchecked=text)
+        text = f"Host {platform.node()} did not complete its check"
+        verdict = Verdict(warning=f"{text}: {error.message}", why_unchecked=f"{text}.")
     if verdict.error is not None:
         send(exited={"code": 1, "error": to_wire(verdict.error)})
         raise verdict.error
     verdict.report(emit)
     if verdict.warning:
-        say(f"warning: {verdict.warning}")
+        say(with_page(f"warning: {verdict.warning}", "verification"))
 
 
 def _find_verdict(session: Session, place: Admission, job: Job) -> Verdict:

@@ -59,6 +59,7 @@ from weft.storage.bucket_run import holds_run, urls_of, working_folder
 from weft.storage.run_folder import DATA, ORIGIN, PLAN, RunFolder
 from weft.user_code.pinned_sources import read_run_sources
 from weft.utils.digests import hex_digest
+from weft.utils.manual_pages import with_page
 from weft.utils.run_origin import Launch, Origin, ProcessEnvironment
 from weft.utils.run_record import RunRecord
 from weft.utils.status import report_status
@@ -121,7 +122,7 @@ def open_job_folder(job: RepeatedCommand, session: Session, observer: Observer) 
     """Return the run folder, with the newest state that the job has on any of its hosts."""
 
     def warn(text: str) -> None:
-        observer.on_event(Event(kind="warning", role="driver", values={"text": text}))
+        observer.on_event(Event(kind="warning", role="driver", values={"text": with_page(text, "job_restarts")}))
 
     path, origin = job.find_folder()
     folder = RunFolder.open(path) if origin else RunFolder.create(path)
@@ -147,7 +148,7 @@ def continue_restarted_job(
             f"The run in {str(folder.location)!r} had already finished when its job was restarted. Its result was: "
             f"{figures}."
         )
-        observer.on_event(Event(kind="warning", role="driver", values={"text": text}))
+        observer.on_event(Event(kind="warning", role="driver", values={"text": with_page(text, "job_restarts")}))
         return result
     before = folder.config()
     machines = {name: getattr(config, name) for name in MACHINES} if folder.claims else {}

@@ -20,6 +20,7 @@ from weft.resilience.bucket_checkpoints import download_checkpoints
 from weft.resilience.inventory import abandon_later
 from weft.storage.bucket import Location
 from weft.storage.run_folder import CHECKPOINTS, RunFolder
+from weft.utils.manual_pages import with_page
 from weft.utils.name_lists import counted
 from weft.utils.run_origin import HASH_SEED, Sample, differing
 from weft.utils.status import report_status
@@ -62,7 +63,7 @@ def checkpoint_roots(folder: RunFolder, config: Config) -> list[Path]:
 
 
 def skipped_warning(reason: str) -> str:
-    return f"Skipped a checkpoint that cannot be loaded: {reason}"
+    return with_page(f"Skipped a checkpoint that cannot be loaded: {reason}", "resume")
 
 
 def find_checkpoint(session: Session, folder: RunFolder, config: Config, observer: Observer) -> NewestCheckpoint | None:
@@ -125,4 +126,5 @@ def changed_data_warning(then: Sequence[Sample], now: Sequence[Sample], cluster:
             "If words or labels are numbered in the order of a set, they differ in each Python process unless it is "
             f"started with {HASH_SEED}=0."
         )
-    return f"data() returns different examples than when the run started ({others} of {compared} compared). {why}"
+    text = f"data() returns different examples than when the run started ({others} of {compared} compared). {why}"
+    return with_page(text, "resume")

@@ -19,6 +19,7 @@ from weft.resilience.deletion import Incomplete, delete_checkpoint
 from weft.resilience.disk import writing
 from weft.storage.bucket import BucketPath
 from weft.storage.run_folder import INITIAL, RunFolder
+from weft.utils.manual_pages import with_page
 from weft.utils.status import report_status
 from weft.utils.urls import is_url
 
@@ -34,7 +35,8 @@ def find_parent(location: str, session: Session, observer: Observer) -> ParentCh
     report_status("Reading the initial weights")
     reply = call(session.local, observer, entry, {"location": location}, "while reading --init-from")
     for reason in reply["skipped"]:
-        observer.on_event(Event(kind="warning", role="driver", values={"text": f"--init-from skipped: {reason}"}))
+        text = f"--init-from skipped: {reason}"
+        observer.on_event(Event(kind="warning", role="driver", values={"text": with_page(text, "resume")}))
     return msgspec.convert(reply, ParentCheckpoint, strict=False)
 
 

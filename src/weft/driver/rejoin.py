@@ -20,6 +20,7 @@ from weft.storage.known_peers import known_peers
 from weft.storage.run_folder import RunFolder
 from weft.user_code.pinned_sources import read_run_sources
 from weft.utils.digests import hex_digest
+from weft.utils.manual_pages import with_page
 from weft.utils.shell_commands import weft_command
 
 if TYPE_CHECKING:
@@ -37,8 +38,8 @@ def rejoin(
         return None
 
     def warn(why: str) -> None:
-        text = f"This machine continues without its earlier peers. {why}"
-        observer.on_event(Event(kind="warning", role="driver", values={"text": text}))
+        text = f"This machine continues without its earlier peers: {why}"
+        observer.on_event(Event(kind="warning", role="driver", values={"text": with_page(text, "peers")}))
 
     def say(line: str) -> None:
         if not client.has_trained:  # from then on, the observer gets the run's events

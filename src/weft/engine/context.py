@@ -15,6 +15,7 @@ from weft.engine.facts import Facts
 from weft.engine.pattern import Pattern
 from weft.resilience.scoreboard import Scoreboard, Scores
 from weft.task_support.logged_values import TaskLog
+from weft.utils.manual_pages import with_page
 from weft.verification import Verifier
 
 if TYPE_CHECKING:
@@ -98,10 +99,8 @@ class Context:
         if self.config.max_workers:
             self.emit("quorum", present=present, needed=needed)
         if present < needed and not self.elastic.is_joiner:
-            self.emit(
-                "warning",
-                text=(f"Only {present} of the required {needed} workers are present. Waiting for others to join."),
-            )
+            text = f"Only {present} of the required {needed} workers are present. Waiting for others to join."
+            self.emit("warning", text=with_page(text, "faults"))
 
 
 @dataclass

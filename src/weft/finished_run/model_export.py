@@ -21,6 +21,7 @@ from weft.resilience.checkpoint import writing
 from weft.resilience.checkpoint.store import stored_model
 from weft.storage.atomic import temporary_path
 from weft.storage.run_folder import RunFolder
+from weft.utils.manual_pages import with_page
 from weft.version import __version__
 
 #: The default output of each format, in the run folder.
@@ -98,7 +99,12 @@ def export(
             writer = FolderWriter(path, metadata)
             writer.write(described_models(checkpoint), model)
             return Exported(
-                path, checkpoint.step, writer.num_tensors, writer.bytes, tuple(skipped), tuple(writer.warnings)
+                path,
+                checkpoint.step,
+                writer.num_tensors,
+                writer.bytes,
+                tuple(skipped),
+                tuple(with_page(text, "pretrained") for text in writer.warnings),
             )
         write_file(path, to, model, metadata)
     return Exported(path, checkpoint.step, len(model), path.stat().st_size, tuple(skipped))

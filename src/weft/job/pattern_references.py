@@ -21,6 +21,7 @@ from weft.settings.options import defaults_of
 from weft.storage.run_folder import RunFolder
 from weft.user_code.pinned_sources import INSTALLED
 from weft.utils.ast_parsing import thread_safe_parsing
+from weft.utils.manual_pages import with_page
 
 MAIN_GUARDS = ("__name__ == '__main__'", "'__main__' == __name__")
 
@@ -69,7 +70,7 @@ def as_built_in(pattern: Pattern, why: str) -> Pattern:
         raise ConfigError(why)
     if parent is not pattern:
         message = f"{why} Its parent {type(parent).__name__} runs instead, without the subclass's code."
-        warnings.warn(message, stacklevel=2)
+        warnings.warn(with_page(message, "add_a_pattern"), stacklevel=2)
     return parent
 
 

@@ -41,6 +41,7 @@ from weft.resilience.scoreboard import SCORES, Best, Scores
 from weft.runtime.reporter import Reporter
 from weft.storage.run_folder import CHECKPOINTS
 from weft.storage.stores import FileStore
+from weft.utils.manual_pages import with_page
 from weft.verification import Verifier
 
 Parts = Mapping[str, checkpoint.State]
@@ -179,7 +180,7 @@ class Saver:
                 saved = save_jointly(root, parts, link, known, self.writer, is_required)
         except CheckpointError as error:
             if not is_disk_error(error):
-                self.reporter.send("warning", text=error.message)
+                self.reporter.send("warning", text=with_page(error.message, "resume"))
                 raise
             if not self._has_warned:
                 self._warn(f"{error.message} Earlier checkpoints are intact.")
@@ -260,7 +261,7 @@ class Saver:
 
     def _warn(self, text: str) -> None:
         if self.reporter.leads:
-            self.reporter.send("warning", text=text)
+            self.reporter.send("warning", text=with_page(text, "faults"))
 
 
 @contextlib.contextmanager

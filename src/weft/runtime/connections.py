@@ -22,6 +22,7 @@ from weft.job.spec import Job
 from weft.resilience.failure_policy import Failure
 from weft.runtime.reporter import Reporter
 from weft.storage.run_folder import SPANS
+from weft.utils.manual_pages import with_page
 
 
 class Connections:
@@ -63,7 +64,11 @@ class Connections:
             clock = measure_clock(links[WORLD], device, local_clock())
             folder = Path(job.run_dir) / SPANS
             self.spans = Spans(
-                folder, handle.spec.role, self.rank, clock, lambda text: reporter.send("warning", text=text)
+                folder,
+                handle.spec.role,
+                self.rank,
+                clock,
+                lambda text: reporter.send("warning", text=with_page(text, "options")),
             )
             cleanup.callback(self.spans.close)
         if self.faults and self.endpoint is not None and not self.can_regroup:

@@ -29,6 +29,7 @@ from weft.resilience.checkpoint.store import stored_model
 from weft.resilience.checkpoint_files import folder_store
 from weft.resilience.checkpoint_folder import checked_manifest
 from weft.storage.bucket import BucketPath, Location
+from weft.utils.manual_pages import with_page
 from weft.utils.run_origin import changed_since
 from weft.utils.urls import is_url
 
@@ -175,7 +176,7 @@ def initial_weights(job: Job, rank: int, emit: Callable[..., None]) -> Mapping[s
     except (CheckpointError, BucketError):
         if not (job.resume_from or job.joins):  # otherwise, the model gets newer weights anyway
             raise
-        emit("warning", text=LOST_PARENT, once=True)
+        emit("warning", text=with_page(LOST_PARENT, "resume"), once=True)
         return None
     return stored_model(loaded)
 

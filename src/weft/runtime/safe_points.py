@@ -16,6 +16,7 @@ from weft.job.spec import Job
 from weft.machine.out_of_memory import in_phase
 from weft.resilience.scoreboard import Scoreboard, Scores, none_to_nan
 from weft.runtime.checkpointing import Saver
+from weft.utils.manual_pages import with_page
 
 
 def drive(points: Iterable[SafePoint], saver: Saver, link: Link, board: Scoreboard, spans: Spans | None = None) -> None:
@@ -175,7 +176,7 @@ class SafePointHandler:
             self.reporter.send("best", **msgspec.to_builtins(scores.best))
         elif keep is not None and is_final:
             text = f"There is no best checkpoint, because no monitored evaluation gave a finite {keep.metric}."
-            self.reporter.send("warning", text=text)
+            self.reporter.send("warning", text=with_page(text, "best_and_early"))
         if why_end:
             self.reporter.send("ended_early", reason=why_end)
 

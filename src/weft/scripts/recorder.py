@@ -33,13 +33,14 @@ from weft.scripts.script_log import Begin, ScriptLog, Warnings
 from weft.scripts.script_version import script_version
 from weft.scripts.spec import say
 from weft.storage.run_folder import RESULT, RunFolder
+from weft.utils.manual_pages import with_page
 
 PER_WORKER_EVENTS = ("started", "ticks", "usage", "warning", "verified")  # only worker 0 sends the other kinds
 TRACKER_VARIABLES = ("WANDB_", "MLFLOW_", "DATABRICKS_")
 NO_WARMUP = "The codec has no warm-up, because Weft does not know how many steps the script trains."
 LOCAL_COPIES = (
     "warning: Only the trained model is averaged. If the script keeps its own copy of the weights, such as a moving "
-    "average, that copy stays local and differs between the workers."
+    "average, that copy stays local and differs between the workers. (see docs/scripts.md)"
 )
 
 
@@ -56,6 +57,7 @@ class Recorder:
         #: True if the folder has checkpoints that the script has not loaded.
         self.holds_earlier = self.rank == 0 and bool(checkpoint.list_checkpoints(folder.checkpoints))
         self.has_plan = False
+        self.page = "scripts"  # of the manual, which warnings name by default
         self.from_step: int | None = None  # where an unmodified script resumes, if Weft knows that
         self._process = process
         self._send = process.send
@@ -137,11 +139,11 @@ class Recorder:
             event = Event(kind=kind, member=self.rank, step=self.step, values=values)
             self._send({"event": msgspec.to_builtins(event, enc_hook=str)})
 
-    def warn(self, text: str, about: str = "", on_any_rank: bool = False) -> None:
+    def warn(self, text: str, about: str = "", on_any_rank: bool = False, page: str = "") -> None:
         """Log a warning unless it was logged before. Warnings with the same nonempty ``about`` count as duplicates."""
         if (about or text) not in self._warned and (self.rank == 0 or on_any_rank):
             self._warned.add(about or text)
-            self.emit("warning", text=text, **{"once": True} if on_any_rank else {})
+            self.emit("warning", text=with_page(text, page or self.page), **{"once": True} if on_any_rank else {})
 
     def log(self, values: dict[str, float]) -> None:
         self.emit("log", **values)

@@ -29,6 +29,7 @@ from weft.report.trackers.settings import given_options
 from weft.scripts.request import SUPPORTED_OPTIONS
 from weft.scripts.spec import say
 from weft.storage.run_folder import ORIGIN, PLAN, RESULT, RunFolder
+from weft.utils.manual_pages import with_page
 from weft.utils.run_origin import Origin
 from weft.utils.run_record import CodeVersion, RunRecord
 
@@ -97,7 +98,7 @@ class ScriptLog(RunLog):
         if len(self._checksums) > KEPT_CHECKSUMS:
             del self._checksums[next(iter(self._checksums))]
         if not math.isclose(first, checksum, rel_tol=1e-6):
-            self.emit("warning", text=DIVERGED, once=True)
+            self.emit("warning", text=with_page(DIVERGED, "troubleshooting"), once=True)
 
     def hold_back(self) -> None:
         """Hold back events until the next ``Begin``, because the script is restarted."""

@@ -141,8 +141,8 @@ class Agreement:
             place = "a subclass of the task" if identity_of(self._task) else "the task"
             yield (
                 f"A private run does not compare these values, {condition}: {', '.join(names)}. Their digests could "
-                f"reveal records. If one is a label map that must be equal at all sites, declare it in {place} with "
-                "shared_attributes = weft.Shared('NAME'). Add those that hold records to local_attributes."
+                f"reveal records. Declare a label map that must be equal at all sites in {place} with "
+                "shared_attributes = weft.Shared('NAME'), and add values that hold records to local_attributes."
             )
 
     def _has_declared_part(self, path: str) -> bool:

@@ -14,6 +14,7 @@ from weft.comm.identity import Party
 from weft.errors import PeerLost
 from weft.sites.federation import Federation
 from weft.sites.messages import SMALL_BYTES, Answer, Done, Finish, Request, decode_answer, encode, size_limit
+from weft.utils.manual_pages import with_page
 
 POLL_S = 0.2
 NOT_LISTED = "Its key is no longer in the server's roster. Ask the server's operator."
@@ -121,7 +122,7 @@ class Hub:
 
         try:
             if late := self.wait_for(awaited, self.timeout_s, can_stop):
-                self.emit("warning", text=f"No answer from {', '.join(late)} in time (--deadline {self.timeout_s:g}).")
+                self._warn(f"No answer from {', '.join(late)} in time (--deadline {self.timeout_s:g}).")
         finally:
             self._requests = {}
         return self._answers
@@ -153,13 +154,16 @@ class Hub:
         self._show([])
         return names
 
+    def _warn(self, text: str) -> None:
+        self.emit("warning", text=with_page(text, "sites"))
+
     def drop_revoked(self) -> None:
         """Disconnect the sites whose key has expired or has been removed from the roster's folder."""
         for name, party in list(self.roster.items()):
             if not _is_listed(party):
                 del self.roster[name]
                 why = party.why_invalid or f"The key of {name} was removed from the roster."
-                self.emit("warning", text=f"{why} The run continues without that site.")
+                self._warn(f"{why} The run continues without that site.")
                 if (session := self.sessions.pop(name, None)) is not None:
                     session.outbox.put((None, Finish(why)))
 
@@ -178,7 +182,7 @@ class Hub:
 
         self.wait_for(awaited, timeout_s, can_stop=False)
         if missed := ", ".join(sorted(self._requests.keys() & self.roster.keys())):
-            self.emit("warning", text=f"The end of the run was not confirmed by {missed}. Tell their operators.")
+            self._warn(f"The end of the run was not confirmed by {missed}. Tell their operators.")
 
     def _handle_events(self, timeout_s: float) -> None:
         try:
@@ -201,10 +205,10 @@ class Hub:
         elif is_current:
             session.ticket = None
             if ticket is not self._ticket or self._requests.pop(name, None) is None:
-                self.emit("warning", text=f"Dropped a stale answer from site {name}, which arrived after the timeout.")
+                self._warn(f"Dropped a stale answer from site {name}, which arrived after the timeout.")
                 self._dispatch(session)
             elif isinstance(answer, str):
-                self.emit("warning", text=f"Dropped the answer of site {name}, which sent {answer}.")
+                self._warn(f"Dropped the answer of site {name}, which sent {answer}.")
             else:
                 self._answers[name] = answer
                 if isinstance(answer.body, Done):
@@ -218,7 +222,7 @@ class Hub:
             others = self.sessions.keys() - {name}
             why = f"It sent {answer}." if isinstance(answer, str) else self.federation.admit(name, answer, others)
         if why:
-            self.emit("warning", text=f"Site {name} was not admitted. {why}")
+            self._warn(f"Site {name} was not admitted: {why}")
             session.outbox.put((None, Finish(why)))
             return
         if (old := self.sessions.get(name)) is not None:

@@ -31,6 +31,7 @@ from weft.resilience.scoreboard import Scores
 from weft.sites import encodings, shared_attributes
 from weft.sites.federation import Federation
 from weft.sites.messages import Receipt
+from weft.utils.manual_pages import with_page
 from weft.verification import Check
 
 if TYPE_CHECKING:
@@ -57,7 +58,7 @@ def serve(ctx: Context) -> Iterator[SafePoint]:
         batch=config.batch,
         seed=config.seed,
         dtype=config.dtype,
-        warn=lambda text: ctx.emit("warning", text=text),
+        warn=lambda text: ctx.emit("warning", text=with_page(text, "sites")),
         quorum=pattern.sites.quorum,
         roster=roster,
         schedule_metric=ctx.facts.schedule_metric,
@@ -175,7 +176,7 @@ class ServedRun:
         text = f"Round {self.federation.round + 1} was abandoned: {why}."
         if self.failed == MAX_FAILED_ROUNDS and not self._is_out_of_budget():
             raise WeftError(f"{text} That is {self.failed} failures in a row. The warnings above name the sites.")
-        self.ctx.emit("warning", text=text)
+        self.ctx.emit("warning", text=with_page(text, "sites"))
         # Sites unmask a round for only one set of survivors, so repeating it may never succeed.
         is_last = self.federation.round + 1 == self.ctx.total_steps
         if self.pattern.secure and self.failed > 1 and not (is_last or self._is_out_of_budget()):

@@ -50,6 +50,7 @@ from weft.sites.site_state import DATA_SPLIT, SiteState, StoredReply
 from weft.sites.site_trainer import Refused, SiteTrainer
 from weft.sites.tensors import BadTensors
 from weft.storage.atomic import temporary_path
+from weft.utils.manual_pages import with_page
 
 TASK_FAILED = "The task failed at the site. The details stay there."
 
@@ -203,7 +204,7 @@ class Site:
                 "Earlier runs may have split the data differently, so records that they trained on may now be in the "
                 "exact validation metrics. Split by a stable property of each record, or share no metrics."
             )
-        self._notes = [*trainer.agreement.describe(), *(f"warning: {text}" for text in warnings)]
+        self._notes = [*trainer.agreement.describe(), *(with_page(f"warning: {text}", "sites") for text in warnings)]
         return trainer
 
     def _last_reply(self) -> StoredReply | None:

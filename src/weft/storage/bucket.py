@@ -148,8 +148,8 @@ class BucketPath:
                 _clients.pop((root, os.getpid()), None)
             if kind == "credentials" and root in _expiries:
                 _expiries[root] = text = (
-                    f"{text} The credentials have probably expired. Renew them on every host. "
-                    "If they are in environment variables, restart the command with the new ones."
+                    f"{text} The credentials have probably expired, so renew them on every host, and restart the "
+                    "command if they are in environment variables."
                 )
                 raise _Expired(text) from None
             raise BucketError(f"{text} Check the URL, the credentials and their permissions.") from None

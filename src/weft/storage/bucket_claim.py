@@ -19,6 +19,7 @@ from weft.errors import BucketError, BucketUnavailable, RunFolderError
 from weft.storage.bounded_json import decode_json
 from weft.storage.bucket import BucketPath
 from weft.utils.background import in_background
+from weft.utils.manual_pages import with_page
 
 logger = logging.getLogger(__name__)
 
@@ -72,7 +73,7 @@ def check_conditional_writes(url: BucketPath) -> None:
     if problem == "rejects":
         raise BucketError(text)
     if problem:  # a single launcher works there, and runs are stored there already
-        logger.warning(text)
+        logger.warning(with_page(text, "buckets"))
 
 
 class Claim:

@@ -231,7 +231,7 @@ def told(task: weft.Task, dtype: str = "float32", examples: int | None = None, *
     [
         (Disturbed, "depends on which examples are together"),
         (Balanced, "is not the mean of its parts' gradients"),
-        (Centred, "the result depends on their number"),
+        (Centred, "the result depends on the number of workers"),
     ],
 )
 def test_warns_if_gradients_cannot_be_averaged(task, said):

@@ -42,7 +42,7 @@ def load_kernels() -> Any:
     except Exception as error:  # for example, Numba raises AttributeError if it finds a folder named "coverage"
         warnings.warn(
             f"Cannot load the fused codec kernels ({error}), so compression uses slower torch code. Run "
-            f"`pip install --upgrade numba`, or set {SWITCH}=0 to silence this warning.",
+            f"`pip install --upgrade numba`, or set {SWITCH}=0 to silence this warning. (see docs/compression.md)",
             stacklevel=1,
         )
         return None

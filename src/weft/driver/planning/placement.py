@@ -10,6 +10,7 @@ from weft.engine.pattern import enumerate_processes
 from weft.errors import Incompatible
 from weft.patterns import registry
 from weft.report.formatting import format_members
+from weft.utils.manual_pages import with_page
 
 MAX_HOST_NOTES = 8
 
@@ -19,10 +20,11 @@ def without_late_hosts(config: Config, session: Session) -> tuple[Config, list[s
     while isinstance(session, AgentSession) and session.started_without and not session.hosts:
         smaller = largest_config(config, session.capacity)
         if smaller is not None:
-            return smaller, [
+            text = (
                 f"Starting with {smaller.workers} of {config.workers} workers, because {session.started_without} did "
                 "not join. The run grows when more hosts arrive. If they are up, check their --key and the network."
-            ]
+            )
+            return smaller, [with_page(text, "cluster")]
         session.wait_for_hosts(needed=session.capacity + 1)
     return config, []
 
@@ -58,4 +60,4 @@ def place_processes(config: Config, session: Session) -> tuple[list[str], list[s
             else "is neither encrypted nor authenticated (--insecure)"
         )
         notes.append(f"Traffic between hosts {safety}.")
-    return notes, warnings
+    return notes, [with_page(text, "cluster") for text in warnings]

@@ -39,6 +39,7 @@ from weft.resilience.disk import check_writable, free_bytes
 from weft.resilience.inventory import current_checkpoints
 from weft.storage.run_folder import RunFolder
 from weft.user_code.pinned_sources import read_pattern_sources
+from weft.utils.manual_pages import with_page
 from weft.utils.run_origin import ProbeResults
 
 
@@ -104,13 +105,12 @@ def prepare(
     changes = review(choices.resolved.facts, choices.total_steps) if review else None
     if changes:
         notes = [*notes, *changes.notes]
-        warnings += changes.warnings
+        warnings += [with_page(text, "resume") for text in changes.warnings]
     if parent:
         notes = [*notes, f"The model starts from the weights in {parent.path}, with a new optimizer and schedule."]
         if choices.resolved.pattern.workload.has_private_data:
-            warnings.append(
-                "Epsilon covers only this run, not the data that the weights of --init-from were trained on."
-            )
+            text = "Epsilon covers only this run, not the data that the weights of --init-from were trained on."
+            warnings.append(with_page(text, "privacy"))
     shown = observer.choices if isinstance(observer, Observers) else {}
     prepared = plan(choices, shown, notes, warnings=[*warnings, *late_warnings])
     if folder is not None:
@@ -183,7 +183,7 @@ def _disk_warnings(prepared: Prepared, folder: RunFolder) -> list[str]:
         f"{config.keep}, there are up to {count} during a save. Free disk space, lower --keep, or choose "
         "another --run-dir."
     )
-    return [text]
+    return [with_page(text, "runs")]
 
 
 def _report_plan(prepared: Prepared, observer: Observer, only_plan: bool) -> None:
@@ -205,9 +205,8 @@ def config_to_retry(
     decision = limit.decide(failure, 0, session, uses_gpus, largest)
     if decision.action == "end":
         raise error
-    observer.on_event(
-        Event(kind="warning", role="driver", values={"text": f"Repeating the preflight ({decision.reason})."})
-    )
+    text = f"Repeating the preflight ({decision.reason})."
+    observer.on_event(Event(kind="warning", role="driver", values={"text": with_page(text, "faults")}))
     return largest(session.capacity) or config
 
 
@@ -262,10 +261,11 @@ def plan(choices: Choices, shown: Mapping[str, str], notes: Sequence[str], warni
     if config.attackers:
         tolerated = pattern.recovery.byzantine_tolerance(config)
         if tolerated and config.attackers > tolerated:
-            warnings.append(
+            text = (
                 f"attackers={config.attackers} is more than the {tolerated} that the aggregation rule (-o combine=) "
                 "tolerates here, so training may fail. Raise combine.f, or give each worker more honest neighbors."
             )
+            warnings.append(with_page(text, "gossip"))
     warnings += pattern.resolver.warnings(facts, config)
     warnings += codec_warnings(pattern, facts, config, links)
     warnings += facts.warnings

@@ -36,6 +36,7 @@ from weft.job.measurements import (
     with_settled,
 )
 from weft.report.exporters import Observer
+from weft.utils.manual_pages import with_page
 
 MAX_TURNS = 16  # the maximum number of turns
 TURN_S = 0.2  # minimum duration of a candidate's turn; short steps are repeated to fill it
@@ -120,11 +121,11 @@ def decide(
                 continue
             if among == [0]:
                 raise
-            say(
-                "warning",
+            text = (
                 f"{resolved.pattern.placement.describe(contenders[among[0]])} is skipped, because its trial failed: "
-                f"{error}",
+                f"{error}"
             )
+            say("warning", with_page(text, "pipeline"))
             step_times = []
         timings |= zip(among, step_times, strict=False)
         longest = max(longest, time.monotonic() - begun)

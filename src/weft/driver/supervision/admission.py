@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from weft.engine.facts import DatasetFact, Facts
 from weft.errors import DataError, Incompatible, TaskError, WeftError
+from weft.utils.manual_pages import with_page
 from weft.utils.name_lists import abbreviate_names
 from weft.utils.run_origin import differing
 from weft.verification import Check, Verifier
@@ -37,7 +38,7 @@ class Verdict(NamedTuple):
     def report(self, emit: Callable[..., None]) -> None:
         """Emit the events for a machine that is admitted."""
         if self.warning:
-            emit("warning", text=self.warning, once=True)
+            emit("warning", text=with_page(self.warning, "verification"), once=True)
         if self.why_unchecked:
             Verifier(emit).skipped(Check.HOST_LOSSES, self.why_unchecked)
         else:
@@ -74,8 +75,8 @@ def compare(host: str, expected: Facts, found: Facts, noise: Noise, is_joiner: b
     code = ""
     if found.record.code.source_hash not in ("", expected.record.code.source_hash):
         code = (
-            f"Host {host} has other code than the run, in {found.record.code.file} or a module that it imports. "
-            "Use the same version on every machine."
+            f"Host {host} has other code than the run, in {found.record.code.file} or a module that it imports, "
+            "so use the same version on every machine."
         )
     if TRAINING in data:
         return Verdict(warning=code, why_unchecked="The training examples are random.")

@@ -47,6 +47,7 @@ from weft.report.run_log import RunLog
 from weft.resilience.failure_policy import Failure, RestartBudget
 from weft.storage.known_peers import known_peers, remember_peers
 from weft.storage.run_folder import RunFolder
+from weft.utils.manual_pages import with_page
 from weft.utils.shell_commands import weft_command
 from weft.verification import Check, Verifier
 
@@ -154,7 +155,9 @@ class Attempt:
         self.replay_shown_at = -math.inf
         self.watchdog = Watchdog(
             self.monitor,
-            warn=lambda hang: report_hang(hang, run.log, f"{hang.missing.message} It is still active, so Weft waits. "),
+            warn=lambda hang: report_hang(
+                hang, run.log, f"{hang.missing.message.removesuffix('.')}, but is still active, so Weft waits. "
+            ),
             setup_s=run.session.setup_s,
             is_elastic=any(link.frames for link in prepared.links),
         )
@@ -214,7 +217,7 @@ class Attempt:
                 if self.run.interrupts.signal not in (0, signal.SIGINT) and self.release_other_machines():
                     self.run.session.signal(LEAVE)  # only this machine is being shut down or preempted
                     text = f"Saving a checkpoint and leaving. {self.how_to_return}"
-                self.log.emit("warning", text=text)
+                self.log.emit("warning", text=with_page(text, "resume"))
             case Polled():
                 self.after_poll()
 
@@ -293,7 +296,7 @@ class Attempt:
                 f"{failure.role.capitalize()} {failure.member} {RestartBudget.TOO_OFTEN}. It is not restarted, and "
                 "training continues without it."
             )
-            self.log.emit("warning", text=text)
+            self.log.emit("warning", text=with_page(text, "faults"))
 
     def admit_joiners(self, addresses: dict[int, tuple[str, int]]) -> None:
         """Start accepting join requests, now that the processes have reported their addresses."""

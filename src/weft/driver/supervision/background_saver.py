@@ -35,6 +35,7 @@ from weft.resilience.intervals import DISK_WAITS, MIN_DISK_S, RETRY_S, backgroun
 from weft.resilience.inventory import abandon_later, current_checkpoints, is_best
 from weft.resilience.resumable import confirm_damage, resumable_manifest
 from weft.storage.run_folder import BOOKMARK, CHECKPOINTS, RESULT, TRACKERS, RunFolder
+from weft.utils.manual_pages import with_page
 from weft.verification import Verifier
 
 LAST_UPDATE_S = 20.0  # how long a run that has ended waits for its copy on another host
@@ -170,7 +171,8 @@ class BackgroundSaver(contextlib.ExitStack):
             if not has_warned:
                 has_warned = True
                 text = f"The model of {steps} exists only in memory."
-                self.log.emit("warning", text=f"{text} Waiting up to {wait_s:g} s for the disk. Free some space now.")
+                warning = f"{text} Waiting up to {wait_s:g} s for the disk. Free some space now."
+                self.log.emit("warning", text=with_page(warning, "faults"))
             self.log.on_idle()
             time.sleep(RETRY_S)
 
@@ -262,7 +264,7 @@ class BackgroundSaver(contextlib.ExitStack):
             self._error = ""
         except CheckpointError as error:
             if not self._error:
-                self.log.emit("warning", text=FolderCopy.warning.format(error.message))
+                self.log.emit("warning", text=with_page(FolderCopy.warning.format(error.message), "faults"))
             self._error = error.message
         if self.snapshots is not None:
             self.snapshots.is_disk_failing = bool(self._error)

@@ -21,6 +21,7 @@ from weft.storage.bucket_run import BucketFiles
 from weft.storage.run_folder import CHECKPOINTS, RunFolder
 from weft.storage.stores import FileStore
 from weft.utils.background import in_parallel
+from weft.utils.manual_pages import with_page
 from weft.utils.shell_commands import weft_command
 
 NOTICE_S = 5.0
@@ -29,7 +30,7 @@ NOTICE_S = 5.0
 class BucketCopy(BucketFiles, Destination):
     """A bucket, which gets the newest and the best checkpoint. If uploads are slower than saves, it skips some."""
 
-    warning = "{} Checkpoints stay on this machine, and Weft keeps trying."
+    warning = "{} Checkpoints stay on this machine, and Weft keeps trying. (see docs/buckets.md)"
     omitted = ()  # the bucket may be the only place that stores the run
 
     def __init__(self, folder: RunFolder, claim: Claim, keep: int, snapshots: Snapshots | None) -> None:
@@ -96,7 +97,7 @@ class BucketCopy(BucketFiles, Destination):
             if now - begun > NOTICE_S and not has_warned:
                 has_warned = True
                 text = f"Waiting for the last checkpoint to reach {url}. A second Ctrl-C cancels the upload."
-                copier.log.emit("warning", text=text)
+                copier.log.emit("warning", text=with_page(text, "buckets"))
 
             # While the bucket responds, an upload may take any time, even if the previous one has failed.
             failed_at = now if self.claim.is_overdue else copier.ended

@@ -20,6 +20,7 @@ from weft.resilience.inventory import current_checkpoints
 from weft.storage.run_files import FileDestination
 from weft.storage.run_folder import RESULT, SPANS, TRACE, RunFolder
 from weft.utils.background import in_background
+from weft.utils.manual_pages import with_page
 from weft.verification import Verifier
 
 RETRY_S = 2.0
@@ -168,4 +169,4 @@ class Copier:
             self.failing_since = 0.0
         elif not self.failing_since:
             self.failing_since = time.monotonic()
-            self.log.emit("warning", text=destination.warning.format(problem))
+            self.log.emit("warning", text=with_page(destination.warning.format(problem), "faults"))

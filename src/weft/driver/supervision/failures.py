@@ -14,6 +14,7 @@ from weft.events import Event
 from weft.report.run_log import RunLog
 from weft.resilience.failure_policy import Failure
 from weft.storage.run_folder import HANG, RunFolder
+from weft.utils.manual_pages import with_page
 from weft.utils.name_lists import format_ranges
 from weft.utils.shell_commands import weft_command
 from weft.utils.tracebacks import for_user
@@ -73,8 +74,8 @@ def report_hang(hang: Hang, log: RunLog, introduction: str = "") -> None:
     try:
         path.write_text(hang.page())
     except OSError as error:
-        log.emit("warning", text=f"Cannot write {HANG} in {str(path.parent)!r}: {error.strerror}.")
-    log.emit("warning", text=f"{introduction}{hang.line()}. For details, see {path}")
+        log.emit("warning", text=with_page(f"Cannot write {HANG} in {str(path.parent)!r}: {error.strerror}.", "faults"))
+    log.emit("warning", text=with_page(f"{introduction}{hang.line()} (details in {path}).", "faults"))
 
 
 def error_of(failed: FailedAttempt, reason: str, folder: RunFolder, step: int, diagnosis: str = "") -> MemberFailed:

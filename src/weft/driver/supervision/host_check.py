@@ -17,6 +17,7 @@ from weft.engine.facts import Facts
 from weft.errors import Interrupted, WeftError
 from weft.job.spec import Job
 from weft.report.run_log import RunLog
+from weft.utils.manual_pages import with_page
 from weft.verification import Check, Verifier
 
 ROUNDS = 3  # a task with an unseeded generator may repeat its loss by chance
@@ -100,7 +101,7 @@ class HostCheck:
             problem = self._compare(node, result) if isinstance(result, Facts) else result
             if problem:
                 self._retry_at = time.monotonic() + RETRY_S
-                self._warn(f"Host {node.name} is not ready, and Weft keeps trying. {problem}")
+                self._warn(f"Host {node.name} is not ready, and Weft keeps trying: {problem}")
             elif result is not None:
                 node.state = "ready"
                 self.session.change = f"host {node.name} joined"
@@ -139,4 +140,4 @@ class HostCheck:
         return verdict.error
 
     def _warn(self, text: str) -> None:
-        self.log.emit("warning", text=text, once=True)
+        self.log.emit("warning", text=with_page(text, "faults"), once=True)

@@ -22,6 +22,7 @@ from weft.resilience.checkpoint_folder import list_checkpoints, step_of
 from weft.resilience.inventory import counts
 from weft.storage.run_files import is_growing
 from weft.storage.run_folder import CHECKPOINTS, CONFIG, ORIGIN, RESULT
+from weft.utils.manual_pages import with_page
 from weft.utils.shell_commands import weft_command
 
 MAX_LAG = 0.05  # the share of the run so far by which the copy may lag before a snapshot is sent
@@ -120,7 +121,7 @@ class HostCopy(Destination):
                     f"Host {each.host} has step {each.step} of this run, which has continued without it and has saved "
                     f"step {step}. That state is kept. To use it instead, stop this run, and run this there: {command}"
                 )
-                self.notices.append(("warning", {"text": text}))
+                self.notices.append(("warning", {"text": with_page(text, "cluster")}))
         self._asked.update(nodes)
 
     def _is_of_this_job(self, found: FoundRun) -> bool:

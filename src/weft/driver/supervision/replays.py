@@ -13,6 +13,7 @@ from weft.driver.restart_limit import RestartLimit
 from weft.engine.tolerances import compare_repeated_loss, describe_unclear_loss, least_precise
 from weft.events import Event, losses_of
 from weft.report.run_log import RunLog
+from weft.utils.manual_pages import with_page
 from weft.verification import Check, Verifier
 
 KEPT_LOSSES = 100_000
@@ -121,21 +122,22 @@ class Replays:
         if len(self.skipped) >= config.skip_bad_steps:
             if self.can_skip:
                 text += f" To skip it, resume with --skip-bad-steps {len(self.skipped) + 1}."
-            self.log.emit("warning", text=text)
+            self.log.emit("warning", text=with_page(text, "bad_steps"))
             return ""
         self.skipped.append(step)
         self.counts.clear()
-        self.log.emit("warning", text=f"{text} It is skipped ({len(self.skipped)} of at most {config.skip_bad_steps}).")
+        warning = f"{text} It is skipped ({len(self.skipped)} of at most {config.skip_bad_steps})."
+        self.log.emit("warning", text=with_page(warning, "bad_steps"))
         return f"skipping step {step}"
 
     def _confirm(self, step: int) -> None:
         """Report a hardware fault if ``step``, which is now known to be finite, was not finite before."""
         if step in self.suspects:
-            self.log.emit(
-                "warning",
-                text=f"Step {step} was finite in its replay, which indicates a probable hardware fault on "
-                f"{self.suspects.pop(step)}. Test that hardware if this happens again.",
+            text = (
+                f"Step {step} was finite in its replay, which indicates a probable hardware fault on "
+                f"{self.suspects.pop(step)}. Test that hardware if this happens again."
             )
+            self.log.emit("warning", text=with_page(text, "bad_steps"))
 
     def _name(self, rank: int) -> str:
         hosts = self.session.host_names

@@ -26,6 +26,7 @@ from weft.job.validation import MAX_PROCESSES, join_address
 from weft.report.exporters import SilentObserver
 from weft.report.run_log import RunLog
 from weft.storage.run_folder import PLAN, RunFolder
+from weft.utils.manual_pages import with_page
 from weft.utils.name_lists import counted
 from weft.utils.shell_commands import weft_command
 
@@ -183,7 +184,8 @@ class Resizer:
         return None if workers in self._rejected else self._configs[workers]
 
     def _warn(self, size: int) -> None:
-        self.log.emit("warning", text=f"The run cannot use {counted(size, 'worker')}: {self._rejected[size]}")
+        text = f"The run cannot use {counted(size, 'worker')}: {self._rejected[size]}"
+        self.log.emit("warning", text=with_page(text, "faults"))
 
 
 @contextlib.contextmanager

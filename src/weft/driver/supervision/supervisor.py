@@ -36,6 +36,7 @@ from weft.resilience.inventory import stored_best
 from weft.resilience.scoreboard import Scores
 from weft.storage.run_folder import RESULT, RunFolder
 from weft.user_code.pinned_sources import read_pattern_sources
+from weft.utils.manual_pages import first_sentences, with_page
 from weft.verification import Check, Verifier, check_warning
 
 
@@ -178,7 +179,8 @@ def train(run: SupervisedRun, checkpoint: NewestCheckpoint | None) -> Supervised
 
         # Start the processes, and wait until they have exited.
         if number and checkpoint and run.prepared.facts.unsaved:
-            run.log.emit("warning", text=f"The restart may change the result. {run.prepared.facts.unsaved}")
+            text = f"The restart may change the result. {first_sentences(run.prepared.facts.unsaved, 2)}"
+            run.log.emit("warning", text=with_page(text, "resume"))
         run.replays.begin_attempt(run.prepared, is_restart=number > 0)
         attempt = Attempt(run, number, checkpoint, failed_s=failed.at_s if failed else None)
         failed = attempt.supervise()
@@ -229,7 +231,7 @@ def adopt_older_checkpoint(run: SupervisedRun, checkpoint: NewestCheckpoint) -> 
     check_pattern_switch(checkpoint, run.prepared.pattern)
     run.session.sources = {**read_pattern_sources(checkpoint.pattern), **run.session.sources}
     for note in resume_notes(checkpoint, run.prepared.config):
-        run.log.emit("warning", text=note)
+        run.log.emit("warning", text=with_page(note, "resume"))
 
 
 def restart_fitted(run: SupervisedRun, failed: FailedAttempt) -> tuple[SupervisedRun, NewestCheckpoint | None] | None:
@@ -316,7 +318,8 @@ def replace_lost_best(folder: RunFolder, log: RunLog) -> None:
     step = log.totals.latest_values.get("best", {}).get("step")
     if not step or folder.claims or step in map(step_of, list_checkpoints(folder.checkpoints)):
         return
-    log.emit("warning", text=f"The best model, of step {step}, is lost: the run folder has no checkpoint of it.")
+    text = f"The best model, of step {step}, is lost: the run folder has no checkpoint of it."
+    log.emit("warning", text=with_page(text, "best_and_early"))
     path = stored_best(folder.checkpoints)
     if path is not None:
         log.emit("best", **msgspec.to_builtins(Scores.saved_in(read_encoded_manifest(path).meta).best))

@@ -18,6 +18,7 @@ from weft.engine.attributes.digests import UNKNOWN, Digests, enclosing_paths, la
 from weft.engine.attributes.state_warnings import OF_PATTERN, changed_keys_warning, lost_state_warning
 from weft.engine.attributes.write_marks import take_marks, written_paths
 from weft.engine.context import Context, Resume
+from weft.utils.manual_pages import with_page
 from weft.utils.name_lists import abbreviate_names
 from weft.verification import Check, is_due
 
@@ -110,7 +111,7 @@ class LostStateCheck:
         shapes = shapes_of(self.model)
         changed = sorted({name for name, _ in shapes.items() ^ self._initial_shapes.items()})
         if changed:
-            self.ctx.emit("warning", text=changed_keys_warning(changed), once=True)
+            self.ctx.emit("warning", text=with_page(changed_keys_warning(changed), "resume"), once=True)
             self._initial_shapes = shapes
 
     def verify(self, resume: Resume) -> None:

@@ -16,6 +16,7 @@ from weft.engine.attributes.state_warnings import (
 )
 from weft.engine.context import Context, Resume
 from weft.engine.model.config_changes import outside_configs
+from weft.utils.manual_pages import with_page
 from weft.utils.run_record import OPTION
 
 ATTRIBUTES = "attributes"  # the checkpoint key
@@ -51,7 +52,7 @@ class SavedAttributes:
             paths = self.attributes.overridden(saved)
             paths = [path for path in paths if ".".join(path.split(".")[:2]) not in restarted]
             if paths:
-                self.ctx.emit("warning", text=overridden_state_warning(paths), once=True)
+                self.ctx.emit("warning", text=with_page(overridden_state_warning(paths), "resume"), once=True)
         self.attributes.load(saved)
 
     def state(self) -> dict[str, Any]:
@@ -59,10 +60,10 @@ class SavedAttributes:
         if self.ctx.rank == 0 and self.was_reset and state:
             changed = outside_configs(self.attributes.places())
             if reset := [path for path in changed if self.covered.isdisjoint(enclosing_paths(path))]:
-                self.ctx.emit("warning", text=reset_state_warning(reset))
+                self.ctx.emit("warning", text=with_page(reset_state_warning(reset), "resume"))
         self.was_reset = False
         new = sorted({*lost} - self.warned)
         if self.ctx.rank == 0 and new:
             self.warned.update(new)
-            self.ctx.emit("warning", text=unsavable_state_warning(new))
+            self.ctx.emit("warning", text=with_page(unsavable_state_warning(new), "resume"))
         return state

@@ -11,6 +11,7 @@ import torch
 from weft.engine.optimizers.optimizer_state import options_of
 from weft.engine.step.exchange import WorkerModel
 from weft.errors import TaskError
+from weft.utils.manual_pages import with_page
 
 SAMPLES = 64  # elements sampled from each parameter
 EARLY_UPDATES = 2  # divergence within this many updates is an error, because stopping loses little work
@@ -86,7 +87,7 @@ class DivergenceCheck:
             )
         self.has_warned = True
         if replica.ctx.rank == 0:
-            replica.ctx.emit("warning", text=text)
+            replica.ctx.emit("warning", text=with_page(text, "verification"))
 
 
 def numeric_options(options: Mapping[str, Any]) -> Iterator[float]:

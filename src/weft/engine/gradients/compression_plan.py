@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from weft.codecs.spec import is_compressed, parse
 from weft.cost import all_gather_bytes, all_to_all_bytes, ring_all_reduce_bytes
+from weft.utils.manual_pages import with_page
 
 if TYPE_CHECKING:
     from weft.engine.facts import Facts, ParamFact
@@ -32,10 +33,11 @@ def traffic_warnings(setting: str, sent: int, plain: int, unit: str) -> list[str
     """Return a warning if the bytes ``sent`` with a codec exceed the bytes ``plain`` without one."""
     if sent <= plain:
         return []
-    return [
+    text = (
         f"{setting} increases the traffic. It sends {sent:,} bytes {unit}, compared with {plain:,} without "
         "compression. Remove it, compress more strongly, or use bf16."
-    ]
+    )
+    return [with_page(text, "compression")]
 
 
 class CompressionPlan:

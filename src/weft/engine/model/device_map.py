@@ -10,6 +10,7 @@ from torch import nn
 from weft.engine.model.huggingface_meta import is_transformers_model
 from weft.engine.model.quantized_layers import quantized_layers
 from weft.errors import Incompatible
+from weft.utils.manual_pages import with_page
 
 REMEDY = (
     'Pass device_map={"": self.device} in model(). If the model does not fit on one GPU, omit device_map and use '
@@ -38,9 +39,9 @@ def check_device_map(model: nn.Module) -> None:
             continue
         text = (
             f"{type(module).__name__} was loaded onto {foreign[0]}, but this worker's GPU is "
-            f"cuda:{torch.cuda.current_device()}. With a fixed device_map, all workers fill the same GPU. {REMEDY}"
+            f"cuda:{torch.cuda.current_device()}, so all workers would fill the same GPU. {REMEDY}"
         )
         if places or quantized_layers(module):  # accelerate's hooks or the scales would stay behind
             raise Incompatible(text)
-        warnings.warn(text, stacklevel=2)
+        warnings.warn(with_page(text, "pretrained"), stacklevel=2)
         return

@@ -10,6 +10,7 @@ from typing import ClassVar
 from weft.engine.facts import OptimizerFacts
 from weft.errors import ConfigError
 from weft.utils.fields import option_field
+from weft.utils.manual_pages import with_page
 
 
 @dataclass(frozen=True)
@@ -62,11 +63,12 @@ def momentum_warnings(outer: Outer, inner: OptimizerFacts, every: int) -> list[s
     is_damped = outer == DAMPED and every >= MIN_DAMPED_PERIOD
     if is_damped or not (outer.momentum and inner.name == "SGD" and inner.has_momentum):
         return []
-    return [
+    text = (
         f"Outer momentum ({outer.momentum:g}) on top of the momentum of the task's SGD can make training collapse, "
         "especially with a short period. Use -o outer=average, or give the task AdamW, SGD without momentum, or a "
         "much lower learning rate."
-    ]
+    )
+    return [with_page(text, "local_sgd")]
 
 
 Outer.presets = {

@@ -28,6 +28,7 @@ from weft.resilience.checkpoint import Slice, materialize
 from weft.resilience.checkpoint.state import encode
 from weft.task import Task
 from weft.task_support.members import find_hook
+from weft.utils.manual_pages import with_page
 
 #: The checkpoint key of a worker's declared state. Rank 0's is in the common part, and any other in ``state_part``.
 TASK_STATE = "task_state"
@@ -103,7 +104,8 @@ class TaskHooks:
         try:
             encode(f"{type(self.ctx.task).__name__}.state_dict()", entry["state"])
         except CheckpointError as error:
-            self.ctx.emit("warning", text=f"{error.message} Until then, a resumed run resets this state.", once=True)
+            text = f"A resumed run resets the task's state: {error.message}"
+            self.ctx.emit("warning", text=with_page(text, "resume"), once=True)
             return settings
         return entry
 
@@ -129,7 +131,7 @@ class TaskHooks:
         entry = resume.parts[COMMON_PART].get(TASK_STATE) or {}
         if entry.get("replaces_others"):
             text = "The workers saved different task states, but now all continue with the state of worker 0."
-            self.ctx.emit("warning", text=text, once=True)
+            self.ctx.emit("warning", text=with_page(text, "resume"), once=True)
         if self.settings is not None:
             self.settings.load(self.saved_settings(resume), resume.changed)
         if not (self.has_state and "state" in entry):
@@ -139,7 +141,9 @@ class TaskHooks:
         if resume.is_task_changed and entry["initial"] != self.ctx.facts.initial_state:
             if digest_of(materialize(entry["state"])) == entry["initial"]:
                 return
-            self.ctx.emit("warning", text=overridden_state_warning(["self.state_dict()"]), once=True)
+            self.ctx.emit(
+                "warning", text=with_page(overridden_state_warning(["self.state_dict()"]), "resume"), once=True
+            )
         state = self.live_form(entry)
         with torch.no_grad(), self.accessing_model():
             self.hooks["load_state_dict"](state)

@@ -28,6 +28,7 @@ from weft.engine.update import Transform
 from weft.errors import CheckpointError
 from weft.resilience.checkpoint import check_same_model
 from weft.resilience.state_broadcast import all_gather_state
+from weft.utils.manual_pages import with_page
 
 
 @dataclass
@@ -134,7 +135,7 @@ class TrainingState:
         changed = [path for path, digest in initial.items() if self._initial_datasets.get(path, digest) != digest]
         overridden = [path for path in changed if path in saved and short_digest(saved[path]) != initial[path]]
         if overridden and self.worker.ctx.rank == 0:  # the others have loaded examples to compare their data
-            self.worker.ctx.emit("warning", text=overridden_state_warning(overridden))
+            self.worker.ctx.emit("warning", text=with_page(overridden_state_warning(overridden), "resume"))
         return {path: value for path, value in saved.items() if path in overridden or path not in changed}
 
     def _load_schedule(self, state: Any) -> None:

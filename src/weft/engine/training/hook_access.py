@@ -43,6 +43,7 @@ def warn_of_gradient(ctx: Context, why: str) -> None:
         ctx,
         f"after_update reads a gradient, but {why}. Compare the weights with a copy from the previous call instead, "
         "or use --pattern allreduce.",
+        page="recipes",
     )
 
 
@@ -97,7 +98,7 @@ def guarding_state(
         allowed: If given, only lookups of other parameters count.
     """
     state = optimizer.state
-    warn = cache(lambda: report_once(ctx, f"after_update uses optimizer.state, but {why}."))
+    warn = cache(lambda: report_once(ctx, f"after_update uses optimizer.state, but {why}.", page="recipes"))
     guard = GuardedState(state, warn, allowed)
     holders: list[Any] = [optimizer]
     if isinstance(optimizer, CombinedOptimizer):

@@ -54,6 +54,7 @@ from weft.errors import TaskError
 from weft.machine.resource_usage import PeakMemory
 from weft.task import Parameters, Task
 from weft.task_support.progress import set_position, set_progress
+from weft.utils.manual_pages import with_page
 
 
 class Replica(WorkerModel):
@@ -291,7 +292,7 @@ class Replica(WorkerModel):
             self.report.logged.add({LOSS_SCALE: (self.scaler.scale, 1.0)})
             self.scaler.update(self.step)
             if self.scaler.has_overflow and self.scaler.scale < 1 and self.ctx.rank == 0:
-                self.ctx.emit("warning", text=LOW_SCALE, once=True)
+                self.ctx.emit("warning", text=with_page(LOW_SCALE, "mixed_precision"), once=True)
 
     def step_optimizer(self) -> None:
         if self.ctx.facts.optimizer.is_random:

@@ -38,6 +38,7 @@ from weft.errors import ConfigError, Incompatible
 from weft.patterns.allreduce.buckets import assign_buckets
 from weft.plan import LinkPlan
 from weft.utils.fields import option_field
+from weft.utils.manual_pages import with_page
 
 CACHE_LINE_BYTES = 64  # bytes per cache line; parameters in shared memory are aligned to it
 
@@ -474,7 +475,8 @@ class AllReduceResolver(OptionResolver[AllReduce]):
 
     def warnings(self, facts: Facts, config: Config) -> list[str]:
         if self.pattern.overlap == "on" and facts.global_batch.batch_norm == "global":
-            return ["overlap=on has no effect, because SyncBatchNorm uses the link during the backward pass."]
+            text = "overlap=on has no effect, because SyncBatchNorm uses the link during the backward pass."
+            return [with_page(text, "allreduce")]
         return []
 
     def choices(self, facts: Facts, config: Config, transport: str) -> dict[str, str]:

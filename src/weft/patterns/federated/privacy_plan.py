@@ -15,6 +15,7 @@ from weft.patterns.federated.rounds import iter_rounds, mean_stragglers, steps_i
 from weft.patterns.federated.settings import FederatedOptions
 from weft.privacy.ledger import Ledger
 from weft.storage.run_folder import LEDGER
+from weft.utils.manual_pages import with_page
 from weft.utils.name_lists import counted
 
 NOT_COVERED = (
@@ -154,7 +155,7 @@ def warnings(options: FederatedOptions, facts: Facts, config: Config, clients: i
                 f"(multiplier {multiplier:.3g}) "
                 "exceeds the norm of all updates together. privacy=example suits a few clients better."
             )
-    return result
+    return [with_page(text, "privacy") for text in result]
 
 
 def open_ledger(options: FederatedOptions, folder: Path, who: Any, saved: FederatedOptions | None) -> None:

@@ -56,6 +56,7 @@ from weft.patterns.federated.secure_simulation import SecureSimulation
 from weft.patterns.federated.secure_updates import SecureUpdates
 from weft.patterns.federated.server import FederatedServer
 from weft.privacy.secure_sum.server import RoundAbandoned
+from weft.utils.manual_pages import with_page
 
 
 def client_examples(ctx: Context, train: Any) -> Sequence[Indices]:
@@ -303,7 +304,8 @@ class FederatedReplica(Replica):
         except RoundAbandoned as error:
             self.is_abandoned = True
             if self.ctx.rank == 0:
-                self.ctx.emit("warning", text=f"Round {self.step + 1} was abandoned: {error.message}.")
+                text = f"Round {self.step + 1} was abandoned: {error.message}."
+                self.ctx.emit("warning", text=with_page(text, "federated"))
         else:
             if self.ctx.rank == 0:
                 secure.updates.decode(total, self.server.sum)
@@ -320,7 +322,7 @@ class FederatedReplica(Replica):
         if dropped and not self.pattern.privacy:
             what = "update of client" if len(dropped) == 1 else "updates of clients"
             text = f"Round {self.step + 1}: dropped the non-finite {what} {', '.join(map(str, dropped))}."
-            self.ctx.emit("warning", text=text)
+            self.ctx.emit("warning", text=with_page(text, "federated"))
         self.upload.non_finite.clear()
 
     def _finish_round(self, started_at: float) -> Update:

@@ -27,6 +27,7 @@ from weft.patterns.gossip.group_training import GroupTraining
 from weft.patterns.gossip.grouping import FIRST_MACHINE, NO_MODEL, Grouping, Standing, choose_grouping
 from weft.patterns.gossip.pattern import Gossip
 from weft.resilience.scoreboard import Scores
+from weft.utils.manual_pages import with_page
 from weft.utils.name_lists import format_ranges
 from weft.verification import Check
 
@@ -213,7 +214,7 @@ class Membership:
                 f"step {min(missing.values())}. If they were only cut off, their model may differ."
             )
             ctx.verifier.skipped(Check.ONE_MODEL, text)
-            ctx.emit("warning", text=text, once=True, local=True)
+            ctx.emit("warning", text=with_page(text, "peers"), once=True, local=True)
         elif Check.ONE_MODEL in ctx.facts.unchecked:
             ctx.verifier.skipped(Check.ONE_MODEL, ctx.facts.unchecked[Check.ONE_MODEL])
         elif ctx.config.max_workers:
@@ -289,10 +290,9 @@ class Membership:
                 text = (
                     f"Peer {self.member} cannot reach peer(s) {format_ranges(unreached)}, so it pauses until it can. "
                     "The others continue, and pass the final model on to it. One of each two peers must accept "
-                    "connections from the other. If both are behind routers or in bridged containers, connect them "
-                    "with a VPN or use the host's network."
+                    "connections from the other, so use a VPN behind routers, or the host's network in containers."
                 )
-                self.ctx.emit("warning", text=text)
+                self.ctx.emit("warning", text=with_page(text, "peers"))
         return True
 
     def _take_over_saving(self) -> None:

@@ -16,6 +16,7 @@ from weft.engine.state.task_hooks import OWNERS, TASK_STATE, digest_of, owners_o
 from weft.errors import CommError
 from weft.patterns.parameter_server import messages as m
 from weft.resilience.checkpoint.state import decode, encode
+from weft.utils.manual_pages import with_page
 
 
 def max_state_bytes(facts: Facts) -> int:
@@ -30,7 +31,8 @@ def pack_state(ctx: Context, entry: Any) -> bytes:
     if len(packed) <= limit:
         return packed
     text = f"The task's state_dict exceeds the {limit:,} bytes that a server accepts, so a resumed run resets it."
-    ctx.emit("warning", text=f"{text} Make it smaller, or use --pattern allreduce.", once=True)
+    warning = f"{text} Make it smaller, or use --pattern allreduce."
+    ctx.emit("warning", text=with_page(warning, "parameter_server"), once=True)
     return pack_state(ctx, None)
 
 

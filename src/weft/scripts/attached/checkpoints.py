@@ -143,10 +143,10 @@ def find_unsaved(training: Training, others: Sequence[Any], values: Mapping[str,
 def warn_of_unsaved(training: Training, names: Sequence[str]) -> None:
     if names:
         training.recorder.warn(
-            f"The checkpoint does not include {abbreviate_names(names)}. This state changed during training, and a "
-            "resumed run will not restore it. Save it explicitly, as in run.save(ema=ema.state_dict()), and restore "
-            "it from the result of run.load(). Random generators and non-module objects with a state_dict can be "
-            "passed to run.prepare instead.",
+            f"The checkpoint does not include {abbreviate_names(names)}, which changed during training, so a resumed "
+            "run will not restore it. Save it explicitly, as in run.save(ema=ema.state_dict()), and restore it from "
+            "the result of run.load(). Random generators and non-module objects with a state_dict can be passed to "
+            "run.prepare instead.",
             about="unsaved",
         )
 

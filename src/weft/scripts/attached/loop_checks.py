@@ -31,9 +31,9 @@ CHECKED_LOSSES = 8
 MAX_PENDING = 64  # batches
 MIXED_WEIGHTS = (
     "This loss may depend on another batch than the one fetched last, and the workers' parts of these batches differ "
-    "in size. Weft applies one weight per backward pass, so the gradient can differ from that of a single process. "
-    "If the script fetches batches ahead, call run.weigh(len(batch)) before backward. If one loss combines several "
-    "batches, use batch sizes that are multiples of the number of workers, and drop_last=True."
+    "in size, so the gradient can differ from that of a single process. If the script fetches batches ahead, call "
+    "run.weigh(len(batch)) before backward. If one loss combines several batches, use batch sizes that are multiples "
+    "of the number of workers, and drop_last=True."
 )
 
 
@@ -147,7 +147,8 @@ class UnpreparedSteps:
             self.warns = False
             say(
                 f"warning: {type(optimizer).__name__} steps before any run.prepare, so each worker trains alone on all "
-                "data. To distribute this loop, pass its model, optimizer and loader to run.prepare."
+                "data. To distribute this loop, pass its model, optimizer and loader to run.prepare. "
+                "(see docs/attach.md)"
             )
 
 

@@ -77,6 +77,7 @@ class AttachedRun:
         self._rendezvous = rendezvous
         self._lockstep = lockstep
         self._recorder = recorder
+        recorder.page = "attach"
         self._on_prepared = on_prepared
         self._current: Training | None = None
         self._stateful: list[Any] = []

@@ -162,7 +162,7 @@ class AllReduceHook(CommHook):
             own_flags |= PassFlag.CONTINUED
             if self._is_complete_somewhere:  # that worker may wait in another collective, so that no error is raised
                 self.recorder.warn(
-                    "A worker calls backward() again although another one already has all its gradients. Training "
+                    "A worker calls backward() again although another one already has all its gradients, so training "
                     f"hangs or fails unless all workers make this call. {KEEP_THE_REDUCER}",
                     on_any_rank=True,
                 )

@@ -28,6 +28,7 @@ from weft.scripts.request import PATTERN, has_settings, make_config, open_folder
 from weft.scripts.script_log import ScriptLog
 from weft.scripts.spec import NEEDS_A_FRAMEWORK, NEEDS_THE_HOOK, ScriptSpec, say
 from weft.storage.run_folder import RESULT
+from weft.utils.manual_pages import with_page
 
 
 def check_script(spec: ScriptSpec, hosts: str = "") -> Config:
@@ -126,10 +127,11 @@ def report_end(spec: ScriptSpec, console: ScriptConsole, log: ScriptLog, notes: 
         if has_settings(make_config(spec.request, spec.command, spec.workers)):
             raise ConfigError(f"The pattern and the codec have had no effect. {not_distributed(spec)}")
         if "has_process_group" not in notes and log.begin is None:
-            say(f"warning: {not_distributed(spec)}")
+            say(with_page(f"warning: {not_distributed(spec)}", "scripts"))
     for metric in map(parse_metric, spec.metrics):
         if metric.name not in log.logged:
-            say(f"warning: No line that worker 0 printed after training began matches --metric {metric.name}.")
+            text = f"No line that worker 0 printed after training began matches --metric {metric.name}."
+            say(with_page(f"warning: {text}", "scripts"))
 
 
 def not_distributed(spec: ScriptSpec) -> str:

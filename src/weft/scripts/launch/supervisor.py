@@ -31,6 +31,7 @@ from weft.scripts.script_version import script_version
 from weft.scripts.spec import DEADLINE_S, ScriptSpec, say
 from weft.storage.run_folder import RunFolder
 from weft.user_code.pinned_sources import read_sources
+from weft.utils.manual_pages import with_page
 from weft.utils.shell_commands import as_argument
 
 logger = logging.getLogger(__name__)
@@ -166,7 +167,7 @@ def run_attempts(
             session.poll(0.1)
         _, warnings = session.place(spec.workers)
         for text in warnings:
-            log.emit("warning", text=text)
+            log.emit("warning", text=with_page(text, "cluster"))
 
         # Run the script.
         hosts = [list(ranks) for ranks in session.hosts]

@@ -42,6 +42,7 @@ from weft.tools.tuning.space import Dimension, check_none_accepted, parse_dimens
 from weft.tools.tuning.storage import JOURNAL, LOCKS, Storage, is_url
 from weft.tools.tuning.terminal import ApiStudyDisplay
 from weft.tools.tuning.watcher import SearchWatcher
+from weft.utils.manual_pages import with_page
 from weft.utils.shell_commands import weft_command
 
 if TYPE_CHECKING:
@@ -364,7 +365,7 @@ def _report(study: Study, storage: Storage, watcher: SearchWatcher, display: Api
         with storage.locked():  # several launchers may finish at the same time
             write_page(study)
     except RunFolderError as error:  # still return the result
-        watcher.on_warning(error.message)
+        watcher.on_warning(with_page(error.message, "tuning"))
     if display and not in_notebook():  # a notebook displays the returned value
         display.show(study, whole=False)
 

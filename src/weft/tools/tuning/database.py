@@ -19,6 +19,7 @@ from weft.errors import ConfigError, DeadlineExceeded, Interrupted, WeftError
 from weft.internals.integrations import STUDY_DATABASE
 from weft.storage.bounded_json import TOO_DEEP
 from weft.tools.tuning.database_url import DatabaseURL
+from weft.utils.manual_pages import with_page
 
 T = TypeVar("T")
 
@@ -83,7 +84,8 @@ class Database:
                 return attempt.result()
             why = self._check_transient(error, retries)
             if self._engine and not retries:
-                self._warn(f"The database is unavailable ({why}). Retrying for up to {OUTAGE_S:g} s.")
+                text = f"The database is unavailable ({why}). Retrying for up to {OUTAGE_S:g} s."
+                self._warn(with_page(text, "tuning"))
             retries += 1
             self._keep_waiting(began, why)
             time.sleep(RETRY_S)

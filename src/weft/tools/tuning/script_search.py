@@ -31,6 +31,7 @@ from weft.tools.tuning.results import Result
 from weft.tools.tuning.runner import CURVE_POINTS, Outcome
 from weft.tools.tuning.space import Dimension, with_owner
 from weft.tools.tuning.watcher import SearchWatcher
+from weft.utils.manual_pages import with_page
 
 SETTINGS = ("pattern", "workers", "threads", "deadline_s", "seed")
 
@@ -54,7 +55,8 @@ def define_script(
             _first_valid(definition, {each.name: value})
     known = {each.name: each.direction for each in map(parse_metric, request.metrics)}
     if not (texts := request.goal or list(known)[:1]):
-        watcher.on_warning("Running the script once to find its metrics. To skip this, name one with --goal.")
+        text = "Running the script once to find its metrics. To skip this, name one with --goal."
+        watcher.on_warning(with_page(text, "tuning"))
         texts = [_find_metric(definition, interrupts)]
     named = {name: direction_of(name) for name in (text.partition(":")[0] for text in texts)}
     goals = parse_goals(texts, named | known)

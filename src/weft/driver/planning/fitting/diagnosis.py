@@ -55,8 +55,8 @@ def describe_growth(failure: Failure) -> str:
     if not growth:
         return ""
     return (
-        f"Its memory grew by about {format_bytes(round(growth))} per step, so the task probably keeps tensors. Store "
-        "loss.item() instead of a loss, and clear any lists of outputs."
+        f"Its memory grew by about {format_bytes(round(growth))} per step, so the task probably keeps tensors (store "
+        "loss.item() instead of a loss, and clear any lists of outputs)."
     )
 
 

@@ -28,6 +28,7 @@ from weft.job.fitted_settings import as_arguments, fitted_values
 from weft.machine.out_of_memory import describes_out_of_memory
 from weft.report.exporters import SilentObserver
 from weft.resilience.failure_policy import Failure
+from weft.utils.manual_pages import first_sentences, with_page
 from weft.utils.shell_commands import format_arguments
 from weft.utils.status import report_status
 from weft.verification import Check
@@ -204,14 +205,13 @@ class Fitter:
     def _describe(self, first: Shortfall, config: Config, reasons: Mapping[Remedy, str]) -> str:
         """Return the line that says what has happened and what has changed."""
         plan, _, _ = self._assess(first)
-        sentences = [
-            diagnosis.describe_failure(first.failure),
-            diagnosis.describe_growth(first.failure) if plan.predicts_fit else diagnosis.describe_need(plan),
-            f"The run now uses {flags_of(config, fitted_values(config))}, so {' and '.join(reasons.values())}.",
-        ]
+        failure = diagnosis.describe_failure(first.failure)
+        cause = diagnosis.describe_growth(first.failure) if plan.predicts_fit else diagnosis.describe_need(plan)
+        change = f"The run now uses {flags_of(config, fitted_values(config))}, so {' and '.join(reasons.values())}"
         if "recompute" in reasons and "divide" in self.rejected:
-            sentences.append(f"Micro-batches would be faster, but were ruled out. {self.rejected['divide']}")
-        return " ".join(filter(None, sentences))
+            why = first_sentences(self.rejected["divide"], 1).removesuffix(".")
+            change += f" (micro-batches would be faster, but were ruled out: {why})"
+        return with_page(" ".join(filter(None, [failure, cause, f"{change}."])), "out_of_memory")
 
     def explain(self) -> str:
         """Return lines about the latest shortfall: what takes the memory, what was tried, and what is left to try."""

@@ -25,6 +25,7 @@ from weft.engine.feed.loading.epochs import Epochs
 from weft.engine.feed.loading.task_sampler import GlobalBatch, TaskSampler, extend_digest
 from weft.engine.inspection.fingerprints import sampled, short_digest
 from weft.engine.inspection.object_parts import PLAIN
+from weft.utils.manual_pages import with_page
 from weft.utils.name_lists import abbreviate_names
 from weft.verification import BatchSchedule, Check, is_due
 
@@ -116,13 +117,12 @@ class GlobalBatches:
             if not batch.epoch <= epochs <= batch.epoch + 1 or (
                 is_whole and (self.epoch, batch.last) != (epochs, True)
             ):
-                ctx.emit(
-                    "warning",
-                    text=f"The run ends after batch {step - self.source.first_step:,} of epoch {batch.epoch + 1}, "
+                text = (
+                    f"The run ends after batch {step - self.source.first_step:,} of epoch {batch.epoch + 1}, "
                     f"instead of after {epochs:g} epoch(s). The epochs of {self.source.name} had other lengths when "
-                    f"its {step:,} steps were planned. Use --steps to choose their number.",
-                    once=True,
+                    f"its {step:,} steps were planned. Use --steps to choose their number."
                 )
+                ctx.emit("warning", text=with_page(text, "samplers"), once=True)
 
     def companion(self, index: int) -> int:
         """Return another example of the same batch if there is one, because the sampler may exclude any other."""
@@ -201,7 +201,7 @@ class GlobalBatches:
             text = (
                 f"The changed task seeds the generator of {source.name} differently, but the checkpoint overrides it."
             )
-            self.ctx.emit("warning", text=text, once=True)
+            self.ctx.emit("warning", text=with_page(text, "samplers"), once=True)
 
         # An epoch may build on the earlier ones, as with a list that is shuffled in place.
         self._replay_reported_at = time.monotonic()
@@ -263,7 +263,7 @@ class GlobalBatches:
             ctx.verifier.skipped(Check.NEXT_EXAMPLES, "The task's code or options have changed.")
             if changed and len(self.source.queue) > 1:
                 text = f"{name} has already chosen the batches of this epoch, so its changes apply from the next one."
-                ctx.emit("warning", text=text, once=True)
+                ctx.emit("warning", text=with_page(text, "samplers"), once=True)
         elif saved["has_unread"] and not self._is_replay_equal:
             ctx.verifier.mismatch(
                 Check.NEXT_EXAMPLES,

@@ -26,6 +26,7 @@ from weft.engine.inspection.fingerprints import Contents
 from weft.engine.pattern import why_no_loaders
 from weft.machine.linux import uncontended_time
 from weft.machine.resource_limits import memory_left
+from weft.utils.manual_pages import with_page
 from weft.utils.tracebacks import for_user
 from weft.verification import is_due
 
@@ -236,7 +237,8 @@ class Loaders:
 
     def _warn_of_difference(self, why: str) -> None:
         if self.ctx is not None and not self._has_warned:
-            self.ctx.emit("warning", text=f"The result may differ from that of --loaders 0, because {why}.", once=True)
+            text = f"The result may differ from that of --loaders 0, because {why}."
+            self.ctx.emit("warning", text=with_page(text, "loaders"), once=True)
         self._has_warned = True
 
     def _set_back(self, why: str, is_reported: bool = False) -> None:
@@ -246,9 +248,9 @@ class Loaders:
         if self._setbacks == MAX_SETBACKS:
             self.give_up()
             text = f"Worker {self.ctx.rank} continues without loaders. {why}"
-            self.ctx.emit("warning", text=text)
+            self.ctx.emit("warning", text=with_page(text, "loaders"))
         elif is_reported and self._setbacks == 1:
-            self.ctx.emit("warning", text=f"Worker {self.ctx.rank} restarts its loaders. {why}")
+            self.ctx.emit("warning", text=with_page(f"Worker {self.ctx.rank} restarts its loaders. {why}", "loaders"))
 
     def step(self) -> None:
         """Mark the start of a step. With ``--loaders auto``, add loaders if the latest steps call for them."""
@@ -279,7 +281,7 @@ class Loaders:
                 f"No {self.name} loaders are started, because {grown[0]} grows, and each loader would fill its own "
                 "copy. If it is only a cache, set --loaders to a number."
             )
-            ctx.emit("warning", text=text, once=True)
+            ctx.emit("warning", text=with_page(text, "loaders"), once=True)
         else:
             self.count = needed
             self._starts = 0

@@ -20,6 +20,7 @@ from weft.engine.feed.loading.stream_libraries import count_shards, is_webdatase
 from weft.engine.feed.loading.streams import StreamReader
 from weft.errors import ConfigError, DataError
 from weft.resilience.state_broadcast import all_gather_state
+from weft.utils.manual_pages import with_page
 from weft.verification import BatchSchedule
 
 MAX_SPARE_BATCHES = 8  # the most spare batches that a stream offers
@@ -160,7 +161,7 @@ class StreamFeed:
         if not is_webdataset(self.reader.source.dataset):
             raise DataError(text)
         self.num_examples = None  # with_length() is only meant as an estimate
-        ctx.emit("warning", text=text, once=True)
+        ctx.emit("warning", text=with_page(text, "streams"), once=True)
 
 
 class DividedStreamFeed(StreamFeed):

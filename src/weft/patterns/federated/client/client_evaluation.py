@@ -25,6 +25,7 @@ from weft.patterns.federated.client.local_training import ClientTrainer
 from weft.patterns.federated.client.personalization import PersonalModels
 from weft.patterns.federated.pattern import Federated
 from weft.patterns.federated.rounds import RoundRequest
+from weft.utils.manual_pages import with_page
 
 MAX_EVALUATED = 1000  # with more clients, a random sample of this size is evaluated
 
@@ -140,7 +141,7 @@ class ClientEvaluation:
                 f"{totals.who}.summarise raises {type(error).__name__} for the examples of some clients, so their "
                 "metrics are NaN. Return NaN from summarise for each metric that is undefined."
             )
-            self.replica.ctx.emit("warning", text=text, once=True)
+            self.replica.ctx.emit("warning", text=with_page(text, "federated"), once=True)
             return dict.fromkeys(names, math.nan)
 
     def _evaluate_model(self, client: int) -> MetricTotals:

@@ -352,6 +352,7 @@ class VectorizedClients:
                     self.selection.ctx,
                     f"The logged value {name!r} may be wrong. Vectorized clients trace the loss once, for single "
                     "examples, but a client's whole batch gave another result. Use -o stack=off.",
+                    page="federated",
                 )
 
     def _padded_size(self, active: int) -> int:

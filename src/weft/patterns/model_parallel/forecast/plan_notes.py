@@ -13,6 +13,7 @@ from weft.patterns.model_parallel.forecast.model_split import DEFAULT_PIPELINE_O
 from weft.patterns.model_parallel.forecast.replica_compression import compression
 from weft.patterns.model_parallel.pipeline.schedule_choice import min_step_s
 from weft.patterns.model_parallel.scaled_facts import compute_s
+from weft.utils.manual_pages import with_page
 
 MAX_USEFUL_SHARE = 0.85  # a run warns if one worker holds more of the parameters
 NUM_LISTED = 3  # how many kinds of unsplit parameters the plan lists
@@ -34,10 +35,11 @@ def notes(split: ModelSplit) -> list[str]:
 def warnings(split: ModelSplit) -> list[str]:
     if split.layout.world == split.layout.data or split.held_share <= MAX_USEFUL_SHARE:
         return []
-    return [
+    text = (
         f"Splitting saves almost no memory, because one worker still holds {split.held_share:.0%} of the parameters. "
         "Use --pattern sharded, which divides every parameter among the workers."
-    ]
+    )
+    return [with_page(text, "sharded")]
 
 
 def _held_parameters(split: ModelSplit) -> Iterator[str]:

@@ -24,6 +24,7 @@ from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
 from weft.patterns.model_parallel.replica.optimizer_step import gradient_norm
 from weft.patterns.model_parallel.replica.replica import SplitReplica
 from weft.resilience.checkpoint import materialize
+from weft.utils.manual_pages import with_page
 
 if TYPE_CHECKING:
     from weft.engine.context import Resume
@@ -167,7 +168,7 @@ class SplitMean(GradientAllReduce):
                 self.flat = self._make_buffers()
                 self.flat.queue = queue
                 text = "The tensor-parallel plan has changed, so the state of gradient compression is reset."
-                self.replica.ctx.emit("warning", text=text, once=True)
+                self.replica.ctx.emit("warning", text=with_page(text, "compression"), once=True)
 
     def close(self) -> None:
         self.replica.cleanup.close()

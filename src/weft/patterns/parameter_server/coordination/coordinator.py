@@ -27,6 +27,7 @@ from weft.patterns.parameter_server.tensor_layout import bytes_of
 from weft.patterns.parameter_server.work_queue import Patience, Share, WorkQueue
 from weft.resilience.checkpoint_folder import Part
 from weft.task_support.logged_values import TaskLog
+from weft.utils.manual_pages import with_page
 
 SMALL_SHARD_BYTES = 64 << 10  # up to this size, saving two messages matters more than transferring shards in parallel
 
@@ -308,7 +309,7 @@ class Coordinator:
 
     def on_silent_worker(self, silent: Silent) -> None:
         text = f"Worker {silent.peer} sent no heartbeat for {silent.seconds:.0f} s. Its work is reassigned."
-        self.ctx.emit("warning", text=text)
+        self.ctx.emit("warning", text=with_page(text, "parameter_server"))
         self.free(silent.peer)
 
     def free(self, worker: int) -> None:

@@ -14,6 +14,7 @@ from weft.patterns.parameter_server.serving.served_shard import ServedShard
 from weft.patterns.parameter_server.serving.server import Handlers, ShardServer
 from weft.patterns.parameter_server.serving.state_transfer import decode_state
 from weft.patterns.parameter_server.shard import ShardStore
+from weft.utils.manual_pages import with_page
 
 EPOCH_INDEPENDENT = (m.Propose, m.Grant, m.Deny, m.Install, m.ViewInstalled, m.Join, m.Leave)
 
@@ -214,7 +215,8 @@ class Replication:
     def on_lost_server(self, lost: Lost) -> None:
         self.elections.reasons[lost.peer] = reason = lost.reason if lost.error is None else str(lost.error)
         if lost.error is not None or not lost.left:
-            self.ctx.emit("warning", text=f"Server {lost.peer} is gone: {reason}")
+            self.ctx.emit("warning", text=with_page(f"Server {lost.peer} is gone: {reason}", "parameter_server"))
 
     def on_silent_server(self, silent: Silent) -> None:
-        self.ctx.emit("warning", text=f"Server {silent.peer} sent no heartbeat for {silent.seconds:.1f} s.")
+        text = f"Server {silent.peer} sent no heartbeat for {silent.seconds:.1f} s."
+        self.ctx.emit("warning", text=with_page(text, "parameter_server"))

@@ -9,6 +9,7 @@ from typing import Any
 from weft.comm.endpoint import Sending
 from weft.engine.context import Context, StepReport
 from weft.patterns.parameter_server import messages as m
+from weft.utils.manual_pages import with_page
 
 
 class Outbox:
@@ -44,7 +45,7 @@ class Outbox:
 
     def refuse(self, peer: int, why: str) -> None:
         """Tell a worker that its message was rejected for the reason ``why``, and emit a warning."""
-        self.ctx.emit("warning", text=f"Rejected a message: {why}.")
+        self.ctx.emit("warning", text=with_page(f"Rejected a message: {why}.", "parameter_server"))
         self.send(peer, m.Rejection(why))
 
     def count_into(self, report: StepReport) -> None:

@@ -30,6 +30,7 @@ from weft.patterns.parameter_server.tensor_layout import ShardLayout, are_valid_
 from weft.patterns.parameter_server.work_queue import Share
 from weft.resilience.checkpoint_copies import is_disk_error
 from weft.resilience.scoreboard import Scores
+from weft.utils.manual_pages import with_page
 
 Handlers = dict[type, Callable[..., None]]
 
@@ -277,6 +278,7 @@ class ShardServer:
         self.gradients.forget(lost.peer)
         if lost.peer not in self.servers:
             if not lost.left:
-                self.ctx.emit("warning", text=f"Worker {lost.peer} is gone: {lost.reason}")
+                text = f"Worker {lost.peer} is gone: {lost.reason}"
+                self.ctx.emit("warning", text=with_page(text, "parameter_server"))
             for shard in self.shards.values():
                 shard.forget_worker(lost.peer)

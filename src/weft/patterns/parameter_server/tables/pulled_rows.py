@@ -20,6 +20,7 @@ from weft.errors import TaskError
 from weft.patterns.parameter_server.pattern import LOST_CHANGE
 from weft.patterns.parameter_server.server_connection import ServerConnection, ViewChanged
 from weft.patterns.parameter_server.tensor_layout import IndexedRows
+from weft.utils.manual_pages import with_page
 
 BLOCK_BYTES = 16 << 20  # a whole table is pulled in blocks of this size
 
@@ -74,7 +75,7 @@ class PulledRows:
                 "holds the whole table, and in training only the rows that its batch has looked up are current. Read "
                 "layer.weight where you need it, or keep a clone."
             )
-            self.emit("warning", text=text, once=True)
+            self.emit("warning", text=with_page(text, "embeddings"), once=True)
 
     def find(self, ids: Tensor) -> tuple[Tensor, Tensor]:
         """Return rows that include those of ``ids``, and the position of each ID among them."""

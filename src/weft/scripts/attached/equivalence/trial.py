@@ -201,7 +201,10 @@ class EquivalenceTrial:
                 Incompatible("--check-equivalence has nothing to compare, because the script never calls backward.")
             )
         if not self.tape.records and not self._has_evidence:
-            self.end("warning: The equivalence check is inconclusive, because all gradients were zero or not finite.")
+            self.end(
+                "warning: The equivalence check is inconclusive, because all gradients were zero or not finite. "
+                "(see docs/equivalence.md)"
+            )
         ignored = " and ".join(sorted(self.replay.switched_off))
         caveat = f", with {ignored} switched off for the check" if ignored else ""
         self.end(f"equal to a single process within {self._largest:.1g} over {max(1, self._steps)} step(s){caveat}")
@@ -245,9 +248,9 @@ class EquivalenceTrial:
             return
         if unreplayed := sorted({source for each in sources for source in each}):
             self.end(
-                f"warning: The equivalence check is inconclusive. At step {self._step} {finding} That may be harmless, "
-                f"because the loop draws random numbers that Weft cannot replay (from {', '.join(unreplayed)}). To "
-                "check the rest of the script, switch that randomness off or move it into the dataset."
+                "warning: The equivalence check is inconclusive, because the loop draws random numbers that Weft "
+                f"cannot replay (from {', '.join(unreplayed)}). At step {self._step} {finding} To check the rest of "
+                "the script, switch that randomness off or move it into the dataset. (see docs/equivalence.md)"
             )
         self._fail(f"{finding}\n{CAUSES}")
 

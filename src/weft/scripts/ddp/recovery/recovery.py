@@ -108,12 +108,14 @@ class Recovery:
                 call.hints = before.hints
                 self.recorder.warn(
                     f"The script has been edited since the call in {folder} finished, but that call returns its stored "
-                    "result. To train it again, delete the folder."
+                    "result. To train it again, delete the folder.",
+                    page="script_recovery",
                 )
             if matched.changed:
                 self.recorder.warn(
                     f"The script's {abbreviate_names(sorted(matched.changed))} changed since its checkpoint. The "
-                    "optimizer and the scheduler continue from their saved state, including the learning rate."
+                    "optimizer and the scheduler continue from their saved state, including the learning rate.",
+                    page="script_recovery",
                 )
         elif not (in_order / CALL).exists() and in_order.name not in self._claimed:
             folder = in_order  # format 1 has only this number
@@ -188,7 +190,7 @@ class Recovery:
                 "result anyway, add --ignore-changed-files before the script's name."
             )
         action = "returns the finished result" if is_finished else "resumes from the checkpoint"
-        self.recorder.warn(f"{changes}This call still {action} in {folder}. {start_over}")
+        self.recorder.warn(f"{changes}This call still {action} in {folder}. {start_over}", page="script_recovery")
         if is_finished or is_restart:  # the user has not chosen to train with the new files
             call.files = before.files
 

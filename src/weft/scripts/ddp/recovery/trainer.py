@@ -60,7 +60,8 @@ def train(recovery: Recovery, original: Callable[..., Any], trainer: Any, /, *ar
         if library in sys.modules and is_older(library, oldest):
             recovery.recorder.warn(
                 f"--recover is tested with {library} {oldest} and later, but {installed_version(library)} is "
-                f"installed. A resumed run may differ from an uninterrupted one. Upgrade {library}."
+                f"installed. A resumed run may differ from an uninterrupted one. Upgrade {library}.",
+                page="script_recovery",
             )
     TRAINER_RECOVERY.require()
     if trainer.is_fsdp_enabled or trainer.is_deepspeed_enabled:

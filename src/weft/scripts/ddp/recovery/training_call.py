@@ -77,7 +77,8 @@ class TrainingCall:
                 if unknown := list(self._inputs.failures):
                     self.recorder.warn(
                         f"Weft could not inspect {abbreviate_names(unknown)}, so the stored result in {self.folder} "
-                        "may belong to other inputs. To train the call again, delete that folder."
+                        "may belong to other inputs. To train the call again, delete that folder.",
+                        page="script_recovery",
                     )
             elif self.is_lead:
                 say(f"Resuming from step {self.resumed.step}.")
