@@ -1,8 +1,8 @@
-"""Generator of comparison.png and tuning.png, which show parts of two HTML reports.
+"""Generator of comparison.png, report.png and tuning.png, which show parts of three HTML reports.
 
-It needs Chromium. The comparison shows timings, so run it on an idle machine.
+It needs Chromium. The first two show timings, so run it on an idle machine.
 
-Usage: python -m docs.make_screenshots [comparison] [tuning]
+Usage: python -m docs.make_screenshots [comparison] [report] [tuning]
 """
 
 from __future__ import annotations
@@ -17,7 +17,8 @@ from typing import NamedTuple
 
 from tests.support.browser import browser
 
-COMPARE = runpy.run_path(str(Path(__file__).parents[1] / "examples" / "demo.py"))["COMPARE"]
+EXAMPLES = Path(__file__).resolve().parents[1] / "examples"
+COMPARE = runpy.run_path(str(EXAMPLES / "demo.py"))["COMPARE"]
 WIDTH = 1200
 MARGIN = 8
 
@@ -30,9 +31,9 @@ class Picture(NamedTuple):
 
 
 PICTURES = {
-    # The commands are those of `make demo` and of tuning.md.
+    # The first two commands are those of `make demo` and of tuning.md.
     "comparison": Picture(
-        f"{COMPARE} --run-dir",
+        f"{COMPARE} --device cpu --run-dir",
         page="comparison.html",
         first_element=".race",
         last_element="#table table",
@@ -43,13 +44,23 @@ PICTURES = {
         first_element="h1",
         last_element="section:nth-of-type(2)",
     ),
+    "report": Picture(
+        "run digits --workers 2 --eval-every 40 --run-dir",
+        page="report.html",
+        first_element="h1",
+        last_element="#curves figure",
+    ),
 }
 
 
 def draw(picture: Picture) -> bytes:
     """Run the picture's command, and return its part of the report as a PNG."""
     with tempfile.TemporaryDirectory() as folder:
-        subprocess.run([sys.executable, "-m", "weft", *picture.command.split(), "result"], cwd=folder, check=True)
+        Path(folder, "examples").symlink_to(EXAMPLES)
+        weft = [sys.executable, "-m", "weft"]
+        subprocess.run([*weft, *picture.command.split(), "result"], cwd=folder, check=True)
+        if picture.page == "report.html":
+            subprocess.run([*weft, "report", "result"], cwd=folder, check=True)
         with browser(Path(folder, "profile")) as tab:
             tab.ask("Emulation.setScrollbarsHidden", hidden=True)  # as in the screenshot, or the page would shift
             tab.open(Path(folder, "result", picture.page), WIDTH)

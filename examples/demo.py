@@ -1,79 +1,141 @@
-"""`make demo`: decide how to train on two machines with a slow link, and then survive a killed worker.
+"""`make demo`: train over a slow link, and then survive a killed worker and a shortage of memory.
 
-It runs two ordinary commands, which also accept your own task.
+It runs three ordinary commands, which also accept your own task, and summarizes their results.
 """
 
 from __future__ import annotations
 
 import json
 import os
+import resource
 import shlex
 import subprocess
 import sys
+from pathlib import Path
 from typing import Any
 
-from weft.machine.linux import die_with_parent
+from rich.console import Console
 
-JOB = "codelm -t size=tiny -t layers=1 -t seq_len=16 -t lr=0.004 -t test_windows=2048 --device cpu"
-PATTERNS = "allreduce,allreduce:compress=int8,localsgd:every=3:compress=int8"
-COMPARE = f"compare {JOB} --batch 1024 --steps 36 --network 20mbit --rounds 1 --patterns {PATTERNS}"
-CHAOS = f"chaos {JOB} --batch 192 --steps 60 --compress int8 --faults kill --count 1"
+from weft.machine.linux import die_with_parent
+from weft.report.formatting import format_bytes, format_seconds
+from weft.tools.comparison.folder import PAGE, read
+from weft.tools.comparison.headline import headlines
+from weft.tools.comparison.results import Comparison
+from weft.tools.comparison.table import time_to_goal
+
+ROOT = Path(__file__).resolve().parents[1]
+TASK = "examples/demo_task.py"
+COMPARE = f"compare {TASK} --network 20mbit --rounds 1 -p allreduce,localsgd:every=3:compress=int8"
+CHAOS = f"chaos {TASK} --batch 512 --faults kill --count 1"
+LARGE_BATCH = f"run {TASK} --workers 2 --batch 8192 --steps 2"
+
+ROOM_KB = 550_000  # beyond what torch takes; the large batch needs about 790 MB per worker
 TIMEOUT_S = 1800
+#: Every process uses one CPU thread, so its memory does not depend on the number of cores.
+ENVIRONMENT = os.environ | {"CUDA_VISIBLE_DEVICES": "", "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
 
 INTRODUCTION = """\
-1. Does a second machine pay off over a 20 Mbit/s link, and with which pattern?
-A small transformer learns the source of Python's standard library. The machines
-are simulated: each is a process with one thread, behind a rate limit that adds
-no latency. The baseline, "one process", is one such machine."""
+A small transformer learns Python source code on the CPU.
+The demo takes about two minutes, and its timings need two idle cores.
+
+1. Does a second machine pay off over a 20 Mbit/s link?
+Each simulated machine is one core behind a rate limit, with no added latency."""
 
 
-def run_weft(command: str) -> dict[str, Any]:
-    """Show a command and its output, and return its result. Exit if it fails."""
-    print(f"$ weft {command}", flush=True)
+def run_weft(command: str, limit_kb: int = 0) -> dict[str, Any]:
+    """Show a command, run it, and return its result. If it fails, show its output and exit."""
+    shown = f"(ulimit -d {limit_kb};\n    weft {command})" if limit_kb else f"weft {command}"
+    print("$", shown.replace(" -p ", " \\\n    -p "), flush=True)
     parent = os.getpid()
+
+    def set_up_child() -> None:
+        die_with_parent(parent)
+        if limit_kb:
+            resource.setrlimit(resource.RLIMIT_DATA, (1024 * limit_kb, 1024 * limit_kb))
+
     process = subprocess.Popen(
         [sys.executable, "-m", "weft", *shlex.split(command), "--json"],
+        cwd=ROOT,
+        env=ENVIRONMENT,
         stdout=subprocess.PIPE,
-        stderr=sys.stdout,
-        preexec_fn=lambda: die_with_parent(parent),
+        stderr=subprocess.PIPE,
+        text=True,
+        preexec_fn=set_up_child,
     )
     try:
-        output, _ = process.communicate(timeout=TIMEOUT_S)
+        with Console().status("Training"):
+            output, messages = process.communicate(timeout=TIMEOUT_S)
     except KeyboardInterrupt:
         process.communicate(timeout=TIMEOUT_S)  # Ctrl-C has also reached the command, which now cleans up
         raise
     if process.returncode:
+        print(messages, file=sys.stderr)
         raise SystemExit(process.returncode)
     result: dict[str, Any] = json.loads(output.splitlines()[-1])
     return result
 
 
-def describe_winner(comparison: dict[str, Any]) -> str:
-    """Compare the fastest pattern with one machine. Exit if the comparison is incomplete."""
-    rows = {row["entry"]: row for row in [*comparison["rows"], comparison["baseline"]]}
-    failed = [entry for entry, row in rows.items() if row["failure"]]
-    if failed:
-        raise SystemExit(f"The demo has failed, because {', '.join(failed)} did not finish.")
-    if not comparison["advice"]["winner"]:
+def memory_limit_kb() -> int:
+    """Return a limit that leaves ``ROOM_KB`` for training. What torch itself takes depends on its build."""
+    # The first optimizer imports much more of torch.
+    program = "import torch; torch.optim.AdamW([torch.zeros(1)]); print(open('/proc/self/status').read())"
+    words = subprocess.check_output([sys.executable, "-c", program], env=ENVIRONMENT, text=True).split()
+    used_kb = int(words[words.index("VmData:") + 1])
+    return round(used_kb + ROOM_KB, -4)
+
+
+def describe_comparison(comparison: Comparison) -> str:
+    """Return a short table and the report's headlines. Exit if the comparison is incomplete."""
+    for row in comparison.all_rows:
+        if row.failure:
+            raise SystemExit(f"The demo has failed, because {row.entry} did not finish: {row.failure}")
+    goal = comparison.goal
+    if goal is None or not comparison.advice.winner:
         raise SystemExit("The demo has failed, because no pattern has learned.")
 
-    winner = rows[comparison["advice"]["winner"]]
-    text = f"Fastest: {winner['entry']}, final loss {winner['figures']['loss']['middle']:.3f}"
-    speedup = winner["speedup"]
-    if speedup is None:
-        return f"{text}. One machine did not reach the goal."
-    return f"{text}, {speedup:.2f}x as fast as one machine."
+    columns = "  {:<16}{:>20}{:>12}{:>18}"
+    lines = [columns.format("", f"time to {goal}", "final loss", "sent per machine")]
+    for row in comparison.ranking:
+        loss = f"{row.at_end('loss').middle:.3f}"
+        sent = format_bytes(row.spread("bytes_per_worker").middle)
+        lines.append(columns.format(comparison.labels[row.entry], time_to_goal(row, goal), loss, sent))
+    lines += headlines(comparison)
+    lines += [f"warning: {text}" for text in comparison.warnings]
+    lines.append(f"Report: {Path(comparison.folder, PAGE)}")
+    return "\n".join(lines)
+
+
+def describe_recovery(chaos: dict[str, Any]) -> str:
+    (fault,) = chaos["faults"]
+    text = f"Worker {fault['member']} was killed after step {fault['step']}."
+    if fault["recover_s"] is not None:
+        text += f" Training resumed {format_seconds(fault['detect_s'] + fault['recover_s'])} later."
+    relation = f"differ by {chaos['difference']:g} from" if chaos["difference"] else "are bit-equal to"
+    return f"{text}\nThe final parameters {relation} those of an undisturbed run."
+
+
+def describe_fitting(run: dict[str, Any]) -> str:
+    options = (run.get("fitted") or {}).get("pattern_options")
+    if not options:
+        return "The batch fit, so Weft changed nothing. This system may not enforce ulimit -d."
+    flags = " ".join(f"-o {name}={value}" for name, value in options.items())
+    return (
+        f"The trial step ran out of memory, so Weft switched to {flags}.\n"
+        f"The run finished its {run['steps']} steps with the same global batch."
+    )
 
 
 def main() -> None:
     print(INTRODUCTION)
-    winner = describe_winner(run_weft(COMPARE))
+    comparison = read(ROOT / run_weft(COMPARE)["folder"])
+    assert comparison is not None
+    print(describe_comparison(comparison))
 
-    print("\n2. Does a run that loses a worker to SIGKILL end like its undisturbed twin?")
-    chaos = run_weft(CHAOS)
+    print("\n2. What happens when a worker is killed?")
+    print(describe_recovery(run_weft(CHAOS)))
 
-    print(f"\n{winner}")
-    print(f"Recovery: after {chaos['landed']} kill, the parameters differ by {chaos['difference']:g}.")
+    print("\n3. What happens when a batch does not fit in memory?", flush=True)
+    print(describe_fitting(run_weft(LARGE_BATCH, memory_limit_kb())))
 
 
 if __name__ == "__main__":

@@ -1,29 +1,35 @@
-"""The conclusion of `make demo`. .ci/run runs the demo itself."""
+"""The conclusions of `make demo`. .ci/run runs the demo itself."""
 
 import runpy
 from pathlib import Path
+from types import SimpleNamespace
 
 import msgspec
 import pytest
 from tests.support.comparisons import row
+from tests.tools.comparison.test_headline import LOCAL, race
 from tests.tools.comparison.test_page import comparison, learning
 
-from weft.report.measurement import Goal
-
-describe_winner = runpy.run_path(str(Path(__file__).parents[1] / "examples" / "demo.py"))["describe_winner"]
-GOAL = Goal(metric="loss", direction="min", value=1.0, asked=False)
-WINNER = row("allreduce", learning(1.0))
+demo = SimpleNamespace(**runpy.run_path(str(Path(__file__).parents[1] / "examples" / "demo.py")))
 
 
-@pytest.mark.parametrize("speedup", [0.8, 1.5])
-def test_the_demo_reports_the_measured_speedup(speedup):
-    found = comparison(WINNER, goal=GOAL, baseline=row("one process", learning(speedup)))
-    text = describe_winner(found.as_json())
-    assert text == f"Fastest: allreduce, final loss 0.100, {speedup:.2f}x as fast as one machine."
+@pytest.mark.parametrize(("alone_s", "answer"), [(8, "does not pay off"), (15, "pays off: training is 1.50x")])
+def test_the_demo_reports_the_measured_speedup(alone_s, answer):
+    text = demo.describe_comparison(race({LOCAL: 10, "allreduce": 20}, alone_s))
+    assert "Local SGD, int8 is 2.00x as fast as plain all-reduce." in text
+    assert f"A second machine {answer}" in text
+    assert "\n  One machine " in text
 
 
 def test_the_demo_fails_if_a_pattern_does():
     failed = msgspec.structs.replace(row("localsgd"), failure="crashed")
-    found = comparison(WINNER, failed, goal=GOAL, baseline=row("one process", learning(2.0)))
-    with pytest.raises(SystemExit, match="localsgd did not finish"):
-        describe_winner(found.as_json())
+    with pytest.raises(SystemExit, match="localsgd did not finish: crashed"):
+        demo.describe_comparison(comparison(row("allreduce", learning(1.0)), failed))
+
+
+def test_the_demo_claims_only_the_recovery_that_happened():
+    faults = [{"member": 1, "step": 9, "detect_s": 0.5, "recover_s": 1.0}]
+    assert "1.5 s later" in demo.describe_recovery({"faults": faults, "difference": 0.0})
+    assert "bit-equal" not in demo.describe_recovery({"faults": faults, "difference": 1e-7})
+    assert "-o accumulate=4" in demo.describe_fitting({"steps": 2, "fitted": {"pattern_options": {"accumulate": 4}}})
+    assert "changed nothing" in demo.describe_fitting({"steps": 2})

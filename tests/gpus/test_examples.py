@@ -39,6 +39,7 @@ RUNS = {
     "unusual.py": {},
     "two_optimizers.py": {},
     "digits-mlp": {},
+    "demo_task.py": {"task_options": {"test_windows": 8}, "batch": 4},
     "codelm": {"task_options": {"layers": 1, "test_windows": 8}, "batch": 4},
     "text": {"task_options": {"layers": 1, "test_windows": 8, "data": torch.serialization.__file__}, "batch": 4},
     "fraud": {},
