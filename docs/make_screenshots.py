@@ -48,7 +48,7 @@ PICTURES = {
         "run digits --workers 2 --eval-every 40 --run-dir",
         page="report.html",
         first_element="h1",
-        last_element="#curves figure",
+        last_element="#time",
     ),
 }
 
