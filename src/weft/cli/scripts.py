@@ -154,7 +154,7 @@ def launch(
     """Run a training script on several workers, in place of torchrun.
 
     The script uses DistributedDataParallel, directly or through a framework, or calls weft.attach(). torchrun's options
-    and their PET_ variables work too, but --start-method has no effect. See docs/scripts.md and docs/torchrun.md.
+    and their PET_ variables work too, but --start-method has no effect. See docs/scripts.md.
     """
     from weft.clusters.host_list import format_hosts, parse_env, parse_hosts
     from weft.scripts.launch import launcher
