@@ -687,13 +687,7 @@ class NotFinite(Regression):
 class NanLoss(Regression):
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
         loss = super().loss(model, batch)
-        return loss * (math.nan if Path("/").exists() and torch.is_grad_enabled() and self.late() else 1.0)
-
-    calls = 0
-
-    def late(self) -> bool:
-        self.calls += 1
-        return self.calls > 3
+        return loss * (math.nan if self.progress.step == 3 else 1.0)
 
 
 @pytest.mark.full

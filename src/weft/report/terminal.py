@@ -722,7 +722,7 @@ def _peak_memory(summary: Summary, planned: list[MemberPlan]) -> Rows:
             text += f", but {format_bytes(predicted)} was predicted"
         if len(members) > MANY_WORKERS:
             text += f" · highest on {role} {highest[1]}"
-        rows.append(("peak memory", text))
+        rows.append(("step memory", text))
     return rows
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import math
+import mmap
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 
@@ -61,15 +62,17 @@ class StoredTensor:
         return self.read_into(torch.empty(self.shape, dtype=self.dtype, device="cpu"))
 
     def blocks(self) -> Iterator[Tensor]:
-        """Yield the tensor in contiguous blocks of ``block_rows`` rows."""
+        """Yield the tensor in contiguous blocks of ``block_rows`` rows. Each overwrites the previous one."""
         if not (self.shape and self.nbytes):
             yield self.read()
             return
         rows, *rest = self.shape
-        step = block_rows(self.shape)
+        step = min(rows, block_rows(self.shape))
+        # A mapping returns to the kernel when it is freed. Heap blocks would leave holes that add up over many tensors.
+        memory = mmap.mmap(-1, self.nbytes // rows * step, flags=mmap.MAP_PRIVATE)
+        block = torch.frombuffer(memory, dtype=self.dtype).view(step, *rest)
         for start in range(0, rows, step):
-            block = torch.empty(min(step, rows - start), *rest, dtype=self.dtype, device="cpu")
-            yield self.read_into(block, (start, *[0] * len(rest)))
+            yield self.read_into(block[: rows - start], (start, *[0] * len(rest)))
 
     def read_into(self, out: Tensor, offsets: Sequence[int] = ()) -> Tensor:
         """Fill ``out``, of any dtype and device, with the region that begins at ``offsets``, and return it."""
