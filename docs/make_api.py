@@ -109,13 +109,13 @@ def describe_members(obj: Any, lists_all: bool) -> Iterator[str]:
 
 def page() -> str:
     extensions = griffe.load_extensions("griffe_sphinx")
-    weft = griffe.load("weft", search_paths=[DOCS.parent / "src"], extensions=extensions, allow_inspection=False)
+    package = griffe.load("weft", search_paths=[DOCS.parent / "src"], extensions=extensions, allow_inspection=False)
     parts = [HEADER]
     for title, entries in SECTIONS.items():
         parts.append(f"## {title}")
         for entry in entries.split():
             path = entry.removesuffix(".*")
-            obj = weft[path]
+            obj = package[path]
             is_public = path.count(".") < 2 or title == "Testing"
             parts += describe(obj, f"### `weft.{path}`" if is_public else f"### `{obj.name}`")
             if entry != path:
