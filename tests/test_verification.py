@@ -21,7 +21,7 @@ def test_a_mismatch_stops_the_run_or_is_reported_once(check):
         return
     verifier.mismatch(check, "It differs.")
     verifier.mismatch(check, "It differs again.")
-    assert events == [{"check": check.value, "outcome": "differed", "text": "It differs."}]
+    assert events == [{"check": check.value, "outcome": "differed", "text": "It differs. (see docs/verification.md)"}]
 
 
 def test_a_rollback_forgets_only_the_differences_that_it_undoes():
