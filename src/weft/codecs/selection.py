@@ -16,8 +16,8 @@ from weft.cost import LinkSpeed
 #: The step speedup that a codec must provide over no compression, and over the best earlier candidate.
 MIN_GAIN = 1.2
 MIN_FURTHER_GAIN = 1.1
-#: The steps that a codec which delays updates is assumed to need, over those of exact training. Long runs need hardly
-#: more (bench/quality.py), and short ones up to twice as many (bench/time_to_accuracy.py).
+#: The assumed factor by which delayed updates increase the number of steps. It is close to 1 in long runs
+#: (bench/quality.py), and up to 2 in short ones (bench/time_to_accuracy.py).
 DELAY_PENALTY = 1.5
 #: The compute time that a transfer costs, over the CPU time that its process is charged. An estimate that allows for
 #: the kernel's work on the packets and for the interruptions. Compare with `bench/slowlink.py --only overlap`.
@@ -45,7 +45,7 @@ class ExchangeOption(msgspec.Struct, frozen=True, kw_only=True):
         return self.seconds(speed) - min(self.overlap_s, self.overlap_share * self.bytes_sent / speed.bytes_per_s)
 
     def cost_s(self, speed: LinkSpeed, compute_s: float) -> float:
-        """Return the time in which training makes the progress of one exact step."""
+        """Return the step time, scaled by the extra steps that the codec is assumed to need."""
         steps = DELAY_PENALTY if self.delays_updates else 1.0
         return steps * (compute_s + self.exposed_s(speed))
 

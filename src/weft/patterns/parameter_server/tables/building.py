@@ -53,7 +53,7 @@ def replace_table(name: str, table: nn.Parameter, values: Tensor) -> None:
 def split_off_tables(
     state: Mapping[str, Any], model: nn.Module, names: Collection[str]
 ) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return a version of ``state`` whose loading leaves the tables ``names`` alone, and its entries for those."""
+    """Split ``state`` into a state dict that loads all but the tables ``names``, and the saved tables."""
     rest = dict(state)
     tables = {}
     for alias, name in first_names(model).items():
