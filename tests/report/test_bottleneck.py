@@ -60,7 +60,7 @@ CASES: dict[str, tuple[list[MemberTotals], RunSetup, str, str]] = {
     ),
     "threads take cores": (EVEN[:2], replace(HERE, threads=2), "compute", r"of the time\.$"),
     "servers use the other cores": (EVEN[:2], replace(HERE, servers=2), "compute", r"of the time\.$"),
-    "GPUs leave cores idle": (EVEN[:2], replace(HERE, transport="nccl"), "compute", r"of the time\.$"),
+    "GPUs leave cores idle": (EVEN[:2], replace(HERE, uses_gpus=True), "compute", r"of the time\.$"),
     "one worker among servers": (FAR[:1], replace(HERE, transport="shm", servers=4), "waiting", r"scheduled\.$"),
     "too many threads": (FAR[:1], replace(HERE, transport="shm", threads=4, servers=1), "waiting", "--threads 3 on"),
     "loading": ([worker(compute=10, data=30)] * 2, HERE, "loading", r"75% of the time, 30 ms per step.*keep tensors"),

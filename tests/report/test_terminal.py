@@ -168,6 +168,32 @@ def test_markup_in_a_plan_is_only_text() -> None:
 # live view
 
 
+def plain_lines(*events):
+    console = Console(file=io.StringIO())
+    clock = Clock()
+    with LiveView(make_plan(), console, interactive=False, clock=clock) as view:
+        for event in events:
+            clock.now += LINE_EVERY_S
+            view.on_event(event)
+    return console.file.getvalue().splitlines()
+
+
+def test_an_outdated_epsilon_names_its_round():
+    spent = Event(kind="privacy", values={"round": 3, "epsilon": 0.5, "budget": 2, "delta": 1e-5, "text": ""})
+    current, outdated = plain_lines(spent, ticks(0, 3), ticks(0, 9))
+    assert "epsilon 0.500 of 2 spent, delta 1e-05  " in current
+    assert "epsilon 0.500 of 2 spent, delta 1e-05 (as of round 3)" in outdated
+
+
+def test_a_failure_is_announced_without_its_remedy():
+    failed = Event(kind="failed", member=0, values={"cause": "The loss is nan. Lower the rate.", "traceback": ""})
+    restarted = Event(kind="restarted", values={"attempt": 1, "from_step": 2, "lost_steps": 1})
+    assert plain_lines(failed, restarted) == [
+        "worker 0 failed: The loss is nan.",
+        "restart 1, from step 2; repeating at least 1 step",
+    ]
+
+
 @pytest.mark.parametrize("force_terminal", [False, True])
 def test_non_interactive_output_has_no_control_codes(force_terminal: bool) -> None:
     console = Console(file=io.StringIO(), force_terminal=force_terminal, width=80)

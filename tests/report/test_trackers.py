@@ -270,8 +270,8 @@ def test_the_warning_has_the_command_that_sends_what_was_missed(tmp_path: Path) 
     with pytest.warns(UserWarning, match="--track mlflow failed: .*mlruns") as caught:
         result = weft.run("digits-mlp", cluster="inprocess", steps=5, track=["mlflow"], run_dir=tmp_path / "a run")
     (tmp_path / "mlruns").unlink()
-    (command,) = (text.partition("with: python ")[2] for each in caught if "--track" in (text := str(each.message)))
-    subprocess.run([sys.executable, *shlex.split(command)], check=True, timeout=200)
+    (command,) = (text.split("`")[-2] for each in caught if "--track" in (text := str(each.message)))
+    subprocess.run([sys.executable, *shlex.split(command)[1:]], check=True, timeout=200)
     found = read_mlflow(tmp_path / "mlruns")
     assert (found.status, found.curves["eval/loss"]) == ("FINISHED", [(5, result.loss)])
 

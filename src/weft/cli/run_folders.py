@@ -17,12 +17,13 @@ from weft.cli.console import echo, print_json
 from weft.errors import ConfigError, reject_urls
 from weft.storage.run_folder import EVENTS, REPORT, RunFolder
 from weft.utils.disk_usage import size_of
+from weft.utils.manual_pages import with_page
 from weft.utils.shell_commands import weft_command
 from weft.utils.urls import is_url
 
 
-def _warn(text: str) -> None:
-    echo(f"warning: {text}", stderr=True)
+def _warn(text: str, page: str) -> None:
+    echo(f"warning: {with_page(text, page)}", stderr=True)
 
 
 def diff(
@@ -79,9 +80,9 @@ def export(
 
     done = write(run_dir, to, output, step=step, best=best, force=force)
     for why in done.skipped:
-        _warn(f"Skipped a checkpoint that cannot be loaded: {why}")
+        _warn(f"Skipped a checkpoint that cannot be loaded: {why}", "resume")
     for warning in done.warnings:
-        _warn(warning)
+        _warn(warning, "pretrained")
     if json_:
         print_json({"path": str(done.path), "step": done.step, "tensors": done.num_tensors, "bytes": done.bytes})
     else:
@@ -124,7 +125,7 @@ def runs(
     echo(format_runs(listed) if listed else f"no runs in {folder}")
     for run in listed:
         if run.error:
-            _warn(f"Cannot read {run.run_dir}: {run.error}")
+            _warn(f"Cannot read {run.run_dir}: {run.error}", "runs")
     for subfolder in subfolders:
         echo(f"more runs: {weft_command('runs', subfolder)}")
     if copies:

@@ -30,6 +30,7 @@ from weft.storage.run_folder import (
     RunFolder,
 )
 from weft.utils.background import in_background
+from weft.utils.manual_pages import with_page
 from weft.utils.shell_commands import weft_command
 
 logger = logging.getLogger(__name__)
@@ -57,7 +58,7 @@ def connected(folder: RunFolder, config: Config) -> Iterator[None]:
             _upload_unsent(folder, claim, config.keep)  # slow uploads skip checkpoints that --keep promises
         if folder.url:
             for kept in delete_all(folder.checkpoints, Superseded(folder.stored_checkpoints, config.keep)):
-                logger.warning("%s", kept)
+                logger.warning(with_page(kept, "buckets"))
 
 
 def _connect(folder: RunFolder, urls: list[BucketPath], config: Config, stack: contextlib.ExitStack) -> None:
@@ -133,12 +134,12 @@ def _clear(folder: RunFolder, keep: int) -> None:
         assert folder.url is not None
         is_same_run = holds_run(folder.url) and RunFolder.open(str(folder.url)).origin().id == folder.origin().id
         if not is_same_run or delete_all(folder.checkpoints, Superseded(folder.stored_checkpoints, keep)):
-            logger.warning(
-                "%s has changed since this machine last wrote to it, and lacks some of this machine's checkpoints. "
-                "They are now in the run folder %s. Delete it if you do not need them.",
-                folder.url,
-                folder.set_aside(CHECKPOINTS, CONFIG, INITIAL, *STORED_ENTRIES),
+            aside = folder.set_aside(CHECKPOINTS, CONFIG, INITIAL, *STORED_ENTRIES)
+            text = (
+                f"{folder.url} has changed since this machine last wrote to it, and lacks some of this machine's "
+                f"checkpoints. They are now in the run folder {aside}. Delete it if you do not need them."
             )
+            logger.warning(with_page(text, "buckets"))
     folder.remove(CONFIG, *STORED_ENTRIES)
     folder.make()
 
@@ -150,4 +151,5 @@ def _upload_unsent(folder: RunFolder, claim: Claim, keep: int) -> None:
             BucketFiles(claim).copy_files(folder.path, skip=RESULT)  # the events that lead up to them
             upload_checkpoints(unsent, claim, keep)
     except BucketError as error:
-        logger.warning("%s The checkpoints in %s stay there until the run is resumed.", error, folder.checkpoints)
+        text = f"{error} The checkpoints in {folder.checkpoints} stay there until the run is resumed."
+        logger.warning(with_page(text, "buckets"))

@@ -13,6 +13,7 @@ from weft.resilience import checkpoint
 from weft.resilience.checkpoint_folder import is_frozen
 from weft.resilience.scoreboard import Scores, none_to_nan
 from weft.storage.run_folder import RunFolder, finished_steps
+from weft.utils.name_lists import counted
 
 
 def describe_checkpoints(folder: RunFolder) -> Iterator[str]:
@@ -46,6 +47,6 @@ def describe_checkpoints(folder: RunFolder) -> Iterator[str]:
         mark = f"  (best {best.metric})" if best is not None and best.step == step else ""
         if step in finished:
             mark += "  (finished model, kept until pruned)"
-        yield f"{path}  step {step}  {manifest.world} workers  {size / 1e6:.2f} MB{figures}{mark}"
+        yield f"{path}  step {step}  {counted(manifest.world, 'worker')}  {size / 1e6:.2f} MB{figures}{mark}"
     if end:
         yield end

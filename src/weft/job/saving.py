@@ -49,7 +49,7 @@ class Saving:
     is_single: bool = False
 
     def describe(self, total_steps: int, keep: int) -> str:
-        """Return the intervals and the most work that can be lost, for the plan."""
+        """Describe where and how often the run saves, for the plan."""
         fixed = ""
         if 0 < self.every < total_steps:
             fixed = f"every {self.every} steps and " if self.every > 1 else "every step and "
@@ -65,18 +65,15 @@ class Saving:
             often += f" (first after {format_seconds(FIRST_SAVE_S)})"
         if not self.in_memory:
             why = f"{format_bytes(self.host_bytes)} of snapshots do not fit in memory"
-            return f"on disk about every {often}, which a failure can lose ({why}); also {text}"
+            return f"on disk about every {often} ({why}); also {text}"
         if self.is_single:
-            return (
-                f"in memory ({format_bytes(self.host_bytes)}) and from there to disk about every {often}, which a "
-                f"failure can lose; also {text}"
-            )
+            size = format_bytes(self.host_bytes)
+            return f"in memory ({size}) and from there to disk about every {often}; also {text}"
         rarely_s = background_interval_s(estimated_cost_s(self.worker_bytes, in_memory=False))
         rarely = format_seconds(round(max(rarely_s, often_s)))  # only a snapshot can be written
         return (
-            f"in memory ({format_bytes(self.host_bytes)}) about every {often}, which a worker's failure can lose; on "
-            f"disk about every {rarely}, which the machine's failure can lose (both adapt to the measured "
-            f"cost); also {text}"
+            f"in memory ({format_bytes(self.host_bytes)}) about every {often}, in case a worker fails; on disk about "
+            f"every {rarely}, in case the machine fails (both adapt to the measured cost); also {text}"
         )
 
 

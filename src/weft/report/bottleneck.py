@@ -30,6 +30,7 @@ class RunSetup:
     transport: str
     cores: int  # on the machine that all workers share
     threads: int = 1
+    uses_gpus: bool = False
     servers: int = 0  # processes other than workers, such as parameter servers
     batch: int = 0
     pattern: str = "allreduce"
@@ -266,7 +267,7 @@ def _threads(shares: dict[str, float]) -> Diagnosis:
 def _compute(num_workers: int, setup: RunSetup, share: float) -> Diagnosis:
     idle = setup.cores - num_workers * setup.threads - setup.servers
     remedy = ""
-    if idle >= setup.threads and setup.transport != "nccl":
+    if idle >= setup.threads and not setup.uses_gpus:
         verb = "is" if idle == 1 else "are"
         remedy = f" {idle} of {setup.cores} cores {verb} idle, so use more --workers or more --threads."
     return Diagnosis(

@@ -16,6 +16,7 @@ from weft.plan import Plan
 from weft.report.trackers import UPLOADED, check_trackers, trackers_of
 from weft.report.trackers.upload_process import Uploads
 from weft.storage.run_folder import SPANS, TRACE, RunFolder
+from weft.utils.manual_pages import with_page
 from weft.utils.safe_text import sanitize
 from weft.utils.tracebacks import PACKAGE
 
@@ -129,7 +130,7 @@ class Observers:
             except Exception as error:
                 self.exporters.remove(exporter)
                 text = f"{exporter.name} failed and was disabled: {type(error).__name__}: {error}. The run continues."
-                self.main.on_event(Event(kind="warning", role="driver", values={"text": text}))
+                self.main.on_event(Event(kind="warning", role="driver", values={"text": with_page(text, "trackers")}))
 
 
 @contextmanager

@@ -23,6 +23,7 @@ from weft.report.formatting import (
 )
 from weft.report.run_state import MemberKey, MemberTotals, RunState, activity_seconds
 from weft.task_support.logged_values import PREFIX
+from weft.utils.name_lists import counted
 
 
 @dataclass
@@ -258,7 +259,9 @@ def _describe_membership(event: Event) -> str | None:
     values = event.values
     match event.kind:
         case "resumed":
-            by = f", saved by {values['pattern']} with {values['world']} workers" if "pattern" in values else ""
+            by = ""
+            if "pattern" in values:
+                by = f", saved by {values['pattern']} with {counted(values['world'], 'worker')}"
             return " · ".join([f"from {values['path']}{by}", *values.get("changes", ())])
         case "restarted":
             return f"attempt {values['attempt']}, from step {values['from_step']}: {values.get('reason', '')}".rstrip(

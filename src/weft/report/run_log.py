@@ -24,6 +24,7 @@ from weft.report.totals import RunTotals
 from weft.report.worker_group import WorkerGroup
 from weft.report.worker_logs import WorkerLogs
 from weft.storage.run_folder import RunFolder
+from weft.utils.manual_pages import with_page
 
 MAX_UNWRITTEN = 100_000
 DETAIL_BYTES = 2_000_000  # per worker, up to MANY_WORKERS; a larger log merges its frequent events
@@ -128,7 +129,7 @@ class RunLog:
         trend = self.totals.trend
         if trend.best != self._collapsed_from and trend.collapse:
             self._collapsed_from = trend.best
-            self.emit("warning", text=f"Training appears to have collapsed. {trend.collapse}")
+            self.emit("warning", text=with_page(f"Training appears to have collapsed. {trend.collapse}", "bad_steps"))
 
     def _follow_membership(self, event: Event) -> None:
         """Average the losses and the logged values over those peers whose events arrive here."""
@@ -211,10 +212,5 @@ class RunLog:
             if not self._has_write_failed:
                 self._has_write_failed = True  # set first, because the warning is written to the log too
                 what = f"Cannot write to {str(self.folder.path)!r}: {error.strerror}"
-                self.emit(
-                    "warning",
-                    text=(
-                        f"{what}. Training continues, and its events are written once that is possible. "
-                        f"{remedy_for(error)}"
-                    ),
-                )
+                effect = "Training continues, and its events are written once that is possible."
+                self.emit("warning", text=with_page(f"{what}. {effect} {remedy_for(error)}", "resume"))

@@ -60,6 +60,7 @@ from weft.report.run_state import SHARES
 from weft.report.summary import MAX_WARNINGS, RESULT_KEYS, Summary, verified_key
 from weft.report.totals import TRAIN_LOSS_STEPS
 from weft.report.widgets import SHARE_STYLES, CurvePlot, LabeledRows, ProgressBar, share_bar
+from weft.utils.manual_pages import first_sentences
 from weft.utils.name_lists import counted
 from weft.utils.safe_text import sanitize
 from weft.utils.shell_commands import format_arguments, join_command, weft_command
@@ -333,7 +334,7 @@ class LiveView:
             case "warning" if values["text"] not in self.summary.warnings:
                 return Text(f"warning: {values['text']}", "yellow")
             case "failed" if not self.summary.failures:  # later failures are consequences of the first
-                cause = values["cause"].partition("\n")[0]
+                cause = first_sentences(values["cause"].partition("\n")[0], 1)  # the final error has the remedy
                 return Text(f"{format_members(event.role, [event.member])} failed: {cause}", "bold red")
             case "best" if values["step"] == step:
                 return Text(f"step {step}: best {values['metric']} so far")
@@ -350,8 +351,8 @@ class LiveView:
             case "resumed":
                 return Text(f"resumed at step {values['step']} from {values['path']}", "bold")
             case "restarted":
-                n = values.get("lost_steps", 0)
-                lost = f"; {n} {'step is' if n == 1 else 'steps are'} lost" if n else ""
+                known = values.get("lost_steps", 0)  # a killed worker may not have reported its last steps
+                lost = f"; repeating at least {counted(known, 'step')}" if known else ""
                 return Text(f"restart {values['attempt']}, from step {values['from_step']}{lost}", "bold yellow")
             case "replaying":
                 return Text(values["text"])
@@ -393,7 +394,7 @@ class LiveView:
         parts = [
             progress,
             *([f"loss {format_metric(s.loss)}"] if s.has_loss else []),
-            *([_spent(privacy)] if privacy else []),
+            *([_spent_so_far(privacy, s.step)] if privacy else []),
             format_throughput(s.speed.examples_per_s, s.steps_per_s),
             _shares_text(s.total.shares).plain,
         ]
@@ -437,7 +438,7 @@ class LiveView:
         rows: Rows = [
             ("step", ProgressBar(s.step, steps, f"{done}  {left} left" if left else done)),
             *([("loss", CurvePlot(s.curve.points, 2, s.loss, "smoothed"))] if s.has_loss else []),
-            *([("privacy", _spent(privacy))] if privacy else []),
+            *([("privacy", _spent_so_far(privacy, s.step))] if privacy else []),
         ]
         if s.evals:
             at, metrics = s.evals[-1]
@@ -693,6 +694,13 @@ def _sites(sites: SitesPayload) -> str:
 
 def _spent(values: PrivacyPayload) -> str:
     return f"epsilon {values['epsilon']:.3f} of {values['budget']:g} spent, delta {values['delta']:g}"
+
+
+def _spent_so_far(values: PrivacyPayload, step: int) -> str:
+    """Epsilon is too slow to compute after every round, so name its round if the run is already further."""
+    if values["round"] >= step:
+        return _spent(values)
+    return f"{_spent(values)} (as of round {values['round']})"
 
 
 def _agreement(values: AgreedPayload) -> str:

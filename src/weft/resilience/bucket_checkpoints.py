@@ -36,6 +36,7 @@ from weft.storage.bucket_claim import Claim
 from weft.storage.run_folder import CHECKPOINTS, EVENTS
 from weft.storage.stores import Store
 from weft.utils.background import in_parallel
+from weft.utils.manual_pages import with_page
 
 logger = logging.getLogger(__name__)
 
@@ -115,7 +116,7 @@ def upload_checkpoints(paths: list[Path], claim: Claim, keep: int) -> None:
             claim.synced[path.name] = path.stat().st_mtime_ns
     for newest in current_checkpoints(claim.url / CHECKPOINTS)[-1:]:
         for kept in filter(None, _prune_bucket(newest, claim, keep, best_step_of(newest))):
-            logger.warning("%s", kept)
+            logger.warning(with_page(kept, "buckets"))
 
 
 def download_checkpoints(claim: Claim, root: Path) -> list[str]:

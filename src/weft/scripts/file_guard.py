@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from weft.user_code.file_changes import CHANGES, changed_paths, exempt_folders, is_within
+from weft.utils.manual_pages import with_page
 
 ENTRIES = "journal.jsonl"
 
@@ -92,4 +93,5 @@ def undo(journal: Path) -> None:
             try:
                 os.rename(other, path)
             except OSError:  # the script has made a new folder there, with files that the guard did not see
-                print(f"weft: warning: could not move {other} back to {path} after the check", file=sys.stderr)
+                text = with_page(f"Could not move {other} back to {path} after the check.", "equivalence")
+                print(f"weft: warning: {text}", file=sys.stderr)

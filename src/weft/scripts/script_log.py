@@ -186,6 +186,7 @@ class ScriptLog(RunLog):
                 transport=transport,
                 cores=max(1, int(usable_cores())),
                 threads=config.threads,
+                uses_gpus=any(member.device.startswith("cuda") for member in begin.plan.members),
                 pattern=config.pattern,
                 patterns=SUPPORTED_OPTIONS,
                 is_script=True,

@@ -24,6 +24,7 @@ from weft.codecs.quantize import Blocks, Int8, MatrixLayout, Qsgd, Sign
 from weft.codecs.sparsify import BLOCK, Array, Indices, TopK, num_kept, scaled
 from weft.errors import ConfigError
 from weft.internals.integrations import FUSED_KERNELS
+from weft.utils.manual_pages import with_page
 
 SWITCH = "WEFT_FUSED_CODECS"
 MIN_NUMEL = 1 << 18  # for smaller tensors, loading Numba costs more time than the kernels save
@@ -40,11 +41,11 @@ def load_kernels() -> Any:
         FUSED_KERNELS.require()
         return importlib.import_module("weft.codecs.fused.kernels")
     except Exception as error:  # for example, Numba raises AttributeError if it finds a folder named "coverage"
-        warnings.warn(
+        text = (
             f"Cannot load the fused codec kernels ({error}), so compression uses slower torch code. Run "
-            f"`pip install --upgrade numba`, or set {SWITCH}=0 to silence this warning. (see docs/compression.md)",
-            stacklevel=1,
+            f"`pip install --upgrade numba`, or set {SWITCH}=0 to silence this warning."
         )
+        warnings.warn(with_page(text, "compression"), stacklevel=1)
         return None
 
 

@@ -54,6 +54,7 @@ def bottleneck_of(prepared: Prepared, totals: RunTotals) -> str:
         transport=prepared.links[0].transport,
         cores=max(1, int(usable_cores())),
         threads=config.threads,
+        uses_gpus=prepared.facts.device == "cuda",
         servers=sum(role.count for role in prepared.pattern.roles(config.workers) if role.name != "worker"),
         batch=config.batch,
         pattern=prepared.pattern.name,

@@ -20,6 +20,7 @@ from weft.events import Event
 from weft.plan import Plan
 from weft.report.redaction import Redaction
 from weft.storage.run_folder import TRACKERS, RunFolder
+from weft.utils.manual_pages import with_page
 
 MODULE = "weft.report.trackers"
 FINISH_S = 60.0  # the timeout for all trackers together, after the run has ended
@@ -100,11 +101,11 @@ class UploadProcess:
         self._notify(Event(kind=kind, role="driver", values={"text": text}))
 
     def warn(self, cause: str) -> None:
-        self.say(
-            "warning",
+        text = (
             f"--track {self.tracker} failed: {cause} (see {self._log}). Training is not affected. After the run, "
-            f"upload the missing data with: python {shlex.join(self._arguments)}",
+            f"upload the missing data with `python {shlex.join(self._arguments)}`."
         )
+        self.say("warning", with_page(text, "trackers"))
 
 
 class Uploads:

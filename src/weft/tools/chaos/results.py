@@ -13,6 +13,7 @@ from rich.table import Table
 from rich.text import Text
 
 from weft.report.formatting import format_members, format_metric, format_seconds, format_share
+from weft.utils.manual_pages import with_page
 
 Guarantee = Literal["exact", "rounding", "metric"]
 MAX_ROUNDING = 1e-9
@@ -114,5 +115,6 @@ def render(result: ChaosResult) -> Group:
         f"difference  {result.difference:.3g}",
         f"{result.metric:<10}  {format_metric(result.value)} (twin: {format_metric(result.twin_value)})",
     ]
-    lines = [*([] if result.failure else figures), *(f"warning: {text}" for text in result.warnings)]
+    warnings = [f"warning: {with_page(text, 'faults')}" for text in result.warnings]
+    lines = [*([] if result.failure else figures), *warnings]
     return Group(table, *map(Text, lines), Text(result.verdict, style="green" if result.passed else "red"))

@@ -215,8 +215,8 @@ def against_baseline(
         doubt = ", which these runs are too short or too noisy to confirm" if speedup <= 1 + noise else ""
         text = f"{advice.text} The speedup over one process is {speedup:.3g}x{doubt}."
         return msgspec.structs.replace(advice, text=text)
-    why = "Any gain is within the noise" if pays or speedup > 1 else "Distributing does not pay here"
-    return msgspec.structs.replace(advice, text=f"Use one process: {facts}. {why}.{caveat}", use_one_process=True)
+    doubt = " Any gain is within the noise." if pays or speedup > 1 else ""
+    return msgspec.structs.replace(advice, text=f"Use one process: {facts}.{doubt}{caveat}", use_one_process=True)
 
 
 def with_shortfall(advice: Advice, rows: Sequence[Row], goal: Goal | None) -> Advice:

@@ -33,6 +33,7 @@ from weft.tools.comparison.shaped_network import ShapedNetwork, trial_environmen
 from weft.tools.comparison.table import ComparisonDisplay, print_comparison
 from weft.tools.comparison.task_trials import TaskTrials
 from weft.tools.comparison.trials import ComparisonRequest, Trials, Watcher
+from weft.utils.manual_pages import with_page
 
 if TYPE_CHECKING:
     from weft.task import Task
@@ -261,7 +262,7 @@ def _warn_of_shared_cores(trials: Trials, workers: int) -> None:
             f"{workers} workers share {cores} cores. Patterns whose workers wait for each other will be slower than "
             "on dedicated machines."
         )
-        trials.watcher.on_warning(trials.warnings[-1])
+        trials.watcher.on_warning(with_page(trials.warnings[-1], "choosing"))
 
 
 def _run_and_save(trials: ScriptTrials | TaskTrials, task: Task | str, network: str | None, checks: bool) -> Comparison:

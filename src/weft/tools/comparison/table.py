@@ -30,6 +30,7 @@ from weft.tools.comparison.headline import headlines, labeled_advice
 from weft.tools.comparison.labels import label_of
 from weft.tools.comparison.results import Comparison, Row, Spread, by_time, format_link, relative_errors
 from weft.tools.comparison.trials import Watcher
+from weft.utils.manual_pages import with_page
 from weft.utils.name_lists import counted
 
 MEASURED = (
@@ -84,7 +85,7 @@ def print_comparison(found: Comparison, console: Console, verbose: bool = False)
         for line in filter(None, [measured_note(found), failure_behavior(found), *prediction_lines(found)]):
             console.print(Text(line))
     for warning in found.warnings:
-        console.print(Text(f"warning: {warning}"))
+        console.print(Text(f"warning: {with_page(warning, 'choosing')}"))
     console.print(Text(f"page  {Path(found.folder, PAGE).absolute()}"), soft_wrap=True)
     console.print(render(found))
     if found.advice.command:

@@ -14,6 +14,7 @@ from weft.patterns.model_parallel.forecast.replica_compression import compressio
 from weft.patterns.model_parallel.pipeline.schedule_choice import min_step_s
 from weft.patterns.model_parallel.scaled_facts import compute_s
 from weft.utils.manual_pages import with_page
+from weft.utils.name_lists import counted
 
 MAX_USEFUL_SHARE = 0.85  # a run warns if one worker holds more of the parameters
 NUM_LISTED = 3  # how many kinds of unsplit parameters the plan lists
@@ -95,8 +96,9 @@ def _stages(split: ModelSplit) -> Iterator[str]:
             "of it, and each forward pass broadcasts the parameters one at a time."
         )
     num = pipeline.microbatches
-    flow = "micro-batches of {} examples flow" if num > 1 else "micro-batch of {} examples flows"
-    yield f"{num} {flow.format(pipeline.examples)} through the stages{_time_chunks(pipeline.chunks)}."
+    flow = "micro-batches of {} flow" if num > 1 else "micro-batch of {} flows"
+    examples = counted(pipeline.examples, "example")
+    yield f"{num} {flow.format(examples)} through the stages{_time_chunks(pipeline.chunks)}."
     if limit_s := min_step_s(pipeline):
         alone_s = compute_s(split.facts, 1)
         text = (
