@@ -424,6 +424,11 @@ class DeferredInit(TorchDispatchMode):
                 except RuntimeError as error:
                     raise CannotDefer(reason_of(error), self.line_of(tensor)) from error
 
+    def materialize_model(self, model: nn.Module, skip: Collection[str] = ()) -> None:
+        """Materialize all tensors of ``model``, except for those that are named in ``skip``."""
+        self.materialize(tensor for name, tensor in all_tensors(model) if name not in skip)
+        self.materialize(weight for _, _, weight in normalized_weights(model))
+
     def materialize_leftovers(self) -> None:
         """Materialize the tensors of an abandoned model that the task has cached."""
         with suppress(Exception):

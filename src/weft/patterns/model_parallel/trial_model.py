@@ -97,8 +97,7 @@ class SplitModelBuilder(ModelBuilder):
         if self.is_large and not self.why_not_abridged and self.pattern.pipelined.chunks == 1:
             self._abridge(task, model)
         if self._deferred is not None:
-            self._deferred.materialize(tensor for _, tensor in all_tensors(model))
-            self._deferred.materialize(weight for _, _, weight in normalized_weights(model))
+            self._deferred.materialize_model(model)
             self._deferred.check_complete()
             self._deferred = None
 

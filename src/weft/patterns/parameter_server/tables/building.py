@@ -12,7 +12,6 @@ from torch import Tensor, nn
 
 from weft.engine.context import Context
 from weft.engine.model.batch_placement import place_model
-from weft.engine.model.deferred_init import all_tensors, normalized_weights
 from weft.engine.model.deferred_rows import RowwiseInit
 from weft.engine.state.model_state import first_names
 from weft.errors import TaskError
@@ -24,13 +23,8 @@ def build_model(ctx: Context) -> tuple[nn.Module, RowwiseInit]:
     init = RowwiseInit(sharding.max_table_bytes or math.inf)
     with init if sharding.sliced_tables and not sharding.why_not_deferred else nullcontext():
         model = place_model(ctx.task.model(), None, ctx.facts.casting)
-    materialize_others(init, model, sharding.sliced_tables)
+    init.materialize_model(model, skip=sharding.sliced_tables)
     return model, init
-
-
-def materialize_others(init: RowwiseInit, model: nn.Module, tables: Collection[str]) -> None:
-    init.materialize(tensor for name, tensor in all_tensors(model) if name not in tables)
-    init.materialize(weight for _, _, weight in normalized_weights(model))
 
 
 def replace_table(name: str, table: nn.Parameter, values: Tensor) -> None:

@@ -31,7 +31,6 @@ from weft.engine.state.model_state import first_names
 from weft.errors import Incompatible, TaskError, WeftError
 from weft.machine.out_of_memory import is_out_of_memory
 from weft.machine.resource_limits import memory_left, memory_limits
-from weft.patterns.parameter_server.tables.building import materialize_others
 from weft.patterns.parameter_server.tables.pulled_rows import whole_table_error
 from weft.patterns.parameter_server.tables.stand_in import SERVER_REMEDY, StandIn
 from weft.task import Task
@@ -96,7 +95,7 @@ class TableModelBuilder(ModelBuilder):
         for name, table in sparse_tables(model).items():
             rows = len(table) if name in self.read_tables else min(len(table), TRIAL_ROWS)
             self._stand_ins.append(StandIn.convert(name, table, init.rows(table, 0, rows), task))
-        materialize_others(init, model, tables=())
+        init.materialize_model(model)
         init.check_complete()
         self._init = None
 
