@@ -166,6 +166,17 @@ class Aliased(Clicks):
         return (model(batch) - self.vectors[batch["user"]].sum(1)).square().mean()
 
 
+class Viewed(Aliased):
+    def model(self):
+        model = super().model()
+        self.vectors = model.users.weight[:]
+        self.initial_norm = model.items.weight.norm()
+        return model
+
+    def loss(self, model, batch):
+        return (model(batch) - self.vectors.detach()[batch["user"]].sum(1)).square().mean()
+
+
 class LateWrite(Clicks):
     def loss(self, model, batch):
         if self.progress.step == 5:
@@ -197,6 +208,12 @@ def test_other_uses_of_tables_that_fit_equal_a_plain_loop(task, tmp_path):
     weft.run(task, ParameterServer(), run_dir=tmp_path, **JOB)
     assert_equals(tmp_path, plain_loop(task))
     assert ("shares memory" in (tmp_path / "events.jsonl").read_text()) == isinstance(task, Aliased)
+
+
+@pytest.mark.parametrize("users", [100, 250_003])
+def test_a_kept_view_of_a_table_follows_its_updates(users, tmp_path):
+    weft.run(Viewed(users=users), ParameterServer(), run_dir=tmp_path, **JOB)
+    assert_equals(tmp_path, plain_loop(Viewed(users=users)))
 
 
 def test_a_late_write_to_a_table_is_an_error(tmp_path):

@@ -187,6 +187,7 @@ def work(ctx: Context) -> Iterator[SafePoint]:
                 if isinstance(order, m.EvaluateOrder):
                     with changed.during("evaluate", step):
                         totals = replica.validation.evaluate_part(order.part, order.parts)
+                    replica.check_tables_unchanged()
                     result = EvaluationResult(
                         number=order.number,
                         part=order.part,
@@ -201,6 +202,7 @@ def work(ctx: Context) -> Iterator[SafePoint]:
                     memory.begin()
                 with changed.during("loss", order.batch + 1):
                     update = replica.local_gradients(order.batch, order.share)
+                replica.check_tables_unchanged()
                 (loss,) = report.losses
                 check_finite_loss(loss, order.batch + 1, ctx.rank)
                 computed_at = time.perf_counter()

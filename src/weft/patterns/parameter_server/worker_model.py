@@ -30,7 +30,7 @@ from weft.engine.update import SparseEntry, Update
 from weft.errors import Incompatible, TaskError
 from weft.patterns.parameter_server.pattern import ParameterServer
 from weft.patterns.parameter_server.server_connection import ServerConnection
-from weft.patterns.parameter_server.tables.building import build_model, replace_table, split_off_tables
+from weft.patterns.parameter_server.tables.building import build_model, replace_in_model, split_off_tables
 from weft.patterns.parameter_server.tables.pulled_rows import PulledRows
 from weft.patterns.parameter_server.tables.remote_table import RemoteTable
 from weft.patterns.parameter_server.tensor_layout import IndexedRows
@@ -202,7 +202,7 @@ class WorkerReplica(Replica):
             table = dict(model.named_parameters())[name]
             initial = table.data
             pulled = PulledRows(name, table, ctx, self.connection)
-            replace_table(name, table, RemoteTable(pulled))
+            replace_in_model(model, name, RemoteTable(pulled))
             pulled.keep_if_aliased(initial)
             self.tables.append(pulled)
         place_model(model, ctx.device, ctx.facts.casting)
@@ -229,6 +229,10 @@ class WorkerReplica(Replica):
         self.global_batch_size = draw.total
         self.step = batch
         return self.gradients()
+
+    def check_tables_unchanged(self) -> None:
+        for table in self.tables:
+            table.check_unchanged()
 
     def sparse_gradients(self, update: Update) -> list[list[IndexedRows]]:
         """Split the sparse gradients by shard and table."""

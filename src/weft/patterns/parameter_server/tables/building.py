@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from typing import Any
 
 import torch
@@ -15,6 +15,10 @@ from weft.engine.model.batch_placement import place_model
 from weft.engine.model.deferred_rows import RowwiseInit
 from weft.engine.state.model_state import first_names
 from weft.errors import TaskError
+
+
+class KeptView(TaskError):
+    """Raised when a table cannot be replaced in place, because another tensor refers to it."""
 
 
 def build_model(ctx: Context) -> tuple[nn.Module, RowwiseInit]:
@@ -35,13 +39,32 @@ def replace_table(name: str, table: nn.Parameter, values: Tensor) -> None:
     try:
         torch.utils.swap_tensors(table, replacement)
     except RuntimeError as error:
-        raise TaskError(
-            f"model() keeps a view of the sparse table {name!r} or a result computed from it, which would not follow "
-            "the servers' updates. Compute it where it is used, or create the layer with sparse=False."
-        ) from error
+        raise KeptView(f"model() keeps a view of the sparse table {name!r}, or a result computed from it") from error
     table._backward_hooks = None
     for hook in hooks:
         table.register_hook(hook)
+
+
+def replace_in_model(model: nn.Module, name: str, values: Tensor) -> None:
+    """Replace a table in place, or with a new parameter if the task keeps a view of the old one."""
+    table = model.get_parameter(name)
+    with suppress(KeptView):
+        return replace_table(name, table, values)
+
+    replacement = nn.Parameter(values, table.requires_grad)
+    vars(replacement).update(vars(table))
+    for hook in (table._backward_hooks or {}).values():
+        replacement.register_hook(hook)
+    for module in model.modules():
+        module._parameters.update({key: replacement for key, p in module._parameters.items() if p is table})
+
+    def reject(gradient: Tensor) -> None:
+        raise TaskError(
+            f"The loss reaches the sparse table {name!r} through a tensor that model() has kept, so that gradient "
+            "would be lost. Read layer.weight where you need it."
+        )
+
+    table.register_hook(reject)
 
 
 def split_off_tables(

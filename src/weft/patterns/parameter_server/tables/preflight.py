@@ -31,6 +31,7 @@ from weft.engine.state.model_state import first_names
 from weft.errors import Incompatible, TaskError, WeftError
 from weft.machine.out_of_memory import is_out_of_memory
 from weft.machine.resource_limits import memory_left, memory_limits
+from weft.patterns.parameter_server.tables.building import KeptView
 from weft.patterns.parameter_server.tables.pulled_rows import whole_table_error
 from weft.patterns.parameter_server.tables.stand_in import SERVER_REMEDY, StandIn
 from weft.task import Task
@@ -124,6 +125,10 @@ class TableModelBuilder(ModelBuilder):
                 self.read_tables[table.table_name] = table.read_at
                 return True
 
+        if isinstance(error, KeptView):
+            self.why_not_sliced = error.message
+            self._require_room(error.message, "Compute that tensor where it is used.")
+            return True
         if is_out_of_memory(error) or (
             isinstance(error, WeftError) and not (stand_ins and isinstance(error, TaskError))
         ):

@@ -58,12 +58,14 @@ class PulledRows:
         self._ids: NDArray[Any] = np.empty(0, np.int64)  # sorted
         self._rows: Tensor | None = None
         if self._whole is not None:
-            if checksum(self._whole) != self._checksum:
-                raise TaskError(f"The task changes the sparse table {self.name!r}, {LOST_CHANGE}")
             self.keep_if_aliased(self._whole)
             self._whole = None
         if self._alias is not None and not is_training:
             self.whole()
+
+    def check_unchanged(self) -> None:
+        if self._whole is not None and checksum(self._whole) != self._checksum:
+            raise TaskError(f"The task changes the sparse table {self.name!r}, {LOST_CHANGE}")
 
     def keep_if_aliased(self, table: Tensor) -> None:
         """Keep updating a copy of the table if the task has another tensor in the same memory."""
