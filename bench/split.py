@@ -57,7 +57,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from harness import PEERS, Sample, machine, peer_python, python_path, ratio, run, save, torchrun
+from harness import PEERS, RESULTS, Sample, machine, peer_python, python_path, ratio, run, save, torchrun
 from msgspec import structs
 from turns import Mark, Program, in_turns
 
@@ -224,8 +224,9 @@ def main() -> None:
         command = " ".join(["python", *sys.argv])
         for path in save("split", where, lines, {"ratios": figures, "samples": samples}, command, parts):
             print(f"wrote {path}")
-        if {"memory", "layouts"} <= samples.keys():
-            draw(samples)
+        if "layouts" in samples:
+            saved_memory = json.loads((RESULTS / "split-memory.json").read_text())["samples"]
+            draw(saved_memory | samples)
     print(json.dumps(figures))
 
 
