@@ -232,4 +232,6 @@ def test_a_failing_exporter_is_disabled_with_a_warning() -> None:
     observers.close()
     assert breaks.heard == 1
     assert hears.kinds == ["plan", "warning", "plan", "plan"]
-    assert hears.texts == ["--breaks failed and was disabled: OSError: the disk is full. The run continues."]
+    assert hears.texts == [
+        "--breaks failed and was disabled: OSError: the disk is full. The run continues. (see docs/trackers.md)"
+    ]
