@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
@@ -95,7 +96,10 @@ class TrainingData:
 
     def next(self) -> Draw:
         """Sample the next local batch."""
-        draw = self.shared.draw(self._draw())
+        reads_examples = isinstance(self.feed, StreamFeed)  # other feeds only sample indices
+        with self._worker.timer.phase("data") if reads_examples else nullcontext():
+            draw = self._draw()
+        draw = self.shared.draw(draw)
         self._is_due = self._schedule.advance(draw.epoch)
         self.indices = without_slots(draw.indices)
         return draw

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, cast
@@ -224,11 +225,15 @@ class WorkerReplica(Replica):
     def local_gradients(self, batch: int, share: int) -> Update:
         """Compute the gradient contribution of local batch ``share`` of global batch ``batch``."""
         seed_everything(key_int(self.seed, "share", batch, share))
-        feed, draw = self.feeds.at(batch, share)
+        started_at = time.perf_counter()
+        feed, draw = self.feeds.at(batch, share)  # this reads the examples of a stream
+        reading_s = time.perf_counter() - started_at
         self.data.assign(cast(Feed, FixedDrawFeed(feed, draw)), share)
         self.global_batch_size = draw.total
         self.step = batch
-        return self.gradients()
+        update = self.gradients()
+        self.report.data_s += reading_s
+        return update
 
     def check_tables_unchanged(self) -> None:
         for table in self.tables:
