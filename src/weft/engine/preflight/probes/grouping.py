@@ -140,7 +140,8 @@ class GroupingProbe:
         with preserve_model_state(self.model), without_compilation():
             grouping = self._check_loss(facts, replace(self.grouping, why_local=self._why_local(facts)))
 
-        note = f"Each local batch is grouped by length into about {grouping.typical_count} micro-batch(es)."
+        noun = "micro-batch" if grouping.typical_count == 1 else "micro-batches"
+        note = f"Each local batch is grouped by length into about {grouping.typical_count} {noun}."
         if self.parts > 1 and grouping.why_local:
             note += f" Workers keep their own examples, because {grouping.why_local}."
         elif self.parts > 1:
