@@ -110,7 +110,7 @@ def test_hosts_without_workers_run_the_servers(hosts):
 
 @pytest.mark.parametrize(
     ("command", "expected"),
-    [("probe task.py", "int8"), ("compare task.py -p allreduce,localsgd:every=3,ps --rounds 1", "localsgd")],
+    [("probe task.py", "int8"), ("compare task.py -p allreduce,localsgd:every=3,ps --rounds 1", "Local SGD")],
 )
 def test_probe_and_compare_use_the_network(hosts, command, expected):
     with openings_on(hosts[1]) as openings:
