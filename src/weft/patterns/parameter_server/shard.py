@@ -21,7 +21,7 @@ from weft.engine.context import Context
 from weft.engine.facts import Facts
 from weft.engine.gradients.collected_gradients import summed_rows
 from weft.engine.inspection.rng_state import optimizer_step_rng, seed_everything
-from weft.engine.model.quantized_layers import load_scales, scales_of
+from weft.engine.model.quantized_layers import load_scales, quantized_layers, scales_of
 from weft.engine.optimizers.combined_optimizer import build_optimizer
 from weft.engine.optimizers.elementwise_optimizers import has_hooks, is_per_element
 from weft.engine.optimizers.hyperparameters import adopt_hyperparameters
@@ -86,6 +86,8 @@ class FullModel:
         self.train, _ = self.task.data()  # as on workers, because model() may depend on it
         seed_everything(key_int(config.seed, "init"))
         self.model, init = build_model(ctx)
+        for layer in quantized_layers(self.model).values():
+            layer.to(ctx.device)  # bitsandbytes quantizes a weight when it is first moved
         self.sliced = SlicedTables(self.task, self.model, ctx.facts.sharding.sliced_tables, init)
         self.first_names = first_names(self.model)
         trained = {*trainable(self.model), *self.sliced.shapes}
