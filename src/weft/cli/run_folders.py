@@ -217,7 +217,7 @@ def ckpt_prune(
     from weft.finished_run.checkpoint_pruning import prune_run
     from weft.report.formatting import format_bytes
 
-    sizes = prune_run(run_dir, keep, dry_run, _warn)
+    sizes = prune_run(run_dir, keep, dry_run, partial(_warn, page="runs"))
     verb = "would delete" if dry_run else "deleted"
     for path, size in sizes.items():
         echo(f"{verb} {path}  {format_bytes(size)}")

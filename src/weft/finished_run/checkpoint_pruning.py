@@ -17,7 +17,6 @@ from weft.storage.bucket import BucketPath, Location
 from weft.storage.bucket_claim import MAX_LEASE_S, Claim
 from weft.storage.run_folder import RunFolder
 from weft.utils.disk_usage import size_of
-from weft.utils.manual_pages import with_page
 
 
 def prune_run(run_dir: str, keep: int, dry_run: bool, warn: Callable[[str], None]) -> dict[Location, int]:
@@ -56,10 +55,10 @@ def prune_run(run_dir: str, keep: int, dry_run: bool, warn: Callable[[str], None
         outcomes += delete_frozen(frozen, root)
         for path, why_kept in zip(list(sizes), outcomes, strict=True):
             if why_kept:
-                warn(with_page(why_kept, "runs"))
+                warn(why_kept)
                 del sizes[path]
         for path in leftovers(root):
-            warn(with_page(f"Could not delete {path}, so its space is still in use. Check its permissions.", "runs"))
+            warn(f"Could not delete {path}, so its space is still in use. Check its permissions.")
     return sizes
 
 
@@ -91,7 +90,7 @@ def _select(paths: list[Location], keep: int, warn: Callable[[str], None]) -> li
                 verified_manifest(path)
                 intact += 1
             except CheckpointError as error:
-                warn(with_page(error.message, "runs"))
+                warn(error.message)
         elif checkpoint_folder.step_of(path) in best_steps - {0}:
             kept.append(path)
     return kept
