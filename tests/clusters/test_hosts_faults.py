@@ -2,6 +2,7 @@
 
 import json
 import shlex
+import shutil
 import signal
 import time
 from pathlib import Path
@@ -221,8 +222,17 @@ def test_ending_the_launcher_ends_everything_and_the_run_resumes(hosts, number, 
     output_of(run.process, status)
     assert_idle(*hosts)
     run.brake.unlink()
-    assert "Host b runs worker" in output_of(a.weft("resume", "run"))
+    output = output_of(a.weft("resume", "run"))
+    assert "Host b runs worker" in output
     assert_undisturbed(run.folder)
+
+    # A killed launcher may have sent a snapshot that it has not saved itself. Weft keeps that copy, and says so.
+    for kept in hosts[1].path().glob("state/weft/copies/*.kept-*"):
+        assert number == signal.SIGKILL
+        assert kept.name in output
+        shutil.rmtree(kept)
+        kept.parent.rmdir()
+        kept.parent.parent.rmdir()
     assert_clean(*hosts)
 
 

@@ -71,7 +71,7 @@ def test_every_pattern_names_what_a_task_has_not_declared(pattern, tmp_path):
     assert "changed self._count, which" in outcomes["differed"]
     assert warnings_of(result).count(outcomes["differed"]) == 1
     assert outcomes["not_restored"] == "self.calls"
-    assert "self.calls" in dict(_finding_rows({"verified": result.verified}))["not restored"]
+    assert "self.calls" in dict(_finding_rows({"verified": result.verified}, brief=True))["not restored"]
 
 
 @pytest.mark.multiprocess
