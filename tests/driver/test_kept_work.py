@@ -1,6 +1,7 @@
 """Finished models, unsent checkpoints and the checkpoints that --keep promises survive whole runs."""
 
 import os
+from concurrent.futures import wait
 from pathlib import Path
 
 import pytest
@@ -17,6 +18,7 @@ from weft.finished_run.difference import final_parameters
 from weft.resilience import checkpoint, publishing
 from weft.storage.run_folder import RunFolder
 from weft.testing import raise_error
+from weft.utils.background import in_background
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(300), pytest.mark.filterwarnings("ignore::UserWarning")]
 
@@ -95,6 +97,13 @@ def refuse_checkpoints(request: Request):
 def unsent(s3, tmp_path, monkeypatch):
     """A run whose checkpoints after step 4 exist only on machine "a". Returns a function that resumes on a machine."""
     monkeypatch.setattr("weft.driver.supervision.background_saver.DISK_WAITS", 0)
+    uploads = []
+
+    def start_upload(work):
+        uploads.append(in_background(work))
+        return uploads[-1]
+
+    monkeypatch.setattr("weft.driver.supervision.copier.in_background", start_upload)
 
     def resume(machine, **settings):
         monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / machine))
@@ -104,6 +113,7 @@ def unsent(s3, tmp_path, monkeypatch):
     s3.fault = refuse_checkpoints
     with pytest.raises(BucketError, match="has not reached"):
         resume("a", steps=12)
+    assert not wait(uploads, timeout=60).not_done  # the last attempt outlives the run, and must be refused too
     s3.fault = lambda _: None
     return resume
 

@@ -9,6 +9,7 @@ from typing import Any
 
 from tests.generated.entries import Entry, Setting
 from tests.generated.layouts import PATTERNS
+from tests.generated.models import STEPS
 from tests.generated.runs import Run, Setup
 
 from weft.finished_run.checkpoint_pruning import prune_run
@@ -31,7 +32,9 @@ def exhausted(run: Run, step: int) -> None:
     (change,) = [text for text in run.warnings if "The run now uses" in text]
     run.warnings.remove(change)
     assert result.fitted, "The result does not name the new settings."
-    assert run.restart_steps == [step], f"The run restarted from {run.restart_steps}."
+    # Under ps, the other workers train until the launcher stops them, so they may reach a later save.
+    allowed = range(step, STEPS + 1, step) if "ps" in run.setup.pattern.words else [step]
+    assert run.restart_steps in [[each] for each in allowed], f"The run restarted from {run.restart_steps}."
 
 
 def stopped(run: Run, step: int) -> None:

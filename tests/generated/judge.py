@@ -153,7 +153,7 @@ class Judge:
         """Train without loaders and disturbances. If the history changes the run, stop once more instead."""
         twin = run.sibling("twin", loaders=0)
         if run.result.fitted:  # the same change, made by the user
-            twin.start(stop_at=step)
+            twin.start(stop_at=run.restart_steps[0])
             twin.resume(**run.result.fitted)
             return twin.weights()
         if run.later == run.setup:

@@ -195,8 +195,8 @@ from weft.driver.planning import facts
 real = facts.call
 
 
-def call(session, observer, entry, job):
-    reply = real(session, observer, entry, job)
+def call(session, observer, entry, job, **options):
+    reply = real(session, observer, entry, job, **options)
     if not job["shares_gpus"]:  # as if that process saw one
         reply["facts"] |= {"device": "cuda", "gpus": 1}
     return reply
