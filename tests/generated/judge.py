@@ -152,7 +152,7 @@ class Judge:
     def _twin(self, run: Run, step: int) -> Weights:
         """Train without loaders and disturbances. If the history changes the run, stop once more instead."""
         twin = run.sibling("twin", loaders=0)
-        if run.result.fitted:  # the same change, made by the user
+        if run.result.fitted and run.restart_steps != [STEPS]:  # the same change, made by the user
             twin.start(stop_at=run.restart_steps[0])
             twin.resume(**run.result.fitted)
             return twin.weights()
