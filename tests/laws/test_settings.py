@@ -24,7 +24,7 @@ from tests.laws import test_continuing, test_fine_tuning, test_loaders, test_out
 from tests.report import test_exporters
 from tests.support.command_line import weft_command
 from tests.support.joining import events_of
-from tests.support.parameter_server import Constant
+from tests.support.parameter_server import ConstantPositive
 from tests.support.ports import free_port
 from tests.support.probed_runs import Probed, ProbedProcess, ProbedWeights, Run, probed_run
 from tests.support.reference import Regression, distance
@@ -332,7 +332,7 @@ STALE = "staleness=2 correction=none"
 SILOS = "devices=silos sample=3"
 PRIVATE = "privacy=client privacy.epsilon=1 privacy.delta=0.01"
 #: The gradients of this task do not depend on the parameters, so only a correction lets staleness change the result.
-stale_case = partial(case, "ps", task=Constant, **SLOW_WORKER)
+stale_case = partial(case, "ps", task=ConstantPositive, **SLOW_WORKER)
 #: Noise dominates these models, and it differs in every run.
 private = partial(case, "federated", task=partial(Probed, width=32), steps=1)
 wide = partial(Probed, width=4096)

@@ -55,6 +55,14 @@ class Constant(Regression):
         return None
 
 
+class ConstantPositive(Constant):
+    """All gradients are positive, so the corrections of stale ones cannot cancel each other."""
+
+    def loss(self, model, batch):
+        x, y = batch
+        return super().loss(model, (x.abs(), y))
+
+
 class LargeTensors(Regression):
     """A model of 0.5 MB. Unless ``lent`` is None, workers assert whether they read it from shared memory."""
 
