@@ -3,7 +3,8 @@
     python -m tests.compatibility.record [--name NAME] [--only PART ...]
 
 It records the Weft that the interpreter imports. For another release, use that release's interpreter, or put the
-absolute path of its ``src`` folder on PYTHONPATH. The interpreter needs the ``dev`` extra.
+absolute path of its ``src`` folder on PYTHONPATH. The interpreter needs the ``dev`` extra. The part ``job`` runs on
+virtual hosts, so it needs root and sshd.
 
 The checkpoints of --recover hold their working directory under a checksum, so record them with TMPDIR=/home/user.
 """
@@ -29,14 +30,17 @@ from typing import Any
 from unittest import mock
 
 import msgspec
-from tests.compatibility import cases
+from tests.compatibility import cases, jobs
 from tests.compatibility.public_api import describe_api
 from tests.compatibility.stored import EMPTY, PROJECT, RELEASES, replace_text
 from tests.support import s3
 from tests.support.gossip_kills import wait_until
+from tests.support.ssh_hosts import ssh_hosts
+from tests.support.ssh_runs import output_of
 
 import weft
 from weft.tasks.digits import DigitsMLP
+from weft.testing import out_of_memory
 
 PROGRAMS = Path(__file__).parent / "programs"
 EXPECTED = Path("expected")
@@ -78,6 +82,19 @@ def record_frozen() -> None:
     finish_run("frozen")
 
 
+def record_tables() -> None:
+    shutil.copy(PROGRAMS / "tables_task.py", ".")
+    options = {"pattern": "ps", "pattern_options": {"servers": 2}}
+    start_run("tables", task="tables_task.py", workers=2, steps=150, dtype="float64", **options)
+    finish_run("tables")
+
+
+def record_fitted() -> None:
+    """Record a run that has switched to micro-batches after running out of memory."""
+    start_run("fitted", after="restarted", faults=[out_of_memory(rank=1, step=2)], **cases.DIGITS_RUN)
+    finish_run("fitted")
+
+
 def record_state() -> None:
     """Record a task's declared state, in an ordinary run and in the folder of a peer that has left a gossip run."""
     shutil.copy(PROGRAMS / "stateful_task.py", ".")
@@ -91,6 +108,32 @@ def record_state() -> None:
             wait_for_text(Path("peer", "events.jsonl"), '"ticks"')
     shutil.rmtree("first")
     finish_run("peer")
+
+
+def record_job() -> None:
+    """Record the XDG_STATE_HOME of a stopped job's second host, which holds a copy of the run.
+
+    The part ``state`` stores the job's task file.
+    """
+    with tempfile.TemporaryDirectory() as base, ssh_hosts(Path(base), 2) as hosts:
+        first, second = hosts
+        for host in hosts:
+            shutil.copy(PROGRAMS / jobs.TASK_FILE, host.path())
+        processes = jobs.start_job(hosts, STEP_S="1")
+        wait_for_text(first.path(jobs.RUN_DIR) / "events.jsonl", '"ticks"')
+        processes[0].terminate()
+        for process in processes:
+            output_of(process, status=130)
+        shutil.copytree(second.path(jobs.STATE_HOME), "job")
+
+        # The job loses its run folder, and continues from the copy.
+        shutil.rmtree(first.path(jobs.RUN_DIR))
+        for process in jobs.start_job(hosts):
+            output_of(process)
+        shutil.copytree(first.path(jobs.RUN_DIR), Path(base, "finished"))
+        weft.export(Path(base, "finished"), output=EXPECTED / "job.safetensors")
+    replace_text(Path("job"), f'"host":"{second.address}"', '"host":"host"')
+    replace_text(Path("job"), str(second.disk), PROJECT)
 
 
 @contextlib.contextmanager
@@ -127,14 +170,16 @@ def record_bucket() -> None:
     replace_text(Path("bucket"), cache, "/home/user/.cache")
 
 
-def start_run(run_dir: str, **arguments: Any) -> None:
-    """Start a run, and stop it with Ctrl-C after its first steps."""
+def start_run(run_dir: str, after: str = "", **arguments: Any) -> None:
+    """Start a run, and stop it with Ctrl-C after its first steps. With ``after``, wait for such an event first."""
 
     class Interrupter(weft.Observer):
+        is_due = not after
         has_interrupted = False
 
         def on_event(self, event: Any) -> None:
-            if event.kind == "ticks" and not self.has_interrupted:
+            self.is_due |= event.kind == after
+            if event.kind == "ticks" and self.is_due and not self.has_interrupted:
                 self.has_interrupted = True
                 signal.raise_signal(signal.SIGINT)
 
@@ -277,7 +322,10 @@ PARTS: dict[str, Callable[[], None]] = {
     "imports": record_imports,
     "runs": record_runs,
     "frozen": record_frozen,
+    "tables": record_tables,
+    "fitted": record_fitted,
     "state": record_state,
+    "job": record_job,
     "bucket": record_bucket,
     "script": record_script,
     "recovery": record_recovery,

@@ -2,13 +2,16 @@
 
 import json
 import os
+import shutil
 
 import pytest
 from safetensors.torch import load_file
-from tests.compatibility import cases
+from tests.compatibility import cases, jobs
 from tests.compatibility.stored import RELEASES, TOLERANCE, expected_file, releases_with, restore
 from tests.support.command_line import weft_command
 from tests.support.reference import distance
+from tests.support.ssh_hosts import ssh_hosts
+from tests.support.ssh_runs import output_of
 
 import weft
 from weft.events import read_events
@@ -16,7 +19,7 @@ from weft.events import read_events
 pytestmark = [pytest.mark.multiprocess, pytest.mark.usefixtures("default_split")]
 
 #: One run per format and kind of checkpoint file: format 1, the slices and frozen weights of format 2, format 3,
-#: a task's declared state, and the folder of a joined peer.
+#: a task's declared state, the folder of a joined peer, sliced embedding tables, and settings fitted to the memory.
 ON_EVERY_COMMIT = {
     ("0.1.0-8b96ea8", "allreduce"): pytest.mark.smoke,
     ("0.1.0-24115124", "sharded"): pytest.mark.ci,
@@ -24,10 +27,12 @@ ON_EVERY_COMMIT = {
     ("0.5.0-a6dd4a1d", "sharded"): pytest.mark.ci,
     ("0.5.0-672ec2a1", "stateful"): pytest.mark.smoke,
     ("0.5.0-672ec2a1", "peer"): pytest.mark.smoke,
+    ("0.6.0-c8f07f8b", "tables"): pytest.mark.ci,
+    ("0.6.0-c8f07f8b", "fitted"): pytest.mark.ci,
 }
 RUNS = [
     pytest.param(path.parent.name, case, marks=ON_EVERY_COMMIT.get((path.parent.name, case), ()))
-    for case in (*cases.PATTERN_OPTIONS, "frozen", "stateful", "peer")
+    for case in (*cases.PATTERN_OPTIONS, "frozen", "stateful", "peer", "tables", "fitted")
     for path in sorted(RELEASES.glob(f"*/{case}"))
 ]
 
@@ -59,6 +64,12 @@ def test_a_stored_run_opens_and_resumes(tmp_path, release, case):
     check_resumed(run / "events.jsonl", RELEASES / release / case)
     check_parameters(str(run), release, case, tmp_path)
 
+    # Training with whole tables, or without micro-batches, would reach the same parameters.
+    if case == "tables":
+        assert len(list(max(run.glob("checkpoints/step-*")).glob("slices-*"))) == 2
+    if case == "fitted":
+        assert json.loads((run / "result.json").read_text())["fitted"] == {"pattern_options": {"accumulate": 2}}
+
 
 @pytest.mark.parametrize("release", releases_with("bucket", {"0.1.0-24115124": "ci"}))
 def test_repeating_weft_run_resumes_a_run_stored_in_s3(tmp_path, s3, release):
@@ -70,3 +81,35 @@ def test_repeating_weft_run_resumes_a_run_stored_in_s3(tmp_path, s3, release):
     (tmp_path / "events.jsonl").write_bytes(s3.get("run/events.jsonl"))
     check_resumed(tmp_path / "events.jsonl", bucket / "run")
     check_parameters(url, release, "bucket", tmp_path)
+
+
+def stored_copy(release):
+    (copy,) = (RELEASES / release / "job").glob("weft/copies/*")
+    return copy
+
+
+@pytest.mark.parametrize("release", releases_with("job"))
+def test_the_stored_copy_of_a_job_opens_and_resumes(tmp_path, release):
+    (copy,) = restore(release, "job", tmp_path).glob("weft/copies/*")
+    for command in (["ckpt", "verify"], ["report"], ["resume"]):
+        weft_command(*command, str(copy), check=True)
+    check_resumed(copy / "events.jsonl", stored_copy(release))
+    check_parameters(str(copy), release, "job", tmp_path)
+
+
+@pytest.mark.hosts
+@pytest.mark.warm
+@pytest.mark.parametrize("release", releases_with("job", {"0.6.0-c8f07f8b": "ci"}))
+def test_a_restarted_job_adopts_the_stored_copy_of_another_host(tmp_path, release):
+    with ssh_hosts(tmp_path, 2) as hosts:
+        # Each host mounts its own disk over this folder, and only the second one gets the copy.
+        first, second = hosts
+        restore(release, "job", second.disk)
+        shutil.copytree(second.disk, second.path(), dirs_exist_ok=True)
+        shutil.copy(second.disk / jobs.TASK_FILE, first.path())
+
+        for process in jobs.start_job(hosts):
+            output_of(process)
+        run = shutil.copytree(first.path(jobs.RUN_DIR), tmp_path / "finished")
+    check_resumed(run / "events.jsonl", stored_copy(release))
+    check_parameters(str(run), release, "job", tmp_path)

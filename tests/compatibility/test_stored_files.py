@@ -29,6 +29,9 @@ def test_stored_files_contain_no_local_paths_or_host_names():
         ("0.5.0-a6dd4a1d/sharded/checkpoints/*/manifest.json", b'"weft_checkpoint": 3'),
         ("0.5.0-672ec2a1/stateful/checkpoints/*/task-1.safetensors", b"mean_target"),
         ("0.5.0-672ec2a1/recover-lightning/recovery/*/step-*/worker-0.safetensors", b"model.target"),
+        ("0.6.0-c8f07f8b/tables/checkpoints/*/manifest.json", b'"keys":["model.0.weight"'),
+        ("0.6.0-c8f07f8b/fitted/config.json", b'"fitted": [\n    "accumulate"'),
+        ("0.6.0-c8f07f8b/job/weft/copies/*/origin.json", b'"rendezvous": "stored-job"'),
     ],
 )
 def test_stored_runs_cover_each_checkpoint_format(files, content):
