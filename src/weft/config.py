@@ -27,6 +27,9 @@ class TaskRef(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     pickled: bytes = b""
     from_text: bool = False
 
+    def with_options_of(self, other: TaskRef) -> TaskRef:
+        return msgspec.structs.replace(self, options=other.options, from_text=other.from_text)
+
 
 class PipelineChoice(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The pipeline schedule and stage boundaries chosen for a run.

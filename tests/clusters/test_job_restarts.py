@@ -4,12 +4,18 @@ import itertools
 import json
 import os
 import shutil
+import subprocess
+import sys
 from pathlib import Path
+from subprocess import PIPE
 
+import psutil
 import pytest
 from tests.support.command_line import weft_command
+from tests.support.ports import free_port
 from tests.support.reference import distance
 from tests.support.ssh_runs import TASK, events_in, output_of, wait_until
+from tests.support.torchrun import finished, wait_for
 
 from weft.comm.tls import make_key
 from weft.finished_run.difference import final_parameters
@@ -162,6 +168,43 @@ def test_a_copy_that_is_not_adopted_is_kept_and_named(hosts):
     job.train_until(lambda: job.events("resized"))
     assert f"has step {step} of this run" in job.finish()
     assert saved_step(b, f"{COPIES}.kept-*") == step
+
+
+@pytest.mark.hosts
+def test_another_checkout_leaves_the_copy_alone(hosts):
+    a, b, _ = hosts
+    job = Job([a, b], "--save-every 4")
+    job.train_until(lambda: saved_step(b, COPIES))
+    job.kill()
+    step = saved_step(b, COPIES)
+    (origin,) = b.path().glob(f"{COPIES}/origin.json")
+    stored = json.loads(origin.read_text())
+    stored["surroundings"]["folder"] = "/home/user/other-checkout"
+    stored["record"]["code"]["source_hash"] = "0" * 16
+    origin.write_text(json.dumps(stored))
+
+    shutil.rmtree(a.path("run"))
+    assert "other code in another working directory" in " ".join(job.finish().split())
+    assert not job.events("resumed")
+    assert origin.exists()
+    assert saved_step(b, COPIES) == step
+
+
+def test_a_waiting_job_turns_away_the_process_of_another(tmp_path):
+    env = os.environ | {"WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
+
+    def start(job, rank, timeout_s):
+        command = f"-m weft run digits-mlp --steps 3 --start-timeout {timeout_s} --run-dir {job}".split()
+        own = {"WEFT_JOB_ID": job, "RANK": str(rank), "COLUMNS": "500"}
+        return subprocess.Popen([sys.executable, *command], env=env | own, cwd=tmp_path, stderr=PIPE, text=True)
+
+    first = start("a", 0, 100)
+    wait_for(lambda: any(each.status == "LISTEN" for each in psutil.Process(first.pid).net_connections()), first)
+    stranger = finished(start("b", 1, 3))
+    outcomes = [finished(process) for process in (start("a", 1, 100), first)]
+    assert stranger[0] != 0
+    assert "belongs to WEFT_JOB_ID a" in stranger[2]
+    assert [status for status, _, _ in outcomes] == [0, 0], outcomes
 
 
 @pytest.mark.hosts

@@ -123,6 +123,14 @@ def test_launch_identity_uses_only_ids_that_survive_a_restart() -> None:
     assert launched_by({launchers.MARK: "none"}, [], 1).rendezvous == ""
     uid = "c3b0ad51-0c3b-4f0e-9d7e-0f6f6f0b7a55"  # as of a Kubernetes Job
     assert launched_by({launchers.JOB_ID: uid}, [], 1).rendezvous == uid
+    both = launched_by({launchers.JOB_ID: "mine", launchers.MARK: "456"}, [], 1)
+    assert (both.rendezvous, both.job_id) == ("456", "mine")
+
+
+def test_a_slurm_id_separates_jobs_only_under_srun() -> None:
+    slurm = {"SLURM_JOB_ID": "17", "SLURM_STEP_ID": "0", "SLURM_PROCID": "1", "SLURM_STEP_NUM_TASKS": "2"}
+    assert launchers.shared_ids(slurm) == {"Slurm job": "17"}
+    assert launchers.shared_ids(slurm | {launchers.MARK: "456", launchers.JOB_ID: "mine"}) == {"WEFT_JOB_ID": "mine"}
 
 
 # -- the address under which others reach this host

@@ -6,6 +6,7 @@ import shutil
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any
+from unittest import mock
 
 from tests.generated.entries import Entry, Setting
 from tests.generated.layouts import PATTERNS
@@ -14,6 +15,7 @@ from tests.generated.runs import Run, Setup
 
 from weft.finished_run.checkpoint_pruning import prune_run
 from weft.testing import kill, out_of_memory
+from weft.utils.run_origin import Launch
 
 
 def undisturbed(run: Run, step: int) -> None:
@@ -40,6 +42,16 @@ def exhausted(run: Run, step: int) -> None:
 def stopped(run: Run, step: int) -> None:
     run.start(stop_at=step)
     run.resume()
+
+
+def requeued(run: Run, step: int) -> None:
+    with mock.patch("weft.driver.launch.this_launch", return_value=Launch(rendezvous="job")):
+        run.start(stop_at=step)
+        result = run.start(save_every=step)
+        assert result.resumed_at == step, "The job did not continue its run."
+        assert run.start(save_every=step).seconds == result.seconds, "The job did not get its result."
+    (notice,) = [text for text in run.warnings if "had already finished" in text]
+    run.warnings.remove(notice)
 
 
 def extended(run: Run, step: int) -> None:
@@ -122,6 +134,7 @@ HISTORIES = [
         never=("recompute", "zero_bubble", "step10"),
     ),
     History("stop", stopped),
+    History("requeue", requeued),
     History("resize", change=resized),
     change_to("allreduce", workers=2),
     change_to("sharded", workers=2),

@@ -52,4 +52,5 @@ FULL = [
     "plain,ps,adam,out_of_memory",
     "layerdrop,augmented,federated,autocast_bf16,out_of_memory",
     "undeclared_state,sharded,kill",
+    "stochastic_depth,augmented,sharded,adam,requeue",
 ]

@@ -6,6 +6,7 @@ import json
 import os
 import signal
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -15,6 +16,7 @@ from tests.support.origin import TASK, two_folders
 import weft
 from weft.driver.request import make_config
 from weft.driver.restarted_jobs import RepeatedCommand, command_changes
+from weft.driver.run_finder import RunFinder
 from weft.engine.inspection.fingerprints import sample_of
 from weft.engine.preflight.data_samples import samples_of
 from weft.errors import RunFolderError
@@ -66,8 +68,9 @@ def test_only_the_original_command_resumes_a_run(tmp_path: Path, monkeypatch: py
     folder.write("origin.json", Origin(begun_by=first, command=command))
 
     def find(run_dir: Path | None, now: Launch, command: dict[str, str]) -> tuple[Path, bool]:
-        path, origin = RepeatedCommand(config, run_dir, old.name, now, command).find_folder()
-        return path, origin is not None
+        job = RepeatedCommand(config, run_dir, old.name, now, command)
+        path = RunFinder(job, SimpleNamespace(runs_trials=True), observer=None).open_folder().path
+        return path, RunFolder.holds_run(path)
 
     assert find(None, again, command) == (old, True)
     assert find(None, first, command) == (old.with_name(f"{old.name}-2"), False), "the same command a second time"

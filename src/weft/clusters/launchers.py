@@ -233,6 +233,16 @@ def batch_job(environ: Mapping[str, str]) -> str:
     return environ.get("SLURM_JOB_ID", "")
 
 
+def shared_ids(environ: Mapping[str, str]) -> dict[str, str]:
+    """Return the IDs that all processes of one job have in common, by name.
+
+    Hosts may join torchrun from separate Slurm jobs, so a Slurm ID counts only if srun has started the processes.
+    """
+    variables = torchrun_variables(environ)
+    ids = {JOB_ID: _job_id(environ), "Slurm job": batch_job(environ) if variables.get(WHO) == "srun" else ""}
+    return {name: value for name, value in ids.items() if value}
+
+
 def launched_by(environ: Mapping[str, str], agents: Sequence[str], number: int) -> Launch:
     """Return a ``Launch`` that identifies the torchrun or Slurm job in which a run was started.
 
@@ -244,6 +254,7 @@ def launched_by(environ: Mapping[str, str], agents: Sequence[str], number: int) 
     return Launch(
         agents=tuple(sorted(agents)),
         rendezvous=_job_id(environ) if run_id == "none" or _is_random(run_id) else run_id,
+        job_id=environ.get(JOB_ID, ""),
         batch_job=batch_job(environ),
         requeued=_number(environ, "SLURM_RESTART_COUNT"),
         number=number,

@@ -29,7 +29,7 @@ from weft.clusters.agents.startup import Startup
 from weft.clusters.base import Cluster, ProcessHandle, Session
 from weft.clusters.channel import Channel, Inbox, silence_for
 from weft.clusters.fork_server_client import ForkServerClient
-from weft.clusters.launchers import MARK, PLAIN, ancestor_id, torchrun_variables
+from weft.clusters.launchers import MARK, PLAIN, ancestor_id, shared_ids, torchrun_variables
 from weft.clusters.message_pipe import LIMIT, Pipe
 from weft.clusters.temporary_workers import call
 from weft.clusters.torchrun_env import TorchrunEnv
@@ -74,7 +74,7 @@ def use_store(handle: ProcessHandle) -> None:
         raise CommError(str(error)) from error
 
 
-class Hello(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class Hello(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """The call with which a follower identifies itself to rank 0. ``number`` counts the runs of its program."""
 
     number: int
@@ -84,6 +84,7 @@ class Hello(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     address: str
     agents: tuple[str, ...]
     request: dict[str, str]
+    job_ids: dict[str, str] = {}
 
 
 msgspec.json.Decoder(Hello)  # msgspec crashes if two threads decode a type for the first time at once
@@ -99,6 +100,7 @@ class Launched:
         self.place = place
         self.address = place.address(os.environ)
         self.number = next(_opened)
+        self.job_ids = shared_ids(os.environ)
         self.name = place.job if self.number == 1 else f"{place.job}-{self.number}"
 
     def check_network(self, config: Config) -> None:
@@ -206,6 +208,9 @@ class Leader(AgentSession):
         """Answer a new connection's ``Hello``. Return False if it belongs to another run."""
         hello = msgspec.convert(args, Hello)
         world = self.launched.place.world
+        for name, value in self.launched.job_ids.items():
+            if hello.job_ids.get(name, value) != value:  # it keeps trying, because its own rank 0 may be next
+                raise CommError(f"the port belongs to {name} {value}, so give this job another MASTER_PORT")
         if hello.number != self.launched.number:
             return False
         if hello.world != world or not 0 < hello.rank < world:
@@ -261,6 +266,7 @@ class Follower(LocalSession):
             self.launched.address,
             self.agents,
             dict(request),
+            self.launched.job_ids,
         )
         retry_s = RETRY_S
         while True:
@@ -333,7 +339,8 @@ def differences(mine: Mapping[str, str], theirs: Mapping[int, Mapping[str, str]]
     values = "; ".join(f"rank {format_ranges(ranks)} has {what}" for what, ranks in ranks_by_difference.items())
     return (
         f"The processes were started with different settings: {values}. Start all of them with the same command and "
-        "the same code, or use --cluster local to train in each independently."
+        "the same code, or use --cluster local to train in each independently. If they belong to different jobs, give "
+        "each job its own MASTER_PORT."
     )
 
 

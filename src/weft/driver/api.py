@@ -20,6 +20,7 @@ from weft.driver.planning.auto_choices import survey
 from weft.driver.planning.prepare import prepare
 from weft.driver.rejoin import rejoin
 from weft.driver.request import make_config, open_cluster
+from weft.driver.restarted_jobs import stage_of
 from weft.driver.resume_request import cluster_to_resume_on, resumed_config, resumed_layout, with_task_options
 from weft.driver.unknown_arguments import explains_unknown_arguments
 from weft.engine.pattern import Pattern
@@ -280,9 +281,13 @@ def resume(
     saved = folder.config()
     place = cluster_to_resume_on(saved, cluster, hosts)
     launch = this_launch(place.agents)
-    result = finished_result(folder, launch)
-    if result is not None and steps in (None, saved.steps) and epochs in (None, saved.epochs):
-        return result  # with another length, this is the job's next command and not a repeated one
+    stage = stage_of(
+        launch, settings, task, pattern=pattern, options=task_options, pattern_options=pattern_options or {}
+    )
+    has_same_length = steps in (None, saved.steps) and epochs in (None, saved.epochs)
+    result = finished_result(folder, launch, stage, has_same_length)
+    if result is not None:
+        return result.of_task(saved.task if task is None else make_task_ref(task, {}))
     check_extension(folder, settings, has_pattern_options=bool(pattern_options) or isinstance(pattern, Pattern))
     if task is None and not saved.task.target:
         raise RunFolderError(
@@ -300,7 +305,7 @@ def resume(
         if result is None:
             with open_cluster(config) as session:
                 brings_task = task is not None
-                result = resume_with(config, folder, session, audience, interrupts, launch, notes, brings_task)
+                result = resume_with(config, folder, session, audience, interrupts, launch, notes, brings_task, stage)
         audience.show_result(result.as_json())
         return result
 

@@ -14,11 +14,10 @@ from msgspec.structs import replace
 
 from weft.clusters.agents.kept_copy import ON_ONE_HOST
 from weft.clusters.agents.session import AgentSession, Node
-from weft.clusters.agents.stored_runs import StoredRun, StoredRuns, describe
+from weft.clusters.agents.stored_runs import StoredRun, StoredRuns
 from weft.clusters.fork_server_client import here
 from weft.config import Config, is_reference
 from weft.driver.newest_checkpoint import skipped_warning
-from weft.driver.restarted_jobs import RepeatedCommand
 from weft.errors import CheckpointError, DamagedCheckpoint, MemberFailed, RunFolderError
 from weft.report.formatting import format_bytes
 from weft.resilience.checkpoint_copies import publish_copy
@@ -31,7 +30,6 @@ from weft.storage.run_files import entry_of
 from weft.storage.run_folder import CHECKPOINTS, CONFIG, ORIGIN, RESULT, STORED_ENTRIES, RunFolder
 from weft.storage.stores import RemoteStore
 from weft.utils.background import in_parallel
-from weft.utils.shell_commands import weft_command
 from weft.utils.status import report_status
 
 AT_ONCE = 32  # hosts that are asked
@@ -46,10 +44,6 @@ class FoundRun:
     run: StoredRun
     ask: Ask
 
-    @property
-    def step(self) -> int:
-        return newest_step(self.run)
-
     def call(self, method: str, **args: Any) -> Any:
         try:
             return self.ask(method=method, args={"path": self.run.path, **args})
@@ -58,10 +52,6 @@ class FoundRun:
 
     def read(self, checkpoint: str, name: str, offset: int, count: int) -> bytes:
         return bytes(self.call("read", checkpoint=checkpoint, name=name, offset=offset, count=count))
-
-
-def newest_step(run: StoredRun) -> int:
-    return step_of(Path(run.checkpoints[-1])) if run.checkpoints else 0
 
 
 def find_runs(nodes: Iterable[Node], patterns: Sequence[str], task: str) -> list[FoundRun]:
@@ -78,18 +68,26 @@ def find_runs(nodes: Iterable[Node], patterns: Sequence[str], task: str) -> list
     return [run for runs in in_parallel(find, list(by_host.values())[::-1], AT_ONCE) for run in runs]
 
 
-def adopt_newest_state(
-    folder: RunFolder, job: RepeatedCommand, session: AgentSession, warn: Callable[[str], None]
-) -> None:
-    """Bring the job's newest complete state into ``folder``, unless that has it already."""
-    if job.is_private or folder.result() is not None:  # only the folder knows the privacy budget that is spent
-        return
+def runs_on_hosts(session: AgentSession, patterns: Sequence[str], task: str) -> list[FoundRun]:
+    """Return the runs of ``task`` on all hosts of ``session``, and on this machine."""
     nodes = session.nodes if session.own_host is not None else [Node(-1, -1, THIS_MACHINE, 0), *session.nodes]
-    found = find_runs(nodes, job.patterns, job.config.task.name)
-    own_step = newest_step(describe(folder)) if RunFolder.holds_run(folder.path) else 0
+    return find_runs(nodes, patterns, task)
 
+
+def without_superseded(runs: Sequence[StoredRun]) -> list[StoredRun]:
+    """Drop the earlier states of runs that have finished. An unfinished state that is ahead is an extension."""
+    final_steps = {run.origin.id: run.step for run in runs if run.is_finished and not run.is_copy}
+    return [run for run in runs if run.is_finished or run.step > final_steps.get(run.origin.id, -1)]
+
+
+def adopt_newest_state(
+    folder: RunFolder, own_step: int, sources: Sequence[FoundRun], config: Config, warn: Callable[[str], None]
+) -> None:
+    """Bring the newest complete state among ``sources`` into ``folder``, if it is ahead of ``own_step``."""
+    if folder.result() is not None:
+        return
     damage = ""
-    for source, checkpoint in newer_checkpoints(runs_of_job(found, job, warn), own_step):
+    for source, checkpoint in newer_checkpoints(sources, own_step):
         if source.run.is_active and not source.run.is_copy:
             raise RunFolderError(
                 f"This job's run in {source.run.path!r} on {source.host} is still active. Wait for it to finish, or "
@@ -97,7 +95,7 @@ def adopt_newest_state(
             )
         try:
             with folder.locked():
-                fetch_run(source, checkpoint, folder, job.config, warn)
+                fetch_run(source, checkpoint, folder, config, warn)
             return warn(
                 f"This job continues from step {step_of(Path(checkpoint))} of its run in {source.run.path!r} on "
                 f"{source.host}. To start over instead, give the job another ID."
@@ -107,26 +105,6 @@ def adopt_newest_state(
             warn(skipped_warning(damage))
     if damage and not own_step:
         raise CheckpointError(f"This job's run has no intact checkpoint. {damage} To start over, use another job ID.")
-
-
-def runs_of_job(found: Sequence[FoundRun], job: RepeatedCommand, warn: Callable[[str], None]) -> list[FoundRun]:
-    """Return the runs that the job may continue. Name the copies that a person may have expected it to continue."""
-    final_steps = {each.run.origin.id: each.step for each in found if each.run.is_finished and not each.run.is_copy}
-    runs = []
-    for each in found:
-        run = each.run
-        is_superseded = not run.is_finished and each.step <= final_steps.get(run.origin.id, -1)  # or it is an extension
-        if is_superseded or not job.resembles(run.origin) or (run.is_active and not (run.is_copy or job.run_dir)):
-            continue
-        is_own = job.has_started(run.origin, run.is_finished)
-        if is_own and not run.is_detached and not job.differences(run.origin):
-            runs.append(each)
-        elif run.is_copy and each.step and (is_own or job.run_dir):
-            warn(
-                f"A copy on {each.host} has step {each.step} of another run of this command, which this job does "
-                f"not continue. To continue it, run this there: {weft_command('resume', Path(run.path))}"
-            )
-    return runs
 
 
 def newer_checkpoints(runs: Sequence[FoundRun], step: int) -> list[tuple[FoundRun, str]]:
@@ -147,7 +125,7 @@ def fetch_run(
     """Copy a checkpoint, the best one and the run's other files. The config and the result commit the copy."""
     if RunFolder.holds_run(folder.path) and folder.origin().id != source.run.origin.id:
         aside = folder.set_aside(CONFIG, CHECKPOINTS, *STORED_ENTRIES)
-        warn(f"This job has once started over. That run is less advanced, and has moved to {str(aside)!r}.")
+        warn(f"The folder held another or a less advanced run of this job, which has moved to {str(aside)!r}.")
         folder.make()
 
     best_step = manifest_of(source, checkpoint).best_step
@@ -162,8 +140,9 @@ def fetch_run(
     origin = folder.origin()
     folder.write(ORIGIN, replace(origin, surroundings=replace(origin.surroundings, folder=here())))
     stored = decode_json(fetch_file(source, CONFIG, folder).read_bytes(), Config)
-    names = [*ON_ONE_HOST, "task", *(["pattern"] if is_reference(stored.pattern) else [])]
-    folder.write_config(replace(stored, **{name: getattr(config, name) for name in names}))
+    names = [*ON_ONE_HOST, *(["pattern"] if is_reference(stored.pattern) else [])]
+    task = config.task.with_options_of(stored.task)
+    folder.write_config(replace(stored, task=task, **{name: getattr(config, name) for name in names}))
     if is_final(source, checkpoint):
         result = decode_json(fetch_file(source, RESULT, folder).read_bytes())
         folder.write(RESULT, result | {"run_dir": str(folder.location)})

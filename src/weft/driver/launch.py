@@ -20,7 +20,6 @@ from typing import TypeVar
 import msgspec
 
 from weft import cost
-from weft.clusters.agents.session import AgentSession
 from weft.clusters.base import Session
 from weft.clusters.fork_server_client import here
 from weft.clusters.interrupts import Interrupts
@@ -29,7 +28,6 @@ from weft.config import Config
 from weft.driver import equivalence_check
 from weft.driver.bucket_connection import connected
 from weft.driver.finished_runs import reopen
-from weft.driver.job_state import adopt_newest_state
 from weft.driver.launch_consistency import fingerprint
 from weft.driver.newest_checkpoint import find_checkpoint
 from weft.driver.parent_run import ParentCheckpoint, find_parent, find_retained, retain
@@ -44,10 +42,11 @@ from weft.driver.restarted_jobs import (
     new_name,
 )
 from weft.driver.run_changes import review_changes
+from weft.driver.run_content import content_of
+from weft.driver.run_finder import RunFinder
 from weft.driver.supervision.folder_copy import check_copy
 from weft.driver.supervision.supervisor import supervise
 from weft.errors import to_wire
-from weft.events import Event
 from weft.job import validation
 from weft.job.pattern_references import earlier_pattern
 from weft.job.result import RunResult
@@ -55,11 +54,10 @@ from weft.job.spec import LOST_PARENT
 from weft.job.task_digest import version_of
 from weft.patterns import registry
 from weft.report.exporters import Observer, exported
-from weft.storage.bucket_run import holds_run, urls_of, working_folder
+from weft.storage.bucket_run import urls_of, working_folder
 from weft.storage.run_folder import DATA, ORIGIN, PLAN, RunFolder
 from weft.user_code.pinned_sources import read_run_sources
 from weft.utils.digests import hex_digest
-from weft.utils.manual_pages import with_page
 from weft.utils.run_origin import Launch, Origin, ProcessEnvironment
 from weft.utils.run_record import RunRecord
 from weft.utils.status import report_status
@@ -96,17 +94,21 @@ def start(
         command = command_of(request, config)
         name = new_name(config, session.launch)
         job = RepeatedCommand(config, run_dir, name, now, command)
+        finder = RunFinder(job, session, observer)
         if urls_of(run_dir, config):
             folder, command = find_bucket_run(config, run_dir, name, command)
         else:
-            folder = open_job_folder(job, session, observer)
+            folder = finder.open_folder()
         with connected(folder, config):
             if RunFolder.holds_run(folder.path):
                 check_same_command(folder, command)
-                origin = msgspec.structs.replace(folder.origin(), begun_by=now)
+                origin = msgspec.structs.replace(folder.origin(), begun_by=now, task_instance=job.task_instance)
+                stored = origin.first_result or folder.result()
+                if stored is not None:
+                    return finder.accept_result(folder, stored)
                 return continue_restarted_job(folder, origin, config, session, observer, interrupts)
             environment = ProcessEnvironment(hash_seed=session.hash_seed, folder=here())
-            origin = Origin(begun_by=now, command=command, surroundings=environment, instance=job.instance)
+            origin = Origin(begun_by=now, command=command, surroundings=environment, task_instance=job.task_instance)
             with folder.locked():
                 try:
                     with interrupts:
@@ -118,41 +120,14 @@ def start(
     return lead_or_follow(config, session, request, lead, RunResult, interrupts).of_task(config.task)
 
 
-def open_job_folder(job: RepeatedCommand, session: Session, observer: Observer) -> RunFolder:
-    """Return the run folder, with the newest state that the job has on any of its hosts."""
-
-    def warn(text: str) -> None:
-        observer.on_event(Event(kind="warning", role="driver", values={"text": with_page(text, "job_restarts")}))
-
-    path, origin = job.find_folder()
-    folder = RunFolder.open(path) if origin else RunFolder.create(path)
-    may_have_copies = not session.runs_trials and (job.launch.has_identity or not session.is_local)
-    if isinstance(session, AgentSession) and session.keeps_copy and may_have_copies:
-        adopt_newest_state(folder, job, session, warn)
-    return folder
-
-
 def continue_restarted_job(
     folder: RunFolder, origin: Origin, config: Config, session: Session, observer: Observer, interrupts: Interrupts
 ) -> RunResult:
-    """Resume the run that this job started before it was restarted, or return its result if it has finished."""
-    stored = folder.result()
-    if stored is not None:
-        # A finished run uploads no checkpoints, so an emptied bucket would get only the result.
-        folder.claims = [claim for claim in folder.claims if holds_run(claim.url)]
-        if folder.claims:
-            stored["run_dir"] = str(folder.claims[0].url)
-        result = RunResult.from_json(stored)
-        figures = ", ".join(f"{name} {value:.4g}" for name, value in {"loss": result.loss, **result.metrics}.items())
-        text = (
-            f"The run in {str(folder.location)!r} had already finished when its job was restarted. Its result was: "
-            f"{figures}."
-        )
-        observer.on_event(Event(kind="warning", role="driver", values={"text": with_page(text, "job_restarts")}))
-        return result
+    """Resume the unfinished run that this job started before it was restarted."""
     before = folder.config()
     machines = {name: getattr(config, name) for name in MACHINES} if folder.claims else {}
-    config = msgspec.structs.replace(before, task=config.task, workers=config.workers, faults=[], **machines)
+    task_ref = config.task.with_options_of(before.task)  # `weft resume` may have changed them
+    config = msgspec.structs.replace(before, task=task_ref, workers=config.workers, faults=[], **machines)
     if config.workers == 1 and before.workers > 1:  # a single worker cannot use the communication settings
         config = msgspec.structs.replace(config, link="auto", port=0, collective=cost.AUTO, balance="none")
     validation.check(config)
@@ -172,6 +147,7 @@ def resume_with(
     launch: Launch,
     notes: Sequence[str],
     brings_task: bool,
+    stage: str = "",
 ) -> RunResult:
     """Resume the run in ``folder`` at the user's request.
 
@@ -179,19 +155,20 @@ def resume_with(
         launch: Identifies this launch, so that a later restart of the same job is recognized.
         notes: Extra notes for the plan.
         brings_task: Whether the user passed a task instance.
+        stage: The result of ``stage_of``.
     """
     if folder.url:
         validation.check_copyable(config)
     origin = folder.origin()
-    if config.task.options != folder.config().task.options:  # the original command no longer describes the run
-        origin = msgspec.structs.replace(origin, command=origin.command | {"task options": repr(config.task.options)})
+    if (result := folder.result()) is not None:
+        origin = msgspec.structs.replace(origin, stage_results=origin.stage_results | {origin.stage: result})
     environment = origin.surroundings
     if brings_task:  # the instance resolves paths against this working directory
         environment = msgspec.structs.replace(environment, folder="")
 
     def lead(interrupts: Interrupts) -> RunResult:
         by = msgspec.structs.replace(launch, agents=session.agents)
-        known = msgspec.structs.replace(origin, resumed_by=by)
+        known = msgspec.structs.replace(origin, resumed_by=by, stage=stage or origin.stage)
         is_restart = origin.resumed_by is not None and by.is_restart_of(origin.resumed_by, finished=True)
         is_restart &= folder.result() is None  # otherwise this is the job's next command
         local = working_folder(folder.location) if urls_of(folder.location, config) else folder
@@ -202,14 +179,22 @@ def resume_with(
     return lead_or_follow(config, session, request, lead, RunResult, interrupts).of_task(config.task)
 
 
-def finished_result(folder: RunFolder, launch: Launch) -> RunResult | None:
-    """Return the saved result if the run has finished and ``launch`` is a restart of the job that last resumed it."""
-    if (result := folder.result()) is None:
+def finished_result(folder: RunFolder, launch: Launch, stage: str, has_same_length: bool) -> RunResult | None:
+    """Return the saved result if a job repeats a `weft resume` that has finished.
+
+    Args:
+        stage: The result of ``stage_of``.
+        has_same_length: Whether the command leaves the run's length as it is. Otherwise it may be the job's next one.
+    """
+    origin = folder.origin()
+    result = folder.result()
+    is_known_stage = bool(stage) and launch.has_identity
+    is_restart = origin.resumed_by is not None and launch.is_restart_of(origin.resumed_by, finished=True)
+    if is_known_stage and stage != origin.stage and stage in origin.stage_results:
+        result = origin.stage_results[stage]
+    elif not (is_known_stage and stage == origin.stage) and not (is_restart and has_same_length):
         return None
-    resumed_by = folder.origin().resumed_by
-    if resumed_by is not None and launch.is_restart_of(resumed_by, finished=True):
-        return RunResult.from_json(result)
-    return None
+    return None if result is None else RunResult.from_json(result)
 
 
 def continue_run(
@@ -315,10 +300,12 @@ def train(
         known = RunRecord(
             code=version_of(config.task, session.sources), parent=parent.path if parent else origin.record.parent
         )
-        review = partial(review_changes, folder, config, known, checkpoint, is_restart)
+        review = partial(review_changes, folder, config, known, checkpoint, origin if is_restart else None)
         prepared = prepare(config, session, observers, folder, checkpoint, notes, parent, review, probes)
         assert prepared.changes is not None
         origin = prepared.changes.applied_to(origin)
+        if not resumes:
+            origin = msgspec.structs.replace(origin, content=content_of(prepared.facts, prepared.config, origin))
         if prepared.config.check_equivalence and not resumes:
             prepared = dataclasses.replace(
                 prepared, equal=equivalence_check.check(prepared, folder, session, observers)

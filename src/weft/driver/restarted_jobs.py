@@ -1,4 +1,4 @@
-"""Finds the existing run folder of a job that repeats its command."""
+"""The identity and the command by which a restarted job finds the runs that it may have started."""
 
 from __future__ import annotations
 
@@ -12,22 +12,32 @@ import pickle
 import secrets
 import sys
 from argparse import Namespace
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, is_dataclass
 from functools import cached_property
 from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
-from weft.config import Config
+from msgspec.structs import replace
+
+from weft.clusters.fork_server_client import here
+from weft.config import Config, TaskRef
 from weft.job import validation
+from weft.job.task_digest import version_of
 from weft.patterns import registry
+from weft.report.redaction import recorded_settings
 from weft.storage.bucket_run import holds_run, urls_of, working_folder
 from weft.storage.run_folder import RunFolder
 from weft.user_code.pinned_sources import read_run_sources
 from weft.utils.digests import hex_digest
-from weft.utils.run_origin import Launch, Origin
+from weft.utils.run_origin import Launch, Origin, ProcessEnvironment, TaskInstance
+from weft.utils.run_record import RunRecord
+
+if TYPE_CHECKING:
+    from weft.task import Task
 
 RUNS = Path("runs")
-MAX_UNPICKLED_BYTES = 16 << 20
+MAX_FINGERPRINTED_BYTES = 16 << 20
 #: Fingerprint entries that may change while a job waits in the queue.
 MAY_CHANGE = ("weft", "torch", "python", "task source")
 #: Settings that may change when a run in a bucket continues on other machines.
@@ -73,40 +83,78 @@ class RepeatedCommand:
     launch: Launch
     command: Mapping[str, str]
 
-    def find_folder(self) -> tuple[Path, Origin | None]:
-        """Return the folder to use, and the ``Origin`` of the run that this job has started there, if any.
+    @cached_property
+    def origin(self) -> Origin:
+        """The origin that a new run of this command would have, without what only its preflight finds."""
+        sources = read_run_sources(self.config)
+        return Origin(
+            begun_by=self.launch,
+            command=dict(self.command),
+            surroundings=ProcessEnvironment(folder=here()),
+            sources={path: hex_digest(source) for path, source in sources.items()},
+            task_instance=self.task_instance,
+            record=RunRecord(code=version_of(self.config.task, sources)),
+        )
 
-        Raises RunFolderError if ``run_dir`` holds a different run.
-        """
-        for path in [Path(self.run_dir)] if self.run_dir else self._by_name():
-            if not RunFolder.holds_run(path):
-                return path, None
-            folder = RunFolder.open(path)
-            origin = folder.origin()
-            is_own = self.has_started(origin, is_finished=folder.result() is not None)
-            if is_own and not self.differences(origin) and (self.run_dir or folder.writer() is None):
-                return path, origin
-            if self.run_dir:
-                raise RunFolder.occupied_error(path, self._describe_other(origin, is_own))
-        raise AssertionError("unreachable: _by_name never ends")
+    @cached_property
+    def task_instance(self) -> TaskInstance | None:
+        can_restart = self.launch.has_identity or self.launch.agents
+        if not (self.config.task.pickled and can_restart) or self.is_private:  # its attributes may hold examples
+            return None
+        return describe_instance(self.config.task)
+
+    def local_folders(self) -> tuple[list[Path], Path]:
+        """Return this machine's folders that may hold a run of the command, and the folder for a new run."""
+        if self.run_dir:
+            path = Path(self.run_dir)
+            return [path] if RunFolder.holds_run(path) else [], path
+
+        # A job that may be a restart does not know the timestamp in the name of its earlier folder.
+        taken = sorted(filter(RunFolder.holds_run, RUNS.glob(f"{self._prefix}*"))) if self._may_have_other_name else []
+        path = RUNS / self.name
+        numbers = itertools.count(2)
+        while RunFolder.holds_run(path):
+            taken.append(path)
+            path = RUNS / f"{self.name}-{next(numbers)}"
+        return list(dict.fromkeys(taken)), path
 
     def has_started(self, origin: Origin, is_finished: bool) -> bool:
-        """Return True if a run belongs to this job, whatever its command.
+        """Return True if a run has this job's identity, whatever its command.
 
         People also reuse an ID or a Slurm allocation for new runs. Unless the scheduler shows that this is a restart,
         the job must therefore name the run's folder and have the same code.
         """
         if origin.begun_by is not None and self.launch.is_restart_of(origin.begun_by, is_finished):
             return True
-        return self._may_repeat(origin) and self._code == (sorted(origin.sources.values()), origin.instance)
+        return bool(self.run_dir) and (self.repeats(origin) or self.has_started_later(origin, is_finished))
 
-    def differences(self, origin: Origin) -> str:
-        return command_changes(origin, self.command)
+    def has_started_later(self, origin: Origin, is_finished: bool) -> bool:
+        """Return True if a run has this job's identity, but came later in its program.
 
-    def resembles(self, origin: Origin) -> bool:
-        """Return True if a run has this command, except perhaps for its machines."""
-        ignored = {name: value for name, value in origin.command.items() if name in (*MACHINES, "workers")}
-        return not command_changes(origin, {**self.command, **ignored})
+        That happens if the restarted program skips the runs whose results it has stored.
+        """
+        before = origin.begun_by
+        if before is None or before.number <= self.launch.number:
+            return False
+        return replace(self.launch, number=before.number).is_restart_of(before, is_finished)
+
+    def repeats(self, origin: Origin) -> bool:
+        """Return True if a run has this job's ID, code and task instance."""
+        if not self._has_id_of(origin) or sorted(origin.sources.values()) != sorted(self.origin.sources.values()):
+            return False
+        instances = [each.task_instance for each in (origin, self.origin)]
+        return len({each.fingerprint for each in instances if each is not None}) <= 1
+
+    def differences(self, origin: Origin, ignored: Collection[str] = ()) -> str:
+        """Describe how a run's command differs from this one, apart from the settings in ``ignored``."""
+        kept = {name: value for name, value in origin.command.items() if name in ignored}
+        return command_changes(origin, {**self.command, **kept})
+
+    def describe_other(self, origin: Origin, is_finished: bool) -> str:
+        """Say who has started a run that is no candidate for this command, or return "" if that was another job."""
+        if self.has_started(origin, is_finished):
+            return f"started by another command of this job ({self.differences(origin)})"
+        return "started by this job with other code or another task instance" if self._has_id_of(origin) else ""
 
     @property
     def patterns(self) -> list[str]:
@@ -119,17 +167,6 @@ class RepeatedCommand:
     def is_private(self) -> bool:
         return registry.build(self.config.pattern, self.config.pattern_options).workload.has_private_data
 
-    @cached_property
-    def instance(self) -> str:
-        """The value for ``Origin.instance``. A private task's attributes may hold examples."""
-        pickled = self.config.task.pickled
-        return _exact_digest(pickled) if pickled and self.launch.has_identity and not self.is_private else ""
-
-    @cached_property
-    def _code(self) -> tuple[list[str], str]:
-        sources = read_run_sources(self.config)
-        return sorted(map(hex_digest, sources.values())), self.instance
-
     @property
     def _prefix(self) -> str:
         return f"{self.config.task.name}-{self.config.pattern_name}-"
@@ -138,25 +175,37 @@ class RepeatedCommand:
     def _may_have_other_name(self) -> bool:
         return bool(self.launch.requeued or (self.launch.rendezvous and not self.is_private))
 
-    def _may_repeat(self, origin: Origin) -> bool:
-        has_same_id = origin.begun_by is not None and self.launch.has_identity_of(origin.begun_by)
-        return has_same_id and bool(self.run_dir) and not self.is_private
+    def _has_id_of(self, origin: Origin) -> bool:
+        return origin.begun_by is not None and self.launch.has_identity_of(origin.begun_by) and not self.is_private
 
-    def _describe_other(self, origin: Origin, is_own: bool) -> str:
-        if is_own:
-            return f"started by another command of this job ({self.differences(origin)})"
-        return "started by this job with other code or another task instance" if self._may_repeat(origin) else ""
 
-    def _by_name(self) -> Iterator[Path]:
-        """Yield an endless sequence of candidate run folders: runs/NAME, runs/NAME-2, and so on.
+def describe_instance(ref: TaskRef) -> TaskInstance:
+    """Describe a task instance. This process has created its pickle, so loading it is safe."""
+    from weft.engine.inspection.fingerprints import pickled_fingerprint  # it imports torch
+    from weft.job.task_loading import task_options
 
-        For a job that may be a restart, existing runs of the same task and pattern come first, because the job does
-        not know the timestamp in the name of its earlier folder.
-        """
-        if self._may_have_other_name:
-            yield from filter(RunFolder.holds_run, sorted(RUNS.glob(f"{self._prefix}*")))
-        yield RUNS / self.name
-        yield from (RUNS / f"{self.name}-{number}" for number in itertools.count(2))
+    task = pickle.loads(ref.pickled)
+    options = task_options(task, ref, {})
+    attributes = {name: value for name, value in vars(task).items() if name not in options}
+    fingerprint = ""
+    if len(ref.pickled) <= MAX_FINGERPRINTED_BYTES:
+        with contextlib.suppress(Exception):  # for example, attributes that refer to each other
+            fingerprint = pickled_fingerprint(vars(task))
+    return TaskInstance(
+        options=recorded_settings(options),
+        attributes=recorded_settings(attributes),
+        fingerprint=fingerprint or hex_digest(ref.pickled),
+    )
+
+
+def stage_of(launch: Launch, settings: Mapping[str, Any], task: Task | None, **changes: Any) -> str:
+    """Return a digest of a `weft resume` that sets the run's length, or "" for any other. See ``Origin.stage``."""
+    if not ({"steps", "epochs"} & settings.keys() or "rounds" in changes["pattern_options"]):
+        return ""
+    job = [launch.rendezvous or launch.batch_job, launch.job_id]
+    settings = {name: value for name, value in settings.items() if name not in (*MACHINES, "workers")}
+    attributes = recorded_settings(vars(task)) if task is not None else {}
+    return hex_digest(repr([job, settings, changes, attributes]), 16)
 
 
 def find_bucket_run(
@@ -175,14 +224,6 @@ def find_bucket_run(
         if holds_run(url):  # before the claim, which would outdate another machine's local folder
             check_same_command(RunFolder.open(str(url)), command)
     return working_folder(run_dir or RUNS / name), command
-
-
-def _exact_digest(pickled: bytes) -> str:
-    """Return a digest of a task instance's attributes. Equal tasks may differ in it, if they hold sets or tensors."""
-    if len(pickled) <= MAX_UNPICKLED_BYTES:
-        with contextlib.suppress(Exception):  # the pickle of the whole task would differ for a class in __main__
-            pickled = pickle.dumps(vars(pickle.loads(pickled)))
-    return hex_digest(pickled, 8)
 
 
 def _plain_value(value: object) -> object:

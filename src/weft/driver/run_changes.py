@@ -12,11 +12,13 @@ import msgspec
 from weft.config import TASK_SAMPLER, Config
 from weft.driver.finished_runs import check_longer
 from weft.driver.newest_checkpoint import NewestCheckpoint
+from weft.driver.run_content import compare, content_of
 from weft.engine.facts import Facts
 from weft.errors import Incompatible
 from weft.job.pattern_references import earlier_pattern
 from weft.storage.run_folder import RunFolder
 from weft.tasks.identity import equivalent_digests
+from weft.utils.manual_pages import with_page
 from weft.utils.name_lists import abbreviate_names
 from weft.utils.run_origin import Origin, changed_since
 from weft.utils.run_record import OPTION, SCHEDULER, RunRecord
@@ -68,7 +70,7 @@ def review_changes(
     config: Config,
     known: RunRecord,
     checkpoint: NewestCheckpoint | None,
-    is_restart: bool,
+    restarted: Origin | None,
     facts: Facts,
     total_steps: int,
 ) -> Changes:
@@ -77,12 +79,35 @@ def review_changes(
     Args:
         known: Holds the code version and the parent.
         checkpoint: The checkpoint to resume from, if any.
-        is_restart: Whether a scheduler or torchrun repeated the command. The hyperparameters then stay as they are.
+        restarted: The run's origin, if a scheduler or torchrun repeated the command. The hyperparameters then stay.
     """
     check_longer(folder, total_steps)
     new = msgspec.structs.replace(facts.record, code=known.code, parent=known.parent, steps=total_steps)
-    if checkpoint is None:
-        return Changes(new)
+    changes = Changes(new)
+    if checkpoint is not None:
+        changes = changes_since(checkpoint, folder, config, new, facts, is_restart=restarted is not None)
+    if restarted is not None:
+        add_changed_content(changes, msgspec.structs.replace(restarted, record=new), config, facts)
+    return changes
+
+
+def add_changed_content(changes: Changes, origin: Origin, config: Config, facts: Facts) -> None:
+    """Report how the task of a restarted job differs from the one that its run started with."""
+    revised = changed_since(origin.revisions, 0)
+    comparison = compare(origin.content, content_of(facts, config, origin), origin.is_of_instance, ignored=revised)
+    if comparison.differences:
+        text = (
+            f"This job continues its unfinished run, although these have changed since it started: "
+            f"{'; '.join(comparison.differences)}. If you meant to start a new run, give it its own WEFT_JOB_ID."
+        )
+        changes.warnings.append(with_page(text, "job_restarts"))
+    if comparison.uncompared:
+        changes.notes.append(f"This job continues its unfinished run. {comparison.note}")
+
+
+def changes_since(
+    checkpoint: NewestCheckpoint, folder: RunFolder, config: Config, new: RunRecord, facts: Facts, is_restart: bool
+) -> Changes:
     check_resumable(checkpoint, facts)
     origin = folder.origin()
     old = origin.record

@@ -337,7 +337,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     gpus: int = 0  # the number of GPUs visible to the preflight
     indexes: dict[str, Index] = {}  # shard indexes, under "training" and "held-out"
     samples: list[Sample] = []  # fingerprints of training examples, to detect changed data
-    validation_sets: dict[str, DatasetFact] = {}  # by name; empty unless machines compare them
+    validation_sets: dict[str, DatasetFact] = {}  # by name; empty if the data is private
     about_data: list[str] = []  # notes about the datasets, for the plan
     warnings: list[str] = []  # likely mistakes in the task
     about_loss: str = ""  # the warning, if any, that a batch's loss is not the mean of its parts' losses
@@ -354,6 +354,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     probes: ProbeResults | None = None  # for origin.json
     casting: Casting = Casting()
     record: RunRecord = RunRecord()  # the task's options and hyperparameters
+    unpinned_options: dict[str, Any] = {}  # the task's options without ``Config.pinned_options``
     evaluates_with_state: bool = False  # evaluation changes attributes of the task or the model
     evaluates_with_gradients: bool = False  # the task computes gradients during evaluation
 

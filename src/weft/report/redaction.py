@@ -6,6 +6,7 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
+from weft.utils.run_record import plain_value
 from weft.utils.safe_text import HIDDEN, URL_PASSWORD
 
 #: Matches whole words, so "hf_token" is a secret but "tokenizer" and "max_tokens" are not.
@@ -60,3 +61,8 @@ class Redaction:
         elif isinstance(value, str) and len(value) >= SHORTEST:
             self.secrets.add(value)
         return HIDDEN
+
+
+def recorded_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the form in which a run's record stores settings: as plain values, and without secrets."""
+    return dict(Redaction({name: plain_value(value) for name, value in settings.items()}).settings)

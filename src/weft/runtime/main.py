@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import re
+import secrets
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -18,6 +19,7 @@ from weft.config import COMMON_PART, Config
 from weft.data.shards import Index
 from weft.engine.context import Context, ElasticContext, Resume
 from weft.engine.facts import Facts
+from weft.engine.inspection.rng_state import seed_cpu
 from weft.engine.model.devices import joiner_device, worker_device
 from weft.engine.model.task_device import explaining_device_errors
 from weft.engine.pattern import Pattern
@@ -34,7 +36,7 @@ from weft.job.trained_model import check_model_complete, pick_checkpoint
 from weft.machine.out_of_memory import phases_to
 from weft.machine.resource_usage import Usage
 from weft.patterns import registry
-from weft.report.redaction import Redaction
+from weft.report.redaction import recorded_settings
 from weft.resilience import checkpoint
 from weft.resilience.resumable import resumable_manifest
 from weft.resilience.scoreboard import Scoreboard, Scores, criteria_of
@@ -73,6 +75,12 @@ def learn_facts(handle: ProcessHandle) -> None:
     )
 
 
+def learn_facts_reseeded(handle: ProcessHandle) -> None:
+    """Run the preflight with other global generators than those of the fork server, as a new launch would."""
+    seed_cpu(secrets.randbits(32))
+    learn_facts(handle)
+
+
 def use_gpu_of(job: Job) -> None:
     if job.gpu:
         when_cuda_starts(lambda: torch.cuda.set_device(job.gpu % torch.cuda.device_count()))
@@ -92,10 +100,10 @@ def inspect_task(job: Job, on_built: Callable[[], None] = lambda: None) -> tuple
     validation.check(config)
     pattern = pattern_of(config)
     known = job.facts.indexes if job.facts else known_indexes(job.run_dir)
-    options = {}
+    options = unpinned = {}
     if config.task.target or not pattern.workload.has_private_data:  # an instance's attributes may hold examples
-        given = task_options(task, config.task, config.pinned_options)
-        options = Redaction({name: plain_value(value) for name, value in given.items()}).settings
+        options = recorded_settings(task_options(task, config.task, config.pinned_options))
+        unpinned = recorded_settings(task_options(task, config.task, {}))
     request = PreflightRequest(
         task,
         pattern,
@@ -118,7 +126,7 @@ def inspect_task(job: Job, on_built: Callable[[], None] = lambda: None) -> tuple
     config = adopt_sampling(config, facts, job.config.batch)
     facts = with_gpu_memory(facts)
     record = msgspec.structs.replace(facts.record, task_options=options, task_defaults=plain_value(task.defaults))
-    facts = msgspec.structs.replace(facts, record=record)
+    facts = msgspec.structs.replace(facts, record=record, unpinned_options=unpinned)
     if why:
         facts = msgspec.structs.replace(facts, about_data=[why, *facts.about_data])
     return config, facts

@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from weft.utils.run_record import RunRecord
+from weft.utils.run_record import OPTION, RunRecord
 
 HASH_SEED = "PYTHONHASHSEED"
 DEFAULT_HASH_SEED = 0  # fixed, so that separately started processes agree and a warm process can serve any run
@@ -81,7 +81,8 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         agents: The IDs of torchrun's agent processes, one per host. They survive a restart of the workers.
-        rendezvous: The --rdzv-id that the user passed to torchrun.
+        rendezvous: The --rdzv-id that the user passed to torchrun, or else ``job_id``.
+        job_id: The value of WEFT_JOB_ID, or "" if it is unset or was not stored.
         batch_job: The scheduler's job ID, which stays the same when the job is requeued.
         requeued: How many times the job was requeued.
         number: 1 for the first run that the program starts, 2 for the second, and so on.
@@ -89,6 +90,7 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
 
     agents: tuple[str, ...] = ()
     rendezvous: str = ""
+    job_id: str = ""
     batch_job: str = ""
     requeued: int = 0
     number: int = 1
@@ -116,18 +118,52 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
         return restarted or requeued or relaunched
 
 
+class TaskInstance(msgspec.Struct, frozen=True, kw_only=True):
+    """A description of a task that was passed as an instance.
+
+    Attributes:
+        options: The constructor's arguments that it stores as attributes, as in ``RunRecord.task_options``.
+        attributes: Its other attributes, in the same form.
+        fingerprint: A digest of all attributes, including tensors and other objects that have no plain value.
+    """
+
+    options: dict[str, Any] = {}
+    attributes: dict[str, Any] = {}
+    fingerprint: str = ""
+
+
+class RunContent(msgspec.Struct, frozen=True, kw_only=True):
+    """What a run trains. A restarted job compares it with what its command would train now.
+
+    Attributes:
+        values: Options, hyperparameters and sizes, by name.
+        samples: Fingerprints of the data and the model, by name. One that depends on the machine has a digest of that
+            machine after an "@" in its name, so that it is only compared there.
+        unknown: The reason why a part cannot be compared, by name.
+        fitted: The settings that Weft had to change for the task to fit in memory.
+    """
+
+    values: dict[str, Any] = {}
+    samples: dict[str, list[Sample]] = {}
+    unknown: dict[str, str] = {}
+    fitted: dict[str, Any] = {}
+
+
 class Origin(msgspec.Struct, frozen=True, kw_only=True):
     """A record of how a run was started, stored in the run folder.
 
     Attributes:
         begun_by: The launch that started the run, or that last restarted it with the same command.
-        command: The settings of that command, by name.
+        command: The settings of that command, by name. No resume changes them.
+        content: What that command trained at first. It is None for a run of an earlier version.
         resumed_by: The launch of the latest `weft resume`.
+        stage: A digest of the latest `weft resume` that set the run's length, or "" before the first one.
+        stage_results: The result of each earlier stage, which a restarted job gets when it repeats that command.
         surroundings: The working directory and hash seed of the run's processes.
         samples: Fingerprints of some training examples, for detecting changed data.
         id: A random identifier, which a copy of the run shares.
         sources: The digests of the user's source files at the latest start or resume, by path.
-        instance: A digest of the task's attributes, if it was passed as an instance in a job with an identity.
+        task_instance: That command's task, if it was passed as an instance in a job with an identity.
         record: What the run trains. It is empty for a run of an earlier version.
         initial_values: Digests of the values with which that task builds its model, by name.
         revisions: For each resume that changed hyperparameters, their names. A checkpoint stores how many revisions it
@@ -138,17 +174,30 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True):
 
     begun_by: Launch | None = None
     command: dict[str, str] = {}
+    content: RunContent | None = None
     resumed_by: Launch | None = None
+    stage: str = ""
+    stage_results: dict[str, dict[str, Any]] = {}
     surroundings: ProcessEnvironment = ProcessEnvironment()
     samples: list[Sample] = []
     id: str = ""
     sources: dict[str, str] = {}
-    instance: str = ""
+    task_instance: TaskInstance | None = None
     record: RunRecord = RunRecord()
     initial_values: dict[str, str] = {}
     revisions: list[list[str]] = []
     stand_in: dict[str, Any] = {}
     probes: ProbeResults | None = None
+
+    @property
+    def first_result(self) -> dict[str, Any] | None:
+        """The result of the first command, if the run has since been extended with other task options."""
+        has_other_options = any(name.startswith(OPTION) for name in changed_since(self.revisions, 0))
+        return self.stage_results.get("") if has_other_options else None
+
+    @property
+    def is_of_instance(self) -> bool:
+        return "arguments" in self.command  # see ``command_of``
 
 
 def changed_since(revisions: list[list[str]], revision: int) -> frozenset[str]:

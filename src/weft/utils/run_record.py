@@ -10,7 +10,7 @@ from argparse import Namespace
 from collections.abc import Iterable
 from enum import Enum
 from pathlib import Path
-from types import FunctionType
+from types import FunctionType, SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -65,7 +65,7 @@ def plain_value(value: Any, depth: int = 4) -> Any:
     """Return a form of a setting that survives JSON unchanged. Data and other objects become their type's name."""
     if hasattr(type(value), "item") and getattr(value, "shape", None) in ((), (1,)):  # a scalar of torch or NumPy
         value = value.item()
-    if dataclasses.is_dataclass(type(value)) or isinstance(value, Namespace):
+    if dataclasses.is_dataclass(type(value)) or isinstance(value, Namespace | SimpleNamespace):
         value = getattr(value, "__dict__", value)
     if isinstance(value, str | Path | Enum) or type(value).__name__.lower().endswith(("dtype", "device")):
         return str(value)[:MAX_CHARACTERS].encode(errors="replace").decode()

@@ -15,7 +15,7 @@ import msgspec
 from weft.clusters.agents.kept_copy import KEPT, copies_folder
 from weft.errors import WeftError
 from weft.resilience.checkpoint_files import folder_store
-from weft.resilience.checkpoint_folder import check_name, list_checkpoints, read_encoded_manifest
+from weft.resilience.checkpoint_folder import check_name, list_checkpoints, read_encoded_manifest, step_of
 from weft.resilience.inventory import counts
 from weft.storage.atomic import write_atomically
 from weft.storage.run_files import entry_of, list_files
@@ -31,6 +31,10 @@ class StoredRun(msgspec.Struct, frozen=True, kw_only=True):
     is_copy: bool
     is_finished: bool
     is_active: bool
+
+    @property
+    def step(self) -> int:
+        return step_of(Path(self.checkpoints[-1])) if self.checkpoints else 0
 
     @property
     def is_detached(self) -> bool:

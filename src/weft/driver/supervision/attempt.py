@@ -304,7 +304,7 @@ class Attempt:
         assert server is not None
         offer = offer_of(self.job, self.members, addresses, self.checkpoint, self.run.folder, self.count)
         if self.token:
-            origin = msgspec.structs.replace(self.run.folder.origin(), command={})
+            origin = msgspec.structs.replace(self.run.folder.origin(), command={}, content=None, task_instance=None)
             offer = replace(offer, swarm=Swarm(self.token, self.run.prepared.plan, origin, self.log.totals.step))
         server.open(offer)
         self.log.emit("open", address=server.address, most=server.most, key=self.job.config.key)

@@ -14,6 +14,7 @@ from weft.clusters.agents.kept_copy import discard_copy
 from weft.clusters.agents.remote_storage import send_file
 from weft.clusters.agents.session import AgentSession, Node
 from weft.driver.job_state import FoundRun, find_runs
+from weft.driver.restart_rule import why_foreign
 from weft.driver.restarted_jobs import command_changes
 from weft.driver.supervision.copier import Copier, Destination, Transfer
 from weft.driver.supervision.snapshots import NETWORK_SHARE, POLL_S, Snapshot, Snapshots
@@ -115,11 +116,12 @@ class HostCopy(Destination):
         saved = map(step_of, list_checkpoints(self.folder.checkpoints))
         step = max([snapshot.manifest.step if snapshot else 0, *saved])
         for each in found:
-            if each.step > step and not each.run.is_active and self._is_of_this_job(each):
+            if each.run.step > step and not each.run.is_active and self._is_of_this_job(each):
                 command = weft_command("resume", Path(each.call("keep_aside")))
                 text = (
-                    f"Host {each.host} has step {each.step} of this run, which has continued without it and has saved "
-                    f"step {step}. That state is kept. To use it instead, stop this run, and run this there: {command}"
+                    f"Host {each.host} has step {each.run.step} of this run, which has continued without it and has "
+                    f"saved step {step}. That state is kept. To use it instead, stop this run, and run this there: "
+                    f"{command}"
                 )
                 self.notices.append(("warning", {"text": with_page(text, "cluster")}))
         self._asked.update(nodes)
@@ -130,7 +132,8 @@ class HostCopy(Destination):
         if found.run.is_detached:
             return False
         has_same_id = own.begun_by and other.begun_by and own.begun_by.has_identity_of(other.begun_by)
-        return other.id == own.id or bool(has_same_id and not command_changes(other, own.command))
+        is_same_job = has_same_id and not command_changes(other, own.command) and not why_foreign(own, other)
+        return other.id == own.id or bool(is_same_job)
 
     def _choose_holder(self) -> None:
         self._path = ""

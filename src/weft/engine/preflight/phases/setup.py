@@ -108,9 +108,8 @@ def prepare_data(trial: Trial) -> None:
 
 
 def validation_facts(trial: Trial) -> dict[str, DatasetFact]:
-    """Describe the validation sets, if another machine may have to match them."""
-    is_alone = trial.config.cluster in ("local", "inprocess") and not trial.config.max_workers
-    if is_alone or trial.is_private:
+    """Describe the validation sets, which another machine or a restarted job may have to match."""
+    if trial.is_private:
         return {}
     return {
         name: DatasetFact(len(dataset), [] if index_key(name) in trial.data.indexes else samples_of(dataset))

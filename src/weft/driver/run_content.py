@@ -1,0 +1,132 @@
+"""The content of a run: its options, model, optimizer and data. It tells apart the runs of one command."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from msgspec.structs import replace
+
+from weft.clusters.agents.versions import versions
+from weft.config import Config
+from weft.data.shards import Index
+from weft.engine.facts import DatasetFact, Facts
+from weft.job.fitted_settings import fitted_values
+from weft.patterns import registry
+from weft.utils.digests import hex_digest
+from weft.utils.run_origin import Origin, RunContent, Sample, differing
+from weft.utils.run_record import OPTION, SCHEDULER
+
+OPTIMIZER = "optimizer."  # precedes the name of a hyperparameter
+WEIGHTS = "the initial weights"
+OBJECTS = "the objects that the task holds"
+
+
+class Comparison(NamedTuple):
+    """The differences between two contents, and the parts that could not be compared, with the reason."""
+
+    differences: list[str]
+    uncompared: list[str]
+
+    @property
+    def note(self) -> str:
+        return f"Weft could not compare {' or '.join(self.uncompared)}." if self.uncompared else ""
+
+
+def content_of(facts: Facts, config: Config, origin: Origin) -> RunContent:
+    """Return what a task trains, given the facts of its preflight. ``origin`` describes its code and its instance."""
+    record = facts.record
+    instance = origin.task_instance
+    options = facts.unpinned_options | (instance.attributes if instance else {})
+    values: dict[str, Any] = {
+        # A path may depend on the machine. The data and the weights show whether its files have changed.
+        **{OPTION + name: value for name, value in options.items() if not _is_absolute_path(value)},
+        **{f"defaults.{name}": value for name, value in record.task_defaults.items()},
+        **{OPTIMIZER + name: value for name, value in record.optimizer.items()},
+        SCHEDULER: record.scheduler or None,
+    }
+    layers = [(param.name, param.shape, param.dtype, param.trainable) for param in facts.params]
+    samples = {"the model's structure": _exact(layers)}
+    content = RunContent(values=values, samples=samples, fitted=fitted_values(config))
+    workload = registry.build(config.pattern, config.pattern_options).workload
+    if workload.has_private_data or workload.has_remote_data:
+        return replace(content, unknown={"the data": "it is private"})
+
+    # Describe the data.
+    unknown = {}
+    datasets = {f"the validation set {name}".rstrip(): each for name, each in facts.validation_sets.items()}
+    datasets["the training set"] = DatasetFact(facts.train_examples, facts.samples)
+    values["training examples"] = facts.train_examples
+    values["validation examples"] = facts.test_examples
+    for name, dataset in datasets.items():
+        samples[name] = dataset.samples
+        if dataset.samples and not any(sample.exact for sample in dataset.samples):
+            unknown[name] = "its examples are random"
+    for name, index in facts.indexes.items():
+        samples |= _describe_shards(f"the {name} shards", index)
+
+    # Describe what the model computes. Other code and other weights already explain another loss.
+    machine = [facts.processor, facts.cores, facts.hosts, versions()["torch"], list(facts.initial_values)]
+    samples[_only_with(machine, WEIGHTS)] = _exact(facts.initial_values)
+    inputs = [machine, origin.record.code.source_hash, record.task_options, facts.initial_values, facts.loss_examples]
+    samples[_only_with(inputs, "the first loss")] = [Sample("loss", facts.first_loss, abs(facts.first_loss))]
+    if instance:
+        samples[OBJECTS] = _exact(instance.fingerprint)
+    return replace(content, values=values, samples=samples, unknown=unknown)
+
+
+def compare(then: RunContent | None, now: RunContent, is_instance: bool, ignored: Collection[str] = ()) -> Comparison:
+    """Compare a run's content with that of a command.
+
+    Args:
+        is_instance: Whether the task is an instance. Its program may have built it from unseeded random numbers.
+        ignored: The hyperparameters to leave out, as ``Origin.revisions`` names them.
+    """
+    if then is None:
+        return Comparison([], ["the task or its data (an earlier version started the run)"])
+    differences = _differences(then, now)
+    unknown = then.unknown | now.unknown
+    if is_instance:
+        unknown |= {name: "they differ, but may be random" for name in (WEIGHTS, OBJECTS) if name in differences}
+    known = [name for name in differences if name not in unknown and name.removeprefix(OPTIMIZER) not in ignored]
+    return Comparison([differences[name] for name in known], [f"{name} ({why})" for name, why in unknown.items()])
+
+
+def without_random_parts(content: RunContent, again: RunContent) -> RunContent:
+    """Mark the parts that differ between two preflights of one command, so that they are not compared."""
+    random = dict.fromkeys(_differences(content, again), "random in each process")
+    return replace(content, unknown=random | content.unknown)
+
+
+def changed_values(then: Mapping[str, Any], now: Mapping[str, Any]) -> dict[str, str]:
+    """Describe each changed value, by name. One that only a side has comes from an upgrade, and does not count."""
+    return {name: f"{name} {value} -> {now[name]}" for name, value in then.items() if now.get(name, value) != value}
+
+
+def _differences(then: RunContent, now: RunContent) -> dict[str, str]:
+    differences = changed_values(then.values, now.values)
+    for key, samples in then.samples.items():
+        if differing(samples, now.samples.get(key, []))[0]:
+            name = key.partition("@")[0]
+            differences[name] = name
+    return differences
+
+
+def _describe_shards(name: str, index: Index) -> dict[str, list[Sample]]:
+    """Describe the files of a dataset. An index has either their checksums or their modification times."""
+    sizes = [(Path(file.path).name, file.size, file.counts) for file in index.files]
+    stamps = [file.checksums or file.mtime_ns for file in index.files]
+    return {name: _exact(sizes), _only_with(index.has_checksums, name): _exact(stamps)}
+
+
+def _exact(value: object) -> list[Sample]:
+    return [Sample(hex_digest(repr(value), 16))]
+
+
+def _only_with(conditions: object, name: str) -> str:
+    return f"{name}@{hex_digest(repr(conditions), 8)}"
+
+
+def _is_absolute_path(value: object) -> bool:
+    return isinstance(value, str) and value.startswith("/")

@@ -1,0 +1,208 @@
+"""Finds the run that a restarted job continues. Its identity finds the candidates, and their content decides."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from msgspec.structs import replace
+
+from weft.clusters.agents.session import AgentSession
+from weft.clusters.agents.stored_runs import StoredRun, describe
+from weft.clusters.base import Session
+from weft.driver.job_state import FoundRun, adopt_newest_state, runs_on_hosts, without_superseded
+from weft.driver.planning.facts import learn_facts
+from weft.driver.planning.fitting.situation import with_values
+from weft.driver.planning.placement import place_processes, without_late_hosts
+from weft.driver.restart_rule import TASK_OPTIONS, Decision, Outcome, decide, why_foreign
+from weft.driver.restarted_jobs import MACHINES, RepeatedCommand
+from weft.driver.run_content import content_of, without_random_parts
+from weft.errors import ConfigError, DataError, MemberFailed, RunFolderError, TaskError
+from weft.events import Event
+from weft.job.result import RunResult
+from weft.report.exporters import Observer, SilentObserver
+from weft.storage.bucket_run import holds_run
+from weft.storage.run_folder import ORIGIN, RunFolder
+from weft.user_code.pinned_sources import read_run_sources
+from weft.utils.manual_pages import with_page
+from weft.utils.run_origin import Origin, RunContent
+from weft.utils.shell_commands import weft_command
+
+MAX_NAMED = 3  # unfinished runs of other jobs, of which a sweep may have many
+
+
+class RunFinder:
+    """The search of one command for its run."""
+
+    def __init__(self, job: RepeatedCommand, session: Session, observer: Observer) -> None:
+        self.job = job
+        self.session = session
+        self.observer = observer
+        self._content: RunContent | None = None  # it takes a preflight, so it is found only if a decision needs it
+
+    def warn(self, text: str) -> None:
+        self.observer.on_event(Event(kind="warning", role="driver", values={"text": with_page(text, "job_restarts")}))
+
+    def open_folder(self) -> RunFolder:
+        """Return the run folder, with the newest state that the job has on any of its hosts.
+
+        Raises RunFolderError if ``run_dir`` holds a run that the job must not use.
+        """
+        paths, new_path = self.job.local_folders()
+        local = [describe(RunFolder(path)) for path in paths]
+        if self.job.run_dir and local:
+            self._check_named(local[0])
+        found = self._runs_on_hosts()
+
+        # Choose among all runs, wherever they are.
+        runs = without_superseded([*local, *(each.run for each in found if each.run.step)])
+        chosen = self._choose([run for run in runs if not run.is_active or run.is_copy or self.job.run_dir])
+        self._name_unused_copies([each for each in found if each.run in runs and each.run not in chosen])
+
+        # Bring the newest state of the chosen run into its folder.
+        ids = {run.origin.id for run in chosen}
+        own = [run for run in local if run in chosen] or [run for run in local if run.origin.id in ids]
+        path = Path(own[0].path) if own else new_path
+        folder = RunFolder.open(path) if RunFolder.holds_run(path) else RunFolder.create(path)
+        sources = [each for each in found if each.run in chosen]
+        adopt_newest_state(folder, own[0].step if own else 0, sources, self.job.config, self.warn)
+        return folder
+
+    def accept_result(self, folder: RunFolder, stored: dict[str, Any]) -> RunResult:
+        """Return the ``stored`` result of the run in ``folder``. Raise RunFolderError if its content differs."""
+        origin = folder.origin()
+        (decision,) = self._decide([(origin, True)], is_bucket=bool(folder.claims))
+        if decision.outcome > Outcome.UNCOMPARED:
+            raise RunFolderError(
+                f"{str(folder.location)!r} already contains a finished run of this command, but these have changed "
+                f"since it started: {decision.reason}. To train again, choose another --run-dir."
+            )
+
+        # If a requeued job executes this command several times, the next one must get the next run.
+        if not self.job.run_dir and not folder.claims:
+            folder.write(ORIGIN, replace(origin, begun_by=self.job.launch))
+
+        # A finished run uploads no checkpoints, so an emptied bucket would get only the result.
+        folder.claims = [claim for claim in folder.claims if holds_run(claim.url)]
+        if folder.claims:
+            stored = stored | {"run_dir": str(folder.claims[0].url)}
+        result = RunResult.from_json(stored)
+        figures = ", ".join(f"{name} {value:.4g}" for name, value in {"loss": result.loss, **result.metrics}.items())
+        self.warn(
+            f"The run in {str(folder.location)!r} had already finished when its job was restarted. Its result was: "
+            f"{figures}. {decision.reason}".rstrip()
+        )
+        return result
+
+    def _check_named(self, run: StoredRun) -> None:
+        """Raise RunFolderError unless the run in ``run_dir`` is one of this job and this command."""
+        job = self.job
+        if not job.has_started(run.origin, run.is_finished) or job.differences(run.origin):
+            raise RunFolder.occupied_error(Path(run.path), job.describe_other(run.origin, run.is_finished))
+        if reason := why_foreign(job.origin, run.origin):
+            raise RunFolder.occupied_error(Path(run.path), f"started with {reason}")
+
+    def _runs_on_hosts(self) -> list[FoundRun]:
+        session = self.session
+        may_have_copies = not session.runs_trials and (self.job.launch.has_identity or not session.is_local)
+        if not (isinstance(session, AgentSession) and session.keeps_copy and may_have_copies):
+            return []
+        if self.job.is_private:  # only the folder knows the privacy budget that is spent
+            return []
+        return runs_on_hosts(session, self.job.patterns, self.job.config.task.name)
+
+    def _choose(self, runs: Sequence[StoredRun]) -> list[StoredRun]:
+        """Return the runs with the best outcome. They are states of one run, unless the job has once started over."""
+        job = self.job
+        runs = [run for run in runs if not run.is_detached and not job.differences(run.origin, [TASK_OPTIONS])]
+        self._name_foreign(runs)
+        runs = [run for run in runs if not why_foreign(job.origin, run.origin)]
+        own = [run for run in runs if job.has_started(run.origin, run.is_finished)]
+        others = [run for run in runs if run not in own]
+
+        # Two more kinds of runs count if they fit better. An unfinished run shows that the job is a restart.
+        is_restart = any(not run.is_finished for run in own)
+        earlier = [run for run in others if is_restart and run.is_finished and job.repeats(run.origin)]
+        later = [run for run in others if not run.is_finished and job.has_started_later(run.origin, False)]
+        candidates = [*own, *earlier, *later]
+        states = [(run.origin, run.is_finished or run.origin.first_result is not None) for run in candidates]
+
+        # A single unfinished run is continued whatever its content, which the run's own preflight then compares.
+        if not later and len({origin.id for origin, _ in states}) <= 1 and not any(done for _, done in states):
+            return candidates
+
+        ranks = [
+            ((decision.outcome, run not in own), run)
+            for run, decision in zip(candidates, self._decide(states), strict=True)
+            if decision.outcome <= (Outcome.MATCHES if run in later else Outcome.CHANGED)
+        ]
+        best = min((rank for rank, _ in ranks), default=None)
+        return [run for rank, run in ranks if rank == best]
+
+    def _decide(self, runs: Sequence[tuple[Origin, bool]], is_bucket: bool = False) -> list[Decision]:
+        """Apply the rule to each run, given its origin and whether it has finished."""
+
+        def decide_all() -> list[Decision]:
+            own = replace(self.job.origin, content=self._content)
+            return [decide(own, origin, is_finished, is_bucket) for origin, is_finished in runs]
+
+        contents = [origin.content for origin, _ in runs if origin.content is not None]
+        if self._content is not None or not contents:
+            return decide_all()
+        self._content = self._inspect("weft.runtime.main:learn_facts", contents[-1])
+
+        # Before a finished run is given up, check that the difference is not chance.
+        outcomes = [decision.outcome for decision in decide_all()]
+        if Outcome.OUTDATED in outcomes and min(outcomes) > Outcome.UNCOMPARED:
+            again = self._inspect("weft.runtime.main:learn_facts_reseeded", contents[-1])
+            self._content = without_random_parts(self._content, again)
+        return decide_all()
+
+    def _inspect(self, entry: str, earlier: RunContent) -> RunContent:
+        """Return the command's content from a short preflight, with the settings that let an ``earlier`` run fit."""
+        session = self.session
+        config, _ = without_late_hosts(self.job.config, session)
+        if earlier.fitted:
+            with contextlib.suppress(ConfigError):
+                config = with_values(config, earlier.fitted)
+        session.sources = read_run_sources(config)
+        unplaced = session.hosts, session.change
+        place_processes(config, session)
+        try:
+            _, facts = learn_facts(
+                session, SilentObserver(), config, entry, run_dir="", is_checked=True, is_timed=False
+            )
+        except (ConfigError, DataError, TaskError, MemberFailed) as error:
+            if isinstance(error, MemberFailed) and not (error.failure and error.failure.is_out_of_memory):
+                raise
+            return RunContent(unknown={"the task or its data": error.message.splitlines()[-1].strip().rstrip(".")})
+        finally:
+            session.hosts, session.change = unplaced  # so that the run itself still notices its late hosts
+        return content_of(facts, config, self.job.origin)
+
+    def _name_foreign(self, runs: Sequence[StoredRun]) -> None:
+        """Name the unfinished runs that share this job's identity, but belong to another job or trial."""
+        texts: dict[str, str] = {}
+        for run in runs:
+            reason = why_foreign(self.job.origin, run.origin)
+            if reason and not run.is_finished and not run.is_copy and self.job.has_started(run.origin, False):
+                text = f"The unfinished run in {run.path!r} has {reason}, so this job does not continue it."
+                texts.setdefault(run.origin.id, text)
+        for text in list(texts.values())[-MAX_NAMED:]:
+            self.warn(text)
+
+    def _name_unused_copies(self, found: Sequence[FoundRun]) -> None:
+        """Name the copies that a person may have expected this job to continue."""
+        job = self.job
+        for each in {each.run.path: each for each in found}.values():  # hosts may share a home folder
+            origin = each.run.origin
+            is_expected = job.run_dir or job.has_started(origin, each.run.is_finished)
+            if each.run.is_copy and is_expected and not job.differences(origin, [*MACHINES, "workers", TASK_OPTIONS]):
+                reason = why_foreign(self.job.origin, origin)
+                self.warn(
+                    f"A copy on {each.host} has step {each.run.step} of another run of this command"
+                    f"{reason and f', with {reason}'}, which this job does not continue. To continue it, run this "
+                    f"there: {weft_command('resume', Path(each.run.path))}"
+                )

@@ -1,0 +1,286 @@
+"""A job executes one command several times, and gets the right run for each after a restart."""
+
+import json
+import os
+import runpy
+from functools import partial
+from pathlib import Path
+from unittest import mock
+
+import numpy as np
+import pytest
+
+import weft
+from weft.clusters.interrupts import Interrupts
+from weft.clusters.launchers import launched_by
+from weft.driver import api, launch
+from weft.errors import Paused, RunFolderError
+from weft.testing import out_of_memory
+
+pytestmark = pytest.mark.multiprocess
+
+STEPS = 12
+TASK = """
+import json, numpy, torch, weft
+
+def read(name):
+    with open(INPUTS) as file:
+        return json.load(file)[name]
+
+class Line(weft.Task):
+    def __init__(self, scale: float = None):
+        self.scale = scale
+
+    def model(self):
+        model = torch.nn.Linear(1, 1, bias=False).double()
+        torch.nn.init.constant_(model.weight, read("start"))
+        return model
+
+    def data(self):
+        x = torch.linspace(-1, 1, read("size"), dtype=torch.float64)[:, None]
+        pairs = list(zip(x, read("slope") * x + read("noise") * numpy.random.default_rng().random()))
+        return pairs, pairs[: read("validated")]
+
+    def loss(self, model, batch):
+        return (self.scale or read("scale")) * torch.nn.functional.mse_loss(model(batch[0]), batch[1])
+
+    def optimizer(self, params):
+        return torch.optim.SGD(params, lr=read("lr"))
+"""
+INPUTS = {"start": 0.5, "size": 16, "validated": 8, "slope": 2, "noise": 0, "scale": 1, "lr": 0.1}
+
+
+def plain_weight(steps=STEPS, **changes):
+    """Return the weight after gradient descent on the full batch."""
+    inputs = INPUTS | changes
+    weight = inputs["start"]
+    curvature = 2 * inputs["scale"] * np.mean(np.linspace(-1, 1, inputs["size"]) ** 2)
+    for _ in range(steps):
+        weight -= inputs["lr"] * curvature * (weight - inputs["slope"])
+    return weight
+
+
+def weight_of(result):
+    return pytest.approx(result.model().weight.item(), rel=1e-9)
+
+
+class Job(weft.Observer):
+    """A Slurm job. Each call is a new command of its script, unless ``number`` continues a program."""
+
+    def __init__(self, folder, monkeypatch):
+        monkeypatch.chdir(folder)
+        self.variables = {"SLURM_JOB_ID": "7"}  # kept out of os.environ, so that the tests share a fork server
+        self.monkeypatch = monkeypatch
+        self.inputs = folder / "inputs.json"
+        self.warnings = []
+        self.notes = []
+        Path("line.py").write_text(f"INPUTS = {str(self.inputs)!r}\n{TASK}")
+
+    def on_event(self, event):
+        if event.kind == "warning":
+            self.warnings.append(event.values["text"])
+
+    def on_plan(self, plan):
+        self.notes += plan.notes
+
+    def requeue(self):
+        self.variables["SLURM_RESTART_COUNT"] = str(int(self.variables.get("SLURM_RESTART_COUNT", 0)) + 1)
+
+    def use_own_id(self):
+        self.variables = {"WEFT_JOB_ID": "job"}
+
+    def call(self, function, *args, number=1, **settings):
+        for module in (api, launch):
+            self.monkeypatch.setattr(module, "this_launch", lambda agents=(): launched_by(self.variables, (), number))
+        self.warnings.clear()
+        return function(*args, observer=self, quiet=True, **settings)
+
+    def run(self, inputs=None, task="line.py", **settings):
+        self.inputs.write_text(json.dumps(INPUTS | (inputs or {})))
+        return self.call(weft.run, task, steps=STEPS, batch=16, workers=1, save_every=4, **settings)
+
+    def interrupt(self, *args, **settings):
+        start = partial(launch.start, interrupts=Interrupts(pause_at=4 / STEPS))
+        with mock.patch("weft.driver.api.start", start), pytest.raises(Paused):
+            self.run(*args, **settings)
+
+    def has_warned(self, words):
+        return any(words in text for text in self.warnings)
+
+
+@pytest.fixture
+def job(tmp_path, monkeypatch):
+    return Job(tmp_path, monkeypatch)
+
+
+@pytest.mark.parametrize(
+    ("change", "words"),
+    [
+        pytest.param({"slope": -5}, "the training set", marks=pytest.mark.ci),
+        ({"size": 32}, "training examples 16 -> 32"),
+        ({"validated": 4}, "validation examples 8 -> 4"),
+        ({"lr": 0.2}, r"optimizer.lr 0.1 -> 0.2"),
+        ({"start": 0}, "the initial weights"),
+        ({"scale": 2}, "the first loss"),
+    ],
+)
+def test_a_finished_run_is_returned_only_for_the_same_inputs(job, change, words):
+    first = job.run(run_dir="run")
+    job.requeue()
+    with pytest.raises(RunFolderError, match=words):
+        job.run(change, run_dir="run")
+    assert job.run(run_dir="run").seconds == first.seconds
+    assert not job.has_warned("could not compare")
+
+
+@pytest.mark.parametrize("has_own_id", [False, True])
+def test_each_fold_of_a_loop_gets_its_own_run(job, has_own_id):
+    if has_own_id:
+        job.use_own_id()
+    first = job.run({"slope": 1})
+    job.interrupt({"slope": 2})
+    job.requeue()
+    results = [job.run({"slope": slope}) for slope in (1, 2, 3)]
+    assert [weight_of(result) for result in results] == [plain_weight(slope=slope) for slope in (1, 2, 3)]
+    assert results[0].seconds == first.seconds
+    assert [result.resumed_at for result in results] == [0, 4, 0]
+
+
+def test_equal_commands_get_their_runs_in_order(job):
+    first = job.run()
+    job.interrupt()
+    job.requeue()
+    assert {job.run().seconds == first.seconds, job.run().seconds == first.seconds} == {True, False}
+    assert len(list(Path("runs").glob("*/result.json"))) == 2
+
+
+def test_an_unfinished_run_continues_after_an_edit_and_names_it(job):
+    job.interrupt()
+    job.requeue()
+    result = job.run({"lr": 0.2})
+    assert job.has_warned("optimizer.lr 0.1 -> 0.2")
+    assert (result.resumed_at, weight_of(result)) == (4, plain_weight())
+
+
+def test_an_edited_default_is_named_although_it_stays_pinned(job):
+    path = Path("line.py")
+    path.write_text(path.read_text().replace("float = None", "float = 1.0"))
+    job.interrupt()
+    path.write_text(path.read_text().replace("float = 1.0", "float = 2.0"))
+    job.requeue()
+    assert job.run().resumed_at == 4
+    assert job.has_warned("task.scale 1.0 -> 2.0")
+
+
+def test_another_id_in_one_slurm_job_starts_its_own_run(job):
+    job.variables["WEFT_JOB_ID"] = "first"
+    job.interrupt()
+    job.requeue()
+    job.variables["WEFT_JOB_ID"] = "second"
+    assert job.run().resumed_at == 0
+    assert job.has_warned("another WEFT_JOB_ID (first)")
+    job.variables["WEFT_JOB_ID"] = "first"
+    assert job.run().resumed_at == 4
+
+
+def test_a_sweep_that_skips_its_stored_trials_continues_the_right_one(job):
+    line = runpy.run_path("line.py")["Line"]
+    job.run(task=line(scale=1))
+    job.interrupt(task=line(scale=2), number=2)
+    job.requeue()
+    results = [job.run(task=line(scale=2)), job.run(task=line(scale=3), number=2)]
+    assert [weight_of(result) for result in results] == [plain_weight(scale=2), plain_weight(scale=3)]
+    assert [result.resumed_at for result in results] == [4, 0]
+
+
+@pytest.mark.parametrize("why", ["random", "random at import", "deleted", "older"])
+def test_a_result_that_cannot_be_compared_is_returned_with_a_note(job, why):
+    if why == "random at import":  # each launch has its own fork server, which the tests otherwise share
+        path = Path("line.py")
+        path.write_text(path.read_text().replace('read("slope")', "SLOPE") + "SLOPE = numpy.random.rand()\n")
+    inputs = {"noise": int(why == "random")}
+    first = job.run(inputs, run_dir="run")
+    if why == "random at import":
+        job.monkeypatch.setenv("ANOTHER_FORK_SERVER", "1")
+    if why == "deleted":
+        job.inputs.unlink()
+        job.inputs = Path("elsewhere.json")
+    if why == "older":
+        origin = json.loads(Path("run/origin.json").read_text())
+        del origin["content"]
+        Path("run/origin.json").write_text(json.dumps(origin))
+    job.requeue()
+    assert job.run(inputs, run_dir="run").seconds == first.seconds
+    assert job.has_warned("could not compare")
+
+
+def test_a_rewritten_shard_is_noticed(job):
+    Path("shards.py").write_text(
+        f"{Path('line.py').read_text()}\n"
+        "class Sharded(Line):\n"
+        f"    def data(self):\n        return weft.data.Shards({os.path.abspath('*.npy')!r}), None\n"
+        "    def loss(self, model, batch):\n        return model(batch).pow(2).mean()\n"
+    )
+    for name in "ab":
+        np.save(name, np.ones((64, 1)))
+    first = job.run(task="shards.py:Sharded", run_dir="run")
+    job.requeue()
+    assert job.run(task="shards.py:Sharded", run_dir="run").seconds == first.seconds
+    np.save("b", np.zeros((64, 1)))
+    with pytest.raises(RunFolderError, match="the training shards"):
+        job.run(task="shards.py:Sharded", run_dir="run")
+
+
+def test_a_run_that_fitted_itself_is_compared(job):
+    settings = {"run_dir": "run", "faults": [out_of_memory(rank=0, step=6)]}
+    first = job.run(**settings)
+    assert first.fitted
+    job.requeue()
+    assert job.run(**settings).seconds == first.seconds
+    assert not job.has_warned("could not compare")
+
+
+def test_a_finished_run_in_a_bucket_is_compared(job, tmp_path, monkeypatch):
+    job.variables.clear()
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    url = f"file://{tmp_path}/bucket/run"
+    first = job.run(run_dir=url)
+    with pytest.raises(RunFolderError, match="the training set"):
+        job.run({"slope": 3}, run_dir=url)
+    assert job.run(run_dir=url).seconds == first.seconds
+
+
+@pytest.mark.parametrize("has_own_id", [False, True])
+@pytest.mark.parametrize("is_instance", [False, True])
+def test_each_stage_of_a_script_gets_its_own_result(job, has_own_id, is_instance):
+    if has_own_id:
+        job.use_own_id()
+    line = runpy.run_path("line.py")["Line"]
+
+    def stage(steps, scale, **settings):
+        task = {"task": line(scale=scale)} if is_instance else {"task_options": {"scale": scale}}
+        return job.call(weft.resume, "run", steps=steps, **task, **settings)
+
+    def script(**last):
+        first = job.run(task=line() if is_instance else "line.py", run_dir="run")
+        return [first, stage(16, 2.0), stage(24, 0.5, **last)]
+
+    with pytest.raises(Paused):
+        script(interrupts=Interrupts(pause_at=20 / 24))
+    expected = [plain_weight()]
+    expected.append(plain_weight(4, start=expected[-1], scale=2))
+    expected.append(plain_weight(8, start=expected[-1], scale=0.5))
+    for _ in range(2):
+        job.requeue()
+        results = script()
+        assert [result.steps for result in results] == [12, 16, 24]
+        assert [weight_of(result) for result in results] == expected
+
+
+def test_a_job_continues_with_the_options_that_a_resume_has_set(job):
+    job.interrupt(run_dir="run")
+    with pytest.raises(Paused):
+        job.call(weft.resume, "run", task_options={"scale": 2.0}, interrupts=Interrupts(pause_at=8 / STEPS))
+    job.requeue()
+    assert weight_of(job.run(run_dir="run")) == plain_weight(8, start=plain_weight(4), scale=2)
+    assert not job.warnings
