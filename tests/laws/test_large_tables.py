@@ -134,6 +134,14 @@ class FromNumpy(Clicks):
         return model
 
 
+class RowByRow(Clicks):
+    def model(self):
+        model = super().model()
+        for index in np.random.default_rng(0).choice(ITEMS, 2000).tolist():
+            torch.nn.init.normal_(model.items.weight[index])
+        return model
+
+
 class InitInOptimizer(Clicks):
     def optimizer(self, params):
         dict(params.named_parameters())["items.weight"].data.mul_(0.1)  # the write
@@ -208,6 +216,16 @@ def test_other_uses_of_tables_that_fit_equal_a_plain_loop(task, tmp_path):
     weft.run(task, ParameterServer(), run_dir=tmp_path, **JOB)
     assert_equals(tmp_path, plain_loop(task))
     assert ("shares memory" in (tmp_path / "events.jsonl").read_text()) == isinstance(task, Aliased)
+
+
+@pytest.mark.parametrize("is_recorded", [False, True])
+def test_a_table_that_is_filled_row_by_row_equals_a_plain_loop(is_recorded, tmp_path, monkeypatch):
+    if is_recorded:
+        monkeypatch.setattr(preflight, "free_bytes", lambda: 1 << 20)
+    cluster = "inprocess" if is_recorded else "local"
+    weft.run(RowByRow(), ParameterServer(servers=2), cluster=cluster, run_dir=tmp_path, **JOB)
+    assert ("many small operations" in (tmp_path / "plan.json").read_text()) != is_recorded
+    assert_equals(tmp_path, plain_loop(RowByRow()))
 
 
 @pytest.mark.parametrize("users", [100, 250_003])

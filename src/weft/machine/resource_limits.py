@@ -157,3 +157,9 @@ def _room(group: _Group) -> int | None:
 def _counters(file: Path) -> dict[str, int]:
     lines = (line.split() for line in file.read_text().splitlines())
     return {name: int(value) for name, value in lines}
+
+
+def free_bytes() -> int:
+    """Return the memory that this process can still allocate, or 0 if that is unknown."""
+    limits = memory_limits()
+    return min((room for room in (memory_left(), limits.process_bytes - limits.used_bytes) if room > 0), default=0)

@@ -8,6 +8,9 @@ torchdistx's ``deferred_init``, but preserves the order of random numbers.
 Reading a tensor from a safetensors file is one more recorded operation. ``from_pretrained`` therefore runs unchanged,
 with its renamings and conversions, but reads no large tensor. If the code needs a value, such as the result of
 ``item()``, only the operations behind that value are replayed.
+
+A loop over the rows of a table records thousands of operations. The work for one of them must therefore be small, and
+must not depend on the number of the others.
 """
 
 from __future__ import annotations
@@ -15,13 +18,14 @@ from __future__ import annotations
 import copy
 import gc
 import inspect
+import math
 import threading
 import traceback
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from types import FrameType
 from typing import Any, NamedTuple
 from unittest.mock import patch
@@ -48,6 +52,18 @@ MAX_READS = 32  # how often the preflight recomputes one large tensor for code t
 MIN_REDUCTION = 4  # the result of an operation is worth keeping if its inputs are more than this many times larger
 #: The operations that set every element of their first argument without reading it.
 OVERWRITING = {"aten::copy_", "aten::fill_", "aten::normal_", "aten::uniform_", "aten::zero_"}
+#: The operations behind ``weight.data[index]``. They need no record, because a ``TensorSpec`` describes their result.
+VIEWS = {
+    torch.ops.aten.detach.default,
+    torch.ops.aten.select.int,
+    torch.ops.aten.slice.Tensor,
+    torch.ops.aten.alias.default,
+}
+#: The random operations whose number of draws does not depend on the values of their inputs.
+FIXED_DRAWS = {"bernoulli", "bernoulli_", "normal", "rand_like", "randint_like", "randn_like"}
+MIN_COSTLY_OPERATIONS = 1000  # fewer are recorded in a fraction of a second
+BYTES_PER_OPERATION = 16 << 10  # an ordinary initialization fills about this much in the time that recording one takes
+MAX_GROWTH = 4  # a model that is built in full to save time may be this much larger than its costly part
 
 
 class CannotDefer(Exception):
@@ -56,6 +72,25 @@ class CannotDefer(Exception):
     def __init__(self, reason: str, line: str = "") -> None:
         super().__init__(reason)
         self.line = line  # the user's line that causes it, if the traceback does not show that
+
+
+@dataclass
+class RecordingBudget:
+    """The limit at which the preflight stops recording, because an ordinary initialization would be cheaper.
+
+    The rest of the model is unknown at that point. The caller must therefore build it within ``eager_bytes``, and
+    record it again without a budget if it is larger.
+    """
+
+    room_bytes: float = 0  # what every process can spare for a whole model; 0 means that recording never stops
+    eager_bytes: float = 0  # set when recording stops
+
+    def check(self, operations: int, deferred_bytes: int) -> None:
+        """Raise CannotDefer if the tensors are small for the number of operations on them, and fit in memory."""
+        is_costly = operations > max(MIN_COSTLY_OPERATIONS, deferred_bytes / BYTES_PER_OPERATION)
+        if is_costly and deferred_bytes <= self.room_bytes:
+            self.eager_bytes = min(self.room_bytes, MAX_GROWTH * operations * BYTES_PER_OPERATION)
+            raise CannotDefer("it runs so many small operations that recording them would be slower")
 
 
 @dataclass(frozen=True)
@@ -71,6 +106,10 @@ class TensorSpec:
     def within(self, memory: Mapping[int, torch.UntypedStorage]) -> Tensor:
         return torch.empty(0, dtype=self.dtype, device=CPU).set_(memory[self.key], self.offset, self.size, self.stride)
 
+    def zeros(self) -> Tensor:
+        """Return a tensor with this layout, but without the rest of the storage."""
+        return torch.empty_strided(self.size, self.stride, dtype=self.dtype, device=CPU).zero_()
+
 
 class RecordedOp(NamedTuple):
     op: Callable[..., Any]
@@ -81,10 +120,28 @@ class RecordedOp(NamedTuple):
     makes: tuple[tuple[int, TensorSpec], ...]  # (output index, spec) of each new tensor
     generator: torch.Generator | None = None  # set for random operations
     began: Tensor | None = None  # the generator's state before the operation
+    sources: frozenset[int] = frozenset()  # the indices of the operations that last wrote to ``reads``
+
+    @property
+    def name(self) -> str:
+        return self.op.__name__.partition(".")[0]
 
     @property
     def outputs(self) -> frozenset[int]:
         return self.writes | {output.key for _, output in self.makes}
+
+    def run(self, convert: Callable[[TensorSpec], Tensor]) -> Any:
+        args, kwargs = map_leaves(TensorSpec, convert, (self.args, self.kwargs))
+        return self.op(*args, **kwargs)
+
+    @contextmanager
+    def rewinding(self) -> Iterator[None]:
+        """Give the generator of a random operation the state that it had then, and restore it afterward."""
+        with ExitStack() as restore:
+            if self.generator is not None and self.began is not None:
+                restore.callback(self.generator.set_state, self.generator.get_state())
+                self.generator.set_state(self.began)
+            yield
 
 
 class AppearOnCpu(TorchFunctionMode):
@@ -116,7 +173,7 @@ class AppearOnCpu(TorchFunctionMode):
                 return self.PROPERTIES[name]
         if func is Tensor.data_ptr:  # code compares addresses to find tied weights, and on the meta device all are 0
             return (args[0].untyped_storage()._cdata << 16) + args[0].storage_offset()
-        self.meta_means_cpu = not any(is_device(value, META) for value in tree_leaves((args, kwargs)))
+        self.meta_means_cpu = not any(is_device(value, META) for value in leaves_of((args, kwargs)))
 
         # A move to the CPU must not make a copy, which would break ties.
         if func is Tensor.cpu:
@@ -128,7 +185,7 @@ class AppearOnCpu(TorchFunctionMode):
         try:
             if func is torch._weight_norm:  # it compares the devices of a large weight and its small norm
                 like = next(filter(self.is_deferred, tensors_of((args, kwargs))))
-                args, kwargs = tree_map_only(Tensor, partial(deferred_like, like), (args, kwargs))
+                args, kwargs = map_leaves(Tensor, partial(deferred_like, like), (args, kwargs))
             if func.__name__ in self.UNRECORDED or torch.is_autocast_enabled("cpu"):
                 raise CannotDefer(f"building it needs real tensor values for {func.__name__}")
             return func(*args, **kwargs)
@@ -139,8 +196,48 @@ class AppearOnCpu(TorchFunctionMode):
             self.meta_means_cpu = False
 
 
+#: The usual arguments of an operation. Recognizing them is several times faster than asking torch's pytree registry.
+LEAVES = {Tensor, nn.Parameter, TensorSpec, int, float, bool, slice, type(None)}
+
+
+def leaves_of(tree: Any) -> list[Any]:
+    if type(tree) in LEAVES:
+        return [tree]
+    if type(tree) is dict:
+        tree = tuple(tree.values())
+    if type(tree) in (tuple, list):
+        return [leaf for branch in tree for leaf in leaves_of(branch)]
+    return tree_leaves(tree)
+
+
+def map_leaves(kind: Any, convert: Callable[[Any], Any], tree: Any) -> Any:
+    """Return a copy of ``tree`` in which the instances of ``kind`` are converted, as ``tree_map_only`` does."""
+    if type(tree) in LEAVES:
+        return convert(tree) if isinstance(tree, kind) else tree
+    if type(tree) is dict:
+        return {key: map_leaves(kind, convert, branch) for key, branch in tree.items()}
+    if type(tree) in (tuple, list):
+        return type(tree)([map_leaves(kind, convert, branch) for branch in tree])
+    return tree_map_only(kind, convert, tree)
+
+
 def tensors_of(tree: Any) -> list[Tensor]:
-    return [leaf for leaf in tree_leaves(tree) if isinstance(leaf, Tensor)]
+    return [leaf for leaf in leaves_of(tree) if isinstance(leaf, Tensor)]
+
+
+@cache
+def written_arguments(func: Any) -> list[tuple[int, str]]:
+    """Return the position and name of each argument that an operation modifies."""
+    return [
+        (position, argument.name)
+        for position, argument in enumerate(func._schema.arguments)
+        if (argument.alias_info is not None and argument.alias_info.is_write)
+        or argument.name in ("running_mean", "running_var")  # batch_norm's schema omits these writes
+    ]
+
+
+def written_tensors(func: Any, args: Any, kwargs: dict[str, Any]) -> list[Tensor]:
+    return tensors_of([args[k] if k < len(args) else kwargs.get(name) for k, name in written_arguments(func)])
 
 
 def with_index_tensors(index: Any) -> Any:
@@ -175,13 +272,20 @@ class DeferredInit(TorchDispatchMode):
         is_exact: Whether random values must equal those of an ordinary initialization. If not, they only have the same
             distribution, and recording them takes no time.
         limits_reads: Whether to give up on code that keeps reading values. Workers follow the preflight's decision.
+        budget: When to give up on code that runs many small operations. The default is never.
     """
 
-    def __init__(self, is_exact: bool = True, limits_reads: bool = False) -> None:
+    def __init__(
+        self, is_exact: bool = True, limits_reads: bool = False, budget: RecordingBudget | None = None
+    ) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
         self.is_exact = is_exact
         self.limits_reads = limits_reads
+        self.budget = budget or RecordingBudget()
         self.log: list[RecordedOp] = []
+        self._operations = 0  # recorded or replayed
+        self._deferred_bytes = 0
+        self._last_writes: dict[int, int] = {}  # key -> index in the log
         self._keys: dict[int, int] = {}  # storage address -> key
         self._storages: list[torch.UntypedStorage] = []  # kept alive, so that addresses are not reused
         self._lines: dict[int, str] = {}  # key -> the user's line that last wrote to the storage
@@ -237,20 +341,28 @@ class DeferredInit(TorchDispatchMode):
             if not self._appearance.meta_means_cpu:
                 return func(*args, **kwargs)
             kwargs["device"] = CPU
-        if not any(map(self.is_deferred, tensors_of((args, kwargs)))):
-            return self._create(func, args, kwargs)
+        inputs = tensors_of((args, kwargs))
+        if not any(map(self.is_deferred, inputs)):
+            return self._create(func, args, kwargs, inputs)
+        if func in VIEWS:
+            return func(*args, **kwargs)
 
         # Some operations need values now. transformers compares tied weights if a file contains both.
-        written = [t for t, is_written in self._with_writes(func, args, kwargs) if is_written]
+        written = written_tensors(func, args, kwargs)
         if func is torch.ops.aten.equal.default or (written and not any(map(self.is_deferred, written))):
-            args, kwargs = tree_map_only(Tensor, self.values, (args, kwargs))
+            args, kwargs = map_leaves(Tensor, self.values, (args, kwargs))
             return func(*args, **kwargs)
         if not all(map(self.is_deferred, written)):
             raise CannotDefer(f"{func} mixes meta tensors with an in-place write to a tensor that is already allocated")
-        if any(t.is_meta and not self.is_deferred(t) for t in tensors_of((args, kwargs))):
+        if any(t.is_meta and not self.is_deferred(t) for t in inputs):
             raise CannotDefer("a large tensor is indexed with a nested list, or combined with a meta tensor")
 
-        meta_args, meta_kwargs = tree_map_only(Tensor, lambda t: t if t.is_meta else t.to(META), (args, kwargs))
+        # These have no shapes to check, and some of their meta kernels take a millisecond.
+        if func._schema.name in OVERWRITING and all(t.shape == args[0].shape for t in inputs):
+            self._note(func, args, kwargs, result=None)
+            return args[0]
+
+        meta_args, meta_kwargs = map_leaves(Tensor, lambda t: t if t.is_meta else t.to(META), (args, kwargs))
         if "device" in kwargs:
             meta_kwargs["device"] = META
             kwargs["device"] = CPU
@@ -258,7 +370,7 @@ class DeferredInit(TorchDispatchMode):
             result = func(*meta_args, **meta_kwargs)
         except (NotImplementedError, RuntimeError) as error:  # the result or its shape depends on values
             if not written:
-                args, kwargs = tree_map_only(Tensor, self._read, (args, kwargs))
+                args, kwargs = map_leaves(Tensor, self._read, (args, kwargs))
                 result = func(*args, **kwargs)
                 if all(t.layout == torch.strided and t.nbytes < LARGE_BYTES for t in tensors_of(result)):
                     return result
@@ -275,7 +387,7 @@ class DeferredInit(TorchDispatchMode):
         if not self.is_deferred(tensor):
             return tensor
         largest_bytes = max(storage.nbytes() for storage in self._storages)
-        for index in self._needed_for({self._key(tensor)}, len(self.log)):
+        for index in self._needed_for(self._last_writes[self._key(tensor)]):
             done = self.log[index]
             made = sorted(done.outputs - done.reads)
             nbytes = self._bytes_of(made)
@@ -285,11 +397,16 @@ class DeferredInit(TorchDispatchMode):
                     raise CannotDefer(f"it reads the values of a large tensor more than {MAX_READS} times")
             is_reduction = not done.writes and MIN_REDUCTION * nbytes < self._bytes_of(done.reads)
             if is_reduction and self._kept_bytes + nbytes <= largest_bytes:
-                memory = self._memory(made, index + 1)
+                memory = self._memory(made, index)
                 specs = [spec for _, spec in done.makes]
                 results = [spec.within(memory) for spec in specs]
                 self.log[index] = done._replace(
-                    op=copy.deepcopy, args=(results,), kwargs={}, reads=frozenset(), makes=tuple(enumerate(specs))
+                    op=copy.deepcopy,
+                    args=(results,),
+                    kwargs={},
+                    reads=frozenset(),
+                    makes=tuple(enumerate(specs)),
+                    sources=frozenset(),
                 )
                 self._kept_bytes += nbytes
         return self.values(tensor)
@@ -304,16 +421,17 @@ class DeferredInit(TorchDispatchMode):
         with torch._C.DisableTorchFunction(), _disable_current_modes():
             spec = self._spec_of(tensor)
             keys = frozenset({spec.key})
-            args = tree_map_only(Tensor, lambda each: self._read(each).clone(), args)
+            args = map_leaves(Tensor, lambda each: self._read(each).clone(), args)
             self._append(RecordedOp(fill, (spec, *args), kwargs, reads=keys, writes=keys, makes=()), is_random=True)
         return tensor
 
-    def _create(self, func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
+    def _create(self, func: Any, args: Any, kwargs: dict[str, Any], inputs: list[Tensor]) -> Any:
         """Run an operation without deferred inputs, or defer it if it creates a large CPU tensor."""
-        inputs = tensors_of((args, kwargs))
         device = kwargs.get("device") or (inputs[0].device if inputs else CPU)
         is_factory = all(t.is_meta for t in inputs) and any(a.name == "device" for a in func._schema.arguments)
-        if is_factory and device.type == "cpu":
+        size = next((value for value in args if isinstance(value, list)), [LARGE_BYTES])
+        may_be_large = math.prod(size) * torch.complex128.itemsize >= LARGE_BYTES  # the meta kernel would be slow
+        if is_factory and device.type == "cpu" and may_be_large:
             described = func(*args, **kwargs | {"device": META})
             if described.nbytes >= LARGE_BYTES:
                 # The default dtype may be different by the time of the replay.
@@ -342,16 +460,19 @@ class DeferredInit(TorchDispatchMode):
             inputs = inputs[1:]
         reads = {self._key(t) for t in inputs if self.is_deferred(t)}
         before = len(self._storages)
-        writes = {self._key(t) for t, written in self._with_writes(func, args, kwargs) if written}
+        writes = {self._key(t) for t in written_tensors(func, args, kwargs)}
         results = tensors_of(result)
         makes = tuple((k, self._spec_of(t)) for k, t in enumerate(results) if self._key(t) >= before)
         if not (makes or writes):
             return  # a view
-        kept = tree_map_only(Tensor, self._recorded_input, (args, kwargs))
+        kept = map_leaves(Tensor, self._recorded_input, (args, kwargs))
         done = RecordedOp(func, kept[0], kept[1], frozenset(reads), frozenset(writes), makes)
         self._append(done, is_random=torch.Tag.nondeterministic_seeded in func.tags)
 
     def _append(self, done: RecordedOp, is_random: bool = False) -> None:
+        self._operations += 1
+        self.budget.check(self._operations, self._deferred_bytes)
+        done = done._replace(sources=frozenset(self._last_writes[key] for key in done.reads))
         self._lines.update(dict.fromkeys(done.outputs, current_line()))
         if is_random:
             generator = done.kwargs.get("generator") or torch.default_generator
@@ -360,21 +481,17 @@ class DeferredInit(TorchDispatchMode):
                 self._advance_generator(done, generator)
             else:
                 generator.manual_seed(int(torch.randint(1 << 62, (), generator=generator, device=CPU)))
+        self._last_writes.update(dict.fromkeys(done.outputs, len(self.log)))
         self.log.append(done)
 
     def _advance_generator(self, done: RecordedOp, generator: torch.Generator) -> None:
         """Leave ``generator`` in the state in which the random operation would leave it."""
-        scratch: dict[int, torch.UntypedStorage] = {}
-        for key in done.reads - done.writes:  # such as probabilities
-            scratch |= self._memory({key}, len(self.log))
-        self._replay(done, scratch)
 
-    def _with_writes(self, func: Any, args: Any, kwargs: Any) -> Iterator[tuple[Tensor, bool]]:
-        for k, argument in enumerate(func._schema.arguments):
-            value = args[k] if k < len(args) else kwargs.get(argument.name)
-            written = argument.alias_info is not None and argument.alias_info.is_write
-            written |= argument.name in ("running_mean", "running_var")  # batch_norm's schema omits these writes
-            yield from ((t, written) for t in tensors_of(value))
+        def scratch(spec: TensorSpec) -> Tensor:
+            needs_values = spec.key not in done.writes and done.name not in FIXED_DRAWS  # such as Poisson rates
+            return self._compute(spec) if needs_values else spec.zeros()
+
+        done.run(scratch)
 
     def _recorded_input(self, tensor: Tensor) -> Tensor | TensorSpec:
         if self.is_deferred(tensor):
@@ -388,6 +505,7 @@ class DeferredInit(TorchDispatchMode):
         if storage._cdata not in self._keys:
             self._keys[storage._cdata] = len(self._storages)
             self._storages.append(storage)
+            self._deferred_bytes += storage.nbytes()
         return self._keys[storage._cdata]
 
     def _spec_of(self, t: Tensor) -> TensorSpec:
@@ -404,7 +522,7 @@ class DeferredInit(TorchDispatchMode):
             return value.__qualname__ if inspect.isfunction(value) else repr(value)
 
         operations = [(done.op, done.args, done.kwargs, done.makes, done.began) for done in self.log]
-        operations = tree_map_only(Tensor, lambda t: repr(t) if t.is_meta else t, operations)
+        operations = map_leaves(Tensor, lambda t: repr(t) if t.is_meta else t, operations)
         specs = [self._spec_of(t) if self.is_deferred(t) else None for t in tensors]
         rounding = (torch.__version__, torch.backends.cpu.get_cpu_capability(), torch.get_num_threads())
         return fingerprint([operations, specs, rounding], default=describe)
@@ -490,27 +608,24 @@ class DeferredInit(TorchDispatchMode):
         if watcher.first_use is not None:
             raise CannotDefer("it is initialized by several threads", watcher.first_use)
 
-    def _needed_for(self, keys: Collection[int], stop: int) -> list[int]:
-        """Return the indices of the operations before ``stop`` on which the storages ``keys`` depend."""
-        wanted = set(keys)
-        needed = []
-        for index in reversed(range(stop)):
-            if wanted & self.log[index].outputs:
-                needed.append(index)
-                wanted -= self.log[index].outputs
-                wanted |= self.log[index].reads
-        return needed[::-1]
+    def _needed_for(self, last: int) -> list[int]:
+        """Return, in order, the indices of the operations on which operation ``last`` depends, and ``last`` itself."""
+        needed = {last}
+        pending = [last]
+        while pending:
+            sources = self.log[pending.pop()].sources - needed
+            needed |= sources
+            pending += sources
+        return sorted(needed)
 
-    def _memory(self, keys: Collection[int], stop: int) -> dict[int, torch.UntypedStorage]:
-        """Compute the storages ``keys`` as they were before operation ``stop``. Free others after their last use."""
-        needed = [self.log[index] for index in self._needed_for(keys, stop)]
+    def _memory(self, keys: Collection[int], last: int) -> dict[int, torch.UntypedStorage]:
+        """Compute the storages ``keys``, which are outputs of operation ``last``. Free others after their last use."""
+        needed = [self.log[index] for index in self._needed_for(last)]
+        self._operations += len(needed)
         last_use = {key: done for done in needed for key in done.reads | done.outputs}
         memory: dict[int, torch.UntypedStorage] = {}
         for done in needed:
-            with ExitStack() as restore:
-                if done.generator is not None and done.began is not None:
-                    restore.callback(done.generator.set_state, done.generator.get_state())
-                    done.generator.set_state(done.began)
+            with done.rewinding():
                 self._replay(done, memory)
             for key in done.reads | done.outputs:
                 if last_use[key] is done and key not in keys:
@@ -521,14 +636,15 @@ class DeferredInit(TorchDispatchMode):
         """Compute the values that the meta ``tensor`` would have had, and return them as a real tensor."""
         if not self.is_deferred(tensor):
             return tensor
-        spec = self._spec_of(tensor)
-        return spec.within(self._memory({spec.key}, len(self.log)))
+        return self._compute(self._spec_of(tensor))
+
+    def _compute(self, spec: TensorSpec) -> Tensor:
+        return spec.within(self._memory({spec.key}, self._last_writes[spec.key]))
 
     def _replay(self, done: RecordedOp, memory: dict[int, torch.UntypedStorage]) -> None:
-        for key in done.writes - memory.keys():
+        for key in done.writes.difference(memory):
             memory[key] = torch.UntypedStorage(self._storages[key].nbytes())
-        args, kwargs = tree_map_only(TensorSpec, lambda spec: spec.within(memory), (done.args, done.kwargs))
-        results = tensors_of(done.op(*args, **kwargs))
+        results = tensors_of(done.run(lambda spec: spec.within(memory)))
         for index, output in done.makes:
             result = results[index]
             if (result.dtype, result.stride(), result.storage_offset()) != (output.dtype, output.stride, output.offset):
@@ -546,7 +662,7 @@ def why_not(make: Callable[[], nn.Module], model: nn.Module, definition: str = "
     ``model`` was built. See ``describe_failure`` for ``definition``.
     """
     try:
-        with DeferredInit(limits_reads=True) as deferred:
+        with DeferredInit(limits_reads=True, budget=RecordingBudget(math.inf)) as deferred:
             other = build_model(make)
         names = dict(all_tensors(other))
         mine = dict(all_tensors(model))

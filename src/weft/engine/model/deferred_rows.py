@@ -8,15 +8,25 @@ from __future__ import annotations
 
 import dataclasses
 import math
+from collections import defaultdict
 from collections.abc import Callable, Mapping
 from typing import Any, cast
 
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_leaves, tree_map_only
 
-from weft.engine.model.deferred_init import CPU, OVERWRITING, CannotDefer, DeferredInit, RecordedOp, TensorSpec
+from weft.engine.model.deferred_init import (
+    CPU,
+    OVERWRITING,
+    CannotDefer,
+    DeferredInit,
+    RecordedOp,
+    RecordingBudget,
+    TensorSpec,
+    leaves_of,
+    map_leaves,
+)
 from weft.engine.model.generator_skip import can_skip, skip_draws
 from weft.engine.model.lazy_safetensors import FileTensor
 
@@ -38,19 +48,15 @@ def empty_rows(rows: int, width: int, dtype: torch.dtype) -> Tensor:
     return torch.from_numpy(np.empty((rows, width * dtype.itemsize), np.uint8)).view(dtype)
 
 
-def name_of(done: RecordedOp) -> str:
-    return done.op.__name__.partition(".")[0]
-
-
 def specs_of(done: RecordedOp) -> list[TensorSpec]:
     """Return an operation's deferred tensors, beginning with its new ones."""
-    inputs = [each for each in tree_leaves((done.args, done.kwargs)) if isinstance(each, TensorSpec)]
+    inputs = [each for each in leaves_of((done.args, done.kwargs)) if isinstance(each, TensorSpec)]
     return [spec for _, spec in done.makes] + inputs
 
 
 def run_on_rows(done: RecordedOp, rows: int, convert: Callable[[Any], Tensor]) -> Tensor:
     """Run an operation on ``rows`` rows. ``convert`` returns those rows of each of its tensors."""
-    args, kwargs = tree_map_only((TensorSpec, Tensor), convert, (list(done.args), done.kwargs))
+    args, kwargs = map_leaves((TensorSpec, Tensor), convert, (list(done.args), done.kwargs))
     if isinstance(done.op, torch._ops.OpOverload):
         for position, argument in enumerate(done.op._schema.arguments):
             if argument.name == "size":
@@ -83,7 +89,7 @@ class RandomRows:
         spec, *others = specs_of(done)
         has_inputs = bool(others) or any(isinstance(each, Tensor) for each in done.args)
         is_matrix = len(spec.size) == 2 and all(spec.size) and spec.stride == (spec.size[1], 1)
-        return is_matrix and name_of(done) in RANDOM and (not has_inputs or name_of(done).endswith("like"))
+        return is_matrix and done.name in RANDOM and (not has_inputs or done.name.endswith("like"))
 
     def rewind(self) -> None:
         """Free the current block."""
@@ -134,7 +140,7 @@ class RandomRows:
 
     def _measure_draws(self) -> int:
         """Return the draws per row with which two blocks reproduce a whole matrix, or 0 if there is no such number."""
-        if name_of(self.done) == TRUNCATED_NORMAL:  # a trial would miss a rare rejection
+        if self.done.name == TRUNCATED_NORMAL:  # a trial would miss a rare rejection
             _, mean, std, low, high = self.done.args[:5]
             if min(mean - low, high - mean) < MAX_SIGMAS * std:
                 return 0
@@ -152,23 +158,26 @@ class RowwiseInit(DeferredInit):
 
     Args:
         max_whole_bytes: The size of the largest matrix that may be computed at once, if an operation requires that.
+        budget: See ``DeferredInit``.
     """
 
-    def __init__(self, max_whole_bytes: float) -> None:
-        super().__init__()
+    def __init__(self, max_whole_bytes: float, budget: RecordingBudget | None = None) -> None:
+        super().__init__(budget=budget)
         self.max_whole_bytes = max_whole_bytes
         self._random: dict[int, RandomRows] = {}  # by position in the log
 
     def _advance_generator(self, done: RecordedOp, generator: torch.Generator) -> None:
         if not RandomRows.supports(done):
-            self._check_size(specs_of(done)[0], done)
+            spec = specs_of(done)[0]
+            if spec.stride != (1,) or spec.size[0] > BLOCK_ELEMENTS:  # a single row needs no room for the others
+                self._check_size(spec, done)
             return super()._advance_generator(done, generator)
         random = self._random[len(self.log)] = RandomRows(done, self.max_whole_bytes)
         generator.set_state(random.final_state())
 
     def _check_size(self, spec: TensorSpec, done: RecordedOp) -> None:
         if self._bytes_of([spec.key]) > self.max_whole_bytes:
-            raise CannotDefer(f"{name_of(done)} needs the whole table", self._lines[spec.key])
+            raise CannotDefer(f"{done.name} needs the whole table", self._lines[spec.key])
 
     @torch.no_grad()
     def rows(self, matrix: Tensor, start: int, stop: int) -> Tensor:
@@ -177,21 +186,33 @@ class RowwiseInit(DeferredInit):
         if not self.is_deferred(matrix):
             return result.copy_(matrix[start:stop])
         spec = self._spec_of(matrix)
-        needed = self._needed_for({spec.key}, len(self.log))
+        needed = self._needed_for(self._last_writes[spec.key])
         layout = RowLayout(len(matrix), [storage.nbytes() for storage in self._storages])
         obstacles = [index for index in needed if not self._is_rowwise(index, layout)]
         if obstacles or layout.rows_of(spec) != range(len(matrix)):
             self._check_size(spec, self.log[(obstacles or needed)[0]])
             return result.copy_(self.values(matrix)[start:stop])
 
-        keys = {key for index in needed for key in self.log[index].outputs}
-        for block in result.split(math.ceil(BLOCK_ELEMENTS / matrix.shape[1])):
-            window = range(start, start + len(block))
+        # Assign each operation to the blocks that it touches, so that a block does not visit the others' writes.
+        block_rows = math.ceil(BLOCK_ELEMENTS / matrix.shape[1])
+        by_block = defaultdict(list)
+        for index in needed:
+            rows = layout.rows_of(specs_of(self.log[index])[0])
+            first = max(rows.start, start) - start
+            last = min(rows.stop, stop) - 1 - start
+            if first <= last:
+                for number in range(first // block_rows, last // block_rows + 1):
+                    by_block[number].append(index)
+
+        for number, indices in by_block.items():
+            first = number * block_rows
+            block = result[first : first + block_rows]
+            window = range(start + first, start + first + len(block))
+            keys = {key for index in indices for key in self.log[index].outputs}
             memory = {key: torch.UntypedStorage(len(window) * layout.row_bytes(key)) for key in keys}
-            for index in needed:
+            for index in indices:
                 self._replay_rows(index, layout, window, memory)
             block.copy_(layout.clip(spec, window).within(memory))
-            start = window.stop
         for random in self._random.values():
             random.rewind()
         return result
@@ -202,9 +223,11 @@ class RowwiseInit(DeferredInit):
         (rows, _), *others = {(layout.rows_of(spec), len(spec.size)) for spec in specs_of(done)}
         if others or not rows or len(done.outputs) > 1:
             return False
+        if index in self._random:
+            return len(rows) == self._random[index].rows
         if done.generator is not None:
-            return index in self._random and len(rows) == self._random[index].rows
-        is_pointwise = torch.Tag.pointwise in getattr(done.op, "tags", ()) or name_of(done) in POINTWISE
+            return len(rows) == 1 and not done.makes
+        is_pointwise = torch.Tag.pointwise in getattr(done.op, "tags", ()) or done.name in POINTWISE
         return is_pointwise or done.op is FileTensor.read
 
     def _replay_rows(
@@ -216,8 +239,6 @@ class RowwiseInit(DeferredInit):
         rows = layout.rows_of(target)
         start = max(rows.start, window.start) - rows.start
         stop = min(rows.stop, window.stop) - rows.start
-        if start >= stop:
-            return
 
         def convert(value: TensorSpec | Tensor) -> Tensor:
             if isinstance(value, TensorSpec):
@@ -231,6 +252,9 @@ class RowwiseInit(DeferredInit):
             convert(target).copy_(done.args[0].rows(start, stop).read())
         elif done.makes:
             convert(target).copy_(run_on_rows(done, stop - start, convert))
+        elif len(rows) == 1:
+            with done.rewinding():
+                done.run(convert)
         else:
             run_on_rows(done, stop - start, convert)
 

@@ -28,6 +28,7 @@ from weft.engine.model.batch_placement import place_model
 from weft.engine.model.blocks import find_blocks, with_own_parameters
 from weft.engine.model.deferred_init import (
     DeferredInit,
+    RecordingBudget,
     all_tensors,
     normalized_weights,
     swap_values,
@@ -38,7 +39,7 @@ from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.model import ModelBuilder, TooLarge, restored_on_error
 from weft.errors import Incompatible, WeftError
 from weft.machine.out_of_memory import is_out_of_memory
-from weft.machine.resource_limits import memory_left
+from weft.machine.resource_limits import free_bytes, memory_left
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.parameter_checks import check_hooks
 from weft.task import Task
@@ -46,6 +47,7 @@ from weft.utils.tracebacks import one_line
 
 MAX_WHOLE_BYTES = 64 << 20  # the preflight abridges a model with more bytes of parameters
 MAX_EAGER_SHARE = 0.9  # building stops at this fraction of the free memory, before the OOM killer acts
+MAX_SPARE_SHARE = 0.5  # of the free memory, for whole models that are built only because that is faster
 
 
 class SplitModelBuilder(ModelBuilder):
@@ -55,6 +57,7 @@ class SplitModelBuilder(ModelBuilder):
         self.pattern = pattern
         self.config = config
         self.layout = pattern.layout(config.workers)
+        self.budget = RecordingBudget(MAX_SPARE_SHARE * free_bytes() / config.workers)
         self.is_large = False
         self.why_not_deferred = ""
         self.why_not_abridged = ""
@@ -69,20 +72,24 @@ class SplitModelBuilder(ModelBuilder):
         code = getattr(inspect.unwrap(task.model), "__code__", None)
         if code is not None:
             self._definition = f"{code.co_filename}:{code.co_firstlineno}"
-        if self.why_not_deferred:
-            free_bytes = memory_left()
-            with suppress(TooLarge), limiting_parameters(MAX_EAGER_SHARE * free_bytes or math.inf):
+        if self.why_not_deferred and not self.budget.eager_bytes:
+            left_bytes = memory_left()
+            with suppress(TooLarge), limiting_parameters(MAX_EAGER_SHARE * left_bytes or math.inf):
                 return task.model()
             raise Incompatible(
-                f"{type(task).__name__}'s model does not fit in the {format_size(free_bytes)} of free memory. It must "
+                f"{type(task).__name__}'s model does not fit in the {format_size(left_bytes)} of free memory. It must "
                 f"be built in full ({self.why_not_deferred}). Change that in model(), or use a larger machine."
             )
-        if not self.is_large:
-            with suppress(TooLarge), restored_on_error(task), limiting_parameters(MAX_WHOLE_BYTES):
+        if not self.is_large or self.budget.eager_bytes:
+            limit_bytes = self.budget.eager_bytes or MAX_WHOLE_BYTES
+            with suppress(TooLarge), restored_on_error(task), limiting_parameters(limit_bytes):
                 return task.model()
+            if self.budget.eager_bytes:  # recording was slow, but it is the only way
+                self.budget = RecordingBudget()
+                self.why_not_deferred = ""
             self.is_large = True
             seed_everything(key_int(self.config.seed, "init"))
-        self._deferred = DeferredInit(is_exact=False, limits_reads=True)
+        self._deferred = DeferredInit(is_exact=False, limits_reads=True, budget=self.budget)
         return self._deferred.try_building(task.model)
 
     def quantize(self, task: Task, model: nn.Module, device: torch.device) -> None:

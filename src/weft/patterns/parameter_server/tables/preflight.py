@@ -20,7 +20,7 @@ from weft.config import Config
 from weft.data.seeding import key_int
 from weft.engine.facts import Casting, Facts, ShardingFacts
 from weft.engine.inspection.rng_state import seed_everything
-from weft.engine.model.deferred_init import describe_failure
+from weft.engine.model.deferred_init import RecordingBudget, describe_failure
 from weft.engine.model.deferred_rows import RowwiseInit
 from weft.engine.optimizers.combined_optimizer import parts_of
 from weft.engine.optimizers.elementwise_optimizers import ELEMENTWISE, has_hooks, is_per_element
@@ -30,7 +30,8 @@ from weft.engine.preflight.tried_task import TriedTask
 from weft.engine.state.model_state import first_names
 from weft.errors import Incompatible, TaskError, WeftError
 from weft.machine.out_of_memory import is_out_of_memory
-from weft.machine.resource_limits import memory_left, memory_limits
+from weft.machine.resource_limits import free_bytes
+from weft.patterns.parameter_server.pattern import ParameterServer
 from weft.patterns.parameter_server.tables.building import KeptView
 from weft.patterns.parameter_server.tables.pulled_rows import whole_table_error
 from weft.patterns.parameter_server.tables.stand_in import SERVER_REMEDY, StandIn
@@ -50,8 +51,9 @@ class CannotSlice(Exception):
 class TableModelBuilder(ModelBuilder):
     """Replaces large tables with stand-ins. Where the task needs more and memory allows, it falls back to real ones."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, processes: int) -> None:
         self.seed = seed
+        self.budget = RecordingBudget(MAX_WHOLE_SHARE * free_bytes() / processes)
         self.is_large = False
         self.table_bytes = 0
         self.max_bytes = 0
@@ -64,23 +66,28 @@ class TableModelBuilder(ModelBuilder):
     def build(self, task: Task) -> Any:
         if not self.is_large:
             self.max_bytes = int(MAX_WHOLE_SHARE * free_bytes())
+        if not self.is_large or self.budget.eager_bytes:
+            count = functools.partial(self._count, limit_bytes=self.budget.eager_bytes or MAX_UNSLICED_BYTES)
             try:
-                with restored_on_error(task), counting_tables(self._count):
+                with restored_on_error(task), counting_tables(count):
                     return task.model()
             except (TooLarge, Exception) as error:  # from_pretrained(torch.randn(...)) allocates before it is counted
                 if isinstance(error, Exception) and not is_out_of_memory(error):
                     raise
+            if self.budget.eager_bytes:  # recording was slow, but it is the only way
+                self.budget = RecordingBudget()
+                self.why_not_deferred = ""
             self.is_large = True
             seed_everything(key_int(self.seed, "init"))
         if self.why_not_deferred or self.why_not_sliced:
             return task.model()
-        self._init = RowwiseInit(self.max_bytes or math.inf)
+        self._init = RowwiseInit(self.max_bytes or math.inf, self.budget)
         with counting_tables(self._count):
             return self._init.try_building(task.model)
 
-    def _count(self, nbytes: int) -> None:
+    def _count(self, nbytes: int, limit_bytes: float = math.inf) -> None:
         self.table_bytes = nbytes
-        if nbytes > MAX_UNSLICED_BYTES and not self.is_large:
+        if nbytes > limit_bytes:
             raise TooLarge
 
     @property
@@ -162,8 +169,8 @@ class TableModelBuilder(ModelBuilder):
             self._init = None
 
 
-def model_builder(pattern: Pattern, config: Config) -> ModelBuilder:
-    return TableModelBuilder(config.seed)
+def model_builder(pattern: ParameterServer, config: Config) -> ModelBuilder:
+    return TableModelBuilder(config.seed, processes=config.workers + pattern.servers)
 
 
 def learn(pattern: Pattern, tried: TriedTask, facts: Facts) -> Facts:
@@ -207,12 +214,6 @@ def sparse_tables(model: nn.Module) -> dict[str, nn.Parameter]:
     layers = [module for module in model.modules() if isinstance(module, LAYERS) and module.sparse]
     weights = {id(layer._parameters.get("weight")) for layer in layers}
     return {name: p for name, p in model.named_parameters() if id(p) in weights and p.requires_grad}
-
-
-def free_bytes() -> int:
-    """Return the memory that this process can still allocate, or 0 if that is unknown."""
-    limits = memory_limits()
-    return min((room for room in (memory_left(), limits.process_bytes - limits.used_bytes) if room > 0), default=0)
 
 
 @contextlib.contextmanager
