@@ -33,7 +33,8 @@ def main() -> None:
     names = torchrun_variables(spec, process.place.rank, "", "")
     process.set_variables({name: os.environ.pop(name) for name in names if name in os.environ})
     follow_script(process, listener=None, is_allowed=True)
-    run_as_main(sys.argv[1:], spec.is_module)
+    with process.running_script():
+        run_as_main(sys.argv[1:], spec.is_module)
 
 
 if __name__ == "__main__":

@@ -10,11 +10,12 @@ import re
 import sys
 import threading
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Protocol
 
-from weft.errors import ConfigError, DeadlineExceeded, Mismatch, PeerLost, WeftError, to_wire
+from weft.errors import CommError, ConfigError, DeadlineExceeded, Mismatch, PeerLost, WeftError, to_wire
+from weft.resilience.failure_policy import DEVICE_FAULT
 from weft.scripts.argument_files import ArgumentFiles
 from weft.scripts.hints import DECIDE_TOGETHER, hint_for, line_of_script
 from weft.scripts.spec import ScriptRequest, ScriptSpec, say
@@ -31,6 +32,7 @@ SECONDARY = {
     PeerLost: r"gloo.*(Connection (closed|reset) by peer|Read error|Broken pipe)|ncclRemoteError",
     DeadlineExceeded: r"gloo.*Timed out waiting|wait timeout after|Timed out after \d+ seconds waiting for clients",
 }
+HANDLER_S = 30.0  # how long a script may take to exit after a fault has ended its training call
 
 
 class Run(Protocol):
@@ -71,6 +73,8 @@ class Process:
         self.world = 1
         self.pid = os.getpid()
         self._replaced: dict[str, str | None] = {}
+        self._fault: BaseException | None = None  # the infrastructure fault for which this process fails
+        self._has_reported = False
         self._sending = threading.RLock()
         self._print_error = sys.excepthook
         sys.excepthook = self.on_error
@@ -123,28 +127,101 @@ class Process:
             return
         if self.handle is not None and kind.__name__ == "BdbQuit":
             error = ConfigError("The debugger has quit or run out of commands. A prompt needs a terminal as stdin.")
+            error = error.with_traceback(stack)
         if self.is_attaching and self.world > 1 and (hint := hint_for(error)):
             error.add_note(f"weft: {hint}")
-        wire = to_wire(error, "".join(traceback.format_exception(error)))
-        if isinstance(error, WeftError):
-            wire["message"] = self._with_context(wire["message"], error, stack)
-            if self.handle is None:
-                say(f"error: {wire['message']}")
+        if not isinstance(error, WeftError):
+            is_explained_by_launcher = isinstance(error, KeyboardInterrupt) or self._as_secondary(error)
+            if self.handle is None or not is_explained_by_launcher:
+                self._print_error(kind, error, stack)
         elif self.handle is None:
-            self._print_error(kind, error, stack)
-        elif secondary := self._as_secondary(error):
-            wire |= secondary
-        elif not isinstance(error, KeyboardInterrupt):
-            self._print_error(kind, error, stack)
-        self.send({"error": wire})
+            say(f"error: {self._with_context(error)}")
+        self._report(error)
         if self.run is not None:
             self.run.finish(error)
 
-    def _with_context(self, message: str, error: WeftError, stack: TracebackType | None) -> str:
+    @contextlib.contextmanager
+    def running_script(self) -> Iterator[None]:
+        """Report an infrastructure fault even if the script catches its exception and exits, as Hydra does."""
+        Patches().around(os, "_exit", self._exit_at_once)
+        try:
+            yield
+        except BaseException as error:
+            is_success = isinstance(error, SystemExit) and error.code in (None, 0)
+            if not is_success:
+                if not self._report_fault(error):
+                    self._announce(error)
+                raise
+        if self._report_fault(None):
+            sys.exit(1)
+
+    @contextlib.contextmanager
+    def training_call(self) -> Iterator[None]:
+        """Follow a call that ``--recover`` can resume. After a fault in it, the process fails whatever it does next."""
+        try:
+            yield
+        except BaseException as error:
+            if fault := self._find_fault(error):
+                self._fault = self._fault or fault
+                timer = threading.Timer(HANDLER_S, os._exit, [1])
+                timer.daemon = True
+                timer.start()
+            elif isinstance(error, Exception):
+                self._announce(error)
+            raise
+
+    def _exit_at_once(self, exit_process: Callable[[int], None], status: int) -> None:
+        try:
+            if self._report_fault(sys.exception() if status else None):
+                status = status or 1
+        finally:
+            exit_process(status)
+
+    def _find_fault(self, error: BaseException | None) -> BaseException | None:
+        """Return the timeout, lost peer or device fault that ``error`` is or results from, if any."""
+        chain = [] if error is None else [error]
+        for each in chain:
+            if isinstance(each, PeerLost | DeadlineExceeded) or self._as_secondary(each):
+                return each
+            if isinstance(each, RuntimeError) and DEVICE_FAULT.search(str(each)):
+                return each
+            earlier = (each.__cause__, each.__context__)  # `raise ... from None` keeps the context
+            chain += [other for other in earlier if other is not None and other not in chain]
+        return None
+
+    def _report_fault(self, error: BaseException | None) -> bool:
+        """Report the fault that has ended a training call or has led to ``error``. Return whether there is one."""
+        if os.getpid() != self.pid:
+            return False
+        self._fault = self._fault or self._find_fault(error)
+        if self._fault is not None:
+            self._report(self._fault)
+        return self._fault is not None
+
+    def _report(self, error: BaseException) -> None:
+        """Tell the launcher that this process has failed. It ends all workers a few seconds later."""
+        if not self._has_reported:
+            self._has_reported = True
+            self.send({"error": self._describe(error)})
+
+    def _announce(self, error: BaseException) -> None:
+        """Tell the launcher of an exception that need not be a failure, but explains why others wait for this rank."""
+        if os.getpid() == self.pid and not isinstance(error, CommError):
+            with contextlib.suppress(Exception):  # the script must get its own exception
+                self.send({"own_error": self._describe(error)})
+
+    def _describe(self, error: BaseException) -> dict[str, Any]:
+        wire = to_wire(error, "".join(traceback.format_exception(error)))
+        if isinstance(error, WeftError):
+            wire["message"] = self._with_context(error)
+        return wire | self._as_secondary(error)
+
+    def _with_context(self, error: WeftError) -> str:
         """Add the script's line and any advice for scripts to the message of ``error``."""
+        message = error.message
         if isinstance(error, Mismatch) and error.ranks and self.is_attaching:  # a link gives no advice for scripts
             message = f"{message.removesuffix('.')}. {DECIDE_TOGETHER}"
-        if line := line_of_script(traceback.extract_tb(stack)):
+        if line := line_of_script(traceback.extract_tb(error.__traceback__)):
             message = f"{line}: {message}"
         return message
 
@@ -162,7 +239,8 @@ class Process:
             return
         # the other workers report the error, and this one keeps the script's exit status
         with contextlib.suppress(WeftError):
-            self.run.finish(None if self.is_attaching else getattr(sys, "last_value", None))
+            uncaught = None if self.is_attaching else getattr(sys, "last_value", None)
+            self.run.finish(self._fault or uncaught)
 
 
 def is_launcher_frame(stack: TracebackType) -> bool:

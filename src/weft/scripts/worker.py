@@ -51,7 +51,8 @@ def main(handle: ForkedProcessHandle) -> None:
     command = Mirror(spec.outputs).enter(spec.command) if spec.outputs else spec.command
     target = handle.spec.payload["config"]["task"]["target"]
     copy = target.removesuffix(":") if target != handle.spec.payload["target"] else ""
-    run_as_main(command, spec.is_module, copy, is_mirrored=bool(spec.outputs))
+    with process.running_script():
+        run_as_main(command, spec.is_module, copy, is_mirrored=bool(spec.outputs))
 
 
 def follow_script(process: Process, listener: Any, is_allowed: bool) -> None:

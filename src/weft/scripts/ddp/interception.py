@@ -140,7 +140,9 @@ class Interception:
                 when_imported(module, partial(patches.around, path=method, wrapper=partial(self._train, adapter)))
 
     def _train(self, adapter: str, /, *args: Any, **kwargs: Any) -> Any:
-        return resolve(f"weft.scripts.ddp.recovery.{adapter}:train")(self.run.start_recovery(), *args, **kwargs)
+        train = resolve(f"weft.scripts.ddp.recovery.{adapter}:train")
+        with self.process.training_call():
+            return train(self.run.start_recovery(), *args, **kwargs)
 
     def _require_recovery(self, optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> None:
         if self.patches.is_active and self.process.is_main_thread:

@@ -18,7 +18,7 @@ from weft.clusters.agents.session import AgentSession, LocalSession
 from weft.clusters.base import Exited, LinkSpec, MemberSpec, Message, Printed, Streams
 from weft.clusters.fork_server_client import ForkServerClient
 from weft.clusters.interrupts import Interrupts
-from weft.clusters.process_monitor import Polled, ProcessMonitor
+from weft.clusters.process_monitor import Polled, ProcessMonitor, failure_of
 from weft.clusters.ssh import SshSession
 from weft.config import Config, TaskRef
 from weft.driver.supervision.failures import FailedAttempt, failed_attempt, log_failure
@@ -97,13 +97,22 @@ class ScriptAttempt:
         self.log = log
         self.sinks = sinks
         self.notes: dict[str, Any] = {}
+        self._own_errors: dict[int, dict[str, Any]] = {}  # by rank, for exceptions that the script may have caught
         self._decoders = defaultdict[tuple[int, int], Any](lambda: codecs.getincrementaldecoder("utf-8")("replace"))
 
     def supervise(self) -> FailedAttempt | None:
         # The workers open their own links, and use this group only to reach the launcher's store.
         group = LinkSpec("none", world=len(self.monitor.members), deadline_s=self.monitor.deadline_s)
         self.monitor.run([group])
-        return failed_attempt(self.monitor)
+        failed = failed_attempt(self.monitor)
+        if failed is None or not failed.culprit.is_unexplained or not self._own_errors:
+            return failed
+
+        # The others have lost a worker that its own exception took out of training, so this is no hang.
+        rank, error = next(iter(self._own_errors.items()))
+        exited = msgspec.structs.replace(self.monitor.exits[rank], code=1, signal=0, error=error)
+        self.monitor.exits[rank] = exited
+        return FailedAttempt(failure_of(exited, "worker"), failed.all, None, failed.at_s)
 
     def handle(self, event: object) -> None:
         match event:
@@ -113,6 +122,10 @@ class ScriptAttempt:
                     self.sinks.show(event)
             case Message(rank, {"error": error}):  # sent at once, because the script's shutdown may be slow
                 self.monitor.record_exit(Exited(rank, code=1, error=error), "worker")
+            case Message(rank, {"own_error": error}):
+                self._own_errors.setdefault(rank, error)
+                if len(self._own_errors) == len(self.monitor.members):  # no worker waits for another
+                    self._own_errors.clear()
             case Message(_, {"is_over": _}):
                 self.monitor.kill("the trial has used up its budget")
             case Message(_, {"deadline_s": deadline_s}):
