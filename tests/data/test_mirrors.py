@@ -227,6 +227,7 @@ def warned_files(run_dir):
     return sorted(Path(text.split()[0]).name for text in texts if "Using the copy" in text)
 
 
+@pytest.mark.smoke
 def test_a_run_resumes_and_starts_without_the_first_location(tmp_path):
     mirrored(tmp_path)
     task, settings = Mirrored(str(tmp_path)), {"cluster": "inprocess", "workers": 2, "steps": 12, "save_every": 3}

@@ -9,6 +9,7 @@ from unittest import mock
 
 import numpy as np
 import pytest
+import torch
 
 import weft
 from weft.clusters.interrupts import Interrupts
@@ -160,6 +161,32 @@ def test_an_unfinished_run_continues_after_an_edit_and_names_it(job):
     result = job.run({"lr": 0.2})
     assert job.has_warned("optimizer.lr 0.1 -> 0.2")
     assert (result.resumed_at, weight_of(result)) == (4, plain_weight())
+
+
+def test_a_run_that_another_fold_has_finished_is_not_returned(job):
+    job.interrupt({"slope": 1})
+    job.requeue()
+    assert job.run({"slope": 2}).resumed_at == 4
+    job.requeue()
+    assert weight_of(job.run({"slope": 1})) == plain_weight(slope=1)
+
+
+def test_an_instance_with_an_unseeded_model_is_told_apart_by_its_layers(job):
+    class Holder(runpy.run_path("line.py")["Line"]):
+        def __init__(self, net):
+            super().__init__()
+            self.net = net
+
+        def model(self):
+            return self.net
+
+    def trial(rate):
+        return job.run(task=Holder(torch.nn.Sequential(torch.nn.Linear(1, 1), torch.nn.Dropout(rate)).double()))
+
+    first = trial(0.1)
+    job.requeue()
+    assert trial(0.2).run_dir != first.run_dir
+    assert trial(0.1).run_dir == first.run_dir
 
 
 def test_an_edited_default_is_named_although_it_stays_pinned(job):

@@ -183,16 +183,8 @@ class PeerFolder(contextlib.ExitStack):
         if config.track or config.tensorboard or config.checkpoint_copy:
             self.say("This folder's trackers and its copy are not updated while this machine is a joined peer.")
         sources = read_run_sources(config, job.surroundings.folder)
-        earlier = self.folder.origin()
         origin = replace(
-            self.swarm.origin,
-            begun_by=earlier.begun_by,
-            command=earlier.command,
-            content=earlier.content,
-            task_instance=earlier.task_instance,
-            resumed_by=earlier.resumed_by,
-            stage=earlier.stage,
-            stage_results=earlier.stage_results,
+            self.swarm.origin.with_job_of(self.folder.origin()),
             surroundings=job.surroundings,
             sources={path: hex_digest(source) for path, source in sources.items()},
             probes=None,

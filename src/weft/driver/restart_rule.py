@@ -34,8 +34,11 @@ def decide(own: Origin, other: Origin, is_finished: bool, is_bucket: bool = Fals
 
     content = own.content or RunContent(unknown={"the task": "it has not been loaded"})
     comparison = compare(other.content, content, is_instance=own.is_of_instance)
-    if comparison.differences:
-        return Decision(Outcome.OUTDATED if is_finished else Outcome.CHANGED, "; ".join(comparison.differences))
+    differences = comparison.differences
+    if not differences and other.changed_content is not None:  # a part of the run has trained something else
+        differences = compare(other.changed_content, content, own.is_of_instance, ignored=other.revised).differences
+    if differences:
+        return Decision(Outcome.OUTDATED if is_finished else Outcome.CHANGED, "; ".join(differences))
     if comparison.uncompared:
         return Decision(Outcome.UNCOMPARED, comparison.note)
     return Decision(Outcome.MATCHES)

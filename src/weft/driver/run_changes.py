@@ -20,7 +20,7 @@ from weft.storage.run_folder import RunFolder
 from weft.tasks.identity import equivalent_digests
 from weft.utils.manual_pages import with_page
 from weft.utils.name_lists import abbreviate_names
-from weft.utils.run_origin import Origin, changed_since
+from weft.utils.run_origin import Origin, RunContent, changed_since
 from weft.utils.run_record import OPTION, SCHEDULER, RunRecord
 
 #: What ``-t`` may have changed in a run without a record. Other entries of a parameter group may be state.
@@ -51,18 +51,21 @@ class Changes:
         hyperparameters: The names of the values that override the checkpoint's, including ``SCHEDULER``.
         notes: A description for the plan.
         warnings: The changes that have no effect.
+        content: What a restarted job trains, if that differs from what its run started with.
     """
 
     record: RunRecord
     hyperparameters: list[str] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
+    content: RunContent | None = None
 
     def applied_to(self, origin: Origin) -> Origin:
         revisions = list(origin.revisions)
         if self.hyperparameters:
             revisions.append(sorted(set(self.hyperparameters)))
-        return msgspec.structs.replace(origin, record=self.record, revisions=revisions)
+        content = self.content or origin.changed_content
+        return msgspec.structs.replace(origin, record=self.record, revisions=revisions, changed_content=content)
 
 
 def review_changes(
@@ -93,9 +96,10 @@ def review_changes(
 
 def add_changed_content(changes: Changes, origin: Origin, config: Config, facts: Facts) -> None:
     """Report how the task of a restarted job differs from the one that its run started with."""
-    revised = changed_since(origin.revisions, 0)
-    comparison = compare(origin.content, content_of(facts, config, origin), origin.is_of_instance, ignored=revised)
+    content = content_of(facts, config, origin)
+    comparison = compare(origin.content, content, origin.is_of_instance, ignored=origin.revised)
     if comparison.differences:
+        changes.content = content
         text = (
             f"This job continues its unfinished run, although these have changed since it started: "
             f"{'; '.join(comparison.differences)}. If you meant to start a new run, give it its own WEFT_JOB_ID."

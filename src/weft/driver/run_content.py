@@ -46,8 +46,8 @@ def content_of(facts: Facts, config: Config, origin: Origin) -> RunContent:
         **{OPTIMIZER + name: value for name, value in record.optimizer.items()},
         SCHEDULER: record.scheduler or None,
     }
-    layers = [(param.name, param.shape, param.dtype, param.trainable) for param in facts.params]
-    samples = {"the model's structure": _exact(layers)}
+    shapes = [(param.name, param.shape, param.dtype, param.trainable) for param in facts.params]
+    samples = {"the model's parameters": _exact(shapes)}
     content = RunContent(values=values, samples=samples, fitted=fitted_values(config))
     workload = registry.build(config.pattern, config.pattern_options).workload
     if workload.has_private_data or workload.has_remote_data:
@@ -68,6 +68,7 @@ def content_of(facts: Facts, config: Config, origin: Origin) -> RunContent:
 
     # Describe what the model computes. Other code and other weights already explain another loss.
     machine = [facts.processor, facts.cores, facts.hosts, versions()["torch"], list(facts.initial_values)]
+    samples[_only_with(machine, "the model's layers")] = _exact(facts.layers)
     samples[_only_with(machine, WEIGHTS)] = _exact(facts.initial_values)
     inputs = [machine, origin.record.code.source_hash, record.task_options, facts.initial_values, facts.loss_examples]
     samples[_only_with(inputs, "the first loss")] = [Sample("loss", facts.first_loss, abs(facts.first_loss))]

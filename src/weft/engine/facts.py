@@ -389,6 +389,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     pipeline: PipelineFacts | None = None  # set for pipeline parallelism
     unsaved: str = ""  # a note on training state that this pattern's checkpoints omit
     initial_values: dict[str, str] = {}  # a digest of each entry of the new model's state dict
+    layers: str = ""  # a digest of its modules and their settings
 
     @property
     def running(self) -> list[BufferFact]:

@@ -156,6 +156,7 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True):
         begun_by: The launch that started the run, or that last restarted it with the same command.
         command: The settings of that command, by name. No resume changes them.
         content: What that command trained at first. It is None for a run of an earlier version.
+        changed_content: What it trained after the latest restart that found a difference, if there was one.
         resumed_by: The launch of the latest `weft resume`.
         stage: A digest of the latest `weft resume` that set the run's length, or "" before the first one.
         stage_results: The result of each earlier stage, which a restarted job gets when it repeats that command.
@@ -175,6 +176,7 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True):
     begun_by: Launch | None = None
     command: dict[str, str] = {}
     content: RunContent | None = None
+    changed_content: RunContent | None = None
     resumed_by: Launch | None = None
     stage: str = ""
     stage_results: dict[str, dict[str, Any]] = {}
@@ -189,10 +191,21 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True):
     stand_in: dict[str, Any] = {}
     probes: ProbeResults | None = None
 
+    def with_job_of(self, other: Origin) -> Origin:
+        """Take what identifies the job from ``other``. The peers of a run each have their own."""
+        names = ["begun_by", "command", "content", "changed_content", "task_instance"]
+        names += ["resumed_by", "stage", "stage_results"]
+        return msgspec.structs.replace(self, **{name: getattr(other, name) for name in names})
+
+    @property
+    def revised(self) -> frozenset[str]:
+        """The names of all hyperparameters that a resume has changed."""
+        return changed_since(self.revisions, 0)
+
     @property
     def first_result(self) -> dict[str, Any] | None:
         """The result of the first command, if the run has since been extended with other task options."""
-        has_other_options = any(name.startswith(OPTION) for name in changed_since(self.revisions, 0))
+        has_other_options = any(name.startswith(OPTION) for name in self.revised)
         return self.stage_results.get("") if has_other_options else None
 
     @property

@@ -48,6 +48,7 @@ from weft.resilience.failure_policy import Failure, RestartBudget
 from weft.storage.known_peers import known_peers, remember_peers
 from weft.storage.run_folder import RunFolder
 from weft.utils.manual_pages import with_page
+from weft.utils.run_origin import Origin
 from weft.utils.shell_commands import weft_command
 from weft.verification import Check, Verifier
 
@@ -304,7 +305,7 @@ class Attempt:
         assert server is not None
         offer = offer_of(self.job, self.members, addresses, self.checkpoint, self.run.folder, self.count)
         if self.token:
-            origin = msgspec.structs.replace(self.run.folder.origin(), command={}, content=None, task_instance=None)
+            origin = self.run.folder.origin().with_job_of(Origin())
             offer = replace(offer, swarm=Swarm(self.token, self.run.prepared.plan, origin, self.log.totals.step))
         server.open(offer)
         self.log.emit("open", address=server.address, most=server.most, key=self.job.config.key)

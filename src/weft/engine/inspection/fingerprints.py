@@ -6,6 +6,7 @@ import copyreg
 import hashlib
 import io
 import pickle
+import re
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from multiprocessing.sharedctypes import Synchronized
@@ -126,6 +127,14 @@ def initial_fingerprints(model: nn.Module) -> dict[str, str]:
             value = values[:: 1 + len(values) // SAMPLES]
         digests[name] = short_digest(value)
     return digests
+
+
+def layers_digest(model: nn.Module) -> str:
+    """Return a digest of the model's printed form, which shows settings such as a dropout rate."""
+    try:
+        return hex_digest(re.sub(r"0x[0-9a-f]+", "", repr(model)), 16)
+    except Exception:  # a module's extra_repr need not work
+        return ""
 
 
 def shallow_fingerprint(value: Any) -> Any:

@@ -59,6 +59,7 @@ def assemble_facts(
         samples=trial.samples,
         validation_sets=trial.validation_facts,
         initial_values=model.initial_values,
+        layers=model.layers,
         activation_bytes=step.activation_bytes * trial.local_batch // trial.microbatch,
         recomputed_bytes=training.recomputed_bytes * trial.local_batch // trial.microbatch,
         unsaved=" ".join(filter(None, dict.fromkeys(unsaved))),

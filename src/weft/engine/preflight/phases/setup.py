@@ -10,7 +10,7 @@ from weft.data.seeding import key_int
 from weft.engine.facts import DatasetFact, GlobalBatchFacts, ShardingFacts
 from weft.engine.feed.loading.epochs import has_set_epoch, parts_of
 from weft.engine.feed.validation_sets import index_key
-from weft.engine.inspection.fingerprints import initial_fingerprints
+from weft.engine.inspection.fingerprints import initial_fingerprints, layers_digest
 from weft.engine.inspection.rng_state import seed_everything
 from weft.engine.model.config_changes import ConfigChanges
 from weft.engine.model.parameters import check_not_compiled
@@ -55,6 +55,7 @@ class ModelSetup(NamedTuple):
 
     configs: ConfigChanges
     initial_values: dict[str, str]
+    layers: str
     global_batch: GlobalBatchFacts
     sharding: ShardingFacts
     trainable_ratio: float  # see ``Abridgement``
@@ -141,6 +142,7 @@ def prepare_model(trial: Trial) -> ModelSetup:
     return ModelSetup(
         configs=configs,
         initial_values=initial_values,
+        layers=layers_digest(model),
         global_batch=global_batch,
         sharding=sharding,
         trainable_ratio=trial.abridgement.trainable_ratio,
