@@ -11,11 +11,11 @@ from torch import Tensor, nn
 
 from weft.clusters import SCRIPT
 from weft.config import COMMON_PART, TaskRef, is_reference
-from weft.data.seeding import key_int
 from weft.engine.facts import Casting
-from weft.engine.inspection.rng_state import preserve_host_rng, seed_everything
+from weft.engine.inspection.rng_state import preserve_host_rng
 from weft.engine.model.batch_placement import enter_training, place_model
 from weft.engine.model.quantized_layers import load_scales, prevent_repacking
+from weft.engine.task_setup import call_data, seed_model
 from weft.errors import CheckpointError, Incompatible, RunFolderError
 from weft.job.pattern_references import earlier_pattern
 from weft.job.task_loading import load_task, mark_private
@@ -97,9 +97,8 @@ def new_model(folder: RunFolder, task: Task | TaskRef, seed: int, loaded: Checkp
         total_steps = folder.origin().record.steps or loaded.step
         total_epochs = workload.total_epochs(total_steps, position.get("num_examples"), folder.config())
         set_progress(task, is_training=False, step=0, epoch=0, total_steps=total_steps, total_epochs=total_epochs)
-        seed_everything(key_int(seed, "data"))
-        task.data()
-        seed_everything(key_int(seed, "init"))
+        call_data(task, seed)
+        seed_model(seed)
         model = task.model()
 
     # The model may keep the progress, which the task's next model must not change.

@@ -10,10 +10,8 @@ from torch import nn
 
 from weft.comm.identity import Identity, read_roster
 from weft.config import Config
-from weft.data.seeding import key_int
 from weft.engine.facts import BufferFact, Casting, Facts, FederatedFacts, NoisePlan, ParamFact
 from weft.engine.inspection.fingerprints import GOLDEN, sampled
-from weft.engine.inspection.rng_state import seed_everything
 from weft.engine.metric_goals import KNOWN_GOALS, goals_of
 from weft.engine.model.batch_placement import enter_training, place_model
 from weft.engine.optimizers.combined_optimizer import build_optimizer
@@ -23,6 +21,7 @@ from weft.engine.optimizers.optimizer_state import dtype_name
 from weft.engine.preflight.learning_rates import ROUNDS, RunLength, forecast_rates, largest_rate
 from weft.engine.preflight.model import check_complex, check_lazy, trainable
 from weft.engine.preflight.optimizer import check_optimizer, check_schedule, monitored_metric
+from weft.engine.task_setup import seed_model
 from weft.errors import ConfigError, TaskError
 from weft.job.task_digest import MAIN
 from weft.job.validation import join_address
@@ -38,7 +37,7 @@ from weft.utils.manual_pages import with_page
 
 def make_model(task: Task, seed: int, dtype: str) -> nn.Module:
     """Build the task's model on the CPU with the same initial values as a simulation, but without calling ``data``."""
-    seed_everything(key_int(seed, "init"))
+    seed_model(seed)
     name = type(task).__name__
     try:
         model = task.model()

@@ -12,7 +12,6 @@ import torch
 
 from weft.config import Config, TaskRef
 from weft.data.partition import Indices
-from weft.data.seeding import key_int
 from weft.engine.evaluation.metrics import MetricTotals
 from weft.engine.facts import Facts
 from weft.engine.feed.batches import BatchLoader, count_examples
@@ -21,7 +20,6 @@ from weft.engine.feed.loading.keyed_batches import PrivateBatchLoader
 from weft.engine.feed.validation_sets import (
     sets_of,
 )
-from weft.engine.inspection.rng_state import seed_everything
 from weft.engine.model.block_forward import wrap_blocks
 from weft.engine.model.parameters import ParameterWatcher
 from weft.engine.model.running_buffers import ModelBuffers
@@ -38,6 +36,7 @@ from weft.engine.preflight.trial import preflight
 from weft.engine.preflight.trial_evaluation import reject_per_example
 from weft.engine.state.model_state import first_names
 from weft.engine.step.exchange import trainable
+from weft.engine.task_setup import seed_model
 from weft.engine.training.replica import late_buffer_error, precision_for
 from weft.errors import UnknownName, WeftError
 from weft.job.task_loading import load_task
@@ -98,7 +97,7 @@ class SiteTrainer:
         task, train, test, self.schemas = data
         self.task = task
         set_progress(task, total_steps=pattern.rounds, total_epochs=pattern.rounds)
-        seed_everything(key_int(offer.seed, "init"))
+        seed_model(offer.seed)
         device = torch.device(facts.device)
         name = type(task).__name__
         self.model = build_model(task, device, facts.casting)

@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset, Subset, TensorDataset
 
 import weft
-from weft.engine.preflight.probes.batches import min_batch_size
+from weft.engine.preflight.probes.batch_norm import min_batch_size
 from weft.errors import Incompatible, TaskError
 from weft.events import read_events
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from itertools import islice
 from typing import Any, NamedTuple
 
@@ -17,9 +17,8 @@ from weft.data.sampler import has_computed_order
 from weft.data.shard_sampler import ShardSampler
 from weft.data.shards import MB, Index, Shards, scanned_schemas
 from weft.data.train_test_overlap import count_leaked
-from weft.engine.checks.grouped_loss import copy_of
 from weft.engine.facts import LoadingFacts
-from weft.engine.feed.batches import BatchLoader, check_map_style, groups_of
+from weft.engine.feed.batches import check_map_style, groups_of
 from weft.engine.feed.client_data import clients_of, small_clients_warning, validation_indices
 from weft.engine.feed.data_feed import as_indexable
 from weft.engine.feed.loading.stream_libraries import (
@@ -42,6 +41,7 @@ from weft.engine.feed.validation_sets import (
 )
 from weft.engine.inspection.object_parts import has_state_dict
 from weft.engine.pattern import Pattern
+from weft.engine.task_setup import call_data
 from weft.errors import ConfigError, DataError, Incompatible, TaskError
 from weft.task import Task
 from weft.task_support.progress import LENGTH_FIELDS, read_fields
@@ -86,7 +86,7 @@ def load_data(task: Task, pattern: Pattern, config: Config, known: Mapping[str, 
     """
     name = type(task).__name__
     with scanned_schemas() as read:
-        pair = task.data()
+        pair = call_data(task, config.seed)
     check_data_call(task, pair)
     train, test = pair
     datasets = {"training": train} | {index_key(key): dataset for key, dataset in sets_of(test).items()}
@@ -239,29 +239,6 @@ def count_clients(
         len(indices) > 0 for indices in validation_indices(train, first_set(test), task, config, number, dealt)
     )
     return [len(indices) for indices in dealt], judged
-
-
-def probe_source(data: Data, batches: BatchLoader) -> tuple[Callable[[Indices], Any], int]:
-    """Return a function that builds a training batch from example indices, and the number of available examples.
-
-    The preflight's checks use it to create their test batches. With a stream or a sampler, the indices refer to the
-    examples of one global batch.
-    """
-    if data.first is not None:
-        return lambda indices: batches.of(probe_examples(data, batches, indices)), len(data.first)
-    if data.sampled:
-        return lambda indices: batches(data.sampled[0][indices]), len(data.sampled[0])
-    return batches, min(data.num_train or 0, SHARD_PROBE_EXAMPLES) if data.indexes else data.num_train or 0
-
-
-def probe_examples(data: Data, batches: BatchLoader, indices: Indices) -> list[Any]:
-    """Return the examples from which ``probe_source`` builds a batch."""
-    if data.first is not None:
-        return [copy_of(data.first[k]) for k in indices]
-    return batches.fetch(data.sampled[0][indices] if data.sampled else indices)
-
-
-SHARD_PROBE_EXAMPLES = 64  # adjacent examples share a block of a file, so only that block has to be read
 
 
 def drop_small_clients(data: Data, task: Task, config: Config, pattern: Pattern, least: int) -> Data:

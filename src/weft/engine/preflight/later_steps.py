@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import cache
-from typing import Any
+from typing import Any, NamedTuple
 
 from torch import nn
 
@@ -16,6 +16,17 @@ from weft.task_support.progress import progress_at
 from weft.user_code.file_changes import changed_paths, exempt_folders, is_within, watch_files
 
 _is_protecting = ContextVar("is_protecting", default=False)
+
+
+class Timeline(NamedTuple):
+    """The course of ``Task.progress``. ``steps_per_epoch`` is 0 if the length of an epoch is unknown."""
+
+    total_steps: int
+    steps_per_epoch: int
+
+    def progress_after(self, step: int) -> dict[str, int]:
+        epoch = step // self.steps_per_epoch if self.steps_per_epoch else 0
+        return {"step": step, "epoch": epoch, "total_steps": self.total_steps}
 
 
 class SideEffectBlocked(Exception):

@@ -15,7 +15,7 @@ from torch import nn
 from torch.nn.parameter import is_lazy
 
 from weft.config import Config
-from weft.engine.facts import Casting, SavedModel, ShardingFacts
+from weft.engine.facts import Casting, ShardingFacts
 from weft.engine.feed.batches import BatchCollator
 from weft.engine.model.batch_placement import place_model
 from weft.engine.model.device_map import check_device_map
@@ -29,6 +29,7 @@ from weft.engine.preflight.dtypes import choose
 from weft.engine.preflight.mixed_precision import autocasting
 from weft.engine.preflight.outcome import PASSED, Failed, Outcome
 from weft.engine.preflight.parent_weights import check_parent
+from weft.engine.preflight.request import PreflightRequest
 from weft.engine.state.model_state import load_weights
 from weft.errors import TaskError
 from weft.machine.out_of_memory import begin_phase
@@ -88,20 +89,18 @@ def restored_on_error(task: Task) -> Iterator[None]:
 
 
 def make_model(
-    builder: ModelBuilder,
-    task: Task,
-    data: Data,
-    device: torch.device,
-    pattern: Pattern,
-    config: Config,
-    saved: SavedModel | None,
+    request: PreflightRequest, builder: ModelBuilder, data: Data, device: torch.device
 ) -> tuple[nn.Module, Casting, str]:
     """Build and validate the task's model.
 
-    Return the model on ``device``, the Casting applied to it, and a precision warning ("" if there is none). The model
-    must match ``saved``. The tensors that ``--init-matching`` exempts from that are listed in ``data.notes``.
+    Return the model on ``device``, the Casting that it needs, and a precision warning ("" if there is none). The model
+    must match the saved one. The tensors that ``--init-matching`` exempts from that are listed in ``data.notes``.
     """
-    name = type(task).__name__
+    task = request.task
+    pattern = request.pattern
+    config = request.config
+    saved = request.saved_model
+    name = request.name
     model = builder.build(task)
     if not isinstance(model, nn.Module):
         raise TaskError(f"{name}.model returned {type(model).__name__}. Return a torch.nn.Module.")
@@ -126,7 +125,7 @@ def make_model(
     begin_phase("state")
     casting = replace(casting, model=sorted(Abridgement.of(model).extend(casting.model)))
     check_not_cast(model, casting, name)
-    return place_model(model, None, casting), casting, rounded
+    return model, casting, rounded
 
 
 def casting_precision(

@@ -14,8 +14,38 @@ from weft.utils.run_origin import ProbeResults
 
 
 @dataclass(frozen=True)
-class PreflightRequest:
-    """A task to inspect, and the run that will train it.
+class RequestedRun:
+    """A task with the pattern and the settings that will train it."""
+
+    task: Task
+    pattern: Pattern
+    config: Config
+
+    @property
+    def name(self) -> str:
+        return type(self.task).__name__
+
+    @property
+    def is_private(self) -> bool:
+        return self.pattern.workload.has_private_data
+
+    @property
+    def num_local_batches(self) -> int:
+        return self.pattern.workload.num_local_batches(self.config.workers)
+
+    @property
+    def local_batch(self) -> int:
+        return -(-self.config.batch // self.num_local_batches)
+
+    @property
+    def is_single(self) -> bool:
+        """Whether a step has a single local batch, and its optimizer may read whatever the loss has stored."""
+        return self.num_local_batches == 1 and bool(self.pattern.capabilities.step_may_read)
+
+
+@dataclass(frozen=True)
+class PreflightRequest(RequestedRun):
+    """A run to inspect, and how to inspect it.
 
     Attributes:
         known_indexes: The shard indexes of a resumed run. The shards must still match them.
@@ -30,9 +60,6 @@ class PreflightRequest:
         on_built: Called once ``data()`` and ``model()`` have returned, unless other hosts need the shards' indexes.
     """
 
-    task: Task
-    pattern: Pattern
-    config: Config
     known_indexes: Mapping[str, Index] = field(default_factory=dict)
     per_host: int = 1
     saved_model: SavedModel | None = None

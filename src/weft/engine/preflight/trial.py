@@ -5,9 +5,11 @@
 
 from __future__ import annotations
 
+import dataclasses
 import importlib
 from collections.abc import Callable
 from contextlib import ExitStack
+from functools import partial
 from typing import cast
 
 from weft.config import Config
@@ -15,19 +17,25 @@ from weft.engine.facts import Facts
 from weft.engine.model.task_device import explaining_device_errors
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.model import ModelBuilder, restored_on_error
-from weft.engine.preflight.phases.assembly import add_learning_rate, add_resumed_lr, assemble_facts
+from weft.engine.preflight.phases.assembly import add_learning_rate, add_resumed_lr, assemble_facts, measure
 from weft.engine.preflight.phases.batch_division import check_batch_division
 from weft.engine.preflight.phases.checks import DESTRUCTIVE_CHECKS, CheckRunner
-from weft.engine.preflight.phases.pattern_checks import check_pattern, check_schedule_metric
+from weft.engine.preflight.phases.pattern_checks import check_pattern, check_schedule_metric, for_measurements
 from weft.engine.preflight.phases.privacy import find_carried_data
-from weft.engine.preflight.phases.setup import prepare_data, prepare_model, prepare_optimizer
+from weft.engine.preflight.phases.setup import (
+    Setup,
+    Workspace,
+    open_workspace,
+    prepare_data,
+    prepare_model,
+    prepare_optimizer,
+)
 from weft.engine.preflight.phases.timing import add_timings
-from weft.engine.preflight.phases.training import setup_warnings, try_training
+from weft.engine.preflight.phases.training import plan_batches, try_training
 from weft.engine.preflight.probes.own_collectives import recording_group_queries
 from weft.engine.preflight.request import PreflightRequest
 from weft.engine.preflight.sampling import check_sampler_allowed
 from weft.engine.preflight.task_hooks import find_hooks
-from weft.engine.preflight.trial_state import Trial
 from weft.errors import Incompatible
 from weft.task_support.progress import read_fields
 
@@ -44,13 +52,15 @@ def preflight(request: PreflightRequest) -> Facts:
     return run_phases(collect_facts, request, builder_for(pattern, config))
 
 
-def run_phases(phases: Callable[[Trial], Facts], request: PreflightRequest, builder: ModelBuilder) -> Facts:
-    """Call ``phases`` with a new trial, and again after each error for which ``builder`` has a fallback."""
+def run_phases(
+    phases: Callable[[PreflightRequest, Workspace], Facts], request: PreflightRequest, builder: ModelBuilder
+) -> Facts:
+    """Call ``phases`` with a new workspace, and again after each error for which ``builder`` has a fallback."""
     task = request.task
     while True:
         try:
             with restored_on_error(task), explaining_device_errors(), ExitStack() as stack:
-                return phases(Trial(request, builder, stack))
+                return phases(request, open_workspace(request, builder, stack))
         except Exception as error:
             if not builder.fall_back(error):
                 raise
@@ -58,33 +68,46 @@ def run_phases(phases: Callable[[Trial], Facts], request: PreflightRequest, buil
         read_fields(task).clear()
 
 
-def collect_facts(trial: Trial) -> Facts:
+def collect_facts(request: PreflightRequest, workspace: Workspace) -> Facts:
     """Run the phases of the preflight on local data."""
-    prepare_data(trial)
-    trial.carries_data = find_carried_data(trial)
-    with recording_group_queries(trial.asking_at_build):
-        model = prepare_model(trial)
-    optimizer = prepare_optimizer(trial)
-    if not trial.data.indexes:
-        trial.request.on_built()
-    with recording_group_queries(trial.asking_in_training):
-        training = try_training(trial, model, optimizer)
+    # Set up the task.
+    data = prepare_data(request, workspace)
+    request = dataclasses.replace(request, config=data.config)
+    carries_data = find_carried_data(request, workspace, data)
+    model = prepare_model(request, workspace, data.data)
+    optimizer = prepare_optimizer(request, data, model)
+    setup = Setup(data, model, optimizer)
+    if not data.data.indexes:
+        request.on_built()
 
-    warnings = setup_warnings(trial, model)
-    checks = CheckRunner(trial)
-    division = check_batch_division(checks)
-    facts = assemble_facts(trial, model, optimizer, training, division, warnings)
-    facts = check_pattern(checks, facts)
+    # Try each part of training once.
+    group_queries = set[str]()
+    with recording_group_queries(group_queries):
+        plan = plan_batches(request, workspace, setup)
+        trial, training = try_training(request, workspace, setup, plan)
+
+    # Run the checks that all patterns share.
+    new_model = partial(workspace.builder.rebuild, request.task, workspace.device, model.casting)
+    checks = CheckRunner(trial, request.is_checked, new_model, model.group_queries, group_queries)
+    division = check_batch_division(trial, checks, request.recorded, data.samples, plan.min_batch)
+    measured = measure(trial, data.length, request.measures_rounding)
+    facts = assemble_facts(trial, workspace, setup, training, division, measured, carries_data)
+    facts = plan.grouping.complete(facts)
+
+    # Let the pattern accept or reject the task.
+    trial = for_measurements(trial, facts)
+    facts = check_pattern(trial, checks, facts)
     facts = check_schedule_metric(trial, facts)
     if optimizer.why_unsupported:
         raise Incompatible(optimizer.why_unsupported)
 
-    if trial.request.is_timed:
-        facts = add_timings(trial, facts)
-    facts = add_resumed_lr(trial, optimizer, facts)
-    facts.warnings.extend(checks.run(DESTRUCTIVE_CHECKS))
+    # End with what may change the model.
+    if request.is_timed:
+        facts = add_timings(trial, training.stepper, facts)
+    facts = add_resumed_lr(trial, setup, facts, request.resume_step)
+    facts.warnings.extend(checks.run(trial, DESTRUCTIVE_CHECKS))
     facts.unchecked.update(checks.unchecked())
-    return add_learning_rate(trial, optimizer, facts)
+    return add_learning_rate(trial, setup, facts)
 
 
 def builder_for(pattern: Pattern, config: Config) -> ModelBuilder:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import nullcontext
+from dataclasses import dataclass
 
 import numpy as np
 from torch import nn
@@ -13,13 +14,14 @@ from weft.engine.attributes.attribute_state import AttributeState
 from weft.engine.evaluation.metrics import MetricTotals, describe_values, evaluating, first_evaluation, shapes_of
 from weft.engine.evaluation.per_example import check_size
 from weft.engine.evaluation.pictures import has_picture, picture_of
+from weft.engine.feed.batches import BatchLoader
 from weft.engine.metric_goals import PER_EXAMPLE, goals_of, qualified
-from weft.engine.preflight.later_steps import SideEffectBlocked, at_later_step
-from weft.engine.preflight.trial_state import Trial
+from weft.engine.preflight.later_steps import SideEffectBlocked, Timeline, at_later_step
+from weft.engine.preflight.request import RequestedRun
 from weft.engine.preflight.trial_step import snapshot, written
 from weft.engine.preflight.tried_task import EvaluationFindings
 from weft.engine.side_effects import preserve_model_state, undoing_side_effects
-from weft.engine.step_options import EVAL_BATCH_FACTOR, validation_batch_size
+from weft.engine.step_options import EVAL_BATCH_FACTOR
 from weft.errors import Incompatible, TaskError, WeftError
 from weft.task import Task
 from weft.task_support.progress import read_fields
@@ -34,18 +36,19 @@ GROWTH = 8  # of the number of examples, while summarise fails
 class TrialSet:
     """Evaluates the first examples of one validation set, beginning with one small batch."""
 
-    def __init__(self, trial: Trial, name: str) -> None:
-        self.trial = trial
+    def __init__(self, task: Task, model: nn.Module, name: str, loader: BatchLoader, largest_batch: int) -> None:
+        self.task = task
+        self.model = model
         self.name = name
-        self.loader = trial.validation[name]
-        self.size = len(self.loader.dataset)
-        self.largest_batch = validation_batch_size(trial.config.eval_batch, trial.microbatch)
+        self.loader = loader
+        self.size = len(loader.dataset)
+        self.largest_batch = largest_batch
         self.num_evaluated = min(self.size, FIRST_SIZE, self.largest_batch)
         indices = np.arange(self.num_evaluated)
         self.batch = self.loader(indices)
-        sums, self.with_gradients = first_evaluation(trial.task, trial.model, self.batch)
+        sums, self.with_gradients = first_evaluation(task, model, self.batch)
         self.shapes = qualified(name, shapes_of(sums))
-        self.totals = MetricTotals(trial.task, self.shapes)
+        self.totals = MetricTotals(task, self.shapes)
         self.totals.add(sums, name, indices)
 
     def try_second_size(self) -> None:
@@ -54,11 +57,11 @@ class TrialSet:
             self._evaluate_until(FIRST_SIZE + SECOND_SIZE, SECOND_SIZE)
         elif self.size > FIRST_SIZE:
             size = min(self.size, SECOND_SIZE, self.largest_batch)
-            self._evaluate(np.arange(size), MetricTotals(self.trial.task, self.shapes))
+            self._evaluate(np.arange(size), MetricTotals(self.task, self.shapes))
 
     def restart(self) -> None:
         """Replace the totals with those of a new evaluation of the first batch."""
-        self.totals = MetricTotals(self.trial.task, self.shapes)
+        self.totals = MetricTotals(self.task, self.shapes)
         self.num_evaluated = 0
         self._evaluate_until(min(self.size, FIRST_SIZE), FIRST_SIZE)
 
@@ -89,54 +92,104 @@ class TrialSet:
         self.num_evaluated = end
 
     def _evaluate(self, indices: Indices, totals: MetricTotals) -> None:
-        sums, _ = first_evaluation(self.trial.task, self.trial.model, self.loader(indices))
+        sums, _ = first_evaluation(self.task, self.model, self.loader(indices))
         totals.add(sums, self.name, indices)
 
 
-def trial_evaluation(trial: Trial) -> EvaluationFindings:
-    """Evaluate and summarize a few examples of each validation set."""
-    task = trial.task
-    before = snapshot(trial.params)
-    sets: list[TrialSet] = []
-    changed: list[list[str]] = []
-    metrics: dict[str, float] = {}
-    for name in trial.validation:
-        attributes = AttributeState(task, trial.model)
-        data = TrialSet(trial, name)
-        sets.append(data)
-        changed += [path.split(".") for path in attributes.changed()]
-        check_supported(trial, data)
-        with undoing_side_effects(task, trial.model) if changed else nullcontext():
-            data.try_second_size()
-        check_size(sum(each.estimate_bytes() for each in sets), trial.name)
-        metrics |= data.summarize()
+@dataclass(frozen=True)
+class TrialEvaluation:
+    """The first evaluation of a task. No batch has more than ``largest_batch`` examples."""
 
-    return EvaluationFindings(
-        shapes={name: shape for data in sets for name, shape in data.shapes.items()},
-        with_gradients=any(data.with_gradients for data in sets),
-        writes=next((f"{trial.name}.evaluate writes to parameter {n}" for n in written(trial.params, before)), ""),
-        goals=goals_of(task, metrics, trial.validation),
-        changed_attributes=list(dict.fromkeys(f"self.{path[1]}" for path in changed if path[0] == "self")),
-        has_state=bool(changed),
-        batches=[data.batch for data in sets],
-        warning=check_last_step(trial, sets) if sets and read_fields(task) else "",
-    )
+    request: RequestedRun
+    model: nn.Module
+    loaders: Mapping[str, BatchLoader]
+    largest_batch: int
+    timeline: Timeline
 
+    def run(self, params: Mapping[str, nn.Parameter], creates_state: bool) -> EvaluationFindings:
+        """Evaluate and summarize a few examples of each validation set.
 
-def check_supported(trial: Trial, data: TrialSet) -> None:
-    if data.with_gradients and trial.pattern.capabilities.splits_model:
-        raise Incompatible(
-            f"{trial.name}.evaluate computes gradients itself, which is not supported when the model is split across "
-            "workers. Use --pattern allreduce."
+        Args:
+            creates_state: Whether training changes state that a late validation may use.
+        """
+        task = self.request.task
+        before = snapshot(params)
+        sets: list[TrialSet] = []
+        changed: list[list[str]] = []
+        metrics: dict[str, float] = {}
+        for name, loader in self.loaders.items():
+            attributes = AttributeState(task, self.model)
+            data = TrialSet(task, self.model, name, loader, self.largest_batch)
+            sets.append(data)
+            changed += [path.split(".") for path in attributes.changed()]
+            self._check_supported(data)
+            with undoing_side_effects(task, self.model) if changed else nullcontext():
+                data.try_second_size()
+            check_size(sum(each.estimate_bytes() for each in sets), self.request.name)
+            metrics |= data.summarize()
+
+        return EvaluationFindings(
+            shapes={name: shape for data in sets for name, shape in data.shapes.items()},
+            with_gradients=any(data.with_gradients for data in sets),
+            writes=next((f"{self.request.name}.evaluate writes to parameter {n}" for n in written(params, before)), ""),
+            goals=goals_of(task, metrics, self.loaders),
+            changed_attributes=list(dict.fromkeys(f"self.{path[1]}" for path in changed if path[0] == "self")),
+            has_state=bool(changed),
+            batches=[data.batch for data in sets],
+            warning=self._check_last_step(sets, creates_state) if sets and read_fields(task) else "",
         )
-    if trial.is_private:
-        reject_per_example(trial.task, data.shapes, "in a private run")
-    if data.totals.collected and getattr(trial.task.summarise, "__func__", None) is Task.summarise:
-        name = next(iter(data.totals.collected))
-        raise TaskError(
-            f"{describe_values(trial.task, name)} would be unused, because the task does not define summarise (with an "
-            "s). Define summarise(self, totals), and compute a metric from the values there."
+
+    def _check_supported(self, data: TrialSet) -> None:
+        task = self.request.task
+        if data.with_gradients and self.request.pattern.capabilities.splits_model:
+            raise Incompatible(
+                f"{self.request.name}.evaluate computes gradients itself, which is not supported when the model is "
+                "split across workers. Use --pattern allreduce."
+            )
+        if self.request.is_private:
+            reject_per_example(task, data.shapes, "in a private run")
+        if data.totals.collected and getattr(task.summarise, "__func__", None) is Task.summarise:
+            name = next(iter(data.totals.collected))
+            raise TaskError(
+                f"{describe_values(task, name)} would be unused, because the task does not define summarise "
+                "(with an s). Define summarise(self, totals), and compute a metric from the values there."
+            )
+
+    def _check_last_step(self, sets: list[TrialSet], creates_state: bool) -> str:
+        """Evaluate at the progress of the final validation.
+
+        Raise TaskError if it must fail, or return a warning if it may. An error is not proof, because a late
+        validation may use state that only training creates.
+        """
+        last = self.timeline.total_steps
+        error = self._error_at(sets, last)
+        if error is None:
+            return ""
+        cause = type(error).__name__ if self.request.is_private else f"{type(error).__name__}: {one_line(error)}"
+        text = (
+            f"A trial of the final validation of {self.request.name} failed ({cause}). That validation follows the "
+            f"last update, so it sees progress.step == progress.total_steps ({last})."
         )
+        may_differ = creates_state or self.request.config.stop_early
+        if (
+            isinstance(error, IndexError | ZeroDivisionError)
+            and not may_differ
+            and self._error_at(sets, last - 1) is None
+        ):
+            raise TaskError(f"{text} Allow for that, as in table[min(self.progress.step, len(table) - 1)].") from error
+        return f"{text} Correct the task, unless the cause is state that training has yet to create."
+
+    def _error_at(self, sets: list[TrialSet], step: int) -> Exception | None:
+        with at_later_step(self.request.task, self.model, self.timeline.progress_after(step)):
+            try:
+                for data in sets:
+                    data.restart()
+                    data.summarize()
+            except (SideEffectBlocked, SystemExit):  # only the real final validation may save its output
+                return None
+            except Exception as error:
+                return error
+        return None
 
 
 def reject_per_example(task: Task, shapes: Mapping[str, tuple[int, ...]], where: str) -> None:
@@ -146,39 +199,6 @@ def reject_per_example(task: Task, shapes: Mapping[str, tuple[int, ...]], where:
                 f"{describe_values(task, name)} is not allowed {where}, because the values of single examples must not "
                 "leave a client. Return sums instead, such as a histogram of the scores for an AUC."
             )
-
-
-def check_last_step(trial: Trial, sets: list[TrialSet]) -> str:
-    """Evaluate at the progress of the final validation. Raise TaskError if it must fail, or return a warning if it may.
-
-    An error is not proof, because a late validation may use state that only training creates.
-    """
-    last = trial.total_updates
-    error = error_at(trial, sets, last)
-    if error is None:
-        return ""
-    cause = type(error).__name__ if trial.is_private else f"{type(error).__name__}: {one_line(error)}"
-    text = (
-        f"A trial of the final validation of {trial.name} failed ({cause}). That validation follows the last update, "
-        f"so it sees progress.step == progress.total_steps ({last})."
-    )
-    may_differ = "after_update" in trial.hooks or trial.step.changed_attributes or trial.config.stop_early
-    if isinstance(error, IndexError | ZeroDivisionError) and not may_differ and error_at(trial, sets, last - 1) is None:
-        raise TaskError(f"{text} Allow for that, as in table[min(self.progress.step, len(table) - 1)].") from error
-    return f"{text} Correct the task, unless the cause is state that training has yet to create."
-
-
-def error_at(trial: Trial, sets: list[TrialSet], step: int) -> Exception | None:
-    with at_later_step(trial.task, trial.model, trial.progress_of(step)):
-        try:
-            for data in sets:
-                data.restart()
-                data.summarize()
-        except (SideEffectBlocked, SystemExit):  # only the real final validation may save its output
-            return None
-        except Exception as error:
-            return error
-    return None
 
 
 def check_picture(task: Task, model: nn.Module) -> None:

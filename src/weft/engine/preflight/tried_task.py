@@ -1,34 +1,28 @@
-"""The objects that the preflight passes to its probes, and to a pattern's own checks (``Pattern.preflight``)."""
+"""The result of the trial step, which the preflight passes to its checks and to a pattern's own ones."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import torch
 from torch import nn
 from torch.optim.lr_scheduler import LRScheduler
 
-from weft.config import Config
-from weft.data.partition import Indices
-from weft.task import Task
+from weft.engine.facts import GlobalBatchFacts, LoadingFacts
+from weft.engine.preflight.later_steps import Timeline
+from weft.engine.preflight.request import RequestedRun
+from weft.engine.preflight.trial_batches import LoadBatch, ProbeLoader, TrialBatches
+from weft.engine.preflight.trial_step import StepFindings
 
 
-class TriedTask(NamedTuple):
-    """A task with its model, optimizer and scheduler, as they are after the preflight's trial step."""
+class Threads(NamedTuple):
+    """The preflight's use of this host's cores."""
 
-    task: Task
-    config: Config
-    model: nn.Module
-    optimizer: torch.optim.Optimizer
-    schedule: LRScheduler | None
-    batch: Callable[[int], Any]  # builds a training batch of the given size
-    load: Callable[[Indices], Any]  # builds the training batch with the given indices
-    held_out: list[Any]  # a small batch of each validation set
-    beside: int  # the number of other workers that will compute on this host at the same time
-    has_sparse_gradients: bool
-    writes: str  # describes a write to a parameter by the task, or is empty
-    microbatch: int  # the batch size for measurements, which are then scaled to a local batch
+    cores: float  # the usable ones, in units of one worker's threads
+    other_workers: int  # that will compute on this host at the same time
+    timed: int  # the number of threads for measurements
+    untimed: int  # for other passes, which may use the other workers' cores
 
 
 class EvaluationFindings(NamedTuple):
@@ -42,3 +36,35 @@ class EvaluationFindings(NamedTuple):
     has_state: bool  # it changes attributes of the task or of the model
     batches: list[Any]  # a small one from each validation set
     warning: str  # about an error at the last step's progress, or empty
+
+
+@dataclass(frozen=True, kw_only=True)
+class TriedTask(RequestedRun):
+    """A task with its model, optimizer and scheduler, as they are after the trial step and the trial evaluation."""
+
+    model: nn.Module
+    params: dict[str, nn.Parameter]  # the trainable ones
+    optimizer: torch.optim.Optimizer
+    schedule: LRScheduler | None
+    timeline: Timeline
+    threads: Threads
+
+    batches: TrialBatches
+    loader: ProbeLoader  # gives an example the same augmentation in every batch
+    load: LoadBatch  # builds the probes' training batches
+    available: int  # the number of examples that it can choose from
+    is_grouped: bool  # by length
+    microbatch: int  # the batch size for measurements, which are then scaled to a local batch
+    batch: Any  # of that size
+
+    step: StepFindings
+    evaluation: EvaluationFindings
+    loading: LoadingFacts
+    global_batch: GlobalBatchFacts  # its ``gathers`` includes the evaluation
+    loss_gathers: bool
+    written_buffers: set[str]
+
+    @property
+    def parameter_write(self) -> str:
+        """A description of a write to a parameter by the loss or the evaluation, or ""."""
+        return self.step.side_effects.writes_parameter or self.evaluation.writes

@@ -27,11 +27,10 @@ from weft.engine.gradients.collected_gradients import assign_gradients, collect_
 from weft.engine.gradients.embedding_rows import adding_rows, large_tables
 from weft.engine.gradients.loss_scaler import LOSS_SCALE, LOW_SCALE, LossScaler
 from weft.engine.inspection.rng_state import optimizer_step_rng, seed_everything, seed_torch
-from weft.engine.model.batch_placement import place_model
 from weft.engine.model.block_forward import wrap_blocks
 from weft.engine.model.parameters import ParameterWatcher
 from weft.engine.model.precision import autocast_to
-from weft.engine.model.task_device import assign_device, place_modules
+from weft.engine.model.task_device import place_modules
 from weft.engine.optimizers.combined_optimizer import build_optimizer
 from weft.engine.optimizers.epoch_schedule import enter_epoch, scheduler_of
 from weft.engine.optimizers.metric_schedule import make_schedule
@@ -41,19 +40,19 @@ from weft.engine.state.task_hooks import TaskHooks
 from weft.engine.state.training_state import TrainingState
 from weft.engine.step.exchange import WorkerModel
 from weft.engine.step.forward_backward import ForwardBackward, Precision
-from weft.engine.step.global_batch.batch_norm import convert_batch_norms
 from weft.engine.step.global_batch.group import BatchGroup
 from weft.engine.step.grouped_data import GroupedTrainingData
 from weft.engine.step.joint_training_data import JointTrainingData
 from weft.engine.step.step_timer import GpuStepTimer
 from weft.engine.step.training_data import TrainingData
 from weft.engine.step_options import AUTOCAST_DTYPES
+from weft.engine.task_setup import adapt_model, begin_setup, call_data, seed_model
 from weft.engine.training.hook_access import GradientsOnDemand, guarding_state
 from weft.engine.update import Transform, Update, apply_all
 from weft.errors import TaskError
 from weft.machine.resource_usage import PeakMemory
 from weft.task import Parameters, Task
-from weft.task_support.progress import set_position, set_progress
+from weft.task_support.progress import set_position
 from weft.utils.manual_pages import with_page
 
 
@@ -112,16 +111,14 @@ class Replica(WorkerModel):
             self.timer = GpuStepTimer(ctx.spans, ctx.device, ctx.link)
 
         # Open the datasets.
-        assign_device(task, ctx.device)
         total_epochs = ctx.pattern.workload.total_epochs(ctx.total_steps, ctx.facts.train_examples, ctx.config)
-        set_progress(task, step=0, epoch=0, total_steps=ctx.total_steps, total_epochs=total_epochs)
-        seed_everything(key_int(self.seed, "data"))
-        training_set, validation_set = ctx.data or task.data()
+        begin_setup(task, ctx.device, total_steps=ctx.total_steps, total_epochs=total_epochs)
+        training_set, validation_set = ctx.data or call_data(task, self.seed)
         validation_set = read_streams(validation_set, self.seed)
         self.memory = measure_memory(ctx)
 
         # Build the model. The optimizer may copy the initial weights, so even a resume loads them first.
-        seed_everything(key_int(self.seed, "init"))
+        seed_model(self.seed)
         precision = precision_for(autocast, ctx.device)
         accumulate = ctx.facts.memory_parts(accumulate)  # checks and evaluations do not group their batches
         self.split_check = SplitCheck(ctx, (training_set, validation_set), accumulate, precision)
@@ -187,8 +184,8 @@ class Replica(WorkerModel):
 
     def _make_model(self) -> ModelState:
         """Build the model and call ``set_model``."""
-        model = place_model(self.task.model(), self.ctx.device, self.ctx.facts.casting)
-        convert_batch_norms(self.task, model, self.ctx.facts.global_batch)
+        facts = self.ctx.facts
+        model = adapt_model(self.task, self.task.model(), self.ctx.device, facts.casting, facts.global_batch)
         self.split_check.measure_reference(model)
         self.set_model(model, type(self.task).__name__)
         return ModelState(self, first_names(model))

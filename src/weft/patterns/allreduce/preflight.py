@@ -11,8 +11,8 @@ from weft.patterns.allreduce.shared_optimizer import why_not_shared_step
 
 
 def learn(pattern: AllReduce, tried: TriedTask, facts: Facts) -> Facts:
-    reason = tried.writes or why_not_shared_step(
-        tried.model, tried.optimizer, tried.schedule, tried.has_sparse_gradients
+    reason = tried.parameter_write or why_not_shared_step(
+        tried.model, tried.optimizer, tried.schedule, bool(tried.step.sparse)
     )
     if "after_update" in facts.hooks:
         reason = "after_update may write to the parameters"

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import cast
-
 import numpy as np
 from msgspec.structs import replace
 
@@ -12,7 +10,7 @@ from weft.engine.facts import Facts
 from weft.engine.feed.batches import count_examples
 from weft.engine.optimizers.combined_optimizer import build_optimizer
 from weft.engine.optimizers.parameter_replacement import optimizer_parameters
-from weft.engine.preflight.probes.private_data import ProbeLoader, mixes_examples
+from weft.engine.preflight.probes.private_data import mixes_examples
 from weft.engine.preflight.tried_task import TriedTask
 from weft.errors import Incompatible
 from weft.patterns.federated.client.clipped_gradients import PROBE_EXAMPLES, ClippedGradients, fastest_method
@@ -44,7 +42,7 @@ def learn(pattern: Federated, tried: TriedTask, facts: Facts) -> Facts:
     if pattern.personal.parts:
         learned = replace(learned, personal_params=personal_parameter_names(model, pattern.personal.rule))
     if pattern.secure and not pattern.privacy:
-        weight = count_examples(task, tried.batch(tried.config.batch)) / tried.config.batch
+        weight = count_examples(task, tried.batches.of_size(tried.config.batch)) / tried.config.batch
         learned = replace(learned, weight_per_example=weight or 1.0)
     if pattern.privacy:
         pattern.check(facts, tried.config)  # before the slow calibration
@@ -52,7 +50,7 @@ def learn(pattern: Federated, tried: TriedTask, facts: Facts) -> Facts:
         learned = replace(learned, evaluated_clients=0, noise=plan_noise(pattern, facts, tried.config))
         facts = redacted(pattern, task, facts)
     # Code that draws random numbers for a whole batch could mix its examples only now and then.
-    if pattern.privacy.level == "example" and not cast(ProbeLoader, tried.load).is_random():
+    if pattern.privacy.level == "example" and not tried.loader.is_random():
         method = fastest_method(task, model, tried.load, facts.train_examples or 0)
         learned = replace(learned, per_example_method=method)
     played = pattern.rounds * pattern.clients_per_round(pattern.clients)
@@ -65,7 +63,7 @@ def learn(pattern: Federated, tried: TriedTask, facts: Facts) -> Facts:
         # Imported lazily, because it takes a second.
         from weft.patterns.federated.client.vectorized import why_not_vectorizable
 
-        learned = replace(learned, why_not_vectorized=why_not_vectorizable(task, model, tried.batch))
+        learned = replace(learned, why_not_vectorized=why_not_vectorizable(task, model, tried.batches.of_size))
     return replace(facts, federated=learned)
 
 
@@ -98,10 +96,10 @@ def check_for_privacy(pattern: Federated, tried: TriedTask, facts: Facts) -> Non
     task = tried.task
     model = tried.model
     name = type(tried.task).__name__
-    load = cast(ProbeLoader, tried.load)
+    load = tried.loader
     generators = set(map(id, load.generators))  # training reseeds them for every batch
     before = AttributeState(task, model)
-    task.loss(model, tried.batch(max(2, tried.config.batch - 1)))
+    task.loss(model, tried.batches.of_size(max(2, tried.config.batch - 1)))
     changed = (each.path for each in before.places() if id(each.value) not in generators)
     if path := facts.side_effects.carries_data or next(changed, ""):
         raise Incompatible(

@@ -50,7 +50,7 @@ def with_half_gathers(
     def run() -> Tensor:
         with preserve_model_state(model), torch.autocast(next(model.parameters()).device.type, dtype):
             result = loss().detach()
-            for batch in tried.held_out:
+            for batch in tried.evaluation.batches:
                 first_evaluation(tried.task, model, batch)
         return result
 

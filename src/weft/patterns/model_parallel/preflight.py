@@ -62,10 +62,12 @@ def learn(pattern: SplitPattern, tried: TriedTask, facts: Facts) -> Facts:
 
     check_optimizer(tried, facts, layout)
     if layout.pipeline > 1:
-        check_fixed_blocks(type(task).__name__, model, blocks, partial(task.loss, model, tried.batch(tried.microbatch)))
+        check_fixed_blocks(
+            type(task).__name__, model, blocks, partial(task.loss, model, tried.batches.of_size(tried.microbatch))
+        )
     if layout.sharded > 1:
         check_modes(task, model)
-        loss = partial(task.loss, model, tried.batch(tried.microbatch))
+        loss = partial(task.loss, model, tried.batches.of_size(tried.microbatch))
         if not is_small:
             sharding = replace(sharding, skippable_lists=skippable_lists(model, blocks, loss))
         check_sharded_loss(pattern, tried, facts, loss)
@@ -130,7 +132,7 @@ def check_sharded_loss(pattern: SplitPattern, tried: TriedTask, facts: Facts, lo
 def evaluates_outside_blocks(tried: TriedTask) -> bool:
     """Return True if the evaluation uses a block's parameters without calling the block."""
     try:
-        for batch in tried.held_out:
+        for batch in tried.evaluation.batches:
             evaluate = partial(first_evaluation, tried.task, tried.model, batch)
             check_uses(tried.task, tried.model, evaluate, stays=False, has_root=True)
     except TaskError:
@@ -143,8 +145,8 @@ def plan_tensor_parallelism(
 ) -> TensorFacts:
     """Find the tensor-parallel plan on a micro-batch, and scale its costs to a local batch of ``share`` examples."""
     examples = min(share, max(2, tried.microbatch))  # DTensor treats a dimension of size 1 specially
-    batch = tried.batch(examples)
-    plan = learn_tensor(tried.task, tried.model, batch, degree, by_sequence, tried.held_out)
+    batch = tried.batches.of_size(examples)
+    plan = learn_tensor(tried.task, tried.model, batch, degree, by_sequence, tried.evaluation.batches)
     if examples == share:
         return plan
     ratio = share / examples
@@ -180,7 +182,7 @@ def plan_pipeline(
             patch.object(BlockForward, "checkpoint", staticmethod(lambda run, *_: run())),
             Abridgement.of(model).saved_bytes() as saved,
         ):
-            task.loss(model, tried.batch(share))
+            task.loss(model, tried.batches.of_size(share))
         sizes = replace(facts, activation_bytes=saved.total)
     wanted = worthwhile_microbatches(sizes, config, layout, pattern.pipelined.chunks)
     wanted = facts.passes_per_step(wanted)
@@ -196,13 +198,13 @@ def plan_pipeline(
     known = learn_stages(
         task,
         model,
-        tried.batch(examples),
-        *tried.held_out,
+        tried.batches.of_size(examples),
+        *tried.evaluation.batches,
         workers=layout.pipeline,
         written=[buffer.name for buffer in facts.running],
         tensor=tensor,
         split=chunks == 1 and not options,
-        beside=tried.beside,
+        beside=tried.threads.other_workers,
     )
     is_by_size = config.grain_bytes > 0 and not pattern.pipelined.microbatches
     known = replace(known, examples=examples, microbatches=microbatches, is_by_size=is_by_size)
@@ -215,4 +217,4 @@ def plan_pipeline(
             "that leave these blocks through hooks or attributes. To compile them, use --pattern sharded."
         )
         facts.warnings.append(with_page(text, "memory"))
-    return learn_chunks(task, model, tried.batch(examples), known, chunks)
+    return learn_chunks(task, model, tried.batches.of_size(examples), known, chunks)

@@ -19,10 +19,9 @@ from torch.nn.utils.parametrize import type_before_parametrizations
 
 from weft.codecs.selection import format_size
 from weft.config import Config
-from weft.data.seeding import key_int
 from weft.engine.facts import LARGE_BYTES, Casting, ShardingFacts, summarize_names
 from weft.engine.inspection.object_parts import PLAIN, hooks_of
-from weft.engine.inspection.rng_state import preserve_host_rng, seed_everything
+from weft.engine.inspection.rng_state import preserve_host_rng
 from weft.engine.model import deferred_init
 from weft.engine.model.batch_placement import place_model
 from weft.engine.model.blocks import find_blocks, with_own_parameters
@@ -37,6 +36,7 @@ from weft.engine.model.parameters import check_not_compiled, hooked_parameter
 from weft.engine.model.quantized_layers import check_not_quantized
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.model import ModelBuilder, TooLarge, restored_on_error
+from weft.engine.task_setup import seed_model
 from weft.errors import Incompatible, WeftError
 from weft.machine.out_of_memory import is_out_of_memory
 from weft.machine.resource_limits import free_bytes, memory_left
@@ -88,7 +88,7 @@ class SplitModelBuilder(ModelBuilder):
                 self.budget = RecordingBudget()
                 self.why_not_deferred = ""
             self.is_large = True
-            seed_everything(key_int(self.config.seed, "init"))
+            seed_model(self.config.seed)
         self._deferred = DeferredInit(is_exact=False, limits_reads=True, budget=self.budget)
         return self._deferred.try_building(task.model)
 
@@ -127,7 +127,7 @@ class SplitModelBuilder(ModelBuilder):
     def sharding_facts(self, task: Task, model: nn.Module, casting: Casting) -> ShardingFacts:
         if not self.is_large:
             with preserve_host_rng(), torch.random.fork_rng(devices=[]):
-                seed_everything(key_int(self.config.seed, "init"))
+                seed_model(self.config.seed)
                 twin = copy.copy(task)  # a task may keep a reference to the last model that it created
                 self.why_not_deferred = deferred_init.why_not(
                     lambda: place_model(twin.model(), None, casting), model, self._definition

@@ -14,13 +14,12 @@ from torch import Tensor, nn
 
 from weft.comm.send_buffers import Bytes, SendBufferPool
 from weft.config import COMMON_PART
-from weft.data.seeding import key_int
 from weft.engine.attributes.extra_state import tensors_of
 from weft.engine.checks.restored_state import verify_optimizer, verify_weights
 from weft.engine.context import Context
 from weft.engine.facts import Facts
 from weft.engine.gradients.collected_gradients import summed_rows
-from weft.engine.inspection.rng_state import optimizer_step_rng, seed_everything
+from weft.engine.inspection.rng_state import optimizer_step_rng
 from weft.engine.model.quantized_layers import load_scales, quantized_layers, scales_of
 from weft.engine.optimizers.combined_optimizer import build_optimizer
 from weft.engine.optimizers.elementwise_optimizers import has_hooks, is_per_element
@@ -30,6 +29,7 @@ from weft.engine.optimizers.optimizer_state import load_optimizer_state_by_name,
 from weft.engine.optimizers.parameter_replacement import replaced_parameters
 from weft.engine.state.model_state import first_names, load_weights, retie_weights
 from weft.engine.step.exchange import needs_exact_weights, trainable
+from weft.engine.task_setup import call_data, seed_model
 from weft.errors import Incompatible
 from weft.patterns.parameter_server.pattern import ParameterServer
 from weft.patterns.parameter_server.pushed_gradient import PushedGradient
@@ -82,9 +82,8 @@ class FullModel:
         self.steps_per_epoch = config.steps_per_epoch(ctx.facts.train_examples or 1)
         total_epochs = ctx.pattern.workload.total_epochs(ctx.total_steps, ctx.facts.train_examples, config)
         set_progress(self.task, step=0, epoch=0, total_steps=ctx.total_steps, total_epochs=total_epochs)
-        seed_everything(key_int(config.seed, "data"))
-        self.train, _ = self.task.data()  # as on workers, because model() may depend on it
-        seed_everything(key_int(config.seed, "init"))
+        self.train, _ = call_data(self.task, config.seed)  # as on workers, because model() may depend on it
+        seed_model(config.seed)
         self.model, init = build_model(ctx)
         for layer in quantized_layers(self.model).values():
             layer.to(ctx.device)  # bitsandbytes quantizes a weight when it is first moved

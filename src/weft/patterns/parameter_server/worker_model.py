@@ -25,6 +25,7 @@ from weft.engine.model.batch_placement import place_model
 from weft.engine.state.model_state import ModelState, first_names
 from weft.engine.step.forward_backward import ForwardBackward, Precision
 from weft.engine.step.global_batch.batch_norm import convert_batch_norms
+from weft.engine.task_setup import call_data
 from weft.engine.training.hook_access import warn_of_gradient
 from weft.engine.training.replica import Replica
 from weft.engine.update import SparseEntry, Update
@@ -82,8 +83,7 @@ class LocalBatchFeeds:
     def _make(self, share: int) -> Feed:
         train = self.train
         if self._feeds and isinstance(train, IterableDataset):  # another feed is already consuming this stream
-            seed_everything(key_int(self.ctx.config.seed, "data"))
-            train, _ = self.ctx.task.data()
+            train, _ = call_data(self.ctx.task, self.ctx.config.seed)
         split = self.split if share == self.ctx.rank else None
         feed = make_feed(train, dataclasses.replace(self.ctx, rank=share), split=split, epochs=self._epochs)
         self._epochs = getattr(feed, "epochs", None)

@@ -15,7 +15,7 @@ from weft.engine.pattern import Pattern
 from weft.engine.preflight.division.examples import Division, has_rows
 from weft.engine.preflight.division.passes import Comparison, Passes
 from weft.engine.preflight.outcome import Cause, Failed
-from weft.engine.preflight.trial_state import Trial
+from weft.engine.preflight.tried_task import TriedTask
 from weft.utils.manual_pages import with_page
 
 TOLERANCE = 0.01  # of a part's share in a mean
@@ -44,7 +44,7 @@ def of_loss(passes: Passes, division: Division, found: Comparison, rounding: flo
     return coupling(name, found)
 
 
-def from_values(trial: Trial, found: Comparison, noise: float) -> Failed:
+def from_values(trial: TriedTask, found: Comparison, noise: float) -> Failed:
     """Explain a difference without further passes."""
     if is_sum(found, noise):
         return Failed(

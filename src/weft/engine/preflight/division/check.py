@@ -34,7 +34,7 @@ from weft.engine.preflight.outcome import (
 )
 from weft.engine.preflight.probes.grouping import has_batch_norm
 from weft.engine.preflight.step_cost import LIGHT_BYTES
-from weft.engine.preflight.trial_state import Trial
+from weft.engine.preflight.tried_task import TriedTask
 from weft.engine.side_effects import preserve_model_state
 from weft.engine.step_options import validation_batch_size
 from weft.engine.tolerances import base_tolerance
@@ -62,8 +62,10 @@ class DivisionCheck:
         chooses_sizes: Whether Weft may choose other sizes for the parts of a batch.
     """
 
-    def __init__(self, trial: Trial, pool: ExamplePool, limit: int, chooses_sizes: bool) -> None:
-        self.has_fixed_parts = bool(trial.data.sampled) and not (chooses_sizes or pool.lengths or pool.is_sliced)
+    def __init__(self, trial: TriedTask, pool: ExamplePool, limit: int, chooses_sizes: bool) -> None:
+        self.has_fixed_parts = bool(trial.batches.data.sampled) and not (
+            chooses_sizes or pool.lengths or pool.is_sliced
+        )
         self.trial = trial
         self.pool = pool
         self.passes = Passes(trial, pool)
@@ -95,7 +97,7 @@ class DivisionCheck:
         # The comparisons agree, but they may have left something out.
         if self.pool.is_sliced:
             return RANDOM_COLLATE
-        if has_batch_norm(trial.model) and trial.batch_norm != "global":
+        if has_batch_norm(trial.model) and trial.global_batch.batch_norm != "global":
             return Inconclusive("BatchNorm normalizes each part of a batch separately. The rest of the loss agrees")
         if self.why_no_gradient:
             return Inconclusive(f"the losses agree, but the gradients were not compared because {self.why_no_gradient}")
@@ -107,8 +109,8 @@ class DivisionCheck:
         yield self._check_step()
         if not read_fields(trial.task) & {"step", "epoch"}:
             return
-        for step in sorted({trial.total_updates // 2, trial.total_updates - 1} - {0}):
-            with at_later_step(trial.task, trial.model, trial.progress_of(step)):
+        for step in sorted({trial.timeline.total_steps // 2, trial.timeline.total_steps - 1} - {0}):
+            with at_later_step(trial.task, trial.model, trial.timeline.progress_after(step)):
                 outcome = self._check_step()
             if isinstance(outcome, Failed):
                 what, _, rest = outcome.finding.partition(". ")
@@ -144,7 +146,7 @@ class DivisionCheck:
         """Compare two whole micro-batches, because a sampler may yield groups of examples that the run never cuts."""
         batch = self.trial.config.batch
         is_even = self.pool.size == batch and batch % self.limit == 0
-        if not (self.has_fixed_parts and is_even and (self.is_light or self.trial.validation)):
+        if not (self.has_fixed_parts and is_even and (self.is_light or self.trial.batches.validation)):
             return False
         examples = tuple(range(2 * self.limit))
         division = Division(examples[: self.limit], examples[self.limit :])
@@ -155,7 +157,9 @@ class DivisionCheck:
         """Compare gradients until one division passes. For the remaining divisions, compare only the losses."""
         size = self.size
         divisions = list(self.pool.divisions(size))
-        if size < MIN_EXAMPLES and (self.is_light or self.trial.validation):  # forward passes, as in a validation
+        if size < MIN_EXAMPLES and (
+            self.is_light or self.trial.batches.validation
+        ):  # forward passes, as in a validation
             largest = validation_batch_size(self.trial.config.eval_batch, self.limit)
             divisions += self.pool.divisions(max(size, min(largest, MAX_EXAMPLES)))
 

@@ -18,11 +18,10 @@ from torch.utils._pytree import tree_leaves, tree_map
 from weft.data.partition import Indices
 from weft.engine.feed.batches import count_examples
 from weft.engine.feed.loading.grouper import lengths_of
-from weft.engine.preflight.data import Data, probe_examples, probe_source
+from weft.engine.preflight.data import Data
 from weft.engine.preflight.division.rare_examples import rare_and_common, scan_weight_hints, weight_hints
-from weft.engine.preflight.probes.batches import spread_indices
-from weft.engine.preflight.probes.private_data import ProbeLoader
-from weft.engine.preflight.trial_state import Trial
+from weft.engine.preflight.trial_batches import probe_examples, probe_source, spread_indices
+from weft.engine.preflight.tried_task import TriedTask
 
 CANDIDATES = 16
 
@@ -46,14 +45,15 @@ class ExamplePool:
         is_sliced: Whether ``collate`` is random, so that batches are cut from the rows of a single one.
     """
 
-    def __init__(self, trial: Trial, data: Data, loader: ProbeLoader) -> None:
+    def __init__(self, trial: TriedTask, data: Data) -> None:
+        loader = trial.loader
         self.trial = trial
         self.place = loader.place
         self.load, self.size = probe_source(data, loader)
         self.tokens = trial.pattern.step_options.micro_tokens
         self.lengths: dict[int, int] = {}  # empty unless the run groups examples by length
         chosen = spread_indices(self.size, min(self.size, CANDIDATES))
-        if trial.grouping.grouping is not None:
+        if trial.is_grouped:
             lengths = lengths_of(trial.task, probe_examples(data, loader, chosen))
             self.lengths = dict(zip(chosen.tolist(), lengths.tolist(), strict=True))
         self.candidates = [k for k in np.random.default_rng(0).permutation(chosen).tolist() if self.fits([k, k])]
@@ -126,7 +126,7 @@ class ExamplePool:
         pairs: list[tuple[int, int]] = []
         if not (self.is_sliced or self.tokens):
             with suppress(Exception):  # training reports a bad example, if it ever loads it
-                hints = [] if self.trial.data.sampled else weight_hints(self.trial.data.train)
+                hints = [] if self.trial.batches.data.sampled else weight_hints(self.trial.batches.data.train)
                 pairs += rare_and_common(hints or scan_weight_hints(self.load, self.size))
         if len(counted) > 1 and (not pairs or self.lengths or len(set(counts.values())) > 1):
             pairs.insert(0, (counted[0], counted[-1]))

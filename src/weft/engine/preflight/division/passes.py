@@ -20,7 +20,7 @@ from weft.engine.preflight.division.random_layers import finding_random_layers
 from weft.engine.preflight.division.routers import RouterFinder
 from weft.engine.preflight.mixed_precision import Float32Forward, is_half
 from weft.engine.preflight.probes.global_batch import GatherCalls
-from weft.engine.preflight.trial_state import Trial
+from weft.engine.preflight.tried_task import TriedTask
 from weft.engine.side_effects import discard_buffer_writes, preserve_attributes, preserve_gradients, undoing
 from weft.engine.step.global_batch.gather import gathering
 
@@ -109,7 +109,7 @@ class Passes:
         offloads: Whether a GPU's activations wait for the backward pass in main memory.
     """
 
-    def __init__(self, trial: Trial, pool: ExamplePool) -> None:
+    def __init__(self, trial: TriedTask, pool: ExamplePool) -> None:
         self.trial = trial
         self.pool = pool
         self.in_eval_mode: set[nn.Module] = {m for m in trial.model.modules() if isinstance(m, KNOWN_LAYERS)}
@@ -131,7 +131,9 @@ class Passes:
         """Run a batch and its parts. For a loss that gathers, each part gets the rows that both parts contribute."""
         if not self.trial.loss_gathers:
             found = Comparison(*(self.run(examples, backward) for examples in (*division, division.whole)))
-            if not (found.whole.gathered and self.trial.gathers):  # a loss may begin to gather at a later step
+            if not (
+                found.whole.gathered and self.trial.global_batch.gathers
+            ):  # a loss may begin to gather at a later step
                 return found
         whole = self.run(division.whole)
         contributions = [self.run(part, rows=whole.gathered).gathered for part in division]

@@ -12,7 +12,7 @@ from torch.utils.data import Subset, TensorDataset
 from weft.data.partition import Indices
 from weft.engine.feed.batches import targets_of
 from weft.engine.model.batch_placement import tensors_in
-from weft.engine.preflight.probes.batches import LoadBatch, spread_indices
+from weft.engine.preflight.trial_batches import LoadBatch, spread_indices
 
 MAX_VALUES = 10_000_000  # the most values to scan
 #: Limits on the search in a dataset without targets: batch size and total examples.

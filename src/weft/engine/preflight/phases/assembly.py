@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from typing import NamedTuple
 
 import torch
 from msgspec.structs import replace
@@ -11,53 +12,68 @@ from weft.engine.attributes.state_warnings import iterator_warning
 from weft.engine.checks.host_loss import loss_rounding
 from weft.engine.facts import BufferFact, Facts, FederatedFacts, OptimizerFacts, ParamFact
 from weft.engine.optimizers.elementwise_optimizers import ELEMENTWISE
+from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.learning_rates import DryRun, RunLength, forecast_rates, lr_at
 from weft.engine.preflight.optimizer import has_momentum, momentum_before
 from weft.engine.preflight.phases.batch_division import DivisionFindings
-from weft.engine.preflight.phases.setup import ModelSetup, OptimizerSetup
+from weft.engine.preflight.phases.setup import ModelSetup, OptimizerSetup, Setup, Workspace
 from weft.engine.preflight.phases.training import TrainingFindings
 from weft.engine.preflight.probes.grouping import has_batch_norm
-from weft.engine.preflight.trial_state import Trial
+from weft.engine.preflight.tried_task import TriedTask
 from weft.machine.linux import processor_name
 from weft.task import Parameters
 from weft.utils.manual_pages import with_page
 
 
+class Measurements(NamedTuple):
+    """The facts that need further calls of the task."""
+
+    momentum: tuple[float, bool] | str  # the result of ``momentum_before``
+    loss_rounding: float
+
+
+def measure(trial: TriedTask, length: RunLength, measures_rounding: bool) -> Measurements:
+    task = trial.task
+    is_sparse = bool(trial.step.sparse)
+    momentum = momentum_before(task, Parameters(trial.params), trial.pattern, trial.optimizer, length, is_sparse)
+    Abridgement.of(trial.model).measure_time_ratio(lambda: task.loss(trial.model, trial.batch))
+    rounding = loss_rounding(task, trial.model, trial.batch) if measures_rounding and not trial.is_private else 0.0
+    return Measurements(momentum, rounding)
+
+
 def assemble_facts(
-    trial: Trial,
-    model: ModelSetup,
-    optimizer: OptimizerSetup,
+    trial: TriedTask,
+    workspace: Workspace,
+    setup: Setup,
     training: TrainingFindings,
     division: DivisionFindings,
-    warnings: list[str],
+    measured: Measurements,
+    carries_data: str,
 ) -> Facts:
-    """Return the Facts that all patterns share, without timings. ``warnings`` precede those of ``division``."""
-    data = trial.data
+    """Return the Facts that all patterns share, without timings. This runs no pass."""
+    data = trial.batches.data
+    model = setup.model
+    optimizer = setup.optimizer
     step = trial.step
     evaluation = trial.evaluation
-    momentum = momentum_before(
-        trial.task, Parameters(trial.params), trial.pattern, trial.optimizer, trial.length, bool(step.sparse)
-    )
-    trial.abridgement.measure_time_ratio(lambda: trial.task.loss(trial.model, trial.batch))
     unsaved = [step.unsaved, training.unsaved_by_hook, trial.loading.unsaved, iterator_warning(trial.task)]
-    measures_rounding = trial.request.measures_rounding and not trial.is_private
-    facts = Facts(
-        params=param_facts(trial, step.sparse),
+    return Facts(
+        params=param_facts(model, step.sparse),
         buffers=buffer_facts(trial),
         train_examples=data.num_train,
         test_examples=data.num_test,
         indexes=data.indexes,
         about_data=data.notes,
-        hooks=trial.hooks,
+        hooks=setup.data.hooks,
         initial_state=optimizer.initial_state,
-        global_batch=replace(model.global_batch, gathers=trial.gathers),
+        global_batch=trial.global_batch,
         owned=data.owned,
         sampling=trial.config.sampling,
         sampled=data.some_indices(trial.local_batch).tolist() if data.sampled else [],
         least_examples=division.min_batch,
         probes=division.probes if division.probes.key else None,
-        samples=trial.samples,
-        validation_sets=trial.validation_facts,
+        samples=setup.data.samples,
+        validation_sets=setup.data.validation_facts,
         initial_values=model.initial_values,
         layers=model.layers,
         activation_bytes=step.activation_bytes * trial.local_batch // trial.microbatch,
@@ -69,67 +85,71 @@ def assemble_facts(
         evaluates_with_state=evaluation.has_state,
         evaluates_with_gradients=evaluation.with_gradients,
         notes=trial.task.notes(),
-        warnings=[*warnings, *division.warnings],
+        warnings=[*training.warnings, *division.warnings],
         about_loss=division.about_loss,
-        couples_examples=division.probes.couples_examples or (trial.gathers and trial.num_local_batches == 1),
+        couples_examples=division.probes.couples_examples
+        or (trial.global_batch.gathers and trial.num_local_batches == 1),
         has_batch_norm=has_batch_norm(trial.model),
         is_divisible=division.probes.is_divisible,
         unchecked=dict(division.probes.unchecked or {}),
         config_changes=training.config_changes,
-        casting=trial.casting,
+        casting=model.casting,
         record=optimizer.record,
-        device=trial.worker_device.type,
-        why_device=trial.why_device,
-        gpus=torch.cuda.device_count() if trial.worker_device.type == "cuda" else 0,
+        device=workspace.worker_device.type,
+        why_device=workspace.why_device,
+        gpus=torch.cuda.device_count() if workspace.worker_device.type == "cuda" else 0,
         first_loss=0.0 if trial.is_private else step.loss,
         loss_examples=0 if trial.is_private else trial.microbatch,
-        loss_rounding=loss_rounding(trial.task, trial.model, trial.batch) if measures_rounding else 0.0,
-        processor=torch.cuda.get_device_name() if trial.device.type == "cuda" else processor_name(),
+        loss_rounding=measured.loss_rounding,
+        processor=torch.cuda.get_device_name() if workspace.device.type == "cuda" else processor_name(),
         cores=trial.threads.cores,
-        memory_left=trial.free_bytes,
-        limits=trial.limits,
+        memory_left=workspace.free_bytes,
+        limits=setup.data.limits,
         federated=FederatedFacts(
             client_examples=data.clients,
             evaluated_clients=data.evaluated_clients,
-            is_tensor_dataset=trial.batches.tensors is not None,
+            is_tensor_dataset=trial.batches.train.tensors is not None,
         ),
-        optimizer=optimizer_facts(trial, optimizer, model.trainable_ratio, momentum),
+        optimizer=optimizer_facts(
+            trial, optimizer, round(model.trainable_ratio * training.stepper.state_bytes), measured.momentum
+        ),
         side_effects=replace(
             step.side_effects,
             writes_parameter=trial.parameter_write,
             moves_parameter=optimizer.moves_parameter,
-            carries_data=trial.carries_data,
+            carries_data=carries_data,
         ),
         sharding=model.sharding,
     )
-    return trial.grouping.complete(facts)
 
 
-def param_facts(trial: Trial, sparse: Collection[str]) -> list[ParamFact]:
-    sparse = set(trial.abridgement.extend(sparse))
+def param_facts(setup: ModelSetup, sparse: Collection[str]) -> list[ParamFact]:
+    abridgement = Abridgement.of(setup.model)
+    sparse = set(abridgement.extend(sparse))
     return [
-        ParamFact(n, tuple(p.shape), str(p.dtype).removeprefix("torch."), p.nbytes, n in trial.params, n in sparse)
-        for n, p in trial.abridgement.full_size(trial.model.named_parameters()).items()
+        ParamFact(n, tuple(p.shape), str(p.dtype).removeprefix("torch."), p.nbytes, n in setup.params, n in sparse)
+        for n, p in abridgement.full_size(setup.model.named_parameters()).items()
     ]
 
 
-def buffer_facts(trial: Trial) -> list[BufferFact]:
-    written = set(trial.abridgement.extend(trial.written_buffers))
+def buffer_facts(trial: TriedTask) -> list[BufferFact]:
+    abridgement = Abridgement.of(trial.model)
+    written = set(abridgement.extend(trial.written_buffers))
     return [
         BufferFact(n, str(b.dtype).removeprefix("torch."), b.nbytes, n in written)
-        for n, b in trial.abridgement.full_size(trial.model.named_buffers()).items()
+        for n, b in abridgement.full_size(trial.model.named_buffers()).items()
     ]
 
 
 def optimizer_facts(
-    trial: Trial, setup: OptimizerSetup, trainable_ratio: float, momentum: tuple[float, bool] | str
+    trial: TriedTask, setup: OptimizerSetup, state_bytes: int, momentum: tuple[float, bool] | str
 ) -> OptimizerFacts:
-    """Describe the optimizer after its first step. ``momentum`` is the result of ``momentum_before``."""
+    """Describe the optimizer after its first step."""
     optimizer = trial.optimizer
     return OptimizerFacts(
         name=type(optimizer).__name__,
         copied_model=setup.copied_model,
-        state_bytes=round(trainable_ratio * trial.stepper.state_bytes),
+        state_bytes=state_bytes,
         is_elementwise=type(optimizer) in ELEMENTWISE,
         has_momentum=has_momentum(optimizer),
         momentum=None if isinstance(momentum, str) else momentum,
@@ -140,26 +160,26 @@ def optimizer_facts(
     )
 
 
-def final_length(trial: Trial, facts: Facts) -> RunLength:
+def final_length(trial: TriedTask, setup: Setup, facts: Facts) -> RunLength:
     """Return the run's length. The number of federated rounds may depend on the facts."""
-    return trial.length._replace(steps=trial.pattern.workload.total_updates(facts, trial.config))
+    return setup.data.length._replace(steps=trial.pattern.workload.total_updates(facts, trial.config))
 
 
-def add_learning_rate(trial: Trial, setup: OptimizerSetup, facts: Facts) -> Facts:
+def add_learning_rate(trial: TriedTask, setup: Setup, facts: Facts) -> Facts:
     """Add the course of the learning rate. Call this last, because a custom scheduler may change the model."""
-    length = final_length(trial, facts)
-    text, warning = forecast_rates(trial.task, Parameters(trial.params), length, trial.schedule, setup.largest_lr)
+    length = final_length(trial, setup, facts)
+    largest_lr = setup.optimizer.largest_lr
+    text, warning = forecast_rates(trial.task, Parameters(trial.params), length, trial.schedule, largest_lr)
     if warning:
         facts.warnings.append(with_page(warning, "recipes"))
     return replace(facts, learning_rate=text)
 
 
-def add_resumed_lr(trial: Trial, setup: OptimizerSetup, facts: Facts) -> Facts:
+def add_resumed_lr(trial: TriedTask, setup: Setup, facts: Facts, resume_step: int) -> Facts:
     """Add the learning rate that the task would have at the step from which the run resumes."""
-    resume_step = trial.request.resume_step
     if not resume_step:
         return facts
-    lr = setup.lr
+    lr = setup.optimizer.lr
     if trial.schedule is not None:
-        lr = lr_at(DryRun(trial.task, Parameters(trial.params), final_length(trial, facts)), resume_step)
+        lr = lr_at(DryRun(trial.task, Parameters(trial.params), final_length(trial, setup, facts)), resume_step)
     return replace(facts, optimizer=replace(facts.optimizer, resumed_lr=lr))

@@ -10,11 +10,11 @@ from weft.engine.inspection.fingerprints import fingerprint
 from weft.engine.preflight.division.causes import coupling_warning, slowdown_warnings
 from weft.engine.preflight.outcome import PASSED, finding_of, shows_coupling
 from weft.engine.preflight.phases.checks import WORKER_CHECKS, CheckRunner, DividedBatch
-from weft.engine.preflight.probes.batches import min_batch_size
-from weft.engine.preflight.trial_state import Trial
+from weft.engine.preflight.probes.batch_norm import min_batch_size
+from weft.engine.preflight.tried_task import TriedTask
 from weft.task_support.progress import read_fields
 from weft.utils.manual_pages import with_page
-from weft.utils.run_origin import ProbeResults
+from weft.utils.run_origin import ProbeResults, Sample
 from weft.verification import Check, check_warning
 from weft.version import __version__
 
@@ -28,35 +28,34 @@ class DivisionFindings(NamedTuple):
     warnings: list[str]
 
 
-def check_batch_division(runner: CheckRunner) -> DivisionFindings:
-    trial = runner.trial
+def check_batch_division(
+    trial: TriedTask, runner: CheckRunner, recorded: ProbeResults | None, samples: list[Sample], min_batch: int
+) -> DivisionFindings:
+    """Run the checks, or reuse the ``recorded`` results. ``min_batch`` is 0 unless it is already known."""
     torch.set_num_threads(trial.threads.untimed)
-    probes = probe_or_reuse(runner)
+    key = "" if trial.is_private else results_key(trial, runner, samples)
+    probes = recorded
+    if not key or probes is None or probes.key != key or probes.unchecked is None:
+        probes = run_probes(trial, runner, key)
     torch.set_num_threads(trial.threads.timed)
 
     about_loss = probes.about_loss
     slowdowns: list[str] = []
-    if probes.couples_examples and not runner.is_grouped:
+    if probes.couples_examples and not trial.is_grouped:
         about_loss = coupling_warning(about_loss, trial.name, trial.pattern.workload, trial.config)
         slowdowns += slowdown_warnings(trial.pattern.workload, trial.config)
     warnings = [check_warning(about_loss), *slowdowns] if about_loss and runner.is_thorough else []
     warnings += probes.warnings
-    min_batch = trial.min_batch or probes.least_examples
+    min_batch = min_batch or probes.least_examples
     if min_batch > 1:
         warnings += batch_norm_warnings(trial, min_batch)
     return DivisionFindings(probes, about_loss, min_batch, warnings)
 
 
-def probe_or_reuse(runner: CheckRunner) -> ProbeResults:
-    """Run the checks, unless the request has complete results for the same settings, data and first loss."""
-    trial = runner.trial
-    recorded = trial.request.recorded
-    key = "" if trial.is_private else results_key(runner)
-    if key and recorded is not None and recorded.key == key and recorded.unchecked is not None:
-        return recorded
-    runner.run([DividedBatch()])
+def run_probes(trial: TriedTask, runner: CheckRunner, key: str) -> ProbeResults:
+    runner.run(trial, [DividedBatch()])
     outcome = runner.outcomes.get(Check.DIVIDED_BATCH)
-    warnings = runner.run(WORKER_CHECKS)
+    warnings = runner.run(trial, WORKER_CHECKS)
     return ProbeResults(
         key=key,
         about_loss=finding_of(outcome),
@@ -64,13 +63,12 @@ def probe_or_reuse(runner: CheckRunner) -> ProbeResults:
         is_divisible=outcome == PASSED,
         unchecked=runner.unchecked(),
         warnings=warnings,
-        least_examples=min_batch_size(trial.task, trial.model, runner.source[0]) if runner.may_normalize else 1,
+        least_examples=min_batch_size(trial.task, trial.model, trial.load) if runner.may_normalize else 1,
     )
 
 
-def results_key(runner: CheckRunner) -> str:
+def results_key(trial: TriedTask, runner: CheckRunner, samples: list[Sample]) -> str:
     """Return a digest of what the results depend on, besides the task's code."""
-    trial = runner.trial
     versions = [__version__, str(torch.__version__)]
     task: list[object] = [
         trial.config.task.options,
@@ -78,16 +76,16 @@ def results_key(runner: CheckRunner) -> str:
         f"{trial.step.loss:.5g}",
         trial.evaluation.shapes,
     ]
-    data = [trial.data.num_train, trial.data.num_test, trial.samples]
+    data = [trial.batches.data.num_train, trial.batches.data.num_test, samples]
     layout = [trial.config.pattern, trial.num_local_batches, runner.is_split, runner.chooses_sizes, runner.limit]
     if read_fields(trial.task):
-        task.append(trial.total_updates)
+        task.append(trial.timeline.total_steps)
     return fingerprint(
         repr([versions, task, data, layout, trial.pattern.step_options.autocast_dtype, runner.is_thorough])
     )
 
 
-def batch_norm_warnings(trial: Trial, min_batch: int) -> list[str]:
+def batch_norm_warnings(trial: TriedTask, min_batch: int) -> list[str]:
     """Return warnings about workers that may get fewer than the ``min_batch`` examples that BatchNorm needs."""
     name = trial.name
     pattern = trial.pattern

@@ -6,13 +6,14 @@ To add a check, subclass ``Check`` and put an instance in one of the lists at th
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 
+from torch import nn
+
 from weft.engine.model.activation_memory import discarding_activations
 from weft.engine.model.parameters import max_norm_warning
-from weft.engine.preflight.data import probe_source
 from weft.engine.preflight.division.check import MIN_EXAMPLES, DivisionCheck
 from weft.engine.preflight.division.examples import ExamplePool
 from weft.engine.preflight.model import probe_state_loading
@@ -26,14 +27,13 @@ from weft.engine.preflight.outcome import (
     worst_outcome,
 )
 from weft.engine.preflight.probes.batch_state import probe_batch_state
-from weft.engine.preflight.probes.batches import MAX_PROBE
 from weft.engine.preflight.probes.buffer_averaging import probe_buffer_averaging, probe_microbatch_buffers
 from weft.engine.preflight.probes.metrics import probe_metrics
 from weft.engine.preflight.probes.own_collectives import judge_with_group, judge_without_group, layer_from
-from weft.engine.preflight.probes.private_data import ProbeLoader
 from weft.engine.preflight.probes.written_parameters import probe_parameter_writes
-from weft.engine.preflight.trial_state import Trial
+from weft.engine.preflight.trial_batches import MAX_PROBE
 from weft.engine.preflight.trial_step import probe_repeated_writes
+from weft.engine.preflight.tried_task import TriedTask
 from weft.engine.step_options import validation_batch_size
 from weft.utils.manual_pages import with_page
 from weft.verification import Check as Name
@@ -45,12 +45,12 @@ class Check(ABC):
     name: Name  # under which the result reports it
     page = "verification"  # of the manual, which its warning names
 
-    def applies(self, trial: Trial, runner: CheckRunner) -> bool:
+    def applies(self, trial: TriedTask, runner: CheckRunner) -> bool:
         """Return True if this run needs the answer."""
         return True
 
     @abstractmethod
-    def run(self, trial: Trial, runner: CheckRunner) -> Outcome:
+    def run(self, trial: TriedTask, runner: CheckRunner) -> Outcome:
         """Probe the task."""
 
 
@@ -59,7 +59,9 @@ class CheckRunner:
 
     Attributes:
         outcomes: The outcome of each check that has run.
-        source: Loads training batches, and the number of examples to choose from.
+        new_model: Builds another model like the tried one.
+        asking_at_build: The packages that ask whether torch.distributed is initialized while the model is built.
+        asking_in_training: Those that ask during the trial step.
         is_thorough: Whether to run the slow checks that only lead to warnings.
         limit: The most examples that may be trained on at once.
         is_split: Whether the run computes the loss on parts of a batch, or on clients, which are weighted likewise.
@@ -67,29 +69,33 @@ class CheckRunner:
         may_normalize: Whether the loss may have a normalization that rejects a single example.
     """
 
-    def __init__(self, trial: Trial) -> None:
+    def __init__(
+        self,
+        trial: TriedTask,
+        is_checked: bool,
+        new_model: Callable[[], nn.Module],
+        asking_at_build: set[str],
+        asking_in_training: set[str],
+    ) -> None:
         workload = trial.pattern.workload
         config = trial.config
-        self.trial = trial
         self.outcomes: dict[Name, Outcome] = {}
-        self.is_grouped = trial.grouping.grouping is not None
-        self.is_split = self.is_grouped or workload.splits_batches(config.workers) or workload.is_federated
+        self.new_model = new_model
+        self.asking_at_build = asking_at_build
+        self.asking_in_training = asking_in_training
+        self.is_split = trial.is_grouped or workload.splits_batches(config.workers) or workload.is_federated
         self.chooses_sizes = workload.chooses_microbatches(config.workers) or config.balance == "auto"
         self.may_normalize = True
-        self.loader = ProbeLoader(
-            trial.data.train, trial.task, trial.device, trial.casting, fetches_singly=trial.loading.seeding == "example"
-        )
-        self.source = probe_source(trial.data, self.loader if trial.is_private else trial.batches)
         # The privacy guarantee relies on the checks, so a small batch or an earlier run does not weaken them.
-        self.is_thorough = trial.is_private or not trial.request.is_checked
+        self.is_thorough = trial.is_private or not is_checked
         self.limit = MAX_PROBE if trial.is_private else trial.microbatch
 
-    def run(self, checks: Iterable[Check]) -> list[str]:
+    def run(self, trial: TriedTask, checks: Iterable[Check]) -> list[str]:
         """Run the ``checks`` that apply, in order. Record their outcomes, and return their findings."""
         findings = []
         for check in checks:
-            if check.applies(self.trial, self):
-                outcome = attempt(partial(check.run, self.trial, self), self.trial.is_private)
+            if check.applies(trial, self):
+                outcome = attempt(partial(check.run, trial, self), trial.is_private)
                 self.outcomes[check.name] = outcome
                 if isinstance(outcome, Failed):
                     findings.append(with_page(outcome.finding, check.page))
@@ -109,18 +115,18 @@ class DividedBatch(Check):
 
     name = Name.DIVIDED_BATCH
 
-    def applies(self, trial: Trial, runner: CheckRunner) -> bool:
+    def applies(self, trial: TriedTask, runner: CheckRunner) -> bool:
         if trial.loss_gathers:
             return runner.is_thorough and trial.num_local_batches > 1
-        return runner.is_split and (runner.is_thorough or runner.chooses_sizes or runner.is_grouped)
+        return runner.is_split and (runner.is_thorough or runner.chooses_sizes or trial.is_grouped)
 
-    def run(self, trial: Trial, runner: CheckRunner) -> Outcome:
-        if trial.is_private and runner.loader.is_random():
+    def run(self, trial: TriedTask, runner: CheckRunner) -> Outcome:
+        if trial.is_private and trial.loader.is_random():
             return RANDOM_COLLATE
-        sources = [trial.data]
-        if len(trial.data.sampled) > 1:  # in a sampler's first batch, all examples may have the maximum length
-            sources.append(trial.data._replace(sampled=trial.data.sampled[-1:]))
-        pools = (ExamplePool(trial, data, runner.loader) for data in sources)
+        sources = [trial.batches.data]
+        if len(trial.batches.data.sampled) > 1:  # in a sampler's first batch, all examples may have the maximum length
+            sources.append(trial.batches.data._replace(sampled=trial.batches.data.sampled[-1:]))
+        pools = (ExamplePool(trial, data) for data in sources)
         checks = [DivisionCheck(trial, pool, runner.limit, runner.chooses_sizes) for pool in pools]
         checks[-1].passes.share_random_layers(checks[0].passes)
         outcome = worst_outcome(check.run() for check in checks)
@@ -134,12 +140,12 @@ class MetricSums(Check):
     name = Name.METRIC_SUMS
     page = "metrics"
 
-    def applies(self, trial: Trial, runner: CheckRunner) -> bool:
-        return runner.is_thorough and not trial.is_single and not trial.gathers
+    def applies(self, trial: TriedTask, runner: CheckRunner) -> bool:
+        return runner.is_thorough and not trial.is_single and not trial.global_batch.gathers
 
-    def run(self, trial: Trial, runner: CheckRunner) -> Outcome:
+    def run(self, trial: TriedTask, runner: CheckRunner) -> Outcome:
         size = validation_batch_size(trial.config.eval_batch, runner.limit)
-        return probe_metrics(trial.task, trial.model, trial.validation, trial.evaluation, size)
+        return probe_metrics(trial.task, trial.model, trial.batches.validation, trial.evaluation, size)
 
 
 class BatchState(Check):
@@ -147,13 +153,13 @@ class BatchState(Check):
 
     name = Name.BATCH_STATE
 
-    def applies(self, trial: Trial, runner: CheckRunner) -> bool:
+    def applies(self, trial: TriedTask, runner: CheckRunner) -> bool:
         return trial.num_local_batches > 1 and not trial.loss_gathers
 
-    def run(self, trial: Trial, runner: CheckRunner) -> Outcome:
+    def run(self, trial: TriedTask, runner: CheckRunner) -> Outcome:
         with runner.saving_memory():
             return probe_batch_state(
-                trial.task, trial.model, *runner.source, trial.step.changed_attributes, runner.limit
+                trial.task, trial.model, trial.load, trial.available, trial.step.changed_attributes, runner.limit
             )
 
 
@@ -162,17 +168,19 @@ class BufferAveraging(Check):
 
     name = Name.BUFFER_AVERAGING
 
-    def run(self, trial: Trial, runner: CheckRunner) -> Outcome:
+    def run(self, trial: TriedTask, runner: CheckRunner) -> Outcome:
         buffers = trial.written_buffers
         workers = trial.config.workers
-        in_training = layer_from(trial.asking_in_training, trial.model, buffers)
+        in_training = layer_from(runner.asking_in_training, trial.model, buffers)
         if in_training and trial.pattern.capabilities.splits_model and workers > 1:
             return judge_with_group(in_training, shares_batches=trial.num_local_batches < workers)
         if trial.num_local_batches == 1 or trial.loss_gathers:
             return PASSED
         with runner.saving_memory():
-            outcome = probe_buffer_averaging(trial.task, trial.model, *runner.source, buffers, runner.limit)
-        layer = in_training or layer_from(trial.asking_at_build, trial.model, buffers)
+            outcome = probe_buffer_averaging(
+                trial.task, trial.model, trial.load, trial.available, buffers, runner.limit
+            )
+        layer = in_training or layer_from(runner.asking_at_build, trial.model, buffers)
         return judge_without_group(layer, outcome, bool(in_training)) if layer else outcome
 
 
@@ -181,10 +189,10 @@ class MicrobatchBuffers(Check):
 
     name = Name.MICROBATCH_BUFFERS
 
-    def run(self, trial: Trial, runner: CheckRunner) -> Outcome:
+    def run(self, trial: TriedTask, runner: CheckRunner) -> Outcome:
         with runner.saving_memory():
             return probe_microbatch_buffers(
-                trial.task, trial.model, *runner.source, trial.written_buffers, runner.limit
+                trial.task, trial.model, trial.load, trial.available, trial.written_buffers, runner.limit
             )
 
 
@@ -193,11 +201,13 @@ class RepeatedWrites(Check):
 
     name = Name.REPEATED_WRITES
 
-    def applies(self, trial: Trial, runner: CheckRunner) -> bool:
+    def applies(self, trial: TriedTask, runner: CheckRunner) -> bool:
         return bool(trial.step.loss_writes)
 
-    def run(self, trial: Trial, runner: CheckRunner) -> Outcome:
-        return probe_repeated_writes(trial.task, trial.model, partial(trial.batch_of, trial.microbatch, from_end=True))
+    def run(self, trial: TriedTask, runner: CheckRunner) -> Outcome:
+        return probe_repeated_writes(
+            trial.task, trial.model, partial(trial.batches.of_size, trial.microbatch, from_end=True)
+        )
 
 
 class ParameterWrites(Check):
@@ -205,15 +215,14 @@ class ParameterWrites(Check):
 
     name = Name.PARAMETER_WRITES
 
-    def applies(self, trial: Trial, runner: CheckRunner) -> bool:
+    def applies(self, trial: TriedTask, runner: CheckRunner) -> bool:
         if not trial.step.side_effects.changes_parameter or trial.num_local_batches == 1:
             return False
         return not max_norm_warning(trial.model, trial.name, trial.num_local_batches)
 
-    def run(self, trial: Trial, runner: CheckRunner) -> Outcome:
-        assert trial.other_batch is not None
-        new_model = partial(trial.builder.rebuild, trial.task, trial.device, trial.casting)
-        return probe_parameter_writes(trial.task, new_model, trial.batch, trial.other_batch())
+    def run(self, trial: TriedTask, runner: CheckRunner) -> Outcome:
+        other_batch = trial.batches.of_size(trial.microbatch, from_end=True)
+        return probe_parameter_writes(trial.task, runner.new_model, trial.batch, other_batch)
 
 
 class StateLoading(Check):
@@ -222,8 +231,8 @@ class StateLoading(Check):
     name = Name.STATE_LOADING
     page = "resume"
 
-    def run(self, trial: Trial, runner: CheckRunner) -> Outcome:
-        return probe_state_loading(trial.model, trial.name, trial.device)
+    def run(self, trial: TriedTask, runner: CheckRunner) -> Outcome:
+        return probe_state_loading(trial.model, trial.name, trial.loader.place.device)
 
 
 #: Whether dividing a batch among workers changes anything besides the loss.

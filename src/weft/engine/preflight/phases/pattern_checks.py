@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import importlib
 
 from msgspec.structs import replace
@@ -11,47 +12,34 @@ from weft.engine.facts import Facts
 from weft.engine.preflight.optimizer import monitored_metric
 from weft.engine.preflight.phases.checks import MICROBATCH_CHECKS, CheckRunner
 from weft.engine.preflight.step_cost import is_light
-from weft.engine.preflight.trial_state import Trial
 from weft.engine.preflight.tried_task import TriedTask
 from weft.utils.manual_pages import with_page
 
 
-def check_pattern(runner: CheckRunner, facts: Facts) -> Facts:
+def for_measurements(trial: TriedTask, facts: Facts) -> TriedTask:
+    """Give a small model a whole local batch, because its time does not scale with its examples.
+
+    A pipeline is then compared with unsplit batches too.
+    """
+    is_small = is_light(facts, trial.num_local_batches)
+    if trial.microbatch >= trial.local_batch or not is_small or trial.pattern.workload.has_microbatches(facts):
+        return trial
+    return dataclasses.replace(trial, microbatch=trial.local_batch, batch=trial.batches.of_size(trial.local_batch))
+
+
+def check_pattern(trial: TriedTask, runner: CheckRunner, facts: Facts) -> Facts:
     """Run the pattern's own preflight and checks, and add their findings to ``facts``."""
-    trial = runner.trial
     pattern = trial.pattern
-    if (
-        trial.microbatch < trial.local_batch
-        and is_light(facts, trial.num_local_batches)
-        and not pattern.workload.has_microbatches(facts)
-    ):
-        # A pipeline is compared with unsplit batches, and a small model's time does not scale with its examples.
-        trial.microbatch = trial.local_batch
-        trial.batch = trial.batch_of(trial.local_batch)
     if pattern.preflight:
-        tried = TriedTask(
-            task=trial.task,
-            config=trial.config,
-            model=trial.model,
-            optimizer=trial.optimizer,
-            schedule=trial.schedule,
-            batch=trial.batch_of,
-            load=runner.source[0],
-            held_out=trial.evaluation.batches,
-            beside=trial.threads.other_workers,
-            has_sparse_gradients=bool(trial.step.sparse),
-            writes=trial.parameter_write,
-            microbatch=trial.microbatch,
-        )
-        facts = importlib.import_module(pattern.preflight).learn(pattern, tried, facts)
+        facts = importlib.import_module(pattern.preflight).learn(pattern, trial, facts)
     if pattern.workload.has_microbatches(facts):
-        findings = runner.run(MICROBATCH_CHECKS)
+        findings = runner.run(trial, MICROBATCH_CHECKS)
         facts = replace(facts, warnings=[*facts.warnings, *findings], about_microbatches=" ".join(findings))
     pattern.check(facts, trial.config)
     return facts
 
 
-def check_schedule_metric(trial: Trial, facts: Facts) -> Facts:
+def check_schedule_metric(trial: TriedTask, facts: Facts) -> Facts:
     """Add the metric that a ReduceLROnPlateau monitors, which must be one that the pattern reports."""
     task = trial.task
     mode = trial.schedule.mode if isinstance(trial.schedule, ReduceLROnPlateau) else ""

@@ -2,29 +2,33 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from typing import Any, NamedTuple
 
+import torch
+from torch import nn
+from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import IterableDataset
 
-from weft.data.seeding import key_int
-from weft.engine.facts import DatasetFact, GlobalBatchFacts, ShardingFacts
+from weft.config import Config
+from weft.engine.facts import Casting, DatasetFact, GlobalBatchFacts, ShardingFacts
 from weft.engine.feed.loading.epochs import has_set_epoch, parts_of
 from weft.engine.feed.validation_sets import index_key
 from weft.engine.inspection.fingerprints import initial_fingerprints, layers_digest
-from weft.engine.inspection.rng_state import seed_everything
 from weft.engine.model.config_changes import ConfigChanges
+from weft.engine.model.devices import choose_device
 from weft.engine.model.parameters import check_not_compiled
-from weft.engine.model.task_device import assign_device
 from weft.engine.optimizers.combined_optimizer import build_optimizer
 from weft.engine.optimizers.epoch_schedule import declared_schedule, scheduler_of
 from weft.engine.optimizers.hyperparameters import record_hyperparameters
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.block_options import prepare_blocks
-from weft.engine.preflight.data import load_data
+from weft.engine.preflight.data import Data, load_data
 from weft.engine.preflight.data_samples import samples_of
-from weft.engine.preflight.learning_rates import DryRun, find_lr_drop, largest_rate
+from weft.engine.preflight.later_steps import Timeline
+from weft.engine.preflight.learning_rates import ROUNDS, DryRun, RunLength, find_lr_drop, largest_rate
 from weft.engine.preflight.mixed_precision import autocasting, check_master_weights
-from weft.engine.preflight.model import make_model, trainable
+from weft.engine.preflight.model import ModelBuilder, make_model, trainable
 from weft.engine.preflight.optimizer import (
     check_optimizer,
     check_schedule,
@@ -33,38 +37,73 @@ from weft.engine.preflight.optimizer import (
 )
 from weft.engine.preflight.probes.added_parameters import why_not as why_not_settled
 from weft.engine.preflight.probes.global_batch import plan_batch_norm
+from weft.engine.preflight.probes.own_collectives import recording_group_queries
 from weft.engine.preflight.probes.unused_methods import near_miss_warnings, unused_method_notes
+from weft.engine.preflight.request import PreflightRequest
 from weft.engine.preflight.sampling import probe_sampler
 from weft.engine.preflight.task_hooks import find_hooks, initial_state, settle_sampler
-from weft.engine.preflight.trial_state import Trial
 from weft.engine.preflight.trial_step import describe_moved_parameter
-from weft.engine.step.global_batch.batch_norm import convert_batch_norms
+from weft.engine.task_setup import adapt_model, begin_setup, seed_model
 from weft.errors import Incompatible
 from weft.machine.out_of_memory import begin_phase
-from weft.machine.resource_limits import memory_limits
+from weft.machine.resource_limits import MemoryLimits, memory_left, memory_limits
 from weft.task import Parameters, PerEpoch
 from weft.task_support.members import recording_sampler_calls, watching_after_update
 from weft.task_support.progress import set_progress
 from weft.utils.manual_pages import with_page
+from weft.utils.run_origin import Sample
 from weft.utils.run_record import RunRecord, plain_value
 from weft.utils.status import report_status
 
 
-class ModelSetup(NamedTuple):
-    """The findings about the model before training."""
+class Workspace(NamedTuple):
+    """The place of one attempt at the preflight. Closing ``stack`` restores the task's methods and the threads."""
 
+    builder: ModelBuilder
+    stack: ExitStack
+    free_bytes: int
+    device: torch.device
+    worker_device: torch.device
+    why_device: str
+
+
+class DataSetup(NamedTuple):
+    """The task's data and hooks, and the length of the run."""
+
+    data: Data
+    config: Config  # with the sampler's settings
+    hooks: list[str]
+    hook_warnings: list[str]
+    hooks_called_by_task: set[str]  # grows while the task runs
+    samples: list[Sample]
+    validation_facts: dict[str, DatasetFact]
+    total_steps: int
+    length: RunLength
+    timeline: Timeline
+    limits: MemoryLimits  # with the data, but without the model
+
+
+class ModelSetup(NamedTuple):
+    """The model, and the findings about it before training."""
+
+    model: nn.Module
+    params: dict[str, nn.Parameter]  # the trainable ones
+    casting: Casting
     configs: ConfigChanges
     initial_values: dict[str, str]
     layers: str
     global_batch: GlobalBatchFacts
     sharding: ShardingFacts
     trainable_ratio: float  # see ``Abridgement``
+    group_queries: set[str]  # the packages that ask whether torch.distributed is initialized
     warnings: list[str]
 
 
 class OptimizerSetup(NamedTuple):
-    """The findings about the optimizer and the scheduler before their first step."""
+    """The optimizer and the scheduler, and the findings about them before their first step."""
 
+    optimizer: torch.optim.Optimizer
+    schedule: LRScheduler | None
     earlier_attributes: dict[str, Any]  # of the task, from before it built them
     moves_parameter: str
     copied_model: str
@@ -76,139 +115,169 @@ class OptimizerSetup(NamedTuple):
     lr_drop_step: int | None
 
 
-def prepare_data(trial: Trial) -> None:
+class Setup(NamedTuple):
+    """The results of the three phases."""
+
+    data: DataSetup
+    model: ModelSetup
+    optimizer: OptimizerSetup
+
+
+def open_workspace(request: PreflightRequest, builder: ModelBuilder, stack: ExitStack) -> Workspace:
+    free_bytes = memory_left()
+    worker_device, why = choose_device(request.config, request.pattern, request.per_host, request.shares_gpus)
+    device = torch.device("cpu") if builder.uses_cpu else worker_device
+    return Workspace(builder, stack, free_bytes, device, worker_device, why)
+
+
+def prepare_data(request: PreflightRequest, workspace: Workspace) -> DataSetup:
     """Find the task's hooks, load its data, and determine the length of the run."""
-    task = trial.task
-    pattern = trial.pattern
-    config = trial.config
-    trial.stack.enter_context(watching_after_update(task, trial.hooks_called_by_task.add))
-    assign_device(task, trial.device)
-    set_progress(task, step=0, epoch=0)
-    trial.hooks, trial.hook_warnings = find_hooks(task, pattern, config)
-    trial.hook_warnings += near_miss_warnings(task)
+    task = request.task
+    pattern = request.pattern
+    config = request.config
+    workload = pattern.workload
+    called_by_task = set[str]()
+    workspace.stack.enter_context(watching_after_update(task, called_by_task.add))
+    begin_setup(task, workspace.device)
+    hooks, hook_warnings = find_hooks(task, pattern, config)
+    hook_warnings += near_miss_warnings(task)
 
     report_status("Loading the data")
     begin_phase("data")
-    seed_everything(key_int(config.seed, "data"))
-    is_spread = bool(config.hosts) or trial.request.per_host < config.workers
+    is_spread = bool(config.hosts) or request.per_host < config.workers
     with recording_sampler_calls(task) as sampled:
-        data = load_data(task, pattern, config, trial.request.known_indexes, is_spread)
-    trial.data = data
+        data = load_data(task, pattern, config, request.known_indexes, is_spread)
     data.notes.extend(unused_method_notes(task, pattern, has_validation=data.test is not None))
-    trial.samples = [] if data.indexes else samples_of(data.train, data.first)  # shards are checked by their index
-    trial.validation_facts = validation_facts(trial)
+    samples = [] if data.indexes else samples_of(data.train, data.first)  # shards are checked by their index
+    validation_facts = {} if request.is_private else describe_validation_sets(data)
 
-    trial.hook_warnings += settle_sampler(task, trial.hooks, sampled, data.train, config)
+    hook_warnings += settle_sampler(task, hooks, sampled, data.train, config)
     # The sampler sees an estimate, because it determines the length of an epoch.
-    estimate = pattern.workload.total_epochs(config.total_steps(data.num_train), data.num_train, config)
+    estimate = workload.total_epochs(config.total_steps(data.num_train), data.num_train, config)
     set_progress(task, total_epochs=estimate)
-    trial.config = probe_sampler(task, data, pattern, config, has_sampler="train_sampler" in trial.hooks)
-    trial.total_steps = trial.config.total_steps(data.num_train)
-    set_progress(task, total_steps=trial.total_updates, total_epochs=trial.length.epochs)
-    trial.limits = memory_limits()
+    config = probe_sampler(task, data, pattern, config, has_sampler="train_sampler" in hooks)
+
+    total_steps = config.total_steps(data.num_train)
+    updates = workload.fixed_updates or total_steps
+    length = RunLength(updates, ROUNDS if workload.is_federated else config.epoch_lengths(data.num_train))
+    steps_per_epoch = config.steps_per_epoch(data.num_train) if data.num_train else 0
+    set_progress(task, total_steps=updates, total_epochs=length.epochs)
+    return DataSetup(
+        data=data,
+        config=config,
+        hooks=hooks,
+        hook_warnings=hook_warnings,
+        hooks_called_by_task=called_by_task,
+        samples=samples,
+        validation_facts=validation_facts,
+        total_steps=total_steps,
+        length=length,
+        timeline=Timeline(updates, 1 if workload.is_federated else steps_per_epoch),
+        limits=memory_limits(),
+    )
 
 
-def validation_facts(trial: Trial) -> dict[str, DatasetFact]:
+def describe_validation_sets(data: Data) -> dict[str, DatasetFact]:
     """Describe the validation sets, which another machine or a restarted job may have to match."""
-    if trial.is_private:
-        return {}
     return {
-        name: DatasetFact(len(dataset), [] if index_key(name) in trial.data.indexes else samples_of(dataset))
-        for name, dataset in trial.data.validation_sets.items()
+        name: DatasetFact(len(dataset), [] if index_key(name) in data.indexes else samples_of(dataset))
+        for name, dataset in data.validation_sets.items()
     }
 
 
-def prepare_model(trial: Trial) -> ModelSetup:
+def prepare_model(request: PreflightRequest, workspace: Workspace, data: Data) -> ModelSetup:
     """Build the model, and set it up as a worker would."""
-    task = trial.task
+    task = request.task
     report_status("Building the model")
     begin_phase("state")
-    seed_everything(key_int(trial.config.seed, "init"))
-    model, trial.casting, precision_warning = make_model(
-        trial.builder, task, trial.data, trial.device, trial.pattern, trial.config, trial.request.saved_model
-    )
-    trial.model = model
-    trial.abridgement = Abridgement.of(model)
-    configs = ConfigChanges(model)
-    initial_values = {} if trial.is_private else initial_fingerprints(model)
-
-    global_batch, norm_warning = plan_batch_norm(task, model, trial.pattern, trial.config)
-    convert_batch_norms(task, model, global_batch)
-    trial.batch_norm = global_batch.batch_norm
-    sharding = trial.builder.sharding_facts(task, model, trial.casting)
-    apply_step_options(trial)
-    trial.params = trainable(model, trial.name)
-    check_master_weights(trial.name, trial.params, trial.pattern.step_options.autocast_dtype)
+    group_queries = set[str]()
+    with recording_group_queries(group_queries):
+        seed_model(request.config.seed)
+        model, casting, precision_warning = make_model(request, workspace.builder, data, workspace.device)
+        global_batch, norm_warning = plan_batch_norm(task, model, request.pattern, request.config)
+        model = adapt_model(task, model, None, casting, global_batch)
+        configs = ConfigChanges(model)
+        initial_values = {} if request.is_private else initial_fingerprints(model)
+        sharding = workspace.builder.sharding_facts(task, model, casting)
+        apply_step_options(request, workspace, model)
+    params = trainable(model, request.name)
+    check_master_weights(request.name, params, request.pattern.step_options.autocast_dtype)
     return ModelSetup(
+        model=model,
+        params=params,
+        casting=casting,
         configs=configs,
         initial_values=initial_values,
         layers=layers_digest(model),
         global_batch=global_batch,
         sharding=sharding,
-        trainable_ratio=trial.abridgement.trainable_ratio,
+        trainable_ratio=Abridgement.of(model).trainable_ratio,
+        group_queries=group_queries,
         warnings=[with_page(precision_warning, "data"), norm_warning],
     )
 
 
-def apply_step_options(trial: Trial) -> None:
-    options = trial.pattern.step_options
+def apply_step_options(request: PreflightRequest, workspace: Workspace, model: nn.Module) -> None:
+    options = request.pattern.step_options
+    device = workspace.device
     if options.block_options:
-        check_not_compiled(trial.model, trial.name, in_place=True)
-        prepare_blocks(trial.task, trial.model, options.block_options, trial.worker_device)
+        check_not_compiled(model, request.name, in_place=True)
+        prepare_blocks(request.task, model, options.block_options, workspace.worker_device)
     if options.autocast_dtype:
         # A CPU that stands in for a GPU may be over ten times slower in bfloat16 than in float32.
-        only_if_needed = trial.device != trial.worker_device
-        trial.stack.enter_context(autocasting(trial.task, options.autocast_dtype, trial.device, only_if_needed))
+        only_if_needed = device != workspace.worker_device
+        workspace.stack.enter_context(autocasting(request.task, options.autocast_dtype, device, only_if_needed))
 
 
-def prepare_optimizer(trial: Trial) -> OptimizerSetup:
+def prepare_optimizer(request: PreflightRequest, data: DataSetup, model: ModelSetup) -> OptimizerSetup:
     """Build the optimizer and the scheduler, and find out what that does to the task and the model."""
-    task = trial.task
-    params = trial.params
-    has_hook = "after_update" in trial.hooks
+    task = request.task
+    params = model.params
+    has_hook = "after_update" in data.hooks
     pointers = {n: p.data_ptr() for n, p in params.items()}
     earlier_attributes = dict(vars(task))
     held = held_parameters(task, has_hook)
 
-    trial.optimizer = build_optimizer(task, Parameters(params))
-    moves_parameter = describe_moved_parameter(f"{trial.name}.optimizer", params, pointers)
-    check_optimizer(trial.optimizer, params, trial.name)
-    copied_model = find_copied_model(task, trial.model, held, has_hook)
+    optimizer = build_optimizer(task, Parameters(params))
+    moves_parameter = describe_moved_parameter(f"{request.name}.optimizer", params, pointers)
+    check_optimizer(optimizer, params, request.name)
+    copied_model = find_copied_model(task, model.model, held, has_hook)
 
     # A federated run may have more rounds than total_steps.
-    schedule = declared_schedule(task, trial.optimizer, max(trial.total_steps, 100))
-    check_schedule(schedule, trial.name)
+    schedule = declared_schedule(task, optimizer, max(data.total_steps, 100))
+    check_schedule(schedule, request.name)
     if isinstance(schedule, PerEpoch):
-        check_epochs_known(trial)
-    trial.schedule = scheduler_of(schedule)
-    needs_lr_drop = trial.pattern.resolver.needs_lr_drop
+        check_epochs_known(request, data)
+    needs_lr_drop = request.pattern.resolver.needs_lr_drop
     return OptimizerSetup(
+        optimizer=optimizer,
+        schedule=scheduler_of(schedule),
         earlier_attributes=earlier_attributes,
         moves_parameter=moves_parameter,
         copied_model=copied_model,
-        record=record_hyperparameters(trial.optimizer, schedule),
-        initial_state=initial_state(task, trial.hooks),
-        lr=plain_value(trial.optimizer.param_groups[0].get("lr")),
-        largest_lr=largest_rate(trial.optimizer),
-        why_unsupported=why_not_settled(task, params, trial.optimizer, trial.pattern, trial.length),
-        lr_drop_step=find_lr_drop(DryRun(task, Parameters(params), trial.length)) if needs_lr_drop else None,
+        record=record_hyperparameters(optimizer, schedule),
+        initial_state=initial_state(task, data.hooks),
+        lr=plain_value(optimizer.param_groups[0].get("lr")),
+        largest_lr=largest_rate(optimizer),
+        why_unsupported=why_not_settled(task, params, optimizer, request.pattern, data.length),
+        lr_drop_step=find_lr_drop(DryRun(task, Parameters(params), data.length)) if needs_lr_drop else None,
     )
 
 
-def check_epochs_known(trial: Trial) -> None:
+def check_epochs_known(request: PreflightRequest, data: DataSetup) -> None:
     """Raise Incompatible if the pattern must know in advance when a ``PerEpoch`` scheduler steps, but cannot."""
-    pattern = trial.pattern
-    is_unknown = trial.length.epochs is None
+    pattern = request.pattern
+    is_unknown = data.length.epochs is None
     if is_unknown and pattern.resolver.needs_lr_drop:
         raise Incompatible(
-            f"start=lr_drop cannot find the step of the drop, because {trial.name}.schedule returns weft.PerEpoch and "
-            "the length of an epoch is unknown. Set start to a number of steps."
+            f"start=lr_drop cannot find the step of the drop, because {request.name}.schedule returns weft.PerEpoch "
+            "and the length of an epoch is unknown. Set start to a number of steps."
         )
     if pattern.capabilities.workers_run_optimizer:
         return
-    train = trial.data.train
+    train = data.data.train
     is_stream = is_unknown or isinstance(train, IterableDataset)
-    if is_stream or trial.config.sampling is not None or any(map(has_set_epoch, parts_of(train, set()))):
+    if is_stream or data.config.sampling is not None or any(map(has_set_epoch, parts_of(train, set()))):
         raise Incompatible(
             f"Pattern {pattern.name!r} does not support weft.PerEpoch with a stream, a train_sampler or set_epoch, "
             "because its servers do not see where such an epoch ends. Return a scheduler that counts updates, or use "

@@ -2,84 +2,90 @@
 
 from __future__ import annotations
 
+import dataclasses
 from contextlib import suppress
+from typing import Any
 
 import torch
+from torch import nn
 
 from weft.engine.facts import Facts, FederatedFacts, GlobalBatchFacts, OptimizerFacts
+from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.phases.assembly import param_facts
-from weft.engine.preflight.phases.setup import prepare_data, prepare_model, prepare_optimizer
+from weft.engine.preflight.phases.setup import Setup, Workspace, prepare_data, prepare_model, prepare_optimizer
 from weft.engine.preflight.phases.training import plan_batches
 from weft.engine.preflight.probes.global_batch import GatherCalls
 from weft.engine.preflight.probes.grouping import has_batch_norm
-from weft.engine.preflight.trial_state import Trial
+from weft.engine.preflight.request import PreflightRequest
 from weft.engine.step.global_batch.gather import gathering
 from weft.machine.out_of_memory import is_out_of_memory
+from weft.task import Task
 
 SIZES = (1, 2, 4, 8)  # of the measured batches
 SAFE_SHARE = 0.2  # of the host's free memory. The kernel might kill the process for twice as many activations.
 
 
-def measure_sizes(trial: Trial) -> Facts:
+def measure_sizes(request: PreflightRequest, workspace: Workspace) -> Facts:
     """Return the facts that a memory plan needs. What cannot be measured counts as 0 bytes."""
-    prepare_data(trial)
-    model = prepare_model(trial)
-    prepare_optimizer(trial)
-    plan_batches(trial)
+    data = prepare_data(request, workspace)
+    request = dataclasses.replace(request, config=data.config)
+    model = prepare_model(request, workspace, data.data)
+    optimizer = prepare_optimizer(request, data, model)
+    plan = plan_batches(request, workspace, Setup(data, model, optimizer))
 
     gathered = GatherCalls()
     saved: dict[int, int] = {}
-    for size in SIZES[1:] if has_batch_norm(trial.model) else SIZES:
+    for size in SIZES[1:] if has_batch_norm(model.model) else SIZES:
         try:
             with gathering(gathered):
-                saved[size] = activation_bytes(trial, size)
+                saved[size] = activation_bytes(request.task, model.model, plan.batches.of_size(size))
         except Exception as error:
             if is_out_of_memory(error):
                 break
             continue  # the task need not accept this size
-        if 2 * size >= trial.microbatch or saved[size] > SAFE_SHARE * trial.free_bytes:
+        if 2 * size >= plan.microbatch or saved[size] > SAFE_SHARE * workspace.free_bytes:
             break
 
-    params = param_facts(trial, sparse=())
-    state_bytes = state_ratio(trial) * sum(p.nbytes for p in params if p.trainable)
+    params = param_facts(model, sparse=())
+    state_bytes = state_ratio(model.model, optimizer.optimizer) * sum(p.nbytes for p in params if p.trainable)
     return Facts(
         params=params,
         buffers=[],
-        train_examples=trial.data.num_train,
-        test_examples=trial.data.num_test,
-        activation_bytes=round(bytes_per_example(saved) * trial.local_batch),
+        train_examples=plan.batches.data.num_train,
+        test_examples=plan.batches.data.num_test,
+        activation_bytes=round(bytes_per_example(saved) * request.local_batch),
         sums={},
         notes={},
-        device=trial.worker_device.type,
-        gpus=trial.request.per_host,
-        sampling=trial.config.sampling,
-        has_batch_norm=has_batch_norm(trial.model),
-        memory_left=trial.free_bytes,
-        limits=trial.limits,
+        device=workspace.worker_device.type,
+        gpus=request.per_host,
+        sampling=request.config.sampling,
+        has_batch_norm=has_batch_norm(model.model),
+        memory_left=workspace.free_bytes,
+        limits=data.limits,
         global_batch=GlobalBatchFacts(gathers=bool(gathered), batch_norm=model.global_batch.batch_norm),
-        grouping=trial.grouping.grouping,
+        grouping=plan.grouping.grouping,
         optimizer=OptimizerFacts(state_bytes=round(state_bytes)),
-        federated=FederatedFacts(client_examples=trial.data.clients, why_not_vectorized="it was not checked"),
+        federated=FederatedFacts(client_examples=plan.batches.data.clients, why_not_vectorized="it was not checked"),
     )
 
 
-def activation_bytes(trial: Trial, examples: int) -> int:
-    trial.model.zero_grad()
-    with trial.abridgement.saved_bytes() as saved:
-        loss = trial.task.loss(trial.model, trial.batch_of(examples))
+def activation_bytes(task: Task, model: nn.Module, batch: Any) -> int:
+    model.zero_grad()
+    with Abridgement.of(model).saved_bytes() as saved:
+        loss = task.loss(model, batch)
     loss.backward()
     return saved.total
 
 
-def state_ratio(trial: Trial) -> float:
+def state_ratio(model: nn.Module, optimizer: torch.optim.Optimizer) -> float:
     """Return the optimizer's state per byte of parameters. It steps only the smallest matrix, for lack of room."""
-    trial.model.zero_grad()
-    params = (p for group in trial.optimizer.param_groups for p in group["params"] if p.numel())
+    model.zero_grad()
+    params = (p for group in optimizer.param_groups for p in group["params"] if p.numel())
     smallest = min(params, key=lambda p: (p.dim() < 2, p.nbytes))
     with suppress(Exception):  # it may need sparse gradients
         smallest.grad = torch.zeros_like(smallest)
-        trial.optimizer.step()
-    state = trial.optimizer.state.get(smallest, {}).values()
+        optimizer.step()
+    state = optimizer.state.get(smallest, {}).values()
     return float(sum(each.nbytes for each in state if torch.is_tensor(each) and each.dim()) / smallest.nbytes)
 
 

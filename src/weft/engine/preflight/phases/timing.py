@@ -13,7 +13,7 @@ from weft.engine.facts import Facts
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.step_cost import measure_step_cost
 from weft.engine.preflight.trial_optimizer import TrialOptimizer
-from weft.engine.preflight.trial_state import Trial
+from weft.engine.preflight.tried_task import TriedTask
 from weft.engine.step.step_timer import synchronized_time
 from weft.task import Task
 
@@ -26,20 +26,18 @@ class Seconds(NamedTuple):
     optimizer_s: float  # the optimizer's part of step_s
 
 
-def add_timings(trial: Trial, facts: Facts) -> Facts:
+def add_timings(trial: TriedTask, stepper: TrialOptimizer, facts: Facts) -> Facts:
     """Add the timings that the run's plan depends on."""
     pattern = trial.pattern
     if pattern.capabilities.splits_model or pattern.resolver.needs_speed or getattr(pattern, "compress", None) == AUTO:
-        seconds = step_seconds(
-            trial.task, trial.model, trial.batch, trial.stepper, trial.local_batch / trial.microbatch
-        )
+        seconds = step_seconds(trial.task, trial.model, trial.batch, stepper, trial.local_batch / trial.microbatch)
         facts = replace(facts, step_s=seconds.step_s, optimizer_s=seconds.optimizer_s)
-    if trial.data.first is None:  # the time to read a stream cannot be measured here
+    if trial.batches.data.first is None:  # the time to read a stream cannot be measured here
         step_cost = measure_step_cost(
             trial.task,
             trial.model,
-            trial.stepper,
-            trial.batch_of,
+            stepper,
+            trial.batches.of_size,
             facts,
             trial.config,
             trial.num_local_batches,

@@ -14,7 +14,7 @@ from weft.engine.inspection.object_parts import assign
 from weft.engine.inspection.rng_state import seed_everything
 from weft.engine.model.precision import full_precision
 from weft.engine.preflight.outcome import PASSED, TOO_FEW_EXAMPLES, Failed, Outcome
-from weft.engine.preflight.probes.batches import LoadBatch, spread_indices
+from weft.engine.preflight.trial_batches import LoadBatch, spread_indices
 from weft.engine.side_effects import clone_if_tensor, preserve_attributes, preserve_model_state
 from weft.task import Task
 from weft.utils.name_lists import abbreviate_names

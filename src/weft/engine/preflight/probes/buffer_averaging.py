@@ -14,7 +14,7 @@ from weft.engine.inspection.rng_state import seed_everything
 from weft.engine.model.precision import full_precision
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.outcome import PASSED, TOO_FEW_EXAMPLES, Failed, Inconclusive, Outcome
-from weft.engine.preflight.probes.batches import MAX_PROBE, LoadBatch, spread_indices
+from weft.engine.preflight.trial_batches import MAX_PROBE, LoadBatch, spread_indices
 from weft.engine.side_effects import preserve_model_state
 from weft.task import Task
 from weft.utils.name_lists import abbreviate_names

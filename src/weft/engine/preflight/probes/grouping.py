@@ -28,9 +28,9 @@ from weft.engine.inspection.rng_state import preserve_cpu_rng, random_state, see
 from weft.engine.model.precision import full_precision, without_compilation
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.abridgement import Abridgement
-from weft.engine.preflight.data import Data, probe_source
+from weft.engine.preflight.data import Data
 from weft.engine.preflight.outcome import RANDOM_COLLATE, RANDOM_LOSS
-from weft.engine.preflight.probes.batches import spread_indices
+from weft.engine.preflight.trial_batches import probe_source, spread_indices
 from weft.engine.side_effects import preserve_model_state
 from weft.errors import Incompatible
 from weft.task import Task

@@ -18,7 +18,7 @@ from weft.engine.feed.batches import BatchLoader
 from weft.engine.metric_goals import by_set
 from weft.engine.model.precision import full_precision
 from weft.engine.preflight.outcome import PASSED, TOO_FEW_EXAMPLES, Failed, Inconclusive, Outcome, worst_outcome
-from weft.engine.preflight.probes.batches import MAX_PROBE
+from weft.engine.preflight.trial_batches import MAX_PROBE
 from weft.engine.preflight.tried_task import EvaluationFindings
 from weft.task import Task
 from weft.utils.name_lists import abbreviate_names

@@ -10,18 +10,15 @@ from typing import Any
 import numpy as np
 import torch
 from torch import nn
-from torch.utils.data import Subset
 
 from weft.data.partition import Indices
 from weft.engine.attributes.attribute_state import AttributeState
-from weft.engine.checks.grouped_loss import copy_of
-from weft.engine.feed.batches import BatchLoader, count_examples
-from weft.engine.feed.loading.keyed_batches import PrivateBatchLoader
+from weft.engine.feed.batches import count_examples
 from weft.engine.inspection.fingerprints import sample_of
-from weft.engine.inspection.rng_state import cpu_rng_state, generator_state, preserve_cpu_rng, seed_everything
+from weft.engine.inspection.rng_state import preserve_cpu_rng, seed_everything
 from weft.engine.model.batch_placement import tensors_in
 from weft.engine.model.precision import full_precision
-from weft.engine.preflight.probes.batches import LoadBatch, spread_indices
+from weft.engine.preflight.trial_batches import LoadBatch, ProbeLoader, spread_indices
 from weft.engine.side_effects import preserve_model_state
 from weft.task import Task
 
@@ -29,37 +26,6 @@ ROUNDING_EPS = 100  # the tolerance, in machine epsilons
 PART = 4  # examples in each half of a probe batch
 IGNORE_INDEX = -100  # the target that torch's losses skip
 SMALL_MODEL_BYTES = 1 << 20  # a smaller model is not worth the time of a garbage collection
-
-
-class ProbeLoader(PrivateBatchLoader):
-    """A loader that fetches each example only once, so that its random augmentation is the same in every batch."""
-
-    load = BatchLoader.load  # the probes choose the seeds
-
-    def __init__(self, *args: Any, fetches_singly: bool = False) -> None:
-        super().__init__(*args)
-        self.fetches_singly = fetches_singly  # also from ``__getitems__``, as the run does to seed each example
-        self.fetched: dict[int, Any] = {}
-
-    def fetch(self, indices: Indices) -> list[Any]:
-        source = self.dataset
-        while type(source) is Subset:
-            source = source.dataset
-        if hasattr(source, "__getitems__") and not self.fetches_singly:  # like collate, it could mix the examples
-            return super().fetch(indices)
-        for index in indices:
-            if index not in self.fetched:
-                self.fetched[index] = super().fetch(index[None])[0]
-        return [copy_of(self.fetched[index]) for index in indices]
-
-    def random_state(self) -> Any:
-        return *map(generator_state, self.generators), cpu_rng_state()
-
-    def is_random(self) -> bool:
-        """Return True if building a batch from the same examples samples random numbers."""
-        indices = spread_indices(len(self.dataset), 2 * PART)
-        first, second = ((sample_of(self(indices)), self.random_state()) for _ in range(2))
-        return first != second
 
 
 def free_models(model_bytes: int) -> None:

@@ -17,9 +17,7 @@ from torch import nn
 
 from weft.codecs.selection import format_size
 from weft.config import Config
-from weft.data.seeding import key_int
 from weft.engine.facts import Casting, Facts, ShardingFacts
-from weft.engine.inspection.rng_state import seed_everything
 from weft.engine.model.deferred_init import RecordingBudget, describe_failure
 from weft.engine.model.deferred_rows import RowwiseInit
 from weft.engine.optimizers.combined_optimizer import parts_of
@@ -28,6 +26,7 @@ from weft.engine.pattern import Pattern
 from weft.engine.preflight.model import ModelBuilder, TooLarge, restored_on_error
 from weft.engine.preflight.tried_task import TriedTask
 from weft.engine.state.model_state import first_names
+from weft.engine.task_setup import seed_model
 from weft.errors import Incompatible, TaskError, WeftError
 from weft.machine.out_of_memory import is_out_of_memory
 from weft.machine.resource_limits import free_bytes
@@ -78,7 +77,7 @@ class TableModelBuilder(ModelBuilder):
                 self.budget = RecordingBudget()
                 self.why_not_deferred = ""
             self.is_large = True
-            seed_everything(key_int(self.seed, "init"))
+            seed_model(self.seed)
         if self.why_not_deferred or self.why_not_sliced:
             return task.model()
         self._init = RowwiseInit(self.max_bytes or math.inf, self.budget)

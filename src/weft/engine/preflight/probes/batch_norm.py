@@ -1,27 +1,17 @@
-"""The small batches on which the probes run a task."""
+"""Finds out whether a model's batch normalization accepts a single example."""
 
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable
-from typing import Any
 
 import numpy as np
 from torch import nn
 
-from weft.data.partition import Indices
+from weft.engine.preflight.trial_batches import LoadBatch
 from weft.engine.side_effects import preserve_model_state
 from weft.task import Task
 
-LoadBatch = Callable[[Indices], Any]  # builds the training batch with the given examples
-
-MAX_PROBE = 64  # no comparison needs a larger batch
 SINGLE_EXAMPLE_ERROR = "more than 1 value per channel"  # in the message of batch normalization
-
-
-def spread_indices(examples: int, count: int) -> Indices:
-    """Return ``count`` evenly spaced indices for a probe batch, because adjacent examples may be similar."""
-    return np.linspace(0, examples - 1, count).astype(np.int64)
 
 
 def min_batch_size(task: Task, model: nn.Module, batch: LoadBatch) -> int:
