@@ -373,6 +373,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     step_s: float = 0.0  # the time of a step on one local batch, without communication; 0 if not measured
     optimizer_s: float = 0.0  # the optimizer's part of step_s
     step_cost: StepCost | None = None  # step time as a function of batch size; None if not measured
+    pass_seconds: dict[str, list[float]] = {}  # the duration of each pass of the preflight, by its check or purpose
     speed: LinkSpeed | None = None  # the slowest link between two workers, if measured
 
     hooks: list[str] = []  # the task's optional methods that the run calls

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from typing import Any
 
@@ -13,6 +14,8 @@ from weft.config import Config
 from weft.engine.facts import Facts
 from weft.report.exporters import Observer
 from weft.utils.status import report_status
+
+logger = logging.getLogger(__name__)
 
 
 def learn_facts(
@@ -50,6 +53,8 @@ def learn_facts(
             reduces_chunks=config.reduces_chunks,
             worker_gpus=session.gpus,
         )
+        for purpose, seconds in facts.pass_seconds.items():
+            logger.debug("The preflight's %d passes for %s took %.3f s", len(seconds), purpose, sum(seconds))
         is_unsure = facts.device == "cuda" and facts.gpus < facts.per_host and not shares_gpus
         if not is_unsure or have_own_gpus(session, observer, completed, hosts):
             return completed, facts

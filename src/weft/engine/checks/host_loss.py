@@ -8,6 +8,7 @@ from typing import Any
 
 from torch import nn
 
+from weft.engine.checks.trial_pass import trial_pass
 from weft.engine.model.rounding import rounding_allowance
 from weft.engine.side_effects import undoing_side_effects
 from weft.engine.tolerances import base_tolerance
@@ -21,7 +22,7 @@ def loss_rounding(task: Task, model: nn.Module, batch: Any) -> float:
 
     def loss() -> float:
         with undoing_side_effects(task, model):
-            return float(task.loss(model, copy.deepcopy(batch)).detach())
+            return float(trial_pass(task, model, copy.deepcopy(batch), undo=False).detach())
 
     try:
         first = loss()

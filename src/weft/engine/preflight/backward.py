@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from weft.engine.checks.trial_pass import trial_pass
 from weft.errors import TaskError
 from weft.machine.out_of_memory import is_out_of_memory
 from weft.task import Task
@@ -37,6 +38,6 @@ def forward_lines(task: Task, model: nn.Module, batch: Any) -> str:
     with warnings.catch_warnings(record=True) as caught, torch.autograd.detect_anomaly(check_nan=False):
         warnings.simplefilter("always")
         with suppress(Exception):
-            task.loss(model, batch).backward()
+            trial_pass(task, model, batch, backward=True, undo=False)
     texts = (str(each.message).partition(ANOMALY_MARKER)[2] for each in caught)
     return next((frames_of_task(text) for text in texts if text), "")

@@ -10,6 +10,7 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
 from torch.utils.checkpoint import checkpoint
 
+from weft.engine.checks.trial_pass import trial_pass
 from weft.engine.model.activation_memory import SavedBytes
 from weft.engine.model.block_forward import BlockForward, wrap_blocks
 from weft.engine.model.blocks import find_blocks
@@ -65,5 +66,5 @@ def recomputed_bytes(task: Task, model: nn.Module, batch: Any) -> int:
         return output
 
     with patch.object(BlockForward, "checkpoint", measure):
-        task.loss(model, batch)
+        trial_pass(task, model, batch, undo=False)
     return max(sizes)

@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from torch.func import functional_call
 
 from weft.cost import AUTO
+from weft.engine.checks.trial_pass import isolated, trial_pass
 from weft.engine.evaluation.metrics import first_evaluation
 from weft.engine.facts import Casting
 from weft.engine.model.batch_placement import (
@@ -28,7 +29,6 @@ from weft.engine.model.batch_placement import (
     placeable_fields,
 )
 from weft.engine.preflight.abridgement import Abridgement
-from weft.engine.side_effects import preserve_model_state
 from weft.task import Task
 
 PROBE_EXAMPLES = MAX_LIST_NAMES  # examples
@@ -45,7 +45,7 @@ class Loss(nn.Module):
         self.model = model
 
     def forward(self, train: Any, held_out: list[Any]) -> None:
-        self.task.loss(self.model, train).backward()
+        trial_pass(self.task, self.model, train, backward=True, undo=False)
         for batch in held_out:
             first_evaluation(self.task, self.model, batch)
 
@@ -166,15 +166,12 @@ class CastingSearch:
             if t.is_floating_point() and t.dtype != self.dtype and n not in casting.model
         }
         try:
-            with preserve_model_state(self.model):
+            with isolated(self.model):
                 functional_call(Loss(self.task, self.model), cast(Any, cut), (train, held_out))
             return True
         except Exception as error:  # a dtype mismatch, or a task error that the trial step will report
             self.error = f"{type(error).__name__}: {error}"
             return False
-        finally:
-            for p in self.model.parameters():
-                p.grad = None
 
 
 def precision_warning(task: Task, cut: Mapping[str, Tensor], dtype: torch.dtype) -> str:

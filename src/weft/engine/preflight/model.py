@@ -15,6 +15,7 @@ from torch import nn
 from torch.nn.parameter import is_lazy
 
 from weft.config import Config
+from weft.engine.checks.trial_pass import passes_for
 from weft.engine.facts import Casting, ShardingFacts
 from weft.engine.feed.batches import BatchCollator
 from weft.engine.model.batch_placement import place_model
@@ -207,6 +208,7 @@ def check_lazy(model: nn.Module, name: str) -> None:
             )
 
 
+@passes_for("dtypes")
 def choose_casting(task: Task, model: nn.Module, data: Data, asked: str, microbatch: int) -> tuple[Casting, str]:
     """Decide which tensors to cast, using the first few training and validation examples. See ``dtypes.choose``."""
     train = BatchCollator(data.train, task)

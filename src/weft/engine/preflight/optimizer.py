@@ -10,6 +10,7 @@ from torch import nn
 
 from weft.engine.attributes.attribute_state import AttributeState
 from weft.engine.attributes.state_warnings import omitted_state_warning, unsavable_state_warning
+from weft.engine.checks.trial_pass import trial_pass
 from weft.engine.inspection.fingerprints import fingerprint, sampled
 from weft.engine.inspection.object_parts import inspectable_children
 from weft.engine.inspection.traversal import ATOMS, ATTRIBUTE_LIMITS, Traversal, children, is_opaque
@@ -23,7 +24,6 @@ from weft.engine.optimizers.optimizer_state import custom_entries, inner_optimiz
 from weft.engine.optimizers.parameter_replacement import foreign_parameters_message
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.learning_rates import DryRun, RunLength
-from weft.engine.side_effects import preserve_model_state
 from weft.engine.training.compressed_buffers import momentum_of, set_momentum
 from weft.errors import Incompatible, TaskError
 from weft.task import Parameters, PerEpoch, Task
@@ -137,8 +137,7 @@ def check_without_optimizer(task: Task, model: nn.Module, batch: Any, before: Ma
     for name in made:
         del attributes[name]
     try:
-        with preserve_model_state(model):
-            task.loss(model, batch)
+        trial_pass(task, model, batch)
     except AttributeError as error:
         if error.name in made:
             raise Incompatible(

@@ -13,6 +13,7 @@ from torch import nn
 
 from weft.config import Config
 from weft.cost import StepCost
+from weft.engine.checks.trial_pass import trial_pass
 from weft.engine.facts import Facts
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.trial_optimizer import TrialOptimizer
@@ -72,7 +73,7 @@ def measure_step_cost(
         for size in sizes:
             model.zero_grad()
             begin = time.perf_counter()
-            task.loss(model, batch_of(size)).backward()
+            trial_pass(task, model, batch_of(size), backward=True, undo=False)
             computed = time.perf_counter()
             stepper.step_again()
             optimizer_s.append(time.perf_counter() - computed + stepper.parts_s)

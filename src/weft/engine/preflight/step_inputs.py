@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from weft.engine.attributes.attribute_state import AttributeState
+from weft.engine.checks.trial_pass import trial_pass
 from weft.engine.inspection.fingerprints import checksum, sampled
 from weft.engine.inspection.rng_state import preserve_cpu_rng, seed_everything
 from weft.engine.pattern import Pattern
@@ -78,7 +79,7 @@ class StepInputs:
             return [checksum(sampled(p.detach())) for p in self.stepped.values()]
 
         def loss_of(some: Any) -> Callable[[], Any]:
-            return lambda: self.task.loss(self.model, some)
+            return lambda: trial_pass(self.task, self.model, some, undo=False)
 
         first = after(loss_of(batch))
         if after(loss_of(batch)) != first:

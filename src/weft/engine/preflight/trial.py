@@ -12,7 +12,10 @@ from contextlib import ExitStack
 from functools import partial
 from typing import cast
 
+import msgspec
+
 from weft.config import Config
+from weft.engine.checks.trial_pass import recording_passes
 from weft.engine.facts import Facts
 from weft.engine.model.task_device import explaining_device_errors
 from weft.engine.pattern import Pattern
@@ -49,7 +52,9 @@ def preflight(request: PreflightRequest) -> Facts:
     if pattern.workload.has_remote_data:
         find_hooks(task, pattern, config)  # rejects those that sites cannot call
         return cast(Facts, importlib.import_module(pattern.preflight).facts_without_data(task, pattern, config))
-    return run_phases(collect_facts, request, builder_for(pattern, config))
+    with recording_passes() as durations:
+        facts = run_phases(collect_facts, request, builder_for(pattern, config))
+    return msgspec.structs.replace(facts, pass_seconds=dict(durations))
 
 
 def run_phases(

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from weft.engine.attributes.attribute_state import AttributeState, Location
+from weft.engine.checks.trial_pass import isolated, trial_pass
 from weft.engine.facts import SideEffects
 from weft.engine.feed.batches import check_loss, count_examples
 from weft.engine.inspection.fingerprints import LARGE, checksum
@@ -37,7 +38,7 @@ from weft.engine.preflight.optimizer import (
 from weft.engine.preflight.outcome import PASSED, Failed, Outcome
 from weft.engine.preflight.step_inputs import StepInputs, check_step_inputs
 from weft.engine.preflight.trial_optimizer import TrialOptimizer
-from weft.engine.side_effects import MAX_COPIED_BYTES, preserve_model_state
+from weft.engine.side_effects import MAX_COPIED_BYTES
 from weft.errors import Incompatible, TaskError
 from weft.machine.out_of_memory import in_phase
 from weft.task import Task
@@ -164,7 +165,7 @@ class TrialStep:
             RejectAutogradGrad(self.name) if self.pattern.capabilities.splits_model else nullcontext(),
             noting_outside_parameters(self.task, self.model),
         ):
-            loss = self.task.loss(self.model, batch)
+            loss = trial_pass(self.task, self.model, batch, undo=False)
         return loss, saved
 
     def _check_loss(self, loss: Tensor, batch: Any, describe_nan: Callable[[Any], str]) -> None:
@@ -289,8 +290,8 @@ def is_dense_array(value: Any) -> bool:
 def probe_repeated_writes(task: Task, model: nn.Module, batch: Callable[[], Any]) -> Outcome:
     """Check that another call of the loss changes no attributes. Those that are set only once do not count."""
     attributes = AttributeState(task, model)
-    with preserve_model_state(model):
-        task.loss(model, batch())
+    with isolated(model):
+        trial_pass(task, model, batch(), undo=False)
     changed = attributes.changed()
     if not changed:
         return PASSED

@@ -6,6 +6,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from weft.engine.attributes.attribute_state import AttributeState
+from weft.engine.checks.trial_pass import trial_pass
 from weft.engine.facts import Facts
 from weft.engine.feed.batches import count_examples
 from weft.engine.optimizers.combined_optimizer import build_optimizer
@@ -99,7 +100,7 @@ def check_for_privacy(pattern: Federated, tried: TriedTask, facts: Facts) -> Non
     load = tried.loader
     generators = set(map(id, load.generators))  # training reseeds them for every batch
     before = AttributeState(task, model)
-    task.loss(model, tried.batches.of_size(max(2, tried.config.batch - 1)))
+    trial_pass(task, model, tried.batches.of_size(max(2, tried.config.batch - 1)), undo=False)
     changed = (each.path for each in before.places() if id(each.value) not in generators)
     if path := facts.side_effects.carries_data or next(changed, ""):
         raise Incompatible(

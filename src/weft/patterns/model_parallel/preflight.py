@@ -10,6 +10,7 @@ from unittest.mock import patch
 from msgspec.structs import replace
 from torch import Tensor
 
+from weft.engine.checks.trial_pass import trial_pass
 from weft.engine.evaluation.metrics import first_evaluation
 from weft.engine.facts import Facts, PipelineFacts, TensorFacts, summarize_names
 from weft.engine.model.block_forward import BlockForward
@@ -62,12 +63,10 @@ def learn(pattern: SplitPattern, tried: TriedTask, facts: Facts) -> Facts:
 
     check_optimizer(tried, facts, layout)
     if layout.pipeline > 1:
-        check_fixed_blocks(
-            type(task).__name__, model, blocks, partial(task.loss, model, tried.batches.of_size(tried.microbatch))
-        )
+        check_fixed_blocks(type(task).__name__, model, blocks, microbatch_loss(tried))
     if layout.sharded > 1:
         check_modes(task, model)
-        loss = partial(task.loss, model, tried.batches.of_size(tried.microbatch))
+        loss = microbatch_loss(tried)
         if not is_small:
             sharding = replace(sharding, skippable_lists=skippable_lists(model, blocks, loss))
         check_sharded_loss(pattern, tried, facts, loss)
@@ -96,6 +95,11 @@ def learn(pattern: SplitPattern, tried: TriedTask, facts: Facts) -> Facts:
     if layout.pipeline > 1:
         learned["pipeline"] = plan_pipeline(pattern, tried, facts, share, learned.get("tensor"))
     return replace(facts, **learned)
+
+
+def microbatch_loss(tried: TriedTask) -> Callable[[], Tensor]:
+    """Return a function that runs the forward pass on one micro-batch, with new random numbers in each call."""
+    return partial(trial_pass, tried.task, tried.model, tried.batches.of_size(tried.microbatch), undo=False)
 
 
 def check_optimizer(tried: TriedTask, facts: Facts, layout: Layout) -> None:
@@ -182,7 +186,7 @@ def plan_pipeline(
             patch.object(BlockForward, "checkpoint", staticmethod(lambda run, *_: run())),
             Abridgement.of(model).saved_bytes() as saved,
         ):
-            task.loss(model, tried.batches.of_size(share))
+            trial_pass(task, model, tried.batches.of_size(share), undo=False)
         sizes = replace(facts, activation_bytes=saved.total)
     wanted = worthwhile_microbatches(sizes, config, layout, pattern.pipelined.chunks)
     wanted = facts.passes_per_step(wanted)

@@ -13,6 +13,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
+from weft.engine.checks.trial_pass import isolated, trial_pass
 from weft.engine.feed.batches import count_examples
 from weft.engine.model.activation_memory import discarding_activations
 from weft.engine.preflight.division.examples import Division, ExamplePool
@@ -21,7 +22,7 @@ from weft.engine.preflight.division.routers import RouterFinder
 from weft.engine.preflight.mixed_precision import Float32Forward, is_half
 from weft.engine.preflight.probes.global_batch import GatherCalls
 from weft.engine.preflight.tried_task import TriedTask
-from weft.engine.side_effects import discard_buffer_writes, preserve_attributes, preserve_gradients, undoing
+from weft.engine.side_effects import undoing
 from weft.engine.step.global_batch.gather import gathering
 
 Gradient = dict[str, Tensor]  # the sketch of each trainable parameter's gradient
@@ -174,7 +175,7 @@ class Passes:
                 self.operations,
                 RouterFinder(trial.model) as finder,
             ):
-                loss = trial.task.loss(trial.model, batch)
+                loss = trial_pass(trial.task, trial.model, batch, undo=False)
             self.routers |= finder.names
             gradient = {}
             if backward:
@@ -185,15 +186,8 @@ class Passes:
 
     @contextmanager
     def _isolated(self) -> Iterator[None]:
-        model = self.trial.model
         modes = [partial(setattr, module, "training", module.training) for module in self.in_eval_mode]
-        with (
-            discard_buffer_writes(model),
-            preserve_attributes(self.trial.step.changed_attributes),
-            preserve_gradients(model.parameters()),
-            undoing(modes),
-        ):
-            model.zero_grad()
+        with isolated(self.trial.model, seed=None, attributes=self.trial.step.changed_attributes), undoing(modes):
             for module in self.in_eval_mode:
                 module.training = False
             yield

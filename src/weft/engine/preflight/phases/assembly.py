@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from weft.engine.attributes.state_warnings import iterator_warning
 from weft.engine.checks.host_loss import loss_rounding
+from weft.engine.checks.trial_pass import passes_for, trial_pass
 from weft.engine.facts import BufferFact, Facts, FederatedFacts, OptimizerFacts, ParamFact
 from weft.engine.optimizers.elementwise_optimizers import ELEMENTWISE
 from weft.engine.preflight.abridgement import Abridgement
@@ -32,11 +33,12 @@ class Measurements(NamedTuple):
     loss_rounding: float
 
 
+@passes_for("measurement")
 def measure(trial: TriedTask, length: RunLength, measures_rounding: bool) -> Measurements:
     task = trial.task
     is_sparse = bool(trial.step.sparse)
     momentum = momentum_before(task, Parameters(trial.params), trial.pattern, trial.optimizer, length, is_sparse)
-    Abridgement.of(trial.model).measure_time_ratio(lambda: task.loss(trial.model, trial.batch))
+    Abridgement.of(trial.model).measure_time_ratio(lambda: trial_pass(task, trial.model, trial.batch, undo=False))
     rounding = loss_rounding(task, trial.model, trial.batch) if measures_rounding and not trial.is_private else 0.0
     return Measurements(momentum, rounding)
 

@@ -12,6 +12,7 @@ from functools import partial
 
 from torch import nn
 
+from weft.engine.checks.trial_pass import passes_for
 from weft.engine.model.activation_memory import discarding_activations
 from weft.engine.model.parameters import max_norm_warning
 from weft.engine.preflight.division.check import MIN_EXAMPLES, DivisionCheck
@@ -95,7 +96,8 @@ class CheckRunner:
         findings = []
         for check in checks:
             if check.applies(trial, self):
-                outcome = attempt(partial(check.run, trial, self), trial.is_private)
+                with passes_for(check.name):
+                    outcome = attempt(partial(check.run, trial, self), trial.is_private)
                 self.outcomes[check.name] = outcome
                 if isinstance(outcome, Failed):
                     findings.append(with_page(outcome.finding, check.page))

@@ -8,6 +8,7 @@ import importlib
 from msgspec.structs import replace
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
+from weft.engine.checks.trial_pass import passes_for
 from weft.engine.facts import Facts
 from weft.engine.preflight.optimizer import monitored_metric
 from weft.engine.preflight.phases.checks import MICROBATCH_CHECKS, CheckRunner
@@ -31,7 +32,8 @@ def check_pattern(trial: TriedTask, runner: CheckRunner, facts: Facts) -> Facts:
     """Run the pattern's own preflight and checks, and add their findings to ``facts``."""
     pattern = trial.pattern
     if pattern.preflight:
-        facts = importlib.import_module(pattern.preflight).learn(pattern, trial, facts)
+        with passes_for("pattern"):
+            facts = importlib.import_module(pattern.preflight).learn(pattern, trial, facts)
     if pattern.workload.has_microbatches(facts):
         findings = runner.run(trial, MICROBATCH_CHECKS)
         facts = replace(facts, warnings=[*facts.warnings, *findings], about_microbatches=" ".join(findings))

@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from weft.engine.checks.trial_pass import trial_pass
 from weft.engine.facts import Facts, FederatedFacts, GlobalBatchFacts, OptimizerFacts
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.phases.assembly import param_facts
@@ -72,7 +73,7 @@ def measure_sizes(request: PreflightRequest, workspace: Workspace) -> Facts:
 def activation_bytes(task: Task, model: nn.Module, batch: Any) -> int:
     model.zero_grad()
     with Abridgement.of(model).saved_bytes() as saved:
-        loss = task.loss(model, batch)
+        loss = trial_pass(task, model, batch, undo=False)
     loss.backward()
     return saved.total
 

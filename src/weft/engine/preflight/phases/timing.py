@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from torch import nn
 
 from weft.codecs.spec import AUTO
+from weft.engine.checks.trial_pass import passes_for, trial_pass
 from weft.engine.facts import Facts
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.step_cost import measure_step_cost
@@ -26,6 +27,7 @@ class Seconds(NamedTuple):
     optimizer_s: float  # the optimizer's part of step_s
 
 
+@passes_for("timing")
 def add_timings(trial: TriedTask, stepper: TrialOptimizer, facts: Facts) -> Facts:
     """Add the timings that the run's plan depends on."""
     pattern = trial.pattern
@@ -57,11 +59,11 @@ def step_seconds(task: Task, model: nn.Module, batch: Any, stepper: TrialOptimiz
     begin = time.perf_counter()
     while len(timings) < MAX_REPEATS and time.perf_counter() - begin < REPEAT_S:
         model.zero_grad()
-        marks = [time.perf_counter()]
-        for work in (task.loss(model, batch).backward, stepper.step_again):
-            work()
-            marks.append(synchronized_time())
-        gradient_s = abridgement.time_ratio * microbatches * (marks[1] - marks[0])
-        optimizer_s = abridgement.trainable_ratio * (marks[2] - marks[1] + stepper.parts_s)
+        started = time.perf_counter()
+        trial_pass(task, model, batch, backward=True, undo=False)
+        computed = synchronized_time()
+        stepper.step_again()
+        gradient_s = abridgement.time_ratio * microbatches * (computed - started)
+        optimizer_s = abridgement.trainable_ratio * (synchronized_time() - computed + stepper.parts_s)
         timings.append(Seconds(gradient_s + optimizer_s, optimizer_s))
     return min(timings)

@@ -7,8 +7,8 @@ import warnings
 import numpy as np
 from torch import nn
 
+from weft.engine.checks.trial_pass import isolated, trial_pass
 from weft.engine.preflight.trial_batches import LoadBatch
-from weft.engine.side_effects import preserve_model_state
 from weft.task import Task
 
 SINGLE_EXAMPLE_ERROR = "more than 1 value per channel"  # in the message of batch normalization
@@ -17,8 +17,8 @@ SINGLE_EXAMPLE_ERROR = "more than 1 value per channel"  # in the message of batc
 def min_batch_size(task: Task, model: nn.Module, batch: LoadBatch) -> int:
     """Return 2 if the model's batch normalization fails on a single example, and otherwise 1."""
     try:
-        with preserve_model_state(model), warnings.catch_warnings(action="ignore"):
-            task.loss(model, batch(np.arange(1)))
+        with isolated(model), warnings.catch_warnings(action="ignore"):
+            trial_pass(task, model, batch(np.arange(1)), undo=False)
     except Exception as error:  # any other error may never occur in the run
         if SINGLE_EXAMPLE_ERROR in str(error):
             return 2

@@ -10,12 +10,12 @@ import torch
 from torch import Tensor, nn
 
 from weft.engine.attributes.attribute_state import Location
+from weft.engine.checks.trial_pass import trial_pass
 from weft.engine.inspection.object_parts import assign
-from weft.engine.inspection.rng_state import seed_everything
 from weft.engine.model.precision import full_precision
 from weft.engine.preflight.outcome import PASSED, TOO_FEW_EXAMPLES, Failed, Outcome
 from weft.engine.preflight.trial_batches import LoadBatch, spread_indices
-from weft.engine.side_effects import clone_if_tensor, preserve_attributes, preserve_model_state
+from weft.engine.side_effects import clone_if_tensor, preserve_attributes
 from weft.task import Task
 from weft.utils.name_lists import abbreviate_names
 
@@ -54,9 +54,7 @@ def batch_dependent_attributes(
         """Compute the loss of ``batch`` with the attributes set to ``values``. Return [loss, *new values]."""
         for place, value in zip(changed, values, strict=True):
             assign(place.holder, place.key, clone_if_tensor(value))
-        with preserve_model_state(model):
-            seed_everything(0)
-            loss = task.loss(model, batch)
+        loss = trial_pass(task, model, batch)
         return [loss.detach(), *(clone_if_tensor(place.value) for place in changed)]
 
     with preserve_attributes(changed) as initial:

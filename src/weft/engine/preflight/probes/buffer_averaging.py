@@ -10,12 +10,11 @@ import torch
 from torch import Tensor, nn
 
 from weft.data.partition import Indices
-from weft.engine.inspection.rng_state import seed_everything
+from weft.engine.checks.trial_pass import isolated, trial_pass
 from weft.engine.model.precision import full_precision
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.outcome import PASSED, TOO_FEW_EXAMPLES, Failed, Inconclusive, Outcome
 from weft.engine.preflight.trial_batches import MAX_PROBE, LoadBatch, spread_indices
-from weft.engine.side_effects import preserve_model_state
 from weft.task import Task
 from weft.utils.name_lists import abbreviate_names
 
@@ -113,10 +112,9 @@ def buffers_after(
     *parts: Indices,
     seed: int = 0,
 ) -> dict[str, Tensor]:
-    with preserve_model_state(model):
-        seed_everything(seed)
+    with isolated(model, seed):
         for indices in parts:
-            task.loss(model, batch(indices))
+            trial_pass(task, model, batch(indices), undo=False)
         return {n: b.detach().clone() for n, b in model.named_buffers() if n in names}
 
 

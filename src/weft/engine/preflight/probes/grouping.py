@@ -21,6 +21,7 @@ from weft.data.partition import DIVIDED
 from weft.data.partition import parse as parse_partitioner
 from weft.engine.checks.grouped_loss import Examples
 from weft.engine.checks.split_loss import DTYPES, FloatDtypes
+from weft.engine.checks.trial_pass import isolated, passes_for, trial_pass
 from weft.engine.facts import Facts, GroupingFacts
 from weft.engine.feed.batches import BatchLoader
 from weft.engine.feed.loading.grouper import lengths_of
@@ -31,7 +32,6 @@ from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.data import Data
 from weft.engine.preflight.outcome import RANDOM_COLLATE, RANDOM_LOSS
 from weft.engine.preflight.trial_batches import probe_source, spread_indices
-from weft.engine.side_effects import preserve_model_state
 from weft.errors import Incompatible
 from weft.task import Task
 from weft.utils.manual_pages import with_page
@@ -137,7 +137,7 @@ class GroupingProbe:
                 f"{self.name}.{HOOK} would change the result, because {why}. Remove {HOOK}, or make each example's "
                 "loss independent of the others."
             )
-        with preserve_model_state(self.model), without_compilation():
+        with isolated(self.model), passes_for(Check.GROUPED_LOSS), without_compilation():
             grouping = self._check_loss(facts, replace(self.grouping, why_local=self._why_local(facts)))
 
         noun = "micro-batch" if grouping.typical_count == 1 else "micro-batches"
@@ -177,11 +177,10 @@ class GroupingProbe:
         batch = self.sample.batch([int(np.argsort(self.lengths)[len(self.lengths) // 4])])
         dtypes = FloatDtypes()
         gradients = AutogradCalls()
-        model.zero_grad()
         generators = random_state(model.parameters())
         try:
             with full_precision(), dtypes, gradients:
-                self.task.loss(model, batch)
+                trial_pass(self.task, model, batch, undo=False)
         except Exception as error:
             raise Incompatible(
                 f"{self.name}.loss fails on a single short example ({type(error).__name__}: {one_line(error)}), which "

@@ -13,13 +13,13 @@ from torch import nn
 
 from weft.data.partition import Indices
 from weft.engine.attributes.attribute_state import AttributeState
+from weft.engine.checks.trial_pass import isolated, trial_pass
 from weft.engine.feed.batches import count_examples
 from weft.engine.inspection.fingerprints import sample_of
 from weft.engine.inspection.rng_state import preserve_cpu_rng, seed_everything
 from weft.engine.model.batch_placement import tensors_in
 from weft.engine.model.precision import full_precision
 from weft.engine.preflight.trial_batches import LoadBatch, ProbeLoader, spread_indices
-from weft.engine.side_effects import preserve_model_state
 from weft.task import Task
 
 ROUNDING_EPS = 100  # the tolerance, in machine epsilons
@@ -59,7 +59,7 @@ def carried_data(task: Task, build: Callable[[], nn.Module], load: LoadBatch, ex
             batch = load(indices)
             seed_everything(0)
             attributes = AttributeState(task, model)
-            task.loss(model, batch)
+            trial_pass(task, model, batch, undo=False)
             return attributes.changed_values()
 
     with preserve_cpu_rng():
@@ -85,7 +85,7 @@ def mixes_examples(task: Task, model: nn.Module, load: ProbeLoader, examples: in
     for seed in range(4):  # an augmentation may apply to some batches only
         sums = []
         draws = []
-        with preserve_model_state(model):
+        with isolated(model, seed):
             for indices in quartet:
                 load(indices)  # fetch the examples before seeding
                 load.seed(seed)
@@ -97,7 +97,7 @@ def mixes_examples(task: Task, model: nn.Module, load: ProbeLoader, examples: in
                 if draws[-1] != draws[0] or sample_of(batch) != expected:
                     return False  # the batches do not get the same random numbers
                 seed_everything(seed)
-                loss = task.loss(model, batch).detach()
+                loss = trial_pass(task, model, batch, undo=False).detach()
                 # The loss may be a mean over the examples, or over the targets that were masked.
                 counts = [
                     count_examples(task, batch),

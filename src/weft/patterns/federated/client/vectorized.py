@@ -20,6 +20,7 @@ from torch.utils._pytree import tree_flatten, tree_unflatten
 
 from weft.data.partition import Indices
 from weft.engine.attributes.attribute_state import AttributeState
+from weft.engine.checks.trial_pass import trial_pass
 from weft.engine.feed.batches import count_examples
 from weft.engine.feed.data_feed import report_once
 from weft.engine.model.memory_layout import in_layout_of
@@ -143,7 +144,7 @@ def why_not_vectorizable(task: Task, model: nn.Module, batch: Callable[[int], An
             probe = [leaf[first : first + PROBE_BATCH_SIZE] for leaf in leaves]
             before = AttributeState(task, model)
             with TaskLog().recording(1.0) as log:
-                loss = task.loss(model, tree_unflatten(probe, spec))
+                loss = trial_pass(task, model, tree_unflatten(probe, spec), undo=False)
             given: Sequence[Tensor | None] = torch.autograd.grad(loss, list(params.values()), allow_unused=True)
             if changed := before.changed():
                 return f"the task's loss modifies state ({changed[0]})"

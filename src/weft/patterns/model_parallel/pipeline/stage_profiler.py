@@ -6,12 +6,14 @@ import statistics
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
+from functools import partial
 from typing import Any, TypeVar
 
 import torch
 from msgspec.structs import replace
 from torch import Tensor, nn
 
+from weft.engine.checks.trial_pass import trial_pass
 from weft.engine.facts import ItemFact
 from weft.engine.model.activation_memory import SavedBytes
 from weft.engine.preflight.abridgement import Abridgement
@@ -181,10 +183,11 @@ class TimedPass:
         begun: dict[int, float] = {}
         staged.on_item = lambda item: begun.update({item: synchronized_time()})
         saved = SavedBytes(staged.model)
+        loss = partial(trial_pass, staged.task, staged.model, batch, undo=False)
         received = None
         for k in range(staged.num_items):
             with saved if count else nullcontext():
-                result = staged.run(lambda: staged.task.loss(staged.model, batch), range(k, k + 1), received)
+                result = staged.run(loss, range(k, k + 1), received)
             self.forward_s[k] = synchronized_time() - begun[k]
             self.saved[k] = saved.total - sum(self.saved)
             self.inputs.append(needing_gradients(received))

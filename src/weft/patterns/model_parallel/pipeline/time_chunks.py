@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from torch import Tensor, nn
 from torch.utils._pytree import tree_map_only
 
+from weft.engine.checks.trial_pass import trial_pass
 from weft.engine.facts import PipelineFacts
 from weft.engine.model.deferred_init import tensors_of
 from weft.engine.model.precision import full_precision
@@ -281,7 +282,7 @@ def dry_run(staged: StagedModel, batch: Any, recurrent_blocks: Sequence[int], ch
 
     def code() -> Any:
         torch.manual_seed(0)
-        return staged.task.loss(staged.model, batch)
+        return trial_pass(staged.task, staged.model, batch, undo=False)
 
     lengths: list[int] = []
 

@@ -18,6 +18,7 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_flatten
 
 from weft.comm.process_group_backend import process_groups
+from weft.engine.checks.trial_pass import trial_pass
 from weft.engine.evaluation.metrics import evaluating
 from weft.engine.facts import TensorFacts
 from weft.engine.model.activation_memory import SavedBytes
@@ -172,7 +173,7 @@ class TensorParallelTrial:
             with ExitStack() as inside:
                 for each in watchers:
                     inside.enter_context(each)
-                loss = self.task.loss(self.model, batch)
+                loss = trial_pass(self.task, self.model, batch, undo=False)
             loss = loss.full_tensor() if isinstance(loss, DTensor) else loss
             if loss.dim():
                 raise CommError(

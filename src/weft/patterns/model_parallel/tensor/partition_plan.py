@@ -19,6 +19,7 @@ import torch
 from msgspec.structs import replace
 from torch import nn
 
+from weft.engine.checks.trial_pass import trial_pass
 from weft.engine.facts import TensorFacts
 from weft.engine.model.blocks import find_blocks, kind_of
 from weft.engine.preflight.abridgement import Abridgement
@@ -103,7 +104,7 @@ class Planner:
 
     def __init__(self, task: Task, model: nn.Module, batch: Any, degree: int, held_out: Sequence[Any]) -> None:
         before = {n: b.clone() for n, b in model.named_buffers()}
-        self.trace = WeightTrace(model, partial(task.loss, model, batch))
+        self.trace = WeightTrace(model, partial(trial_pass, task, model, batch, undo=False))
         running = [n for n, b in model.named_buffers() if not b.equal(before[n])]
         self._dry_run = partial(dry_run, task, model, batch, running=running, held_out=held_out)
         self.task_name = type(task).__name__
