@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, ClassVar, Literal
+from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 from weft.comm.link import WORLD
 from weft.engine.aspects import (
@@ -17,6 +17,7 @@ from weft.engine.aspects import (
     Recovery,
     Workload,
 )
+from weft.engine.common_options import COMMON_OPTION_NAMES, CommonOptions
 from weft.engine.facts import Facts
 from weft.engine.step_options import STEP_OPTION_NAMES, StepOptions
 from weft.internals.feature import Feature
@@ -120,8 +121,12 @@ class Pattern(ABC):
     @property
     def step_options(self) -> StepOptions:
         """The options of a training step, with defaults for those that this pattern does not declare."""
-        declared = {name: getattr(self, name) for name in STEP_OPTION_NAMES if hasattr(self, name)}
-        return StepOptions(**declared)
+        return StepOptions(**declared_options(self, STEP_OPTION_NAMES))
+
+    @property
+    def common_options(self) -> CommonOptions:
+        """The other options that several patterns share, with defaults for those that this one does not declare."""
+        return CommonOptions(**declared_options(self, COMMON_OPTION_NAMES))
 
     @abstractmethod
     def roles(self, workers: int) -> tuple[Role, ...]:
@@ -197,6 +202,10 @@ class Pattern(ABC):
     @property
     def placement(self) -> Placement[Pattern]:
         return Placement(self)
+
+
+def declared_options(pattern: Pattern, names: Iterable[str]) -> dict[str, Any]:
+    return {name: getattr(pattern, name) for name in names if hasattr(pattern, name)}
 
 
 def describe_failure(pattern: Pattern, workers: int) -> str:

@@ -394,7 +394,7 @@ def _at_least(name: str, value: int, minimum: int) -> None:
 
 
 def check_copyable(config: Config) -> None:
-    if getattr(registry.build(config.pattern, config.pattern_options), "privacy", None):
+    if registry.build(config.pattern, config.pattern_options).common_options.privacy:
         raise Incompatible(
             "--checkpoint-copy and --run-dir URL are not supported under differential privacy, because a run resumed "
             "from the copy would not know how much of the budget has been spent since. Use only a local run folder."

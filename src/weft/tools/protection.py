@@ -7,4 +7,6 @@ from weft.engine.pattern import Pattern
 
 def strongest_protection(*patterns: Pattern) -> str:
     """Return "privacy" if one of the patterns has that option on, or else "secure" if one has that, or else ""."""
-    return next((name for name in ("privacy", "secure") for each in patterns if getattr(each, name, None)), "")
+    if any(each.common_options.privacy for each in patterns):
+        return "privacy"
+    return "secure" if any(each.common_options.secure for each in patterns) else ""

@@ -61,7 +61,7 @@ def needs_its_workers(pattern: Pattern, config: Config) -> bool:
     faults and the equivalence check.
     """
     has_own_data = pattern.workload.is_federated or config.partition != "shuffle"
-    outvotes = getattr(getattr(pattern, "combine", None), "robust", False)
+    outvotes = pattern.common_options.aggregates_robustly
     is_tested = config.attackers or config.faults or config.check_equivalence
     return bool(has_own_data or config.max_workers or config.min_workers > 1 or outvotes or is_tested)
 

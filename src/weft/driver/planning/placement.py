@@ -36,7 +36,7 @@ def place_processes(config: Config, session: Session) -> tuple[list[str], list[s
     names, warnings = session.place(workers.count, sum(role.count for role in others), max(r.replicas for r in roles))
     session.host_names = names
     needs_folder = "--check-equivalence" if config.check_equivalence else "Differential privacy"
-    if (config.check_equivalence or getattr(pattern, "privacy", None)) and not session.is_first_worker_here:
+    if (config.check_equivalence or pattern.common_options.privacy) and not session.is_first_worker_here:
         raise Incompatible(
             f"{needs_folder} needs the first worker to use the run folder, but that worker would run on {names[0]}. "
             "Start the command on that host."

@@ -70,7 +70,7 @@ class BackgroundSaver(contextlib.ExitStack):
             if (saving.is_adaptive and saving.in_memory) or not session.is_local:
                 self.snapshots.start_keepers()
             # A copy of a private run would not know the budget that is spent later.
-            if not (session.is_local or folder.claims or getattr(prepared.pattern, "privacy", None)):
+            if not (session.is_local or folder.claims or prepared.pattern.common_options.privacy):
                 self._add_host_copy(HostCopy(self.snapshots), after_trackers)
         for claim in folder.claims:
             self._copiers.append(Copier(BucketCopy(folder, claim, config.keep, self.snapshots), log))

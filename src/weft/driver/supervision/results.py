@@ -58,7 +58,7 @@ def bottleneck_of(prepared: Prepared, totals: RunTotals) -> str:
         servers=sum(role.count for role in prepared.pattern.roles(config.workers) if role.name != "worker"),
         batch=config.batch,
         pattern=prepared.pattern.name,
-        patterns=() if getattr(prepared.pattern, "protection", "") else registry.PATTERNS,  # no other one has privacy
+        patterns=() if prepared.pattern.common_options.protection else registry.PATTERNS,  # no other one has privacy
         balance=config.balance,
         can_balance=prepared.pattern.capabilities.supports_balancing and not parse_partitioner(config.partition).fixed,
         can_use_loaders=not (prepared.facts.loading.why_in_worker or why_no_loaders(config, prepared.pattern)),

@@ -45,7 +45,7 @@ def needs_exact_weights(ctx: Context) -> bool:
     if any(p.trainable and p.dtype == "float16" for p in ctx.facts.params):
         return True
     has_own_count = isinstance(ctx.task, Task) and type(ctx.task).num_examples is not Task.num_examples
-    return has_own_count and (ctx.pattern.step_options.scales_loss or getattr(ctx.pattern, "compress", None) == "fp16")
+    return has_own_count and (ctx.pattern.step_options.scales_loss or ctx.pattern.common_options.compress == "fp16")
 
 
 class WorkerModel:

@@ -31,7 +31,7 @@ class Seconds(NamedTuple):
 def add_timings(trial: TriedTask, stepper: TrialOptimizer, facts: Facts) -> Facts:
     """Add the timings that the run's plan depends on."""
     pattern = trial.pattern
-    if pattern.capabilities.splits_model or pattern.resolver.needs_speed or getattr(pattern, "compress", None) == AUTO:
+    if pattern.capabilities.splits_model or pattern.resolver.needs_speed or pattern.common_options.compress == AUTO:
         seconds = step_seconds(trial.task, trial.model, trial.batch, stepper, trial.local_batch / trial.microbatch)
         facts = replace(facts, step_s=seconds.step_s, optimizer_s=seconds.optimizer_s)
     if trial.batches.data.first is None:  # the time to read a stream cannot be measured here

@@ -51,9 +51,9 @@ def why_no_global_batch(pattern: Pattern, config: Config) -> str:
         return ""
     if not pattern.capabilities.is_synchronous:
         return f"the workers of pattern {pattern.name!r} compute independently"
-    if getattr(pattern, "pipeline", 1) > 1:
+    if pattern.common_options.pipeline > 1:
         return "the replicas of a pipeline compute independently"
-    if config.attackers or getattr(getattr(pattern, "combine", None), "robust", False):
+    if config.attackers or pattern.common_options.aggregates_robustly:
         return "robust aggregation needs gradients that no other worker has influenced"
     return ""
 

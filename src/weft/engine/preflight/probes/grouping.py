@@ -160,7 +160,7 @@ class GroupingProbe:
         config = self.config
         if not self.pattern.capabilities.is_synchronous:
             return "they train separate replicas"
-        if config.attackers or getattr(getattr(self.pattern, "combine", None), "robust", False):
+        if config.attackers or self.pattern.common_options.aggregates_robustly:
             return "robust aggregation compares their gradients"
         if "training" in facts.indexes or config.partition == DIVIDED or parse_partitioner(config.partition).fixed:
             return "each reads only its own shards"
