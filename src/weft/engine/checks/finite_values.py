@@ -30,6 +30,13 @@ MESSAGES = (
 )
 
 
+def make_finite_check(replica: WorkerModel, data: TrainingData) -> FiniteCheck | None:
+    """Return the check for the exchange of ``replica``, or None if the run would not replay a bad step."""
+    ctx = replica.ctx
+    is_watched = ctx.watch is not None  # a watcher reports bad gradients itself
+    return FiniteCheck(replica, data) if ctx.pattern.recovery.replays_bad_steps and not is_watched else None
+
+
 class FiniteCheck:
     """Finds the step and the ranks at which training first became non-finite.
 

@@ -167,7 +167,7 @@ class Exchange(ABC):  # noqa: B024  (a pattern overrides what it needs; doing no
     snapshot: bool = False
     #: The ranks that write local state to a checkpoint, in addition to the common state that rank 0 writes.
     writers: Sequence[int] = ()
-    #: The loop's ``FiniteCheck``, if the pattern replays bad steps.
+    #: The result of ``make_finite_check``, if the pattern replays bad steps. The loop verifies it before each save.
     finite_check: Any = None
 
     def agree(self, flags: Sequence[float]) -> None:

@@ -53,7 +53,6 @@ class ForwardBackward:
     hides_draws = False
     #: Whether gradients stay on this worker until they are accumulated, so that hooks on the parameters can scale them.
     has_local_gradients = True
-    data: TrainingData  # the replica sets it later, because it checks the model before it opens the data
 
     def __init__(self, worker: WorkerModel, precision: Precision) -> None:
         self.worker = worker
@@ -61,27 +60,28 @@ class ForwardBackward:
         self.precision = precision
         self.needs_exact_weights = needs_exact_weights(worker.ctx)
 
-    def run(self, indices: Indices) -> LocalLoss:
+    def run(self, data: TrainingData, indices: Indices) -> LocalLoss:
         """Run forward and backward on each micro-batch, and accumulate the gradients.
 
         They are scaled so that summing them over the ranks gives a mean.
 
         Args:
+            data: Divides the local batch into micro-batches, and loads them.
             indices: The dataset indices of this rank's local batch.
         """
         worker = self.worker
         timer = worker.timer
         group = worker.batch_group
-        microbatches = self.data.microbatches(indices)
-        loaded = self.load_all(microbatches) if self.needs_exact_weights else []
+        microbatches = data.microbatches(indices)
+        loaded = self.load_all(data, microbatches) if self.needs_exact_weights else []
         last, fraction = self._plan_last_backward(microbatches, loaded)
 
         losses: list[PendingLoss] = []
         batch = None
         for number, microbatch in enumerate(microbatches):
             with timer.phase("data"):
-                batch, weight = loaded[number] if loaded else self.data.load(microbatch)
-            if not weight and not self.data.needs_filler:
+                batch, weight = loaded[number] if loaded else data.load(microbatch)
+            if not weight and not data.needs_filler:
                 continue
             has_rows = bool(len(microbatch) if group.communicates else weight)
 
@@ -99,7 +99,7 @@ class ForwardBackward:
         if self.has_local_gradients and not len(indices):
             worker.model.zero_grad()
         self.check_overflow()
-        return self._read_losses(losses, microbatches, latest_batch=batch)
+        return self._read_losses(data, losses, microbatches, latest_batch=batch)
 
     def _plan_last_backward(
         self, microbatches: Sequence[Indices], loaded: Sequence[tuple[Any, float]]
@@ -135,7 +135,9 @@ class ForwardBackward:
         else:
             zero_nan_gradients(loss)
 
-    def _read_losses(self, losses: list[PendingLoss], microbatches: Sequence[Indices], latest_batch: Any) -> LocalLoss:
+    def _read_losses(
+        self, data: TrainingData, losses: list[PendingLoss], microbatches: Sequence[Indices], latest_batch: Any
+    ) -> LocalLoss:
         """Sum the losses, and check the inputs of any that is not finite. This waits for a GPU, so it comes last."""
         self.worker.timer.wait()
         total = 0.0
@@ -147,10 +149,10 @@ class ForwardBackward:
             if math.isfinite(value):
                 continue
             if microbatch is microbatches[-1]:
-                self.check_inputs(value, latest_batch)
+                self.check_inputs(data, value, latest_batch)
             else:
-                reloaded, _ = self.data.load(microbatch)
-                self.check_inputs(value, reloaded)
+                reloaded, _ = data.load(microbatch)
+                self.check_inputs(data, value, reloaded)
         return LocalLoss(total, total_weight)
 
     def backward(self, loss: Tensor, scale: float, is_final: bool) -> None:
@@ -173,10 +175,10 @@ class ForwardBackward:
         worker.timer.wait()
         worker.scaler.agree(largest.item())
 
-    def load_all(self, microbatches: Sequence[Indices]) -> list[tuple[Any, float]]:
+    def load_all(self, data: TrainingData, microbatches: Sequence[Indices]) -> list[tuple[Any, float]]:
         """Return each micro-batch with its weight, and agree on the step's total weight if that is needed."""
         with self.worker.timer.phase("data"):
-            loaded = [self.data.load(microbatch) for microbatch in microbatches]
+            loaded = [data.load(microbatch) for microbatch in microbatches]
         if self.needs_exact_weights:
             self.worker.agree_on_weight(sum(weight for _, weight in loaded))
         return loaded
@@ -233,17 +235,17 @@ class ForwardBackward:
         with discard_writes([slot for slot in worker.buffers.running_places if id(slot[0]) not in synchronized]):
             return self.loss(batch)
 
-    def check_inputs(self, loss: float, batch: Any) -> None:
+    def check_inputs(self, data: TrainingData, loss: float, batch: Any) -> None:
         """Raise DataError if a non-finite loss comes from NaN in the latest batch and not from the parameters."""
         if self.worker.non_finite_parameters():
             return
-        problem = self.data.feed.missing(batch)
+        problem = data.feed.missing(batch)
         if not problem:
             return
         ctx = self.worker.ctx
         step = self.worker.step + 1
         if ctx.pattern.recovery.skips_bad_steps:
-            problem += f"\nRank {ctx.rank} had the training examples {self.data.indices.tolist()}."
+            problem += f"\nRank {ctx.rank} had the training examples {data.indices.tolist()}."
         raise DataError(f"The loss is {loss} at step {step}: {problem}").at_bad_step(step, ctx.rank)
 
 

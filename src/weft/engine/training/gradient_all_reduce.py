@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -21,7 +21,7 @@ from weft.comm.float16 import sum_dtype
 from weft.comm.link import Link, all_gather_object
 from weft.config import COMMON_PART
 from weft.engine.aspects import NUM_COLUMNS, tail_numel
-from weft.engine.checks.finite_values import CODEC_ADVICE, GRADIENT_ADVICE, LOSS, MESSAGES
+from weft.engine.checks.finite_values import CODEC_ADVICE, GRADIENT_ADVICE, LOSS, MESSAGES, FiniteCheck
 from weft.engine.gradients.flat_buffers import Buckets, FlatBuffers, flat_buffer, local_tensors
 from weft.engine.model.running_buffers import fill_lowest
 from weft.engine.step.exchange import Exchange, WorkerModel, request_flags
@@ -131,6 +131,17 @@ def zero_weight_error(weight: float, when: str) -> TaskError:
     )
 
 
+class StepChecks(NamedTuple):
+    """The checks that a ``GradientAllReduce`` runs during training."""
+
+    finite: FiniteCheck | None = None  # if the run replays bad steps
+    divergence: DivergenceCheck | None = None  # if all ranks should make identical updates
+    comparison: ReplicaComparison | None = None  # if all ranks should have the same model
+
+
+NO_CHECKS = StepChecks()
+
+
 class GradientAllReduce(Exchange):
     """An exchange that replaces each rank's gradients with their weighted mean over all ranks of ``link``.
 
@@ -140,7 +151,12 @@ class GradientAllReduce(Exchange):
     buckets: Buckets = ()
 
     def __init__(
-        self, replica: WorkerModel, link: Link, ranks: Sequence[int] | None = None, compress: str = NONE
+        self,
+        replica: WorkerModel,
+        link: Link,
+        ranks: Sequence[int] | None = None,
+        compress: str = NONE,
+        checks: StepChecks = NO_CHECKS,
     ) -> None:
         self.replica = replica
         self.link = link
@@ -150,8 +166,9 @@ class GradientAllReduce(Exchange):
         self.compress = compress
         self.took_momentum = False
         self._gradient_hooks: list[RemovableHandle] = []
-        self.divergence_check: DivergenceCheck | None = None  # set if all ranks should make identical updates
-        self.comparison: ReplicaComparison | None = None  # set if all ranks should have the same model
+        self.finite_check = checks.finite
+        self.divergence_check = checks.divergence
+        self.comparison = checks.comparison
         #: Whether NCCL sums the gradients where they are, without the host waiting for it.
         self.is_on_stream = link.queue is not None and compress == NONE and isinstance(replica, Replica)
         replica.averaging_link = link

@@ -16,7 +16,6 @@ from typing import Any
 
 from weft.comm.link import WORLD
 from weft.config import COMMON_PART, part_of
-from weft.engine.checks.finite_values import FiniteCheck
 from weft.engine.checks.witness import recording_witness, verify_witness
 from weft.engine.context import Context, SafePoint, StepReport
 from weft.engine.optimizers.metric_schedule import step_on_scores
@@ -64,8 +63,6 @@ def train(ctx: Context) -> Iterator[SafePoint]:
 
 def run(ctx: Context, replica: Replica, exchange: Exchange) -> Iterator[SafePoint]:
     """Train from the replica's current step to the end, and yield a safe point after each update."""
-    if ctx.pattern.recovery.replays_bad_steps and ctx.watch is None:  # a watcher reports bad gradients itself
-        exchange.finite_check = FiniteCheck(replica, replica.data)
     safe_points = SafePoints(ctx, replica, exchange)
     memory = MemoryMeter(ctx, replica.memory, replica.step)
     first_step = replica.step + 1

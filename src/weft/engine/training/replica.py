@@ -150,7 +150,6 @@ class Replica(WorkerModel):
             if self.passes.has_local_gradients and not ctx.facts.grouping.computes_gradients:
                 self._tables = large_tables(self.model)
         self.data = data_class(self, training_set, relabel, accumulate, self.computes_jointly or is_joint)
-        self.passes.data = self.data
         if ctx.pattern.capabilities.saves_attributes:  # after train_sampler, which may set attributes
             attributes = AttributeState(
                 task, self.model, self.optimizer, scheduler_of(self.schedule), self.hooks.has_state
@@ -246,7 +245,7 @@ class Replica(WorkerModel):
         if isinstance(self.data, GroupedTrainingData):
             recheck_loss(self.passes, self.data, self.datasets)
         with adding_rows(self._tables) if self._tables else nullcontext():
-            loss = self.passes.run(draw.indices)
+            loss = self.passes.run(self.data, draw.indices)
         self.check_task_writes()
         update = Update({}, loss.weight, self.step, self.ctx.rank)
         self._local_update = collect_gradients(self.params, self.sparse, update)

@@ -28,7 +28,7 @@ from weft.engine.gradients.collected_gradients import collect_gradients
 from weft.engine.gradients.flat_buffers import FlatBuffers, largest_magnitude, register_gradient_hook
 from weft.engine.step.exchange import WorkerModel
 from weft.engine.training.compressed_buffers import CompressedBuffers, send_payloads
-from weft.engine.training.gradient_all_reduce import GradientAllReduce
+from weft.engine.training.gradient_all_reduce import NO_CHECKS, GradientAllReduce, StepChecks
 from weft.engine.training.replica import Replica
 from weft.engine.update import Update
 from weft.errors import TaskError
@@ -170,10 +170,10 @@ class OverlappedAllReduce(GradientAllReduce):
 
     flat: FlatBuffers
 
-    def __init__(self, replica: WorkerModel, link: Link, compress: str = NONE) -> None:
+    def __init__(self, replica: WorkerModel, link: Link, compress: str = NONE, checks: StepChecks = NO_CHECKS) -> None:
         dense = {n: p for n, p in replica.params.items() if n not in replica.sparse}
         self.buckets = assign_buckets(dense, replica.ctx.facts, replica.ctx.config, compress)
-        super().__init__(replica, link, compress=compress)
+        super().__init__(replica, link, compress=compress, checks=checks)
         self.sender = BucketSender(self.flat, replica, link)
         self.sender.measures_buckets = self.is_on_stream and not replica.scaler.enabled
         replica.before_last_backward = self.sender.watch

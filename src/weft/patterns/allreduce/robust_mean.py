@@ -21,7 +21,7 @@ from weft.engine.context import Resume
 from weft.engine.gradients.byzantine import ByzantineWorkers, flattened, unflatten_into
 from weft.engine.gradients.flat_buffers import FlatBuffers
 from weft.engine.training.compressed_buffers import STATE, extract_velocity, take_momentum
-from weft.engine.training.gradient_all_reduce import GradientAllReduce
+from weft.engine.training.gradient_all_reduce import GradientAllReduce, StepChecks
 from weft.engine.training.replica import Replica
 from weft.errors import TaskError
 
@@ -32,10 +32,10 @@ class RobustMean(GradientAllReduce):
     All workers have equal weight, because a Byzantine worker could overstate its number of examples.
     """
 
-    def __init__(self, replica: Replica, link: Link, combine: Combine) -> None:
+    def __init__(self, replica: Replica, link: Link, combine: Combine, checks: StepChecks) -> None:
         self.combine = combine
         self.attackers = ByzantineWorkers.among_workers(replica.ctx.config)
-        super().__init__(replica, link)
+        super().__init__(replica, link, checks=checks)
         if combine.robust:
             self.writers = range(link.world)
 

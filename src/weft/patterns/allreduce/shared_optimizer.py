@@ -24,7 +24,7 @@ from weft.comm.link import Link, all_gather_object
 from weft.engine.gradients.flat_buffers import FlatBuffers, flat_buffer, movable, owns_storage
 from weft.engine.optimizers.elementwise_optimizers import ELEMENTWISE, has_hooks, is_per_element
 from weft.engine.optimizers.optimizer_state import LARGE, describe_state, optimizer_state_by_name, scalar
-from weft.engine.training.gradient_all_reduce import GradientAllReduce
+from weft.engine.training.gradient_all_reduce import GradientAllReduce, StepChecks
 from weft.engine.training.replica import Replica
 from weft.engine.update import ClipNorm, Dense, Entry, Update, norm
 from weft.errors import TaskError
@@ -178,8 +178,8 @@ class SharedStepAllReduce(GradientAllReduce):
 
     replica: Replica
 
-    def __init__(self, replica: Replica, link: Link) -> None:
-        super().__init__(replica, link)
+    def __init__(self, replica: Replica, link: Link, checks: StepChecks) -> None:
+        super().__init__(replica, link, checks=checks)
         names = {id(p): n for n, p in replica.params.items()}
         optimizer = replica.optimizer
         self.slices = self.flat.slices

@@ -6,9 +6,10 @@ from typing import Any
 
 from weft.engine.checks.divergence import DivergenceCheck
 from weft.engine.checks.equal_replicas import ReplicaComparison
+from weft.engine.checks.finite_values import make_finite_check
 from weft.engine.context import Context
 from weft.engine.step.exchange import Exchange
-from weft.engine.training.gradient_all_reduce import GradientAllReduce
+from weft.engine.training.gradient_all_reduce import GradientAllReduce, StepChecks
 from weft.engine.training.replica import Replica
 from weft.engine.update import gradient_transforms
 from weft.patterns.allreduce.bucketed_overlap import OverlappedAllReduce
@@ -67,18 +68,18 @@ def make_exchange(replica: Replica, pattern: AllReduce) -> Exchange:
     config = replica.ctx.config
     link = replica.link
 
-    exchange: GradientAllReduce
-    if needs_robust_mean(replica.ctx, pattern):
-        exchange = RobustMean(replica, link, pattern.combine)
-    elif not pattern.why_not_shared(facts, link.world, link.transport):
-        exchange = SharedStepAllReduce(replica, link)
-    elif not pattern.why_not_overlapped(facts, config, link.transport):
-        exchange = OverlappedAllReduce(replica, link, pattern.compress)
-    else:
-        exchange = GradientAllReduce(replica, link, compress=pattern.compress)
+    is_robust = needs_robust_mean(replica.ctx, pattern)
+    shares_step = not is_robust and not pattern.why_not_shared(facts, link.world, link.transport)
+    checks = StepChecks(
+        finite=make_finite_check(replica, replica.data),
+        divergence=DivergenceCheck(replica, has_copy=not shares_step),  # a shared step also shares the parameters
+        comparison=ReplicaComparison(replica),
+    )
 
-    # Workers that share the optimizer step also share one copy of the parameters.
-    has_copy = not isinstance(exchange, SharedStepAllReduce)
-    exchange.divergence_check = DivergenceCheck(replica, has_copy=has_copy)
-    exchange.comparison = ReplicaComparison(replica)
-    return exchange
+    if is_robust:
+        return RobustMean(replica, link, pattern.combine, checks)
+    if shares_step:
+        return SharedStepAllReduce(replica, link, checks)
+    if not pattern.why_not_overlapped(facts, config, link.transport):
+        return OverlappedAllReduce(replica, link, pattern.compress, checks)
+    return GradientAllReduce(replica, link, compress=pattern.compress, checks=checks)

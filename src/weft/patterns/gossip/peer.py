@@ -14,6 +14,7 @@ from weft.engine.evaluation.pictures import emit_picture, has_picture
 from weft.engine.evaluation.validation import Validation
 from weft.engine.step.exchange import WorkerModel
 from weft.engine.step.forward_backward import ForwardBackward, LocalLoss, Precision
+from weft.engine.step.training_data import TrainingData
 from weft.engine.training.replica import Replica
 from weft.engine.update import Update
 
@@ -72,10 +73,10 @@ class PeerModel(WorkerModel):
 class PeerPasses(ForwardBackward):
     worker: PeerModel
 
-    def run(self, indices: Indices) -> LocalLoss:
+    def run(self, data: TrainingData, indices: Indices) -> LocalLoss:
         if self.worker.is_skipping:
             return LocalLoss(0.0, 0.0)
-        return super().run(indices)
+        return super().run(data, indices)
 
 
 class PeerValidation(Validation):

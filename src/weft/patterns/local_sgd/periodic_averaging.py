@@ -10,6 +10,7 @@ from weft.comm.float16 import widened
 from weft.comm.link import SoloLink
 from weft.config import COMMON_PART, part_of
 from weft.engine.aspects import LOCAL, OUTER_MOMENTUM
+from weft.engine.checks.finite_values import FiniteCheck
 from weft.engine.gradients.flat_buffers import FlatBuffers
 from weft.engine.optimizers.optimizer_state import load_optimizer_state_by_name
 from weft.engine.step.exchange import PeriodicExchange, WorkerModel, request_flags
@@ -37,11 +38,12 @@ class PeriodicAveraging(PeriodicExchange):
 
     is_global = True
 
-    def __init__(self, replica: WorkerModel, pattern: LocalSGD) -> None:
+    def __init__(self, replica: WorkerModel, pattern: LocalSGD, finite_check: FiniteCheck | None = None) -> None:
         ctx = replica.ctx
         assert pattern.every != "auto"
         self.outer = outer = pattern.outer
         self.replica = replica
+        self.finite_check = finite_check
         self.every = pattern.every
         self.start = pattern.local_start_step(ctx.facts)
         self.island_size = island_size = pattern.island

@@ -14,6 +14,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from weft.engine.aspects import LOCAL, OUTER_MOMENTUM
+from weft.engine.checks.finite_values import make_finite_check
 from weft.engine.context import Context, Resume
 from weft.engine.step.exchange import SNAPSHOT, STOP, Exchange
 from weft.engine.training.compressed_buffers import CompressedBuffers
@@ -37,7 +38,8 @@ def make_replica(ctx: Context, pattern: LocalSGD) -> SplitReplica:
 
 
 def make_exchange(replica: SplitReplica, pattern: LocalSGD) -> Exchange:
-    return (ShardedStreaming if pattern.is_streaming else ShardedAveraging)(replica, pattern)
+    exchange_class = ShardedStreaming if pattern.is_streaming else ShardedAveraging
+    return exchange_class(replica, pattern, make_finite_check(replica, replica.data))
 
 
 class IslandModelState(SplitModelState):

@@ -23,6 +23,7 @@ from torch import Tensor
 from weft.comm.grace_period import GRACE
 from weft.comm.trace_spans import SECOND_THREAD
 from weft.engine.aspects import LOCAL, OUTER_MOMENTUM
+from weft.engine.checks.finite_values import FiniteCheck
 from weft.engine.context import Resume
 from weft.engine.step.exchange import WorkerModel
 from weft.engine.training.compressed_buffers import CompressedBuffers
@@ -41,9 +42,9 @@ class StreamingAveraging(PeriodicAveraging):
     each worker sets its own model aside. Neither they nor the speed of the link change the result.
     """
 
-    def __init__(self, replica: WorkerModel, pattern: LocalSGD) -> None:
+    def __init__(self, replica: WorkerModel, pattern: LocalSGD, finite_check: FiniteCheck | None = None) -> None:
         self.pattern = pattern
-        super().__init__(replica, pattern)
+        super().__init__(replica, pattern, finite_check)
         self.period = int(pattern.every)
         self.offsets = [(p + 1) * self.period // pattern.fragments % self.period for p in range(pattern.fragments)]
         self.alpha = pattern.alpha if pattern.delay_steps else 0.0

@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 from typing import cast
 
+from weft.engine.checks.finite_values import make_finite_check
 from weft.engine.context import Context
 from weft.engine.step.exchange import Exchange
 from weft.engine.training.replica import Replica
@@ -18,4 +19,5 @@ def make_replica(ctx: Context, pattern: LocalSGD) -> Replica:
 
 
 def make_exchange(replica: Replica, pattern: LocalSGD) -> Exchange:
-    return (StreamingAveraging if pattern.is_streaming else PeriodicAveraging)(replica, pattern)
+    exchange_class = StreamingAveraging if pattern.is_streaming else PeriodicAveraging
+    return exchange_class(replica, pattern, make_finite_check(replica, replica.data))

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from weft.engine.checks.divergence import DivergenceCheck
 from weft.engine.checks.equal_replicas import ReplicaComparison
+from weft.engine.checks.finite_values import make_finite_check
 from weft.engine.context import Context
 from weft.engine.step.exchange import Exchange
+from weft.engine.training.gradient_all_reduce import StepChecks
 from weft.engine.update import gradient_transforms
 from weft.patterns.model_parallel.base import SplitPattern
+from weft.patterns.model_parallel.device_mesh import DATA
 from weft.patterns.model_parallel.replica.gradient_exchange import SplitMean
 from weft.patterns.model_parallel.replica.replica import SplitReplica
 
@@ -19,7 +22,10 @@ def make_replica(ctx: Context, pattern: SplitPattern, kind: type[SplitReplica] =
 
 
 def make_exchange(replica: SplitReplica, pattern: SplitPattern) -> Exchange:
-    mean = SplitMean(replica, replica.mesh_position)
-    mean.divergence_check = DivergenceCheck(replica, has_copy=False)
-    mean.comparison = ReplicaComparison(replica, shard_copies=mean.copies)
-    return mean
+    position = replica.mesh_position
+    checks = StepChecks(
+        finite=make_finite_check(replica, replica.data),
+        divergence=DivergenceCheck(replica, has_copy=False),
+        comparison=ReplicaComparison(replica, shard_copies=position.link_on(DATA)),
+    )
+    return SplitMean(replica, position, checks=checks)

@@ -14,7 +14,7 @@ from weft.comm.torch_distributed.stream_queue import bounded_groups
 from weft.config import COMMON_PART, part_of
 from weft.engine.gradients.flat_buffers import FlatBuffers
 from weft.engine.training.compressed_buffers import STATE, CompressedBuffers, make_buffers
-from weft.engine.training.gradient_all_reduce import GradientAllReduce, RunningBuffers
+from weft.engine.training.gradient_all_reduce import NO_CHECKS, GradientAllReduce, RunningBuffers, StepChecks
 from weft.engine.update import ClipNorm, Dense, Update, multiply
 from weft.errors import Mismatch
 from weft.patterns.model_parallel.device_mesh import DATA, PIPELINE, SHARDED, TENSOR
@@ -41,12 +41,18 @@ class SplitMean(GradientAllReduce):
 
     replica: SplitReplica
 
-    def __init__(self, replica: SplitReplica, position: MeshPosition, ranks: Sequence[int] | None = None) -> None:
+    def __init__(
+        self,
+        replica: SplitReplica,
+        position: MeshPosition,
+        ranks: Sequence[int] | None = None,
+        checks: StepChecks = NO_CHECKS,
+    ) -> None:
         self.mesh_position = position
         self.copies = position.link_on(DATA)
         self.shard_groups = position.layout.groups(SHARDED)
         self.sums_in_place = replica.split.sums_in_place(position.link.transport)
-        super().__init__(replica, position.link, ranks, compress=replica.split.codec)
+        super().__init__(replica, position.link, ranks, compress=replica.split.codec, checks=checks)
 
     def _make_buffers(self) -> FlatBuffers:
         replica = self.replica

@@ -15,6 +15,7 @@ from weft.data.partition import Indices
 from weft.data.seeding import key_int
 from weft.engine.model.blocks import find_blocks
 from weft.engine.step.forward_backward import ForwardBackward, LocalLoss
+from weft.engine.step.training_data import TrainingData
 from weft.errors import TaskError
 from weft.patterns.model_parallel.device_mesh import PIPELINE
 from weft.patterns.model_parallel.dtensors import full_tensor, local, placed_like
@@ -47,10 +48,10 @@ class SplitPasses(ForwardBackward):
             root = cast(FSDPModule, self.worker.model)
             root.set_modules_to_backward_prefetch([root])
 
-    def run(self, indices: Indices) -> LocalLoss:
+    def run(self, data: TrainingData, indices: Indices) -> LocalLoss:
         collectives = self.gather_log.collectives
         with collectives.training() if collectives else nullcontext():
-            loss = super().run(indices)
+            loss = super().run(data, indices)
         self._complete_partial_gradients()
         return loss
 
@@ -108,11 +109,11 @@ class PipelinePasses(SplitPasses):
         parameters = self.worker.model.named_parameters()
         self._shared_by_stages = [p for name, p in parameters if len(self.position.holders(name)) > 1]
 
-    def run(self, indices: Indices) -> LocalLoss:
+    def run(self, data: TrainingData, indices: Indices) -> LocalLoss:
         worker = self.worker
 
         # Load all micro-batches first, because the schedule interleaves them.
-        loaded = self.load_all(self.data.microbatches(indices))
+        loaded = self.load_all(data, data.microbatches(indices))
         batches = [batch for batch, _ in loaded]
         weights = [weight for _, weight in loaded]
 
@@ -120,7 +121,7 @@ class PipelinePasses(SplitPasses):
         pipeline = self.pipeline
         assert worker.ctx.facts.pipeline is not None
         size = worker.ctx.facts.pipeline.microbatches
-        seed = key_int(worker.seed, "step", self.data.local_batch, worker.step) >> 1
+        seed = key_int(worker.seed, "step", data.local_batch, worker.step) >> 1
         shares = [worker.scaler.scale * weight / worker.divisor for weight in weights]
         losses = []
         with worker.timer.phase("pipeline"):
@@ -135,7 +136,7 @@ class PipelinePasses(SplitPasses):
         self._check_frozen()
         for loss, batch in zip(losses, batches, strict=True):
             if not math.isfinite(loss):
-                self.check_inputs(loss, batch)
+                self.check_inputs(data, loss, batch)
 
         self._complete_partial_gradients()
         self._sum_shared_gradients()
