@@ -52,6 +52,7 @@ class WeftError(Exception):
     code = 1
     already_reported = False  # True if another process of the run has already shown this error
     bad_step: dict[str, Any] | None = None
+    wire_fields: dict[str, str] | None = None  # what ``to_wire`` sends besides the message
     failure: Any = None  # the ``Failure`` of the temporary worker that has caused it, for the policies
     is_first_loss_non_finite = False  # True if that is why the preflight rejects the task
 
@@ -246,7 +247,10 @@ def to_wire(error: BaseException, traceback: str = "") -> dict[str, Any]:
     """Convert an error to plain data, so that another process can raise it again."""
     kind = type(error).__name__
     ranks = list(getattr(error, "ranks", ()))
-    return {"kind": kind, "message": sanitize(str(error)), "traceback": sanitize(traceback), "ranks": ranks}
+    wire = {"kind": kind, "message": sanitize(str(error)), "traceback": sanitize(traceback), "ranks": ranks}
+    if isinstance(error, WeftError) and error.wire_fields:
+        wire |= {name: sanitize(text) for name, text in error.wire_fields.items()}
+    return wire
 
 
 def from_wire(data: dict[str, Any]) -> WeftError:

@@ -26,6 +26,7 @@ class BrokenCheck(errors.WeftError):
 
     def __init__(self, check: str, why: str) -> None:
         super().__init__(f"{check}: {why}")
+        self.wire_fields = {"broken_check": str(check), "why_broken": why}
 
 
 @dataclass(frozen=True)
@@ -36,6 +37,8 @@ class Failure:
         signal: The signal that killed the process, or 0.
         kind: The class name of the exception that the process raised, if any.
         blames: The other processes that this one reported as the cause.
+        broken_check: The check that it could not finish, if it raised BrokenCheck.
+        why_broken: The reason for that.
     """
 
     member: int
@@ -47,6 +50,8 @@ class Failure:
     message: str = ""
     traceback: str = ""
     blames: tuple[int, ...] = ()
+    broken_check: str = ""
+    why_broken: str = ""
     is_frozen: bool = False  # it stayed suspended, so the launcher killed it
     host: str = ""  # its host's name, in a run on several
     lost: str = ""  # why that host no longer counts as reachable, if that is the failure

@@ -31,13 +31,13 @@ from weft.report.exporters import Observer
 from weft.report.run_log import RunLog
 from weft.report.totals import RunTotals
 from weft.resilience.checkpoint_folder import list_checkpoints, read_encoded_manifest, step_of
-from weft.resilience.failure_policy import BrokenCheck
+from weft.resilience.failure_policy import Failure
 from weft.resilience.inventory import stored_best
 from weft.resilience.scoreboard import Scores
 from weft.storage.run_folder import RESULT, RunFolder
 from weft.user_code.pinned_sources import read_pattern_sources
 from weft.utils.manual_pages import first_sentences, with_page
-from weft.verification import Check, Verifier, check_warning
+from weft.verification import Check, Verifier
 
 
 def supervise(
@@ -140,7 +140,7 @@ def log_preflight_checks(prepared: Prepared, log: RunLog) -> None:
     verifier = Verifier(log.emit)
     if prepared.facts.is_divisible:
         verifier.passed(Check.DIVIDED_BATCH)
-    elif check_warning(prepared.facts.about_loss) in prepared.warnings:  # the log does not repeat that warning
+    elif prepared.facts.warns_of_loss:  # the log does not repeat that warning
         verifier.mismatch(Check.DIVIDED_BATCH, prepared.facts.about_loss)
     for name, why in prepared.facts.unchecked.items():
         verifier.skipped(Check(name), why)
@@ -186,8 +186,8 @@ def train(run: SupervisedRun, checkpoint: NewestCheckpoint | None) -> Supervised
         failed = attempt.supervise()
 
         # Choose the snapshot or checkpoint for the next attempt, if there is to be one.
-        if failed is not None and failed.culprit.kind == BrokenCheck.__name__:
-            if not abandon_check(run, failed, first_step=checkpoint.step if checkpoint else 0):
+        if failed is not None and failed.culprit.broken_check:
+            if not abandon_check(run, failed.culprit, first_step=checkpoint.step if checkpoint else 0):
                 break
             run.saver.begin_restart()
             checkpoint = roll_back(run, "a check raised an error and is now skipped")
@@ -209,9 +209,10 @@ def train(run: SupervisedRun, checkpoint: NewestCheckpoint | None) -> Supervised
     return run
 
 
-def abandon_check(run: SupervisedRun, failed: FailedAttempt, first_step: int) -> bool:
+def abandon_check(run: SupervisedRun, failure: Failure, first_step: int) -> bool:
     """Record the check that has ended an attempt as not checked. Return True if the run needs another attempt."""
-    check, _, why = failed.culprit.message.partition(": ")
+    check = failure.broken_check
+    why = failure.why_broken
     run.broken_checks[check] = why
     Verifier(run.log.emit).skipped(Check(check), why)
 
