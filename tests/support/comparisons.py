@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from weft.report.measurement import Evaluation, Trial
+from weft.report.measurement import Evaluation, MeasuredRun
 from weft.tools.comparison.results import Row
 
 
@@ -12,9 +12,9 @@ def evaluation(seconds: float, **metrics: float) -> Evaluation:
     )
 
 
-def trial(*evaluations: Evaluation, bytes_per_worker: float = 1000.0, waiting: float = 0.1) -> Trial:
+def trial(*evaluations: Evaluation, bytes_per_worker: float = 1000.0, waiting: float = 0.1) -> MeasuredRun:
     last = evaluations[-1]
-    return Trial(
+    return MeasuredRun(
         run_dir="",
         steps=last.step,
         examples=last.examples,
@@ -27,5 +27,5 @@ def trial(*evaluations: Evaluation, bytes_per_worker: float = 1000.0, waiting: f
     )
 
 
-def row(entry: str, *trials: Trial) -> Row:
+def row(entry: str, *trials: MeasuredRun) -> Row:
     return Row(entry=entry, pattern=entry, trials=list(trials), if_one_dies="the run restarts")

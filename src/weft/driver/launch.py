@@ -112,7 +112,7 @@ def start(
             with folder.locked():
                 try:
                     with interrupts:
-                        return train(config, folder, session, observer, interrupts, origin)
+                        return plan_and_supervise(config, folder, session, observer, interrupts, origin)
                 except BaseException:
                     folder.remove_if_unused()
                     raise
@@ -210,7 +210,7 @@ def continue_run(
 ) -> RunResult:
     """Resume a run from its latest checkpoint, in the working directory and with the hash seed in ``environment``.
 
-    See ``train`` for ``origin``, ``notes`` and ``is_restart``.
+    See ``plan_and_supervise`` for ``origin``, ``notes`` and ``is_restart``.
     """
     if environment.folder not in ("", here()) and not folder.path.is_absolute():
         folder = RunFolder.open(folder.path.resolve())
@@ -219,7 +219,7 @@ def continue_run(
     numbers = {name: value for name, value in origin.record.task_options.items() if isinstance(value, int | float)}
     config = msgspec.structs.replace(config, pinned_options=numbers if is_restart else {})
     with folder.locked(), interrupts:
-        return train(
+        return plan_and_supervise(
             config, folder, session, observer, interrupts, origin, resumes=True, notes=notes, is_restart=is_restart
         )
 
@@ -256,7 +256,7 @@ def lead_or_follow(
     return msgspec.convert(outcome, kind, strict=False)
 
 
-def train(
+def plan_and_supervise(
     config: Config,
     folder: RunFolder,
     session: Session,

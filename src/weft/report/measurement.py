@@ -57,7 +57,7 @@ class Evaluation(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     metrics: dict[str, float]
 
 
-class Trial(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class MeasuredRun(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The measurements of one run. ``seconds`` is training time and excludes startup."""
 
     run_dir: str
@@ -135,7 +135,7 @@ def interpolate(reports: list[Cumulative], step: float) -> Cumulative:
     return Cumulative(*(a + fraction * (b - a) for a, b in zip(before, after)))
 
 
-def trial_of(folder: RunFolder) -> Trial:
+def trial_of(folder: RunFolder) -> MeasuredRun:
     """Return the measurements of a run that has finished or was stopped."""
     trial = read_trial(read_events(folder.events), str(folder.path))
     return msgspec.structs.replace(trial, stopped=folder.result() is None, device=device_of(folder))
@@ -149,12 +149,12 @@ def device_of(folder: RunFolder) -> str:
         return ""
 
 
-def read_trial(events: Iterable[Event], run_dir: str) -> Trial:
+def read_trial(events: Iterable[Event], run_dir: str) -> MeasuredRun:
     return TrialReader(events).trial(run_dir)
 
 
 class TrialReader(Summary):
-    """A reader that builds a ``Trial`` from a run's events, one event at a time. The run may still be in progress."""
+    """A reader that builds a ``MeasuredRun`` from events, one at a time. The run may still be in progress."""
 
     def __init__(self, events: Iterable[Event] = ()) -> None:
         super().__init__()
@@ -186,13 +186,13 @@ class TrialReader(Summary):
             reports for (role, _), reports in self.progress.items() if role in ("worker", GROUP) and reports[-1].seconds
         ]
 
-    def trial(self, run_dir: str = "") -> Trial:
+    def trial(self, run_dir: str = "") -> MeasuredRun:
         """Return the measurements so far. At least one worker must have reported its training time."""
         processes = self.progress.values()
         workers = self.workers
         reporter = max(processes, key=lambda reports: reports[-1].examples)
         seconds = max(reports[-1].seconds for reports in workers)
-        return Trial(
+        return MeasuredRun(
             run_dir=run_dir,
             steps=self.step,
             examples=round(reporter[-1].examples),

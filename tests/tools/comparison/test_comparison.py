@@ -12,7 +12,7 @@ from weft.clusters.interrupts import Interrupts
 from weft.errors import ConfigError, Interrupted, UnknownName
 from weft.events import Event
 from weft.patterns.registry import PATTERNS
-from weft.report.measurement import Goal, Trial, read_trial
+from weft.report.measurement import Goal, MeasuredRun, read_trial
 from weft.tools.comparison.advice import advise, against_baseline
 from weft.tools.comparison.entries import parse_entries, parse_entry
 from weft.tools.comparison.forecast import examples_needed
@@ -21,7 +21,7 @@ from weft.tools.comparison.length import Calibration, steps_of
 from weft.tools.comparison.results import Prediction, by_time
 
 
-def rising(seconds: float, end: float = 0.9) -> Trial:
+def rising(seconds: float, end: float = 0.9) -> MeasuredRun:
     return trial(evaluation(seconds / 2, accuracy=0.5), evaluation(seconds, accuracy=end))
 
 
@@ -100,7 +100,7 @@ def test_the_default_goal_is_close_to_the_best_final_value() -> None:
     assert derive_goal([row("a")], {"loss": "min"}) is None
 
 
-def losses(*values: float) -> Trial:
+def losses(*values: float) -> MeasuredRun:
     return trial(*(evaluation(k, loss=value) for k, value in enumerate(values, 1)))
 
 
@@ -186,7 +186,7 @@ def test_short_unrepeated_runs_are_too_close_to_call() -> None:
 
 
 def test_advice_mentions_needing_fewer_examples() -> None:
-    def learning(examples_per_s: int, seconds: float) -> list[Trial]:
+    def learning(examples_per_s: int, seconds: float) -> list[MeasuredRun]:
         done = round(examples_per_s * seconds)
         last = evaluation(seconds, accuracy=0.8)
         return [trial(msgspec.structs.replace(last, examples=done))] * 2

@@ -24,7 +24,7 @@ import weft
 from weft.errors import RunFolderError
 from weft.report.charts import lay_out
 from weft.report.formatting import format_seconds
-from weft.report.measurement import Goal, Trial
+from weft.report.measurement import Goal, MeasuredRun
 from weft.tools.comparison import table
 from weft.tools.comparison.advice import advise
 from weft.tools.comparison.headline import labeled_advice
@@ -36,7 +36,7 @@ GOAL = Goal(metric="accuracy", direction="max", value=0.9, asked=True)
 EVIL = '"><img src=x onerror=alert(1)></script><b>&'
 
 
-def learning(seconds: float, end: float = 0.95, sent: int = 1_000_000) -> Trial:
+def learning(seconds: float, end: float = 0.95, sent: int = 1_000_000) -> MeasuredRun:
     """Return a trial with ten evaluations whose accuracy rises linearly to ``end``."""
     steps = range(1, 11)
     known = [evaluation(seconds * k / 10, accuracy=end * k / 10, loss=3.0 - 2.9 * k / 10) for k in steps]

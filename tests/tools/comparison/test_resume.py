@@ -11,7 +11,7 @@ from tests.support.reference import Regression
 
 import weft
 from weft.job.task_digest import code_of
-from weft.report.measurement import Trial, trial_of
+from weft.report.measurement import MeasuredRun, trial_of
 from weft.storage.run_folder import RunFolder
 
 JOB: dict[str, Any] = {"workers": 1, "batch": 24, "seconds": 2, "checks": False}
@@ -36,7 +36,7 @@ def pace(monkeypatch: pytest.MonkeyPatch, *step_s: float) -> None:
     """Set the duration of a step: the first value during calibration, and the last in the runs."""
     monkeypatch.setattr("weft.tools.comparison.task_trials.TaskTrials.throughput", lambda *_: JOB["batch"] / step_s[0])
 
-    def timed(folder: RunFolder) -> Trial:
+    def timed(folder: RunFolder) -> MeasuredRun:
         trial = trial_of(folder)
         seconds = trial.steps * step_s[-1]
         return msgspec.structs.replace(trial, seconds=seconds, examples_per_s=trial.steps * JOB["batch"] / seconds)

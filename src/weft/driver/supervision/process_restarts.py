@@ -1,4 +1,4 @@
-"""Restarts of one process while the others continue. ``supervisor.train`` restarts the whole run."""
+"""Restarts of one process while the others continue. ``supervisor.run_attempts`` restarts the whole run."""
 
 from __future__ import annotations
 

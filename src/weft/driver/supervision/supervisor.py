@@ -98,7 +98,7 @@ def supervise(
 
             # Train, restarting as often as the failure policy allows.
             try:
-                run = train(run, checkpoint)
+                run = run_attempts(run, checkpoint)
                 signals = interrupts.count
             except BaseException:
                 # Save, so that a resume loses as little as a restart would. The first error is the one to report.
@@ -162,7 +162,7 @@ def log_resume(prepared: Prepared, checkpoint: NewestCheckpoint, log: RunLog) ->
     )
 
 
-def train(run: SupervisedRun, checkpoint: NewestCheckpoint | None) -> SupervisedRun:
+def run_attempts(run: SupervisedRun, checkpoint: NewestCheckpoint | None) -> SupervisedRun:
     """Run attempts until one ends without a failure or a resize. Return the run as it was last planned."""
     if run.resizer is not None:
         run.resizer.hosts.check_all(run.interrupts)

@@ -30,7 +30,7 @@ from weft.engine.inspection.rng_state import seed_cpu
 from weft.engine.model.activation_memory import discarding_activations
 from weft.engine.model.precision import full_precision
 from weft.engine.model.rounding import rounding_allowance
-from weft.engine.step.forward_backward import ForwardBackward, Trial
+from weft.engine.step.forward_backward import ForwardBackward, TrialLoss
 from weft.engine.step.training_data import TrainingData
 from weft.engine.tolerances import base_tolerance, least_precise
 from weft.errors import CommError
@@ -325,7 +325,7 @@ def add_loss(replica: WitnessSource, witness: Witness, batch: Any) -> bool:
     return True
 
 
-def run_loss(replica: WitnessSource, witness: Witness, batch: Any) -> Trial | None:
+def run_loss(replica: WitnessSource, witness: Witness, batch: Any) -> TrialLoss | None:
     """Compute the loss without saving activations if possible, because the last step's gradients still exist."""
     seed = key_int(replica.seed, "witness") >> 1
     with full_precision() if witness.is_full_precision else contextlib.nullcontext():

@@ -35,7 +35,7 @@ class LocalLoss(NamedTuple):
     weight: float
 
 
-class Trial(NamedTuple):
+class TrialLoss(NamedTuple):
     """The outcome of a forward pass for a check."""
 
     loss: float
@@ -183,7 +183,7 @@ class ForwardBackward:
             self.worker.agree_on_weight(sum(weight for _, weight in loaded))
         return loaded
 
-    def trial_loss(self, batch: Any, seed: int, compiles: bool = False) -> Trial | None:
+    def trial_loss(self, batch: Any, seed: int, compiles: bool = False) -> TrialLoss | None:
         """Run the forward pass of a training step for a check, and undo its side effects.
 
         The workers of a split model call this together. It returns None on those that do not report their loss.
@@ -197,7 +197,7 @@ class ForwardBackward:
             has_drawn = generators != random_state(worker.params.values())
         if loss is None:
             return None
-        return Trial(float(loss.detach()), has_drawn or self.hides_draws)
+        return TrialLoss(float(loss.detach()), has_drawn or self.hides_draws)
 
     @contextmanager
     def trying(self, compiles: bool = False) -> Iterator[None]:

@@ -16,7 +16,7 @@ from weft.errors import ConfigError, Incompatible
 from weft.events import Event
 from weft.job.task_source import task_names
 from weft.report.exporters import Observer
-from weft.report.measurement import Evaluation, Trial, device_of, read_trial
+from weft.report.measurement import Evaluation, MeasuredRun, device_of, read_trial
 from weft.resilience.deletion import clear_trial
 from weft.scripts.launch.launcher import not_distributed
 from weft.scripts.launch.supervisor import OutputSinks, supervise_script
@@ -99,7 +99,7 @@ def as_measured(event: Event, names: Collection[str]) -> Event | None:
     return event if event.member <= 0 else None
 
 
-def read_script_trial(events: Iterable[Event], names: Collection[str], folder: RunFolder) -> Trial:
+def read_script_trial(events: Iterable[Event], names: Collection[str], folder: RunFolder) -> MeasuredRun:
     trial = read_trial(filter(None, (as_measured(event, names) for event in events)), str(folder.path))
     size = -(-len(trial.evaluations) // MAX_EVALUATIONS) or 1
     workers = folder.config().workers

@@ -13,7 +13,7 @@ from weft.engine.report_sections import Chart, Line
 from weft.report.charts import NUM_COLORS, Flag, line_chart
 from weft.report.formatting import Formatter, format_bytes, format_metric, format_seconds, format_share
 from weft.report.html_elements import concat, html_table, markup
-from weft.report.measurement import Evaluation, Goal, Trial
+from weft.report.measurement import Evaluation, Goal, MeasuredRun
 from weft.tools.comparison.results import Comparison, Prediction, Row, Spread, by_time, format_link, relative_errors
 from weft.utils.name_lists import counted
 
@@ -84,7 +84,7 @@ def _picture(
     )
 
 
-def _line(trial: Trial, metric: str, x_of: Callable[[Evaluation], float]) -> Line:
+def _line(trial: MeasuredRun, metric: str, x_of: Callable[[Evaluation], float]) -> Line:
     known = trial.evaluations
     return Line("", [x_of(each) for each in known], [each.metrics.get(metric, math.nan) for each in known])
 

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from weft.report.measurement import Goal, Trial
+from weft.report.measurement import Goal, MeasuredRun
 from weft.report.notebook import PrintedResult
 from weft.tools.comparison.entries import BASELINE
 from weft.tools.comparison.labels import make_labels, split_entry, worker_noun
@@ -39,7 +39,7 @@ class Row(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     pattern: str
     options: dict[str, Any] = {}
     if_one_dies: str = ""
-    trials: list[Trial] = []
+    trials: list[MeasuredRun] = []
     failure: str = ""
     is_exact: bool = False  # whether it is known to make the same updates as one process
     validation_examples: int = 0  # 0 if unknown
@@ -50,7 +50,7 @@ class Row(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
         return "" if "=" in self.entry else " ".join(assignments(self.options))
 
     def spread(self, name: str) -> Spread:
-        """Return the spread of the ``Trial`` attribute ``name`` over this row's trials."""
+        """Return the spread of the ``MeasuredRun`` attribute ``name`` over this row's trials."""
         return Spread.of(getattr(trial, name) for trial in self.trials)
 
     def at_end(self, metric: str) -> Spread:

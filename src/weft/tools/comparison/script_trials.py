@@ -16,7 +16,7 @@ from weft.errors import ConfigError, MemberFailed
 from weft.events import Event, number, read_events
 from weft.machine.resource_limits import usable_cores
 from weft.report.formatting import format_seconds
-from weft.report.measurement import Trial, training_seconds
+from weft.report.measurement import MeasuredRun, training_seconds
 from weft.scripts import spec
 from weft.scripts.launch.launcher import check_script
 from weft.scripts.launch.supervisor import open_session
@@ -114,7 +114,7 @@ class ScriptTrials(Trials):
     def metrics(self) -> dict[str, str]:
         return {self.metric: self.directions.get(self.metric) or direction_of(self.metric)} if self.metric else {}
 
-    def train(self, entry: Entry, path: Path, should_stop: Callable[[Trial], bool] | None) -> Trial:
+    def train(self, entry: Entry, path: Path, should_stop: Callable[[MeasuredRun], bool] | None) -> MeasuredRun:
         convert = partial(as_measured, names=self.metrics)
         if not (should_stop and was_stopped(path, should_stop, convert)) and not is_done(path):
             limits = self.script.budget or {"examples": self._examples}
@@ -180,7 +180,7 @@ class ScriptWatch(TimeLimit):
         self,
         convert: Callable[[Event], Event | None],
         limits: dict[str, float],
-        should_stop: Callable[[Trial], bool] | None,
+        should_stop: Callable[[MeasuredRun], bool] | None,
         interrupts: Interrupts,
         say: Callable[[float], None],
         warnings: list[str],

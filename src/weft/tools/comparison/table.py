@@ -22,7 +22,7 @@ from weft.report.formatting import (
     format_seconds,
     format_share,
 )
-from weft.report.measurement import Goal, Trial
+from weft.report.measurement import Goal, MeasuredRun
 from weft.report.status_display import StatusDisplay
 from weft.tools.comparison.checks import MBIT
 from weft.tools.comparison.folder import PAGE
@@ -65,7 +65,7 @@ class ComparisonDisplay(StatusDisplay, Watcher):
     def on_eta(self, seconds: float) -> None:
         self.left = f" · about {format_seconds(math.ceil(seconds))} left in total" if seconds > 0 else ""
 
-    def on_trial(self, entry: str, trial: Trial) -> None:
+    def on_trial(self, entry: str, trial: MeasuredRun) -> None:
         trained = f"{format_seconds(trial.seconds)} of training{STOPPED * trial.stopped}"
         self.print(f"{self._label(entry)}: {last_metrics(trial)} after {trained}{self.left}")
 
@@ -147,7 +147,7 @@ def prediction_lines(found: Comparison) -> Iterator[str]:
         yield f"Checked {count} against {over}: the median error was {format_share(median(off))}."
 
 
-def last_metrics(trial: Trial) -> str:
+def last_metrics(trial: MeasuredRun) -> str:
     if not trial.evaluations:
         return f"{format_count(trial.examples_per_s)} examples/s"
     return format_metrics(trial.evaluations[-1].metrics)

@@ -17,7 +17,7 @@ from weft.errors import ConfigError
 from weft.patterns import registry
 from weft.plan import Plan
 from weft.report.formatting import format_seconds
-from weft.report.measurement import Goal, Trial, trial_of
+from weft.report.measurement import Goal, MeasuredRun, trial_of
 from weft.report.progress import ProgressObserver
 from weft.storage.run_folder import RunFolder
 from weft.tools.comparison.entries import BASELINE, Entry
@@ -102,7 +102,7 @@ class TaskTrials(Trials):
     def metrics(self) -> dict[str, str]:
         return next(iter(self.prepared.values())).plan.metric_goals if self.prepared else {}
 
-    def train(self, entry: Entry, path: Path, should_stop: Callable[[Trial], bool] | None) -> Trial:
+    def train(self, entry: Entry, path: Path, should_stop: Callable[[MeasuredRun], bool] | None) -> MeasuredRun:
         if entry.text == BASELINE and entry.options and not self.trials[BASELINE]:
             entry = self.choose_threads(entry, path)
         if "seconds" in self.asked.settings and entry.text not in self.steps:
@@ -151,7 +151,7 @@ class TaskTrials(Trials):
         finally:
             shutil.rmtree(path, ignore_errors=True)
 
-    def time_short_run(self, entry: Entry, steps: int, place: ThisMachine | None = None) -> Trial:
+    def time_short_run(self, entry: Entry, steps: int, place: ThisMachine | None = None) -> MeasuredRun:
         """Time a short run and delete its run folder."""
         path = self.folder / "trying"
         arguments = self._arguments(entry, epochs=None, steps=steps, save_every=0)

@@ -9,14 +9,14 @@ from pathlib import Path
 from weft.clusters.interrupts import Interrupts
 from weft.errors import Interrupted
 from weft.events import Event, read_events
-from weft.report.measurement import Goal, Trial, TrialReader
+from weft.report.measurement import Goal, MeasuredRun, TrialReader
 from weft.report.progress import ProgressObserver
 from weft.storage.run_folder import RunFolder
 from weft.tools.comparison.goal import is_meaningless
 from weft.tools.comparison.results import Row
 
 
-def is_far_behind(trial: Trial, rows: Sequence[Row], goal: Goal | None, max_slowdown: float) -> bool:
+def is_far_behind(trial: MeasuredRun, rows: Sequence[Row], goal: Goal | None, max_slowdown: float) -> bool:
     """Return True if ``trial`` can no longer win and has exceeded its time limit.
 
     The limit is ``max_slowdown`` times the duration of the shortest complete trial that reached the goal. The trial is
@@ -33,7 +33,9 @@ def is_far_behind(trial: Trial, rows: Sequence[Row], goal: Goal | None, max_slow
 
 
 def was_stopped(
-    path: Path, should_stop: Callable[[Trial], bool], convert: Callable[[Event], Event | None] = lambda event: event
+    path: Path,
+    should_stop: Callable[[MeasuredRun], bool],
+    convert: Callable[[Event], Event | None] = lambda event: event,
 ) -> bool:
     """Return True if the run in ``path`` is already so far behind that ``should_stop`` would stop it.
 
@@ -50,7 +52,7 @@ class TimeLimit(ProgressObserver):
 
     def __init__(
         self,
-        should_stop: Callable[[Trial], bool] | None,
+        should_stop: Callable[[MeasuredRun], bool] | None,
         interrupts: Interrupts,
         say: Callable[[float], None],
         warnings: list[str],

@@ -20,7 +20,7 @@ import msgspec
 from weft.clusters.interrupts import Interrupts
 from weft.errors import ConfigError, DataError, Interrupted, TaskError, WeftError, cause_of, normalize_cause
 from weft.events import read_events
-from weft.report.measurement import Goal, Trial
+from weft.report.measurement import Goal, MeasuredRun
 from weft.report.progress import ProgressObserver
 from weft.storage.run_folder import RunFolder
 from weft.tools.comparison.advice import (
@@ -60,7 +60,7 @@ class Watcher:
     def on_eta(self, seconds: float) -> None:
         """Called with an estimate of the time until the whole comparison ends."""
 
-    def on_trial(self, entry: str, trial: Trial) -> None:
+    def on_trial(self, entry: str, trial: MeasuredRun) -> None:
         pass
 
     def on_failure(self, entry: str, why: str) -> None:
@@ -116,7 +116,7 @@ class Trials(ABC):
         self.entries = list(asked.entries)
         self.failures: dict[str, str] = {}
         self.first_error: WeftError | None = None
-        self.trials: dict[str, list[Trial]] = {entry.text: [] for entry in asked.entries}
+        self.trials: dict[str, list[MeasuredRun]] = {entry.text: [] for entry in asked.entries}
         self.warnings: list[str] = []  # about the task, or the comparison as a whole
         self.run_warnings = defaultdict[str, list[str]](list)  # by entry
         self._durations: list[float] = []  # of the runs so far, including their startup
@@ -130,7 +130,7 @@ class Trials(ABC):
         """Check that the entry can run, and return it with any options that suit this comparison."""
 
     @abstractmethod
-    def train(self, entry: Entry, path: Path, should_stop: Callable[[Trial], bool] | None) -> Trial:
+    def train(self, entry: Entry, path: Path, should_stop: Callable[[MeasuredRun], bool] | None) -> MeasuredRun:
         """Train ``entry`` in the run folder ``path``, and return the measurements.
 
         A run in ``path`` is reused if it has finished, or if ``should_stop`` has stopped it.
@@ -230,11 +230,11 @@ class Trials(ABC):
         is_behind = bool(trials) and all(t.stopped or self._is_far_behind(t, self._rows()) for t in trials)
         return entry.text in self.failures or is_behind
 
-    def _is_far_behind(self, trial: Trial, rows: Sequence[Row]) -> bool:
+    def _is_far_behind(self, trial: MeasuredRun, rows: Sequence[Row]) -> bool:
         factor = self.asked.max_slowdown
         return factor is not None and is_far_behind(trial, rows, self._goal(rows), factor)
 
-    def _should_stop(self, trial: Trial) -> bool:
+    def _should_stop(self, trial: MeasuredRun) -> bool:
         """Return True if a running trial is so far behind that it should be stopped.
 
         The trial's own evaluations are included when the default goal is derived, as they will be in the final result.
