@@ -64,7 +64,7 @@ def train(ctx: Context) -> Iterator[SafePoint]:
 def run(ctx: Context, replica: Replica, exchange: Exchange) -> Iterator[SafePoint]:
     """Train from the replica's current step to the end, and yield a safe point after each update."""
     safe_points = SafePoints(ctx, replica, exchange)
-    memory = MemoryMeter(ctx, replica.memory, replica.step)
+    memory = MemoryMeter(ctx, replica.memory, max_steps=ctx.total_steps - replica.step)
     first_step = replica.step + 1
 
     with contextlib.closing(exchange), contextlib.closing(replica.data.feed.loaders):
@@ -90,7 +90,7 @@ def run(ctx: Context, replica: Replica, exchange: Exchange) -> Iterator[SafePoin
             exchange.compare_replicas(is_last=ended or exchange.stop)
 
             traffic.end(report)
-            memory.end(report, replica.step, is_last=ended or exchange.stop)
+            memory.end(report, may_be_last=ended or exchange.stop)
             if replica.step == first_step and ctx.run_dir and not ended:
                 replica.validation.check()
 

@@ -9,18 +9,17 @@ import math
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from typing import cast
+from typing import NamedTuple, cast
 
 import torch
 
 from weft.codecs.spec import NONE
 from weft.engine.attributes.lost_state import DIGESTS
-from weft.engine.context import Context, SafePoint
+from weft.engine.context import Context, SafePoint, StepReport
 from weft.engine.gradients.flat_buffers import movable
-from weft.engine.step.memory_meter import MEMORY_STEPS
+from weft.engine.step.memory_meter import MemoryMeter
 from weft.engine.update import Dense, Update
 from weft.errors import TaskError
-from weft.machine.allocator import reuse_memory_between_steps
 from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.changed_parameters import ChangedParameters
 from weft.patterns.parameter_server.pattern import ParameterServer
@@ -144,149 +143,181 @@ def work(ctx: Context) -> Iterator[SafePoint]:
     """Run a worker until the run ends. This is the entry point of the worker role."""
     pattern = cast(ParameterServer, ctx.pattern)
     connection = ServerConnection(ctx, shard_layouts(pattern, ctx.facts))
-    step = ctx.resume.step if ctx.resume else 0
     with suppress(RunEnded):
         replica = WorkerReplica(ctx, connection)
         join_run(replica, connection)
-        transfer = ParameterTransfer(
-            replica,
-            connection,
-            borrows=pattern.borrows(ctx.facts),
-        )
-        dense = {n: p for n, p in replica.model.named_parameters() if n not in replica.sparse}
-        changed = ChangedParameters(dense, type(replica.task).__name__)
-        memory = replica.memory
-        measured_steps = 0
-        may_pull_newer_rows = bool(replica.sparse) and pattern.runs_ahead
-        has_exact_parameters = not (may_pull_newer_rows or pattern.predicts or pattern.compress_values != NONE)
+        orders = OrderHandler(ctx, pattern, replica)
         result: m.Done | EvaluationResult | None = None  # of the previous order
 
         while not connection.has_ended:
-            started_at = time.perf_counter()
-            bytes_before = connection.bytes_sent
-            messages_before = connection.messages
             try:
-                # Report the previous result, and wait for the next order.
-                order = connection.ask(result)
-                assigned_at = time.perf_counter()
-                if isinstance(order, m.FinishOrder):
-                    return
-
-                # Pull the parameters that have changed.
-                pull_parameters(pattern, transfer, order)
-                replica.catch_up(max(order.version, min(connection.versions)))
-                if isinstance(order, m.StateOrder):
-                    send_task_state(ctx, replica, connection, order.version)
-                    result = None
-                    continue
-                if (order.share if isinstance(order, m.TrainOrder) else order.part) == 0:
-                    replica.on_parameters(min(connection.versions), has_exact_parameters)
-                pulled_at = time.perf_counter()
-
-                # An evaluation has no gradients. Its metrics are sent with the next request.
-                if isinstance(order, m.EvaluateOrder):
-                    with changed.during("evaluate", step):
-                        totals = replica.validation.evaluate_part(order.part, order.parts)
-                    replica.check_tables_unchanged()
-                    result = EvaluationResult(
-                        number=order.number,
-                        part=order.part,
-                        sums=bytes_of(totals.flat),
-                        collected=totals.pack_collected(),
-                    )
-                    continue
-
-                # Compute the gradients of the local batch.
-                report = replica.begin_report()
-                if memory is not None:
-                    memory.begin()
-                with changed.during("loss", order.batch + 1):
-                    update = replica.local_gradients(order.batch, order.share)
-                replica.check_tables_unchanged()
-                (loss,) = report.losses
-                check_finite_loss(loss, order.batch + 1, ctx.rank)
-                computed_at = time.perf_counter()
-
-                # Push them to the servers.
-                absent = transfer.write_gradients(update)
-                sparse = replica.sparse_gradients(update)
-                result = m.Done(
-                    batch=order.batch,
-                    share=order.share,
-                    version=min(connection.versions),
-                    loss=loss,
-                    weight=update.weight,
-                    global_batch_size=replica.global_batch_size,
-                    has_parameters=0 not in connection.lent,
-                    logged=report.logged.sums(),
-                )
-                del update  # it is as large as the model, so free it before the next step
-                transfer.release()
-                connection.push(result, absent, sparse)
+                # Report the previous result, wait for the next order, and carry it out.
+                match orders.ask(result):
+                    case m.TrainOrder() as order:
+                        result = orders.train(order)
+                    case m.EvaluateOrder() as order:
+                        result = orders.evaluate(order)
+                    case m.StateOrder() as order:
+                        orders.send_task_state(order)
+                        result = None
+                    case m.FinishOrder():
+                        return
             except ViewChanged:
                 # A failover discards the work in progress, and the coordinator assigns it again.
                 for compressor in connection.pushes:
                     compressor.rollback()
                 result = None
-                continue
-            for compressor in connection.pushes:
-                compressor.previous_residuals.clear()
-
-            # Report the step's memory, time and traffic.
-            if memory is not None:
-                memory.end()
-                report.memory = (memory.peak_bytes, memory.held_bytes)
-                measured_steps += 1
-                if measured_steps >= MEMORY_STEPS:
-                    memory = None
-                    reuse_memory_between_steps(ctx.device.type, pattern.name)
-            report.wait_s = assigned_at - started_at
-            report.exchange_s = pulled_at - assigned_at + time.perf_counter() - computed_at
-            report.bytes_sent = connection.bytes_sent - bytes_before
-            report.messages = connection.messages - messages_before
-            # The coordinator reports these for all workers.
-            report.losses = []
-            report.weights = []
-            report.logged = TaskLog()
-            report.examples = 0
-            step = max(step, order.batch + 1)
-            yield SafePoint(
-                version=step,
-                stop=False,
-                ended=False,
-                report=report,
-                parts=dict,
-                joint=False,
-                meta=dict,
-                evaluate=dict,
-                is_follower=True,
-            )
+            if isinstance(result, m.Done):
+                yield orders.safe_point()
 
 
-def pull_parameters(
-    pattern: ParameterServer, transfer: ParameterTransfer, order: m.TrainOrder | m.EvaluateOrder | m.StateOrder
-) -> None:
-    """Load the version of the parameters that ``order`` needs into the model."""
-    connection = transfer.connection
-    if isinstance(order, m.TrainOrder):
-        shards = connection.pull(order.version, order.included_version)
-    else:
-        shards = connection.pull(order.version, exact=pattern.predicts)
-    transfer.load_parameters(shards)
-    for table in transfer.replica.tables:
-        table.begin(order.version, is_training=isinstance(order, m.TrainOrder))
-    if pattern.runs_ahead:  # release the read buffers before other workers' gradients are applied
-        connection.endpoint.poll((), "a check for messages")
+class Request(NamedTuple):
+    """When a worker asked for an order and received it, and what it had sent before it asked."""
+
+    asked_at: float
+    assigned_at: float
+    bytes_before: int
+    messages_before: int
 
 
-def send_task_state(ctx: Context, replica: WorkerReplica, connection: ServerConnection, version: int) -> None:
-    """Send the task's state after ``version`` updates to the coordinator."""
-    entry = replica.hooks.state()
-    if ctx.rank == 0:
-        entry[DIGESTS] = replica.hooks.lost_state.record()
-    state = pack_state(ctx, entry)
-    reply = m.TaskState(connection.epoch, version, len(state))
-    connection.send(connection.view.lead, reply, [memoryview(state)])
+class OrderHandler:
+    """Carries out the coordinator's orders on one worker. Each method that communicates may raise ViewChanged."""
+
+    def __init__(self, ctx: Context, pattern: ParameterServer, replica: WorkerReplica) -> None:
+        self.ctx = ctx
+        self.pattern = pattern
+        self.replica = replica
+        self.connection = replica.connection
+        self.transfer = ParameterTransfer(replica, self.connection, borrows=pattern.borrows(ctx.facts))
+        dense = {n: p for n, p in replica.model.named_parameters() if n not in replica.sparse}
+        self.changed = ChangedParameters(dense, type(replica.task).__name__)
+        self.memory = MemoryMeter(ctx, replica.memory)
+        may_pull_newer_rows = bool(replica.sparse) and pattern.runs_ahead
+        self.has_exact_parameters = not (may_pull_newer_rows or pattern.predicts or pattern.compress_values != NONE)
+        self.step = ctx.resume.step if ctx.resume else 0  # the latest one to which this worker has contributed
+        self._request = Request(0.0, 0.0, 0, 0)  # of the current order
+
+    def ask(self, result: m.Done | EvaluationResult | None) -> m.Order:
+        """Report the ``result`` of the previous order, and wait for the next one."""
+        connection = self.connection
+        asked_at = time.perf_counter()
+        bytes_before = connection.bytes_sent
+        messages_before = connection.messages
+        order = connection.ask(result)
+        self._request = Request(asked_at, time.perf_counter(), bytes_before, messages_before)
+        return order
+
+    def train(self, order: m.TrainOrder) -> m.Done:
+        """Compute the gradients of a local batch, and push them to the servers."""
+        replica = self.replica
+        connection = self.connection
+        self._pull_parameters(order)
+        if order.share == 0:
+            replica.on_parameters(min(connection.versions), self.has_exact_parameters)
+        pulled_at = time.perf_counter()
+
+        # Compute the gradients of the local batch.
+        report = replica.begin_report()
+        self.memory.begin()
+        with self.changed.during("loss", order.batch + 1):
+            update = replica.local_gradients(order.batch, order.share)
+        replica.check_tables_unchanged()
+        (loss,) = report.losses
+        check_finite_loss(loss, order.batch + 1, self.ctx.rank)
+        computed_at = time.perf_counter()
+
+        # Push them to the servers.
+        absent = self.transfer.write_gradients(update)
+        sparse = replica.sparse_gradients(update)
+        result = m.Done(
+            batch=order.batch,
+            share=order.share,
+            version=min(connection.versions),
+            loss=loss,
+            weight=update.weight,
+            global_batch_size=replica.global_batch_size,
+            has_parameters=0 not in connection.lent,
+            logged=report.logged.sums(),
+        )
+        del update  # it is as large as the model, so free it before the next step
+        self.transfer.release()
+        connection.push(result, absent, sparse)
+        for compressor in connection.pushes:
+            compressor.previous_residuals.clear()
+
+        self.step = max(self.step, order.batch + 1)
+        self._complete_report(report, pulled_at, computed_at)
+        return result
+
+    def evaluate(self, order: m.EvaluateOrder) -> EvaluationResult:
+        """Evaluate a part of the validation set. The metrics are sent with the next request."""
+        replica = self.replica
+        self._pull_parameters(order)
+        if order.part == 0:
+            replica.on_parameters(min(self.connection.versions), self.has_exact_parameters)
+        with self.changed.during("evaluate", self.step):
+            totals = replica.validation.evaluate_part(order.part, order.parts)
+        replica.check_tables_unchanged()
+        return EvaluationResult(
+            number=order.number,
+            part=order.part,
+            sums=bytes_of(totals.flat),
+            collected=totals.pack_collected(),
+        )
+
+    def send_task_state(self, order: m.StateOrder) -> None:
+        """Send the task's state after ``order.version`` updates to the coordinator."""
+        connection = self.connection
+        self._pull_parameters(order)
+        entry = self.replica.hooks.state()
+        if self.ctx.rank == 0:
+            entry[DIGESTS] = self.replica.hooks.lost_state.record()
+        state = pack_state(self.ctx, entry)
+        reply = m.TaskState(connection.epoch, order.version, len(state))
+        connection.send(connection.view.lead, reply, [memoryview(state)])
+
+    def safe_point(self) -> SafePoint:
+        """Return the safe point that follows a ``TrainOrder``."""
+        return SafePoint(
+            version=self.step,
+            stop=False,
+            ended=False,
+            report=self.replica.report,
+            parts=dict,
+            joint=False,
+            meta=dict,
+            evaluate=dict,
+            is_follower=True,
+        )
+
+    def _pull_parameters(self, order: m.TrainOrder | m.EvaluateOrder | m.StateOrder) -> None:
+        """Load the version of the parameters that ``order`` needs, and tell the task about the updates up to it."""
+        connection = self.connection
+        if isinstance(order, m.TrainOrder):
+            shards = connection.pull(order.version, order.included_version)
+        else:
+            shards = connection.pull(order.version, exact=self.pattern.predicts)
+        self.transfer.load_parameters(shards)
+        for table in self.replica.tables:
+            table.begin(order.version, is_training=isinstance(order, m.TrainOrder))
+        if self.pattern.runs_ahead:  # release the read buffers before other workers' gradients are applied
+            connection.endpoint.poll((), "a check for messages")
+        self.replica.catch_up(max(order.version, min(connection.versions)))
+
+    def _complete_report(self, report: StepReport, pulled_at: float, computed_at: float) -> None:
+        """Record the step's memory, time and traffic."""
+        request = self._request
+        self.memory.end(report, may_be_last=True)  # the other workers may get all remaining orders
+        report.wait_s = request.assigned_at - request.asked_at
+        report.exchange_s = pulled_at - request.assigned_at + time.perf_counter() - computed_at
+        report.bytes_sent = self.connection.bytes_sent - request.bytes_before
+        report.messages = self.connection.messages - request.messages_before
+
+        # The coordinator reports these for all workers.
+        report.losses = []
+        report.weights = []
+        report.logged = TaskLog()
+        report.examples = 0
 
 
 def check_finite_loss(loss: float, step: int, rank: int) -> None:
