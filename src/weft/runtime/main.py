@@ -127,9 +127,6 @@ def inspect_task(job: Job, on_built: Callable[[], None] = lambda: None) -> tuple
     facts = with_gpu_memory(facts)
     record = msgspec.structs.replace(facts.record, task_options=options, task_defaults=plain_value(task.defaults))
     facts = msgspec.structs.replace(facts, record=record, unpinned_options=unpinned)
-    # An earlier run of the session has already reported the finding, and under privacy it would quote the data.
-    is_withheld = job.is_checked or pattern.workload.has_private_data
-    facts = msgspec.structs.replace(facts, warns_of_loss=bool(facts.about_loss) and not is_withheld)
     if why:
         facts = msgspec.structs.replace(facts, about_data=[why, *facts.about_data])
     return config, facts

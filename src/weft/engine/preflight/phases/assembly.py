@@ -89,6 +89,7 @@ def assemble_facts(
         notes=trial.task.notes(),
         warnings=[*training.warnings, *division.warnings],
         about_loss=division.about_loss,
+        warns_of_loss=division.warns_of_loss,
         couples_examples=division.probes.couples_examples
         or (trial.global_batch.gathers and trial.num_local_batches == 1),
         has_batch_norm=has_batch_norm(trial.model),

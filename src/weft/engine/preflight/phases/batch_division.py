@@ -24,6 +24,7 @@ class DivisionFindings(NamedTuple):
 
     probes: ProbeResults
     about_loss: str  # the finding about the loss, with the remedy for this run
+    warns_of_loss: bool  # the warnings include it, and it may be shown
     min_batch: int
     warnings: list[str]
 
@@ -49,7 +50,8 @@ def check_batch_division(
     min_batch = min_batch or probes.least_examples
     if min_batch > 1:
         warnings += batch_norm_warnings(trial, min_batch)
-    return DivisionFindings(probes, about_loss, min_batch, warnings)
+    warns_of_loss = bool(about_loss) and runner.is_thorough and not trial.is_private  # it would quote the data
+    return DivisionFindings(probes, about_loss, warns_of_loss, min_batch, warnings)
 
 
 def run_probes(trial: TriedTask, runner: CheckRunner, key: str) -> ProbeResults:
