@@ -13,7 +13,6 @@ import numpy as np
 
 from weft.config import Config
 from weft.data.partition import DIVIDED, Indices
-from weft.data.seeding import key_int
 from weft.data.shards import Reader
 from weft.engine.facts import LoadingFacts, Seeding
 from weft.engine.feed.batches import BatchCollator
@@ -28,9 +27,11 @@ from weft.engine.feed.loading.stream_libraries import (
 )
 from weft.engine.feed.loading.streams import StreamReader
 from weft.engine.inspection.fingerprints import sample_of
-from weft.engine.inspection.rng_state import cpu_rng_state, preserve_cpu_rng, seed_cpu, seed_everything
+from weft.engine.inspection.rng_state import cpu_rng_state, preserve_cpu_rng, seed_cpu
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.data import Data
+from weft.engine.preflight.trial_batches import BatchLimits
+from weft.engine.task_setup import call_data
 from weft.errors import CheckpointError, DataError
 from weft.internals.training import LOADERS
 from weft.internals.versions import installed_version
@@ -47,13 +48,13 @@ STREAM_CHUNKS = 4
 
 
 @preserve_cpu_rng()
-def probe_loading(task: Task, data: Data, pattern: Pattern, config: Config) -> LoadingFacts:
+def probe_loading(task: Task, data: Data, pattern: Pattern, config: Config, limits: BatchLimits) -> LoadingFacts:
     if pattern.workload.has_private_data:
         return LoadingFacts()
     read_by_training = set(read_fields(task))
     read_fields(task).clear()
     try:
-        facts = probe_batches(task, data, config, can_save=pattern.capabilities.workers_run_optimizer)
+        facts = probe_batches(task, data, config, limits, can_save=pattern.capabilities.workers_run_optimizer)
     except Exception as error:  # the task need not accept batches that the run never produces
         facts = {"why_in_worker": f"a trial batch could not be compared: {one_line(error)}"}
     if read_fields(task):
@@ -69,14 +70,16 @@ def probe_loading(task: Task, data: Data, pattern: Pattern, config: Config) -> L
     return LoadingFacts(**facts)
 
 
-def probe_batches(task: Task, data: Data, config: Config, can_save: bool) -> dict[str, Any]:
+def probe_batches(task: Task, data: Data, config: Config, limits: BatchLimits, can_save: bool) -> dict[str, Any]:
     """Load the same batches repeatedly with the same seed, to find state and random numbers."""
     sets = [data.train] if data.first is None else []
     sets += data.validation_sets.values()
     collators = [BatchCollator(dataset, task) for dataset in sets]
-    trials = [(each, np.arange(min(PROBE_EXAMPLES, config.batch, len(each.dataset)))) for each in collators]
+    train_size = min(PROBE_EXAMPLES, limits.train)
+    sizes = [train_size] * (data.first is None) + [min(PROBE_EXAMPLES, limits.validation)] * len(data.validation_sets)
+    trials = [(each, np.arange(min(size, config.batch, len(each.dataset)))) for each, size in zip(collators, sizes)]
     if data.sampled:
-        trials[0] = (collators[0], data.some_indices(PROBE_EXAMPLES))
+        trials[0] = (collators[0], data.some_indices(train_size))
 
     varying = [each for each in collators if not isinstance(each.dataset, Reader) and varies(each)]
 
@@ -108,17 +111,17 @@ def probe_batches(task: Task, data: Data, config: Config, can_save: bool) -> dic
             )
     if state.rewrites is not None and can_save and not saved:
         facts["saves_state"] = 0 < state.rewrites.max_bytes * config.workers <= MAX_REWRITTEN_BYTES
-    return facts | probe_seeding(task, data, trials, has_state)
+    return facts | probe_seeding(task, data, trials, train_size, has_state)
 
 
 def probe_seeding(
-    task: Task, data: Data, trials: list[tuple[BatchCollator, Indices]], has_state: bool
+    task: Task, data: Data, trials: list[tuple[BatchCollator, Indices]], train_size: int, has_state: bool
 ) -> dict[str, Any]:
     """Find where loading uses the global generators. ``trials`` holds a small batch of each map-style dataset."""
     seedings = [seeding_of(collator, indices, has_state) for collator, indices in trials]
     seeding = min(seedings, key=get_args(Seeding).index, default="when needed")
     if data.first is not None:
-        build = partial(BatchCollator(data.train, task).collate, data.first[:PROBE_EXAMPLES])
+        build = partial(BatchCollator(data.train, task).collate, data.first[:train_size])
     else:
         collator, indices = trials[0]
         build = (
@@ -170,8 +173,7 @@ def probe_stream(task: Task, name: str, config: Config) -> dict[str, Any]:
         return samples, state
 
     def new_copy() -> Any:
-        seed_everything(key_int(config.seed, "data"))
-        return task.data()[0]
+        return call_data(task, config.seed)[0]
 
     stream = new_copy()
     expected, state = read(stream, Cursor())

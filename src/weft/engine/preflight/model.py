@@ -6,9 +6,9 @@ import gc
 import textwrap
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
 from typing import Any
 
-import numpy as np
 import torch
 from msgspec.structs import replace
 from torch import nn
@@ -17,7 +17,6 @@ from torch.nn.parameter import is_lazy
 from weft.config import Config
 from weft.engine.checks.trial_pass import passes_for
 from weft.engine.facts import Casting, ShardingFacts
-from weft.engine.feed.batches import BatchCollator
 from weft.engine.model.batch_placement import place_model
 from weft.engine.model.device_map import check_device_map
 from weft.engine.model.quantized_layers import check_not_cast, quantized_layers
@@ -31,6 +30,7 @@ from weft.engine.preflight.mixed_precision import autocasting
 from weft.engine.preflight.outcome import PASSED, Failed, Outcome
 from weft.engine.preflight.parent_weights import check_parent
 from weft.engine.preflight.request import PreflightRequest
+from weft.engine.preflight.trial_batches import BatchLimits, first_batches
 from weft.engine.state.model_state import load_weights
 from weft.errors import TaskError
 from weft.machine.out_of_memory import begin_phase
@@ -121,8 +121,10 @@ def make_model(
     place_modules(task, model, device)
     model.to(device)
     begin_phase("passes")
-    with casting_precision(task, model, device, pattern, config):
-        casting, rounded = choose_casting(task, model, data, config.dtype, microbatch_size(model, pattern, config))
+    limits = BatchLimits.of(request, model)
+    batches = partial(first_batches, task, data, limits)
+    with casting_precision(task, model, device, pattern, config), passes_for("dtypes"):
+        casting, rounded = choose(task, model, config.dtype, batches, limits.microbatch)
     begin_phase("state")
     casting = replace(casting, model=sorted(Abridgement.of(model).extend(casting.model)))
     check_not_cast(model, casting, name)
@@ -139,13 +141,6 @@ def casting_precision(
     if not dtype or not config.casts_under_autocast or needs_one_dtype:
         return nullcontext()
     return autocasting(task, dtype, device, only_if_needed=False)
-
-
-def microbatch_size(model: nn.Module, pattern: Pattern, config: Config) -> int:
-    """Return the most examples that a worker passes to the task's loss at once."""
-    workload = pattern.workload
-    microbatches = workload.planned_microbatches(Abridgement.of(model).param_bytes, config)
-    return -(-config.batch // (workload.num_local_batches(config.workers) * microbatches))
 
 
 def trainable(model: nn.Module, name: str) -> dict[str, nn.Parameter]:
@@ -206,16 +201,3 @@ def check_lazy(model: nn.Module, name: str) -> None:
                 "in model() before returning it, as in model(torch.zeros(2, num_features)), or use a layer with an "
                 "explicit input size."
             )
-
-
-@passes_for("dtypes")
-def choose_casting(task: Task, model: nn.Module, data: Data, asked: str, microbatch: int) -> tuple[Casting, str]:
-    """Decide which tensors to cast, using the first few training and validation examples. See ``dtypes.choose``."""
-    train = BatchCollator(data.train, task)
-    tests = [BatchCollator(dataset, task) for dataset in data.validation_sets.values()]
-
-    def batches(size: int) -> tuple[Any, ...]:
-        first = train.load(data.some_indices(size)) if data.first is None else train.collate(data.first[:size])
-        return first, *(test.load(np.arange(min(len(test.dataset), size))) for test in tests)
-
-    return choose(task, model, asked, batches, microbatch)

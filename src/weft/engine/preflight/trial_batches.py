@@ -1,24 +1,32 @@
-"""The batches on which the preflight tries a task."""
+"""The batches on which the preflight tries a task. They obey the run's limits, and allow for random loading."""
 
 from __future__ import annotations
 
+import copy
+from collections import UserDict
 from collections.abc import Callable
 from functools import cached_property
-from typing import Any
+from operator import itemgetter
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
+from torch import Tensor, nn
+from torch.utils._pytree import tree_leaves, tree_map
 from torch.utils.data import Subset
 
 from weft.data.partition import Indices
 from weft.engine.checks.grouped_loss import copy_of
 from weft.engine.facts import Casting
-from weft.engine.feed.batches import BatchLoader, count_examples
+from weft.engine.feed.batches import BatchCollator, BatchLoader, count_examples
 from weft.engine.feed.loading.keyed_batches import PrivateBatchLoader
 from weft.engine.inspection.fingerprints import sample_of
 from weft.engine.inspection.rng_state import cpu_rng_state, generator_state
+from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.data import Data
 from weft.engine.preflight.request import RequestedRun
+from weft.engine.step_options import validation_batch_size
+from weft.task import Task
 
 LoadBatch = Callable[[Indices], Any]  # builds the batch with the given examples
 
@@ -28,11 +36,44 @@ RANDOM_EXAMPLES = 8  # in the batch that shows whether collate is random
 SHARD_PROBE_EXAMPLES = 64  # adjacent examples share a block of a file, so only that block has to be read
 
 
+class BatchLimits(NamedTuple):
+    """The most examples that the run passes to ``collate`` or to the loss at once."""
+
+    train: int  # for collate. It is 1 if the examples need not fit together, and otherwise the global batch size.
+    microbatch: int
+    validation: int
+
+    @classmethod
+    def of(cls, run: RequestedRun, model: nn.Module) -> BatchLimits:
+        config = run.config
+        workload = run.pattern.workload
+        microbatches = workload.planned_microbatches(Abridgement.of(model).param_bytes, config)
+        microbatch = -(-config.batch // (run.num_local_batches * microbatches))
+
+        may_grow = config.balance == "auto" or (workload.chooses_microbatches(config.workers) and run.local_batch > 1)
+        needs_two = any(isinstance(module, nn.modules.batchnorm._NormBase) for module in model.modules())
+        train = max(2, config.batch) if microbatch > 1 or may_grow or needs_two else 1
+        return cls(train, microbatch, validation_batch_size(config.eval_batch, microbatch))
+
+
+def first_batches(task: Task, data: Data, limits: BatchLimits, size: int) -> tuple[Any, ...]:
+    """Collate up to ``size`` examples of the training set, and of each validation set. Nothing is moved or cast."""
+    train = BatchCollator(data.train, task)
+    count = min(size, limits.train)
+    first = train.load(data.some_indices(count)) if data.first is None else train.collate(data.first[:count])
+    count = min(size, limits.validation)
+    collators = [BatchCollator(dataset, task) for dataset in data.validation_sets.values()]
+    return first, *(each.load(np.arange(min(len(each.dataset), count))) for each in collators)
+
+
 class TrialBatches:
     """The source of a task's batches, on the preflight's device and with the run's dtypes."""
 
-    def __init__(self, run: RequestedRun, data: Data, device: torch.device, casting: Casting) -> None:
+    def __init__(
+        self, run: RequestedRun, data: Data, limits: BatchLimits, device: torch.device, casting: Casting
+    ) -> None:
         self.run = run
+        self.limits = limits
         self.data = data
         self._placement = (run.task, device, casting)
         self.train = BatchLoader(data.train, *self._placement)
@@ -92,11 +133,39 @@ class ProbeLoader(PrivateBatchLoader):
     def random_state(self) -> Any:
         return *map(generator_state, self.generators), cpu_rng_state()
 
-    def is_random(self) -> bool:
+    def is_random(self, indices: Indices | None = None) -> bool:
         """Return True if building a batch from the same examples samples random numbers."""
-        indices = spread_indices(len(self.dataset), RANDOM_EXAMPLES)
+        indices = spread_indices(len(self.dataset), RANDOM_EXAMPLES) if indices is None else indices
         first, second = ((sample_of(self(indices)), self.random_state()) for _ in range(2))
         return first != second
+
+    def rows_of(self, batch: Any, rows: Indices) -> Any:
+        """Return a copy of some rows of a batch for which ``has_rows`` is true."""
+        if isinstance(batch, UserDict):  # as transformers' collators return
+            part = copy.copy(batch)
+            part.data = tree_map(itemgetter(rows), batch.data)
+        else:
+            part = tree_map(itemgetter(rows), batch)
+        return self.place(part, len(rows))
+
+    def with_parts(self, indices: Indices, parts: list[Indices]) -> list[Any] | None:
+        """Return the batch of each part, which lists positions in ``indices``, followed by the whole batch.
+
+        If ``collate`` is random, the parts are rows of the whole batch. Return None if that has no rows.
+        """
+        if not self.is_random(indices):
+            return [self(each) for each in (*(indices[part] for part in parts), indices)]
+        whole = self(indices)
+        return [*(self.rows_of(whole, part) for part in parts), whole] if has_rows(whole, len(indices)) else None
+
+
+def has_rows(batch: Any, count: int) -> bool:
+    """Return True if ``batch`` consists of tensors with one row for each of its ``count`` examples."""
+    leaves = tree_leaves(batch.data if isinstance(batch, UserDict) else batch)
+    if not all(isinstance(leaf, Tensor) and not leaf.is_nested and leaf.shape[:1] == (count,) for leaf in leaves):
+        return False
+    positions = list(range(count))  # as targets or as a permutation, they would point outside of a part
+    return not any(leaf.dim() == 1 and sorted(leaf.tolist()) == positions for leaf in leaves)
 
 
 def probe_source(data: Data, batches: BatchLoader) -> tuple[LoadBatch, int]:

@@ -86,8 +86,8 @@ class TrialSet:
     def _evaluate_until(self, end: int, batch_size: int) -> None:
         examples = np.arange(self.num_evaluated, end)
         batch_size = min(batch_size, self.largest_batch)
-        smallest = min(batch_size, FIRST_SIZE)
-        for indices in np.split(examples, range(batch_size, len(examples) - smallest + 1, batch_size)):
+        # Batches of nearly equal sizes avoid a last one with a single example, which a task may squeeze.
+        for indices in np.array_split(examples, -(-len(examples) // batch_size)) if len(examples) else []:
             self._evaluate(indices, self.totals)
         self.num_evaluated = end
 

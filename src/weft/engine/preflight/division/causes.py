@@ -12,9 +12,10 @@ from weft.engine.aspects import Workload
 from weft.engine.facts import summarize_names
 from weft.engine.model.batch_placement import tensors_in
 from weft.engine.pattern import Pattern
-from weft.engine.preflight.division.examples import Division, has_rows
+from weft.engine.preflight.division.examples import Division
 from weft.engine.preflight.division.passes import Comparison, Passes
 from weft.engine.preflight.outcome import Cause, Failed
+from weft.engine.preflight.trial_batches import has_rows
 from weft.engine.preflight.tried_task import TriedTask
 from weft.utils.manual_pages import with_page
 
@@ -76,7 +77,7 @@ def depends_on_padding(passes: Passes, division: Division, found: Comparison, ro
         return False
     positions = np.split(np.arange(len(division.whole)), [len(division.first)])
     for rows, examples, result in zip(positions, division, found, strict=False):
-        padded = pool.rows_of(whole, rows)
+        padded = passes.trial.loader.rows_of(whole, rows)
         shapes = [[tensor.shape for _, tensor in tensors_in(batch)] for batch in (padded, pool.batch(examples))]
         if shapes[0] != shapes[1] and abs(passes.run_batch(padded).loss - result.loss) > rounding:
             return True

@@ -2,25 +2,22 @@
 
 from __future__ import annotations
 
-import copy
 from collections import UserDict
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
 from itertools import islice
-from operator import itemgetter
 from typing import Any, NamedTuple
 
 import numpy as np
 from torch import Tensor
-from torch.utils._pytree import tree_leaves, tree_map
+from torch.utils._pytree import tree_leaves
 
-from weft.data.partition import Indices
 from weft.engine.feed.batches import count_examples
 from weft.engine.feed.loading.grouper import lengths_of
 from weft.engine.preflight.data import Data
 from weft.engine.preflight.division.rare_examples import rare_and_common, scan_weight_hints, weight_hints
-from weft.engine.preflight.trial_batches import probe_examples, probe_source, spread_indices
+from weft.engine.preflight.trial_batches import has_rows, probe_examples, probe_source, spread_indices
 from weft.engine.preflight.tried_task import TriedTask
 
 CANDIDATES = 16
@@ -48,7 +45,6 @@ class ExamplePool:
     def __init__(self, trial: TriedTask, data: Data) -> None:
         loader = trial.loader
         self.trial = trial
-        self.place = loader.place
         self.load, self.size = probe_source(data, loader)
         self.tokens = trial.pattern.step_options.micro_tokens
         self.lengths: dict[int, int] = {}  # empty unless the run groups examples by length
@@ -66,22 +62,13 @@ class ExamplePool:
         batch = self.batch(self.candidates)
         if has_rows(batch, count):
             self.is_sliced = True
-            self.load = partial(self.rows_of, batch)
+            self.load = partial(self.trial.loader.rows_of, batch)
             if self.lengths:
                 self.lengths = dict.fromkeys(range(count), max(self.lengths[k] for k in self.candidates))
             self.candidates = list(range(count))
 
     def batch(self, examples: Sequence[int]) -> Any:
         return self.load(np.array(examples))
-
-    def rows_of(self, batch: Any, rows: Indices) -> Any:
-        """Return a copy of some rows of a batch for which ``has_rows`` is true."""
-        if isinstance(batch, UserDict):  # as transformers' collators return
-            part = copy.copy(batch)
-            part.data = tree_map(itemgetter(rows), batch.data)
-        else:
-            part = tree_map(itemgetter(rows), batch)
-        return self.place(part, len(rows))
 
     def fits(self, examples: Sequence[int]) -> bool:
         """Return True if a batch of ``examples`` respects ``micro_tokens``."""
@@ -139,12 +126,3 @@ class ExamplePool:
         """Return other examples that can share a batch with either part of ``division``."""
         others = (k for k in self.candidates if k not in division.whole and self.fits([*division.second, k]))
         return tuple(islice(others, 1 if self.tokens else len(division.first))) or division.first[:1]
-
-
-def has_rows(batch: Any, count: int) -> bool:
-    """Return True if ``batch`` consists of tensors with one row for each of its ``count`` examples."""
-    leaves = tree_leaves(batch.data if isinstance(batch, UserDict) else batch)
-    if not all(isinstance(leaf, Tensor) and not leaf.is_nested and leaf.shape[:1] == (count,) for leaf in leaves):
-        return False
-    positions = list(range(count))  # as targets or as a permutation, they would point outside of a part
-    return not any(leaf.dim() == 1 and sorted(leaf.tolist()) == positions for leaf in leaves)

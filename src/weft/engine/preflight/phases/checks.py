@@ -147,7 +147,7 @@ class MetricSums(Check):
 
     def run(self, trial: TriedTask, runner: CheckRunner) -> Outcome:
         size = validation_batch_size(trial.config.eval_batch, runner.limit)
-        return probe_metrics(trial.task, trial.model, trial.batches.validation, trial.evaluation, size)
+        return probe_metrics(trial.task, trial.model, trial.batches, trial.evaluation, size)
 
 
 class BatchState(Check):

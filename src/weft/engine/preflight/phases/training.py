@@ -15,10 +15,10 @@ from weft.engine.model.parameters import gradient_hook_warning, max_norm_warning
 from weft.engine.model.running_buffers import BufferWriteDetector
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.block_options import recomputed_bytes
-from weft.engine.preflight.data import Data, describe_stream, drop_small_clients
+from weft.engine.preflight.data import describe_stream, drop_small_clients
 from weft.engine.preflight.loading import probe_loading
 from weft.engine.preflight.mixed_precision import half_precision_warnings
-from weft.engine.preflight.model import eval_mode_warning, microbatch_size
+from weft.engine.preflight.model import eval_mode_warning
 from weft.engine.preflight.optimizer import check_without_optimizer
 from weft.engine.preflight.phases.setup import Setup, Workspace
 from weft.engine.preflight.probes.batch_norm import SINGLE_EXAMPLE_ERROR, min_batch_size
@@ -27,7 +27,7 @@ from weft.engine.preflight.probes.grouping import GroupingProbe
 from weft.engine.preflight.request import PreflightRequest
 from weft.engine.preflight.step_cost import LIGHT_BYTES
 from weft.engine.preflight.task_hooks import drop_hook, tested_name_warnings, try_after_update
-from weft.engine.preflight.trial_batches import TrialBatches, probe_source
+from weft.engine.preflight.trial_batches import BatchLimits, TrialBatches, probe_source
 from weft.engine.preflight.trial_evaluation import TrialEvaluation, check_picture
 from weft.engine.preflight.trial_optimizer import TrialOptimizer
 from weft.engine.preflight.trial_step import StepFindings, TrialStep
@@ -74,14 +74,14 @@ def plan_batches(request: PreflightRequest, workspace: Workspace, setup: Setup) 
     model = setup.model.model
     report_status("Checking the task with a trial step")
     begin_phase("passes")
-    batches = TrialBatches(request, setup.data.data, workspace.device, setup.model.casting)
+    limits = BatchLimits.of(request, model)
+    batches = TrialBatches(request, setup.data.data, limits, workspace.device, setup.model.casting)
     min_batch = 0
     if 1 in batches.data.clients:  # BatchNorm may reject a client with one example
         min_batch = min_batch_size(task, model, batches.train)
         batches.data = drop_small_clients(batches.data, task, request.config, request.pattern, min_batch)
     grouping = GroupingProbe(task, model, batches.data, batches.train, request.pattern, request.config)
-    microbatch = microbatch_size(model, request.pattern, request.config)
-    microbatch = grouping.trial_size(microbatch, setup.data.hooks, workspace.worker_device.type)
+    microbatch = grouping.trial_size(limits.microbatch, setup.data.hooks, workspace.worker_device.type)
     return BatchPlan(batches, grouping, microbatch, min_batch)
 
 
@@ -119,7 +119,7 @@ def try_training(
 
     # Try the loading, and prepare it for the checks.
     torch.set_num_threads(threads.timed)
-    loading = try_loading(request, batches.data)
+    loading = try_loading(request, batches)
     loader = batches.repeatable(batches.data.train, fetches_singly=loading.seeding == "example")
     load, available = probe_source(batches.data, loader if request.is_private else batches.train)
     tried = TriedTask(
@@ -223,9 +223,10 @@ def try_evaluation(
     return findings, gathers
 
 
-def try_loading(request: PreflightRequest, data: Data) -> LoadingFacts:
+def try_loading(request: PreflightRequest, batches: TrialBatches) -> LoadingFacts:
+    data = batches.data
     config = request.config
-    loading = probe_loading(request.task, data, request.pattern, config)
+    loading = probe_loading(request.task, data, request.pattern, config, batches.limits)
     if data.first is not None:
         data.notes.append(describe_stream(data.train, config, loading))
     if config.loaders and loading.why_in_worker:

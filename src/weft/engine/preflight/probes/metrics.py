@@ -14,11 +14,18 @@ from torch import nn
 
 from weft.data.partition import Indices
 from weft.engine.evaluation.metrics import MetricTotals, evaluate_batch, evaluating
-from weft.engine.feed.batches import BatchLoader
 from weft.engine.metric_goals import by_set
 from weft.engine.model.precision import full_precision
-from weft.engine.preflight.outcome import PASSED, TOO_FEW_EXAMPLES, Failed, Inconclusive, Outcome, worst_outcome
-from weft.engine.preflight.trial_batches import MAX_PROBE
+from weft.engine.preflight.outcome import (
+    PASSED,
+    RANDOM_COLLATE,
+    TOO_FEW_EXAMPLES,
+    Failed,
+    Inconclusive,
+    Outcome,
+    worst_outcome,
+)
+from weft.engine.preflight.trial_batches import MAX_PROBE, TrialBatches
 from weft.engine.preflight.tried_task import EvaluationFindings
 from weft.task import Task
 from weft.utils.name_lists import abbreviate_names
@@ -28,24 +35,33 @@ TOLERANCE = 0.001  # the relative tolerance of a metric
 
 @full_precision()
 def probe_metrics(
-    task: Task, model: nn.Module, loaders: Mapping[str, BatchLoader], evaluation: EvaluationFindings, eval_batch: int
+    task: Task, model: nn.Module, batches: TrialBatches, evaluation: EvaluationFindings, eval_batch: int
 ) -> Outcome:
     """Check that the metrics of each validation set can be combined across workers."""
     changed = evaluation.changed_attributes
-    has_only_loss = evaluation.goals.keys() <= {"loss", *(f"{each}/loss" for each in loaders)}
+    has_only_loss = evaluation.goals.keys() <= {"loss", *(f"{each}/loss" for each in batches.validation)}
     if has_only_loss and not changed:
         return PASSED
 
-    def probe_set(loader: BatchLoader, shapes: Mapping[str, tuple[int, ...]]) -> Outcome:
-        if len(loader.dataset) < 2:
+    def probe_set(dataset: Any, shapes: Mapping[str, tuple[int, ...]]) -> Outcome:
+        if len(dataset) < 2:
             return TOO_FEW_EXAMPLES
-        indices = np.arange(min(len(loader.dataset), MAX_PROBE, max(2, eval_batch)))
-        parts = [(loader(part), part) for part in (*np.array_split(indices, 2), indices)]
+        indices = np.arange(min(len(dataset), MAX_PROBE, max(2, eval_batch)))
+        halves = np.array_split(indices, 2)
+        loader = batches.repeatable(dataset)
         if changed:
-            return probe_metric_state(task, model, parts[0], parts[1], shapes, evaluation.with_gradients, changed)
+            first, second = ((loader(half), half) for half in halves)
+            return probe_metric_state(task, model, first, second, shapes, evaluation.with_gradients, changed)
+        if eval_batch == 1:  # every layout has the same batches
+            return PASSED
+        loaded = loader.with_parts(indices, halves)
+        if loaded is None:
+            return RANDOM_COLLATE
+        parts = list(zip(loaded, [*halves, indices], strict=True))
         return probe_metric_batching(task, model, parts, shapes, evaluation.with_gradients)
 
-    return worst_outcome(probe_set(loaders[name], shapes) for name, shapes in by_set(evaluation.shapes).items())
+    datasets = batches.data.validation_sets
+    return worst_outcome(probe_set(datasets[name], shapes) for name, shapes in by_set(evaluation.shapes).items())
 
 
 def probe_metric_state(
