@@ -4,7 +4,7 @@ import pytest
 
 import weft
 from weft.job.result import RunResult
-from weft.verification import FATAL, Check, Findings, Verifier, describe_verified, is_due
+from weft.verification import FATAL, Check, Findings, Verifier, describe_verified, is_due, short_reason
 
 
 def test_comparisons_are_due_at_powers_of_two_and_then_at_a_fixed_rate():
@@ -39,8 +39,24 @@ def test_a_rollback_forgets_only_the_differences_that_it_undoes():
         "not_checked": {"split_loss": "too large"},
     }
     assert describe_verified(findings.as_json()) == (
-        "differed: witness loss · passed: restored weights · repaired: loader batches · not checked: split loss"
+        "differed: witness loss · passed: restored weights · repaired: loader batches · "
+        "not checked: split loss (too large)"
     )
+
+
+@pytest.mark.parametrize(
+    ("why", "words"),
+    [
+        ("The loss is random, so only a large error would show.", "the loss is random"),
+        ("BatchNorm normalizes each part separately. The rest agrees.", "BatchNorm normalizes each part separately"),
+        ("The losses agree, but no gradient was compared because the task changes it.", "the task changes it"),
+        ("The check raised ValueError (Expected 2.5 rows).", "the check raised ValueError"),
+        ("Weft could not inspect the batch.", "Weft could not inspect the batch"),
+        ("", ""),
+    ],
+)
+def test_a_check_that_could_not_decide_gives_a_short_reason(why, words):
+    assert short_reason(why) == words
 
 
 @pytest.mark.parametrize("metrics", [{"accuracy": 0.5}, {"verified": 0.5}])

@@ -7,15 +7,18 @@ the outcomes of all processes in ``Findings``.
 from __future__ import annotations
 
 import enum
+import re
+import textwrap
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Literal
 
 from weft.errors import CheckpointError, DataError, Incompatible, WeftError
-from weft.utils.manual_pages import with_page
+from weft.utils.manual_pages import first_sentences, with_page
 
 Outcome = Literal["checked", "repaired", "differed", "not_checked", "not_restored"]
 EPOCH_STEPS = 32  # shorter epochs are not all checked
 EARLY_STEPS = 256  # until this step, the distance between two comparisons doubles
+MAX_REASON = 80  # characters in a summary
 
 
 class Check(enum.StrEnum):
@@ -190,18 +193,28 @@ def describe_not_restored(verified: Mapping[str, Any]) -> str:
     return f"{names} (harmless for a cache or a timer; declare other state in state_dict)" if names else ""
 
 
+def short_reason(why: str) -> str:
+    """Reduce the reason why a check could not decide to a few words: the cause in its first sentence."""
+    cause = first_sentences(why, 1).rpartition(" because ")[2]
+    cause = re.split(r", so | \(", cause)[0].removesuffix(".")
+    is_name = not re.match(r"(?!Weft)[A-Z][a-z]* ", cause)
+    return textwrap.shorten(cause if is_name else cause[0].lower() + cause[1:], MAX_REASON, placeholder="...")
+
+
 def describe_verified(verified: Mapping[str, Any]) -> str:
-    """Return a result's ``verified`` entry as one line, without the reasons."""
+    """Return a result's ``verified`` entry as one line. Only a check that could not decide gets a reason."""
     qualified = {*verified["differed"], *verified["repaired"], *verified["not_checked"]}
     qualified.update(verified.get("not_restored", ()))
     groups = {
         "differed: ": verified["differed"],
         "passed: ": [check for check in verified["checked"] if check not in qualified],
         "repaired: ": verified["repaired"],
-        "not checked: ": verified["not_checked"],
     }
     parts = []
     for label, checks in groups.items():
         if checks:
             parts.append(label + ", ".join(checks).replace("_", " "))
+    undecided = [f"{check.replace('_', ' ')} ({short_reason(why)})" for check, why in verified["not_checked"].items()]
+    if undecided:
+        parts.append(f"not checked: {', '.join(undecided)}")
     return " · ".join(parts) or "no check applies"

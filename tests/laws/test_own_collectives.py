@@ -48,7 +48,7 @@ class Counting(Recipe):
 def test_the_warning_names_the_cause(pattern, said):
     (warning,) = (text for text in facts_of(Counting(), pattern(), batch=8).warnings if "torch.distributed" in text)
     assert said in warning
-    assert "--pattern sharded" in warning
+    assert "--pattern" not in warning
 
 
 @pytest.mark.multiprocess
@@ -84,7 +84,6 @@ class Quantized(Recipe):
 def test_a_real_quantizer_needs_whole_batches(tmp_path):
     (warning,) = run(Quantized, "sharded", tmp_path / "sharded", workers=2)[1].warnings
     assert "finds none while the model is built" in warning
-    assert "--pattern tensor" in warning
     result, messages = run(Quantized, "tensor", tmp_path / "tensor", workers=2)
     assert_equals_plain_loop(result, Quantized())
     assert not messages.warnings

@@ -62,6 +62,6 @@ def compare_repeated_loss(
 
 def describe_unclear_loss(step: int, loss: float, before: float) -> str:
     return (
-        f"Step {step} had a loss of {before:.6g}, and of {loss:.6g} when it was repeated. These values cannot tell "
-        "lost state from rounding."
+        f"Rounding can explain the difference. Step {step} had a loss of {before:.6g}, and of {loss:.6g} when it was "
+        "repeated."
     )

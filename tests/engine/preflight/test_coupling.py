@@ -73,11 +73,12 @@ def test_the_default_number_of_microbatches(task, microbatches, is_checked):
     [
         (weft.Pipeline(microbatches=4), 2, "use -o microbatches=1."),
         (weft.Pipeline(microbatches=1), 2, None),
-        (weft.Mesh(pipeline=2, data=2, microbatches=2), 4, "use --workers 1 and -o microbatches=1, or"),
+        (weft.Mesh(pipeline=2, data=2, microbatches=2), 4, "use --workers 1 and -o microbatches=1."),
         (weft.Tensor(accumulate=2), 2, "use -o accumulate=1."),
-        (weft.AllReduce(), 2, "use --workers 1, or keep each batch together with weft.gather, --pattern tensor"),
-        (weft.LocalSGD(within=weft.AllReduce(accumulate=2)), 2, "use --workers 1 and -o within.accumulate=1, or"),
-        (weft.ParameterServer(num_shares=4), 2, "use --workers 1 and -o num_shares=1, or"),
+        (weft.AllReduce(), 2, "use --workers 1, or collect the examples of all workers with weft.gather."),
+        (weft.AllReduce(accumulate=2), 2, "use --workers 1 and -o accumulate=1."),
+        (weft.LocalSGD(within=weft.AllReduce(accumulate=2)), 2, "use --workers 1 and -o within.accumulate=1."),
+        (weft.ParameterServer(num_shares=4), 2, "use --workers 1 and -o num_shares=1."),
     ],
 )
 def test_the_warning_names_the_options_that_divide_the_batch(pattern, workers, remedy):

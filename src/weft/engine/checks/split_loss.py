@@ -234,9 +234,8 @@ class SplitCheck:
         elif difference <= expected_error:
             self.ctx.verifier.passed(Check.SPLIT_LOSS)
         elif why_unfair := self._why_unfair(passes, loss, difference):
-            self.ctx.verifier.skipped(
-                Check.SPLIT_LOSS, f"The loss is {loss:.6g} instead of {self._expected:.6g}, but {why_unfair}."
-            )
+            text = f"The losses may differ because {why_unfair}. They are {loss:.6g} and {self._expected:.6g}."
+            self.ctx.verifier.skipped(Check.SPLIT_LOSS, text)
         else:
             self.ctx.verifier.mismatch(
                 Check.SPLIT_LOSS, self._describe_mismatch(loss), is_certain=difference > tolerance

@@ -208,7 +208,7 @@ def report_difference(verifier: Verifier, before: Witness, now: Witness, allowan
         f"{now.loss:.8g} after restoring it"
     )
     if abs(now.loss - before.loss) <= allowance:
-        verifier.skipped(Check.WITNESS_LOSS, f"{finding}. Rounding can change it that much.")
+        verifier.skipped(Check.WITNESS_LOSS, f"Rounding can explain the difference. {finding}.")
         return
     verifier.mismatch(
         Check.WITNESS_LOSS,

@@ -15,6 +15,8 @@ from weft.engine.pattern import Pattern
 from weft.engine.preflight.division.examples import Division
 from weft.engine.preflight.division.passes import Comparison, Passes
 from weft.engine.preflight.outcome import Cause, Failed
+from weft.engine.preflight.probes.global_batch import microbatch_flag, why_no_global_batch
+from weft.engine.preflight.request import RequestedRun
 from weft.engine.preflight.trial_batches import has_rows
 from weft.engine.preflight.tried_task import TriedTask
 from weft.utils.manual_pages import with_page
@@ -165,16 +167,19 @@ def of_gradient(name: str, routers: list[str]) -> Failed:
     )
 
 
-def coupling_warning(about_loss: str, name: str, workload: Workload[Pattern], config: Config) -> str:
+def coupling_warning(about_loss: str, run: RequestedRun) -> str:
     """Add the remedy for this run to ``about_loss``. Return "" if the user's options keep each batch together."""
+    workload = run.pattern.workload
+    config = run.config
     flags = workload.whole_batch_flags(config.workers)
     if flags:
         remedy = f"To match a single process, use {' and '.join(flags)}"
-        if workload.num_local_batches(config.workers) > 1 and not workload.is_federated:
-            remedy += ", or keep each batch together with weft.gather, --pattern tensor or --pattern pipeline"
+        can_gather = not (why_no_global_batch(run.pattern, config) or microbatch_flag(run.pattern, config))
+        if run.num_local_batches > 1 and can_gather:
+            remedy += ", or collect the examples of all workers with weft.gather"
         return f"{about_loss} {remedy}."
     if workload.chooses_microbatches(config.workers):
-        return f"{name}.loss depends on which examples are together in a batch. {UNDIVIDED_PIPELINE}"
+        return f"{run.name}.loss depends on which examples are together in a batch. {UNDIVIDED_PIPELINE}"
     return about_loss if workload.is_federated else ""
 
 

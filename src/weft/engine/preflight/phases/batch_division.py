@@ -43,7 +43,7 @@ def check_batch_division(
     about_loss = probes.about_loss
     slowdowns: list[str] = []
     if probes.couples_examples and not trial.is_grouped:
-        about_loss = coupling_warning(about_loss, trial.name, trial.pattern.workload, trial.config)
+        about_loss = coupling_warning(about_loss, trial)
         slowdowns += slowdown_warnings(trial.pattern.workload, trial.config)
     warnings = [check_warning(about_loss), *slowdowns] if about_loss and runner.is_thorough else []
     warnings += probes.warnings

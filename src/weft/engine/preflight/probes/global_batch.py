@@ -15,8 +15,6 @@ from weft.engine.step.global_batch.batch_norm import sync_batch_norms
 from weft.errors import Incompatible
 from weft.task import Task
 
-USE_SYNCHRONOUS = "Use --pattern allreduce, sharded or tensor."
-
 
 def plan_batch_norm(task: Task, model: nn.Module, pattern: Pattern, config: Config) -> tuple[GlobalBatchFacts, str]:
     """Return how the run treats ``SyncBatchNorm``, and a warning if that differs from a single process."""
@@ -32,8 +30,8 @@ def plan_batch_norm(task: Task, model: nn.Module, pattern: Pattern, config: Conf
     subject = f"The SyncBatchNorm layers of {name}'s model"
     why_not = why_no_global_batch(pattern, config)
     if why_not:
-        text = f"{subject} normalize each local batch separately, like BatchNorm, because {why_not}. {USE_SYNCHRONOUS}"
-        return facts(batch_norm="local"), text
+        text = f"{subject} normalize each local batch separately, like BatchNorm, because {why_not}."
+        return facts(batch_norm="local"), f"{text} {remedy_for(pattern, config)}"
     text = ""
     flag = "-o microbatches=1" if workload.chooses_microbatches(config.workers) else microbatch_flag(pattern, config)
     if flag:
@@ -58,6 +56,13 @@ def why_no_global_batch(pattern: Pattern, config: Config) -> str:
     return ""
 
 
+def remedy_for(pattern: Pattern, config: Config) -> str:
+    """Return how to remove the cause that ``why_no_global_batch`` names. A split pattern might reject the task."""
+    if config.attackers or pattern.common_options.aggregates_robustly:
+        return "Use --pattern allreduce without robust aggregation and attackers."
+    return "Use --pattern allreduce."
+
+
 def microbatch_flag(pattern: Pattern, config: Config) -> str:
     """Return the option that turns off the micro-batches that the user has requested, or ""."""
     return next((flag for flag in pattern.workload.whole_batch_flags(config.workers) if flag.startswith("-o")), "")
@@ -77,7 +82,7 @@ class GatherCalls(list[Tensor]):
 def check_gather(task: Task, pattern: Pattern, config: Config) -> None:
     subject = f"{type(task).__name__} calls weft.gather, which needs the whole global batch at once"
     if why_not := why_no_global_batch(pattern, config):
-        raise Incompatible(f"{subject}, but {why_not}. {USE_SYNCHRONOUS}")
+        raise Incompatible(f"{subject}, but {why_not}. {remedy_for(pattern, config)}")
     if flag := microbatch_flag(pattern, config):
         raise Incompatible(
             f"{subject}, but micro-batches are computed one after the other. Use {flag}, and save memory with "

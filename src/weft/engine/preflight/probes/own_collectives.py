@@ -20,9 +20,8 @@ from weft.utils.manual_pages import with_page
 
 FRAMEWORKS = {"torch", "transformers"}  # they ask for other reasons, such as logging
 NO_GROUP_ERROR = "Default process group has not been initialized"
-KEEP_BATCHES = (
-    "Use --pattern tensor or --workers 1, which keep each batch together, or run a DDP script with weft launch."
-)
+#: It names no pattern, because only that pattern's own preflight shows whether it accepts the task.
+REMEDY = "Use --workers 1 or a DDP script with weft launch, or look up the patterns that suit such a layer."
 
 
 @contextmanager
@@ -66,8 +65,8 @@ def judge_with_group(layer: str, shares_batches: bool) -> Outcome:
         return Inconclusive(f"{layer} looks for torch.distributed, so it may synchronize its buffers itself")
     text = (
         f"{layer} looks for torch.distributed, and finds a group in which several workers share each batch. A sum over "
-        "that group counts examples repeatedly, and in a pipeline it waits for stages that never take part. Use "
-        "--pattern sharded, where each worker has its own examples."
+        "that group counts examples repeatedly, and in a pipeline it waits for stages that never take part. "
+        f"{REMEDY}"
     )
     return Failed(with_page(text, "recipes"))
 
@@ -78,9 +77,8 @@ def judge_without_group(layer: str, averaging: Outcome, asks_in_training: bool) 
         return PASSED
     differs = "differs" if isinstance(averaging, Failed) else "may differ"
     when = "under this pattern" if asks_in_training else "while the model is built"
-    remedy = "Use --pattern sharded, which has such a group." if asks_in_training else KEEP_BATCHES
     text = (
         f"{layer} looks for a process group of torch.distributed, but finds none {when}. Each worker therefore updates "
-        f"the layer's buffers from its own examples, and their average {differs} from a single process. {remedy}"
+        f"the layer's buffers from its own examples, and their average {differs} from a single process. {REMEDY}"
     )
     return Failed(with_page(text, "recipes"))
