@@ -54,6 +54,7 @@ nav:
   - Everyday work:
       - Listing and comparing runs: runs.md
       - Resuming and exporting: resume.md
+      - Using a trained model: trained_model.md
       - Early stopping: best_and_early.md
       - Startup: startup.md
       - Experiment trackers: trackers.md

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from weft.errors import TaskError as TaskError
     from weft.errors import WeftError as WeftError
     from weft.finished_run.model_export import export as export
+    from weft.finished_run.task_state import task_state as task_state
     from weft.job.result import history as history
     from weft.patterns.allreduce.pattern import AllReduce as AllReduce
     from weft.patterns.custom.pattern import CustomPattern as CustomPattern
@@ -102,6 +103,7 @@ _HOMES = {
     "patch_ddp": "weft.scripts.api",
     "resume": "weft.driver",
     "run": "weft.driver",
+    "task_state": "weft.finished_run.task_state",
     "tune": "weft.tools.tuning.api",
     "warm": "weft.clusters.local",
 }

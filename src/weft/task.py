@@ -165,7 +165,8 @@ class Task(ABC):
     ``self.device``. It does not move plain tensors.
 
     A task that changes its own attributes during training should define ``state_dict(self)`` and
-    ``load_state_dict(self, state)``. Checkpoints then hold each worker's state.
+    ``load_state_dict(self, state)``. Checkpoints then hold each worker's state. Include what ``data`` has fitted, such
+    as a vocabulary, so that ``weft.task_state`` can read it without the training data.
 
     To make real sites compare label maps or other values, declare them with ``Shared``, as in
     ``shared_attributes = weft.Shared("labels")``.

@@ -496,6 +496,28 @@ class WithAverage(Plain):
         self.state = state
 
 
+class WithVocabulary(Plain):
+    """Declares a vocabulary as its state, which a user of the export reads from the run."""
+
+    def model(self):
+        self.vocabulary = torch.arange(VOCABULARY).flip(0)
+        return super().model()
+
+    def logits(self, model, tokens):
+        return model(self.vocabulary.to(tokens.device)[tokens])
+
+    def state_dict(self):
+        return {"vocabulary": self.vocabulary}
+
+    def load_state_dict(self, state):
+        self.vocabulary = state["vocabulary"]
+
+    def reload(self, run_dir):
+        model = super().reload(run_dir)
+        assert weft.task_state(run_dir)["vocabulary"].equal(self.vocabulary), "The run has another vocabulary."
+        return model
+
+
 class GatedBlock(Block):
     def __init__(self) -> None:
         super().__init__()
@@ -709,6 +731,7 @@ MODELS = [
         rejected={"hooks": HOOK_LIMIT},
         flagged=dict.fromkeys(["diloco", "every_auto"], "state of worker 0"),
     ),
+    Model("vocabulary", WithVocabulary),
     Model("hook_settings", WithSettings, rejected={"hook_settings": HOOK_LIMIT}),
     Model("unfrozen", Unfrozen, rejected={"unfrozen": HOOK_LIMIT}, never=PIPELINES),  # docs/recipes.md
     Model(  # docs/recipes.md#gradients-and-optimizer-state

@@ -86,7 +86,8 @@ class RunResult:
         """Load the trained model into this process.
 
         The model is built as on a worker, by calling the task's ``data()`` and ``model()``. If the run has been
-        extended since, this is still the model that belongs to this result.
+        extended since, this is still the model that belongs to this result. To load it without the training data, see
+        ``weft.task_state``.
 
         Args:
             best: Load the checkpoint kept by ``keep_best`` instead of the last one.
