@@ -303,7 +303,7 @@ class Fragments(weft.Task):
 
 def python_blocks() -> list[Any]:
     """Return the Python blocks to run. Other tests cover the pages with files, partial scripts or special data."""
-    elsewhere = ("add_a_pattern.md", "attach.md", "recipes.md", "scripts.md", "streams.md")
+    elsewhere = ("add_a_pattern.md", "attach.md", "loaders.md", "recipes.md", "scripts.md", "streams.md")
     found = [b for b in blocks() if b.kind == "python" and b.page not in elsewhere]
     return [
         pytest.param(block, marks=marks_of(block.page, bool(re.search(r"weft\.(run|compare|tune)\(", block.text))))

@@ -204,6 +204,9 @@ class Task(ABC):
     #: other list of names, vocabulary or setting of the model differs. A private run compares only those that the
     #: server has too or that ``Shared`` declares.
     local_attributes: ClassVar[Collection[str]] = ()
+    #: Set this if the datasets or transforms keep their own random generators, as MONAI's do, and your code reseeds
+    #: them from a global generator for each example. They then no longer rule out loaders (see docs/loaders.md).
+    reseeds_generators: ClassVar[bool] = False
     #: The ``torch.device`` on which this process computes. Weft sets it before it calls ``data``, so it is the CPU in
     #: ``__init__`` and outside a run. If the task has its own attribute or option of this name, Weft leaves that alone.
     device: Any = _Device()

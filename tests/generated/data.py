@@ -84,6 +84,12 @@ class AugmentedExamples(Examples):
         return {"id": index + SMALL * int(self.generator.integers(4))}
 
 
+class ReseededExamples(AugmentedExamples):
+    def __getitem__(self, index):
+        self.generator = np.random.default_rng(np.random.randint(2**32))
+        return super().__getitem__(index)
+
+
 class RandomExamples(Examples):
     """Chooses one of eight variants of an example with the global generators, as torchvision does."""
 
@@ -144,6 +150,11 @@ class WithSetEpoch(MapStyle):
 
 class WithGenerator(MapStyle):
     examples = AugmentedExamples
+
+
+class WithReseededGenerator(MapStyle):
+    examples = ReseededExamples
+    reseeds_generators = True
 
 
 class WithAugmentation(MapStyle):
@@ -282,6 +293,7 @@ SOURCES = [
         never=("ps",),  # timing decides which worker's generator serves an example
         flagged={"loaders2": "starts no processes"},  # docs/loaders.md#datasets-with-their-own-state
     ),
+    Source("reseeded", WithReseededGenerator, variants_from=SMALL),
     Source("augmented", WithAugmentation, variants_from=SMALL),
     Source("lazy_connection", WithConnection),
     Source("weighted_sampler", WithWeightedSampler, **SAMPLED),

@@ -52,6 +52,7 @@ FULL = [
     "plain,ps,adam,out_of_memory",
     "layerdrop,augmented,federated,autocast_bf16,out_of_memory",
     "undeclared_state,sharded,kill",
+    "plain,reseeded,sharded,loaders2,kill",
     "vocabulary,gossip_complete,export",
     "stochastic_depth,augmented,sharded,adam,requeue",
 ]

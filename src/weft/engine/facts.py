@@ -282,7 +282,7 @@ Seeding = Literal["batch", "example", "when needed"]
 class LoadingFacts(msgspec.Struct, frozen=True, kw_only=True):
     seeding: Seeding = "when needed"
     is_batch_random: bool = False  # building a batch from its examples samples random numbers
-    why_in_worker: str = ""  # why loader processes cannot be used, if they cannot
+    why_in_worker: str = ""  # why loader processes cannot be used, if they cannot. A remedy is a second sentence.
     saves_state: bool = False  # checkpoints hold each worker's ``DatasetState``
     counters: tuple[str, ...] = ()  # the paths in it that change when a batch is loaded again
     unsaved: str = ""  # a note on state of the data that checkpoints omit

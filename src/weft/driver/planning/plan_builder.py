@@ -108,7 +108,8 @@ def task_features(facts: Facts) -> list[str]:
 def describe_loaders(config: Config, facts: Facts) -> str:
     loading = facts.loading
     if loading.why_in_worker:
-        return f"0 ({loading.why_in_worker}{', which is saved' if loading.saves_state and not loading.unsaved else ''})"
+        reason = loading.why_in_worker.partition(". ")[0]
+        return f"0 ({reason}{', which is saved' if loading.saves_state and not loading.unsaved else ''})"
     return f"up to {config.loaders} per worker (as requested)"
 
 

@@ -27,7 +27,7 @@ from weft.engine.feed.loading.stream_libraries import (
 )
 from weft.engine.feed.loading.streams import StreamReader
 from weft.engine.inspection.fingerprints import sample_of
-from weft.engine.inspection.rng_state import cpu_rng_state, preserve_cpu_rng, seed_cpu
+from weft.engine.inspection.rng_state import GENERATORS, cpu_rng_state, preserve_cpu_rng, seed_cpu
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.data import Data
 from weft.engine.preflight.trial_batches import BatchLimits
@@ -45,6 +45,7 @@ from weft.utils.tracebacks import one_line
 PROBE_EXAMPLES = 4
 MAX_REWRITTEN_BYTES = 1 << 27  # of all workers together, because each receives the others' for a checkpoint
 STREAM_CHUNKS = 4
+HOW_TO_RESEED = "To use loaders, reseed every generator for each example, and set reseeds_generators = True on the task"
 
 
 @preserve_cpu_rng()
@@ -96,11 +97,20 @@ def probe_batches(task: Task, data: Data, config: Config, limits: BatchLimits, c
     counters = state.changed()
     saved = copy.deepcopy(state.state_dict(counters))
     following = load()
+    generators = {path for path, node in state.references().items() if isinstance(node.value, GENERATORS)}
+    if task.reseeds_generators:
+        # A reseeded generator has the same state after both loads. Any other one that was used still counts.
+        later = state.state_dict(counters)
+        kept = {path: value for path, value in saved.items() if path not in generators or later.get(path) != value}
+        if kept or not varying:  # or else one dataset continues a generator that only another one reseeds
+            saved = kept
     has_state = bool(saved) or following != expected
     facts: dict[str, Any] = {}
     if has_state:
         owner = abbreviate_names(list(saved)) or "a place that Weft cannot find"
         facts["why_in_worker"] = f"loading keeps its own state in {owner}"
+        if generators & saved.keys():
+            facts["why_in_worker"] += f". {HOW_TO_RESEED}"
         facts["saves_state"] = can_save and bool(saved) and is_savable(saved)
         facts["counters"] = tuple(counters)
         state.load_state_dict(saved)

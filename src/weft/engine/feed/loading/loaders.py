@@ -23,6 +23,7 @@ from weft.engine.feed.loading.lazy_handles import LazyHandles
 from weft.engine.feed.loading.loader_process import AHEAD, LoaderFailed, LoaderProcess
 from weft.engine.feed.loading.rewrites import watch
 from weft.engine.inspection.fingerprints import Contents
+from weft.engine.inspection.rng_state import GENERATORS
 from weft.engine.pattern import why_no_loaders
 from weft.machine.linux import uncontended_time
 from weft.machine.resource_limits import memory_left
@@ -132,7 +133,8 @@ class Loaders:
         elif changed := self._changed():
             if comparison is None:
                 self._warn_of_difference(f"training changed {changed[0]} after a loader had read the stream ahead")
-            self._set_back(f"Training keeps changing {changed[0]}, so loaders cannot read ahead.")
+            if not self._was_reseeded(changed):
+                self._set_back(f"Training keeps changing {changed[0]}, so loaders cannot read ahead.")
             return None
         else:
             processes = [self.processes[lane % len(self.processes)]]
@@ -199,6 +201,14 @@ class Loaders:
 
     def _changed(self) -> list[str]:
         return self.state.changed() or [path for path, each in self._contents.items() if each.has_changed()]
+
+    def _was_reseeded(self, changed: list[str]) -> bool:
+        """Return True if the worker has reseeded a generator, as it does if validation uses the same transforms."""
+        assert self.ctx is not None
+        if not self.ctx.task.reseeds_generators:
+            return False
+        nodes = self.state.references()
+        return any(isinstance(nodes[path].value, GENERATORS) for path in nodes.keys() & changed)
 
     def _produce(self, extra: list[Request], upcoming: Upcoming, number: int, count: int) -> Iterator[Any]:
         """Yield the ``extra`` items, and then those of loader ``number`` of ``count``."""
