@@ -34,7 +34,6 @@ linked pages state. `weft explain` checks your own task and options without trai
 NOTES = """
 - Weft rejects an unsupported feature, except that grouping by length and `SyncBatchNorm` fall back with a warning.
 - Compression, robust aggregation and staleness give up the result of one process. `ps` has no `--check-equivalence`.
-- Under `localsgd`, the options of a step have a prefix, as in `-o within.autocast=bf16`.
 - `sharded` and `mesh` compress only between replicas. A `mesh` also has the limits of each of its axes.
 - `pipeline` has `microbatches` in place of `accumulate`.
 - With `weft.gather`, `pipeline` runs each batch as a single micro-batch, so its stages do not compute concurrently.

@@ -64,8 +64,6 @@ class Pattern(Entry):
             options["data"] = self.readers(workers) // options.get("sharded", 1)
         if microbatches > 1:
             step_options = {**step_options, self.accumulate: microbatches}
-        if step_options and self.pattern == "localsgd":
-            return options | {"within": step_options}
         return options | step_options
 
     @property

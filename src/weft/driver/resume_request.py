@@ -16,7 +16,7 @@ from weft.driver.request import layout, stored_settings, with_elastic_defaults
 from weft.engine.pattern import Pattern
 from weft.errors import ConfigError, Incompatible
 from weft.job import validation
-from weft.job.fitted_settings import after_resume
+from weft.job.fitted_settings import after_resume, step_options_in
 from weft.job.pattern_references import name_pattern
 from weft.job.references import make_task_ref
 from weft.patterns import registry
@@ -163,7 +163,12 @@ def with_pattern(
             config, notes = with_edited_class(config, pattern)
     if pattern in (None, config.pattern):
         pattern = config.pattern
-        options = changed(config.pattern_options, options)
+        cls = registry.class_of(pattern)
+        changes_island = not cls.nests.keys().isdisjoint(options)
+        options = changed(config.pattern_options, registry.stored_options(cls, options))
+        if changes_island:  # within=sharded replaces all of the island's options, as a new pattern does
+            earlier = earlier or registry.build(pattern, config.pattern_options)
+            options, _ = with_carried_options(earlier, pattern, options)
     elif isinstance(pattern, str):
         earlier = earlier or registry.build(config.pattern, config.pattern_options)
         options, notes = with_carried_options(earlier, pattern, options)
@@ -196,13 +201,10 @@ def with_carried_options(old: Pattern, name: str, options: Mapping[str, Any]) ->
     notes = []
     for option, unset in CARRIED_OPTIONS.items():
         value = getattr(old.step_options, option)
-        if value == unset:
+        if value == unset or option in step_options_in(options):
             continue
-        inner = [each for each in new.nests if hasattr(registry.default_of(new, each), option)]
-        if hasattr(new, option):
-            result.setdefault(option, value)
-        elif inner:
-            result = changed({inner[0]: {option: value}}, result)
+        if hasattr(new, option) or option in registry.step_aliases(new):
+            result[option] = value
         else:
             notes.append(f"{option}={value} no longer applies, because {short_name(name)} has no such option.")
     return result, notes

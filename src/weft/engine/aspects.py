@@ -252,8 +252,7 @@ class Workload(Aspect[P_co]):
         if self.num_local_batches(workers) > 1:
             flags.append("--workers 1")
         if self.pattern.step_options.accumulates:
-            nested = "within." if "within" in self.pattern.nests else ""
-            flags.append(f"-o {nested}accumulate=1")
+            flags.append("-o accumulate=1")
         return flags
 
     @property

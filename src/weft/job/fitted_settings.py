@@ -25,10 +25,11 @@ DEFAULT_PATTERN: str = DefaultPattern("allreduce")
 
 
 def step_options_in(options: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return ``options`` together with those of an island, so that a step option is found under either spelling."""
     island = options.get(ISLAND)
     if isinstance(island, Pattern):
-        return registry.options_of(island)
-    return island if isinstance(island, Mapping) else options
+        island = registry.options_of(island)
+    return {**options, **island} if isinstance(island, Mapping) else options
 
 
 def defaulted_settings(pattern: Pattern | str, options: Mapping[str, Any]) -> list[str]:

@@ -33,7 +33,7 @@ def name_pattern(pattern: Pattern | type | str | Path, options: Mapping[str, Any
     if isinstance(pattern, str):
         name = full_reference(pattern) if is_reference(pattern) else pattern
         registry.build(name, options)
-        return name, dict(options)
+        return name, registry.stored_options(registry.class_of(name), options)
     if isinstance(pattern, type):
         prefix = "weft." if registry.is_built_in(pattern) else ""
         raise ConfigError(

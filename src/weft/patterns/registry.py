@@ -8,7 +8,8 @@ from typing import Any
 
 from weft.config import is_reference
 from weft.engine.pattern import Pattern
-from weft.errors import UnknownName
+from weft.engine.step_options import STEP_OPTION_NAMES, StepOptions
+from weft.errors import ConfigError, UnknownName
 from weft.patterns.allreduce.pattern import AllReduce
 from weft.patterns.custom.pattern import CustomPattern, EarlierCustomPattern
 from weft.patterns.federated.deployed import DeployedFederated
@@ -99,15 +100,51 @@ def _construct(cls: type[Pattern], options: Mapping[str, Any]) -> Pattern:
     label = cls.name if is_built_in(cls) else cls.__name__
     if cls is Federated and "sites" in options:
         cls = DeployedFederated
+    options = stored_options(cls, options)
     inner = {option: _nested(cls, option, options[option]) for option in cls.nests if option in options}
     return construct(cls, {**options, **inner}, f"pattern {label!r}")
+
+
+def step_aliases(cls: type[Pattern]) -> dict[str, str]:
+    """Map each step option that ``cls`` accepts on behalf of a nested pattern to the option that holds that pattern."""
+    own = {field.name for field in dataclasses.fields(cls)}
+    return {name: holder for holder in cls.nests for name in STEP_OPTION_NAMES if name not in own}
+
+
+def stored_options(cls: type[Pattern], options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return ``options`` as a run stores them. Under ``localsgd``, "clip_norm" becomes "within.clip_norm".
+
+    Raises:
+        ConfigError: If the two spellings of an option have different values.
+    """
+    result = dict(options)
+    for name, holder in step_aliases(cls).items():
+        if name not in result:
+            continue
+        value = result.pop(name)
+        inner = _given_options(result.get(holder, {}))
+        if inner.setdefault(name, value) != value:
+            raise ConfigError(
+                f"{name}={value} conflicts with {holder}.{name}={inner[name]}, which is the same option. Remove one "
+                "of them."
+            )
+        result[holder] = inner
+    return result
+
+
+def _given_options(nested: Any) -> dict[str, Any]:
+    """Return a nested pattern as a dict. The default step options of an instance count as not given."""
+    if isinstance(nested, Pattern):
+        defaults = dataclasses.asdict(StepOptions()).items()
+        return dict(item for item in _plain(nested).items() if item not in defaults)
+    return dict(nested) if isinstance(nested, Mapping) else {"kind": nested}
 
 
 def _nested(cls: type[Pattern], option: str, value: Any) -> Pattern:
     if isinstance(value, Pattern):
         return value
     default = default_of(cls, option)
-    rest = dict(value) if isinstance(value, Mapping) else {"kind": value}
+    rest = _given_options(value)
     return _construct(_built_in_class(rest.pop("kind", default.name)), rest)
 
 

@@ -18,6 +18,7 @@ from weft.clusters import SCRIPT
 from weft.codecs.spec import AUTO
 from weft.config import Config, TaskRef, is_reference
 from weft.engine.pattern import Pattern
+from weft.engine.step_options import StepOptions
 from weft.errors import Incompatible
 from weft.job import validation
 from weft.patterns import registry
@@ -86,7 +87,7 @@ def make_config(request: ScriptRequest, command: Sequence[str], workers: int) ->
             options={"script": command[0], "args": shlex.join(command[1:])},
         ),
         pattern=name,
-        pattern_options=request.options,
+        pattern_options=registry.stored_options(registry.class_of(name), request.options),
         workers=workers,
         cluster=SCRIPT,
         reduces_chunks=True,
@@ -110,15 +111,15 @@ def with_saved_defaults(request: ScriptRequest) -> ScriptRequest:
 
 def check_options(pattern: Pattern) -> None:
     possible = SUPPORTED_OPTIONS[pattern.name]
+    for name, remedy in IN_THE_LOOP.items():
+        value = getattr(pattern.step_options, name)
+        if value != getattr(StepOptions, name):
+            raise Incompatible(f"{name}={value} applies only to Weft's own training loop. In a script, {remedy}.")
     for field in dataclasses.fields(pattern):
         name = field.name
         value = getattr(pattern, field.name)
         if value == field.default or (name, value) == ("shared_step", "off"):
             continue
-        if name in IN_THE_LOOP:
-            raise Incompatible(
-                f"{name}={value} applies only to Weft's own training loop. In a script, {IN_THE_LOOP[name]}."
-            )
         if name not in possible:
             raise Incompatible(
                 f"{name}={value} needs Weft's own training loop, so a script cannot use it. In a script, "

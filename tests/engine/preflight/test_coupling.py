@@ -77,7 +77,7 @@ def test_the_default_number_of_microbatches(task, microbatches, is_checked):
         (weft.Tensor(accumulate=2), 2, "use -o accumulate=1."),
         (weft.AllReduce(), 2, "use --workers 1, or collect the examples of all workers with weft.gather."),
         (weft.AllReduce(accumulate=2), 2, "use --workers 1 and -o accumulate=1."),
-        (weft.LocalSGD(within=weft.AllReduce(accumulate=2)), 2, "use --workers 1 and -o within.accumulate=1."),
+        (weft.LocalSGD(within=weft.AllReduce(accumulate=2)), 2, "use --workers 1 and -o accumulate=1."),
         (weft.ParameterServer(num_shares=4), 2, "use --workers 1 and -o num_shares=1."),
     ],
 )

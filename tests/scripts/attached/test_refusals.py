@@ -274,7 +274,7 @@ def test_warning_for_a_loss_that_is_not_a_mean_over_examples(
         ("allreduce clip_norm=1", "clip_grad_norm_"),
         ("allreduce compile=true", "call torch.compile"),
         ("sharded recompute=true", "torch.utils.checkpoint"),
-        ("localsgd within.recompute=true", "supports only every"),
+        ("localsgd within.recompute=true", "torch.utils.checkpoint"),
         ("localsgd island=2", "supports only every"),
         ("gossip rule=adpsgd", "Task.loss"),
         ("localsgd evry=2", "every"),

@@ -39,7 +39,9 @@ class LocalSGDOptions(Pattern):
         NONE, f"Compression of parameter deltas: none, auto, {', '.join(usages(of_gradients=False))}."
     )
     within: Pattern = option_field(
-        AllReduce(), "Pattern used within an island. Configure it with within.clip_norm= and so on."
+        AllReduce(),
+        "Pattern used within an island. Its options have the prefix within., which is optional for "
+        "accumulate, micro_tokens, autocast, recompute, compile and clip_norm.",
     )
     fragments: int = option_field(1, "Number of parts of the model that are averaged in turn, each once per period.")
     delay_steps: int = option_field(0, "Apply a round's result this many steps later, and keep training meanwhile.")

@@ -98,8 +98,7 @@ def parse_entry(text: str) -> Entry:
                 f"--patterns: {part!r} in {text!r} is not an option. Write {name}:KEY=VALUE. "
                 f"Run `weft patterns {name}` to list the options."
             )
-    given = parse_assignments(options, "pattern")
-    name, _ = name_pattern(name, given)  # raises for unknown patterns and options
+    name, given = name_pattern(name, parse_assignments(options, "pattern"))  # raises for unknown patterns and options
     return Entry(text, name, given)
 
 

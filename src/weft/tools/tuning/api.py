@@ -29,10 +29,10 @@ from weft.report.trackers import check_installed, parse_trackers
 from weft.scripts.launch.trials import is_script
 from weft.tasks.identity import equivalent_digests
 from weft.tools.tuning.database_url import DatabaseURL
-from weft.tools.tuning.definition import Definition, StudyRequest
+from weft.tools.tuning.definition import DEFAULT_PATTERN, Definition, StudyRequest
 from weft.tools.tuning.importance import importance
 from weft.tools.tuning.preflight import ONLY_BUILT_IN, check_protection, count_gpus, define
-from weft.tools.tuning.request import arguments_of, flat_options, name_task
+from weft.tools.tuning.request import arguments_of, flat_options, name_task, options_for_patterns
 from weft.tools.tuning.resources import Resources, gpu_names
 from weft.tools.tuning.results import Study
 from weft.tools.tuning.runner import Runner
@@ -140,10 +140,11 @@ def tune(
     program = _name_program(task, task_options or {}, args, metrics)
     space = space or {}
     dimensions = [parse_dimension(name, values) for name, values in space.items()]
+    searched = next((each.choices for each in dimensions if each.name == "pattern"), ())
     request = StudyRequest(
         task=program.name,
         task_options=program.options,
-        pattern_options=flat_options(pattern_options),
+        pattern_options=options_for_patterns(pattern_options, searched or [pattern or DEFAULT_PATTERN]),
         settings=settings | ({"pattern": pattern} if pattern else {}),
         space={each.name: str(each) for each in dimensions},
         goal=_goal_names(goal),

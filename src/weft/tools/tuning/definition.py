@@ -17,7 +17,7 @@ from weft.scripts.spec import ScriptRequest, ScriptSpec
 from weft.settings.options import construct, parse_assignments
 from weft.settings.run_settings import DEFAULTS
 from weft.tools.tuning.goals import Objective
-from weft.tools.tuning.space import Dimension, Value, as_text, option_types
+from weft.tools.tuning.space import Dimension, Value, as_text, option_types, short_spelling
 from weft.utils.shell_commands import weft_command
 
 FORMAT = 1
@@ -46,6 +46,8 @@ class StudyRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         """Raise ConfigError if this request conflicts with the saved one. Omitted arguments never conflict."""
         asked, had = ({**msgspec.structs.asdict(each), "settings": None, **each.settings} for each in (self, saved))
         had = DEFAULTS | {"pattern": DEFAULT_PATTERN} | had
+        if _meaning(self.pattern_options) == _meaning(saved.pattern_options):
+            del asked["pattern_options"]
         for name, value in asked.items():
             is_open = value is None or (value in ("", {}, []) and name != "task_options")
             if not is_open and value != had.get(name):
@@ -54,6 +56,10 @@ class StudyRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
                     f"{_describe_value(value)} was requested. Omit that argument to resume the study, or choose "
                     "another --study."
                 )
+
+
+def _meaning(pattern_options: Mapping[str, str]) -> set[tuple[str, str]]:
+    return {(short_spelling(name), value) for name, value in pattern_options.items()}
 
 
 def _describe_value(value: Any) -> str:

@@ -23,7 +23,16 @@ from weft.tools.protection import strongest_protection
 from weft.tools.tuning.definition import DEFAULT_PATTERN, Definition, StudyRequest
 from weft.tools.tuning.goals import BYTES, parse_goals
 from weft.tools.tuning.halving import BRACKET
-from weft.tools.tuning.space import Dimension, Params, Value, grid, option_types, shown_value, with_owner
+from weft.tools.tuning.space import (
+    Dimension,
+    Params,
+    Value,
+    grid,
+    option_types,
+    short_spelling,
+    shown_value,
+    with_owner,
+)
 
 TRIES = 8  # combinations with other settings to try before a value is rejected
 
@@ -85,10 +94,15 @@ def checked_patterns(request: StudyRequest, space: Sequence[Dimension]) -> Seque
 
 
 def check_not_fixed(request: StudyRequest, space: Sequence[Dimension]) -> None:
-    fixed = {"task": request.task_options or {}, "pattern": request.pattern_options, "run": request.settings}
+    of_pattern = {short_spelling(name): value for name, value in request.pattern_options.items()}
+    fixed = {"task": request.task_options or {}, "pattern": of_pattern, "run": request.settings}
+    searched = {each.option for each in space if each.owner == "pattern"}
     for each in space:
-        if each.option in fixed[each.owner]:
-            value = shown_value(each.option, fixed[each.owner][each.option])
+        option = short_spelling(each.option) if each.owner == "pattern" else each.option
+        if option != each.option and option in searched:
+            raise ConfigError(f"--space {option} and {each.option} are the same option. Remove {each.option}.")
+        if option in fixed[each.owner]:
+            value = shown_value(option, fixed[each.owner][option])
             raise ConfigError(
                 f"{each.option} is both searched and set to the fixed value {value}. Remove it from the search space, "
                 "or remove the fixed value."

@@ -6,12 +6,13 @@ import contextlib
 import dataclasses
 import inspect
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from weft.errors import ConfigError, WeftError
 from weft.job.references import make_task_ref
 from weft.job.task_pickling import pickled
+from weft.patterns.registry import PATTERNS, stored_options
 from weft.settings.options import construct, parse_assignments
 from weft.tasks import TASKS
 from weft.tools.tuning.space import as_text
@@ -68,6 +69,16 @@ def arguments_of(built: Any) -> dict[str, Any]:
     defaults = {name: each.default for name, each in signature(type(built)).parameters.items()}
     values = {name: getattr(built, name, default) for name, default in defaults.items()}
     return {name: value for name, value in values.items() if repr(value) != repr(defaults[name])}
+
+
+def options_for_patterns(options: Mapping[str, Any], patterns: Sequence[str]) -> dict[str, str]:
+    """Flatten a study's fixed pattern options, and spell them as each of its ``patterns`` stores them."""
+    flat = flat_options(options)
+    nested = parse_assignments((f"{name}={text}" for name, text in flat.items()), "pattern")
+    result: dict[str, str] = {}
+    for name in patterns:
+        result |= flat_options(stored_options(PATTERNS[name], nested)) if name in PATTERNS else flat
+    return result
 
 
 def flat_options(options: Mapping[str, Any]) -> dict[str, str]:

@@ -12,9 +12,10 @@ from typing import Any, Literal
 
 import msgspec
 
-from weft.engine.step_options import BLOCK_OPTIONS
+from weft.engine.step_options import BLOCK_OPTIONS, STEP_OPTION_NAMES
 from weft.errors import ConfigError, UnknownName
-from weft.patterns.registry import PATTERNS
+from weft.job.fitted_settings import ISLAND
+from weft.patterns.registry import PATTERNS, step_aliases
 from weft.settings.options import describe, parse_literal, split_items
 from weft.utils.safe_text import hide_option
 
@@ -152,6 +153,12 @@ def option_types(cls: type) -> dict[str, str]:
     return types
 
 
+def short_spelling(option: str) -> str:
+    """Return the name of a pattern option without a prefix that may be omitted: "within.clip_norm" -> "clip_norm"."""
+    short = option.removeprefix(f"{ISLAND}.")
+    return short if short in STEP_OPTION_NAMES else option
+
+
 def with_owner(dimension: Dimension, of_task: Mapping[str, str], patterns: Collection[str]) -> Dimension:
     """Find out whether a setting belongs to the task, the pattern or the run.
 
@@ -165,6 +172,9 @@ def with_owner(dimension: Dimension, of_task: Mapping[str, str], patterns: Colle
     """
     name = dimension.name
     by_pattern = {each: option_types(cls) for each, cls in PATTERNS.items()}
+    if name not in of_task or any(name in by_pattern[each] for each in patterns):  # an alias yields to the task
+        for each, types in by_pattern.items():
+            types |= {alias: types[f"{holder}.{alias}"] for alias, holder in step_aliases(PATTERNS[each]).items()}
     of_patterns = {option: kind for each in patterns for option, kind in by_pattern[each].items()}
     known: dict[Owner, Mapping[str, str]] = {"task": of_task, "pattern": of_patterns, "run": OF_RUN}
     owners = [owner for owner, options in known.items() if name.removeprefix(f"{owner}.") in options]
