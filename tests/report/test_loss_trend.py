@@ -1,12 +1,16 @@
 """The warning about collapsed training."""
 
+import msgspec
 import numpy as np
 import pytest
 from tests.support.command_line import weft_command
 
-from weft.events import read_events
+from weft.events import Event, read_events
 from weft.report import run_log
+from weft.report.exporters import SilentObserver
 from weft.report.loss_trend import LossTrend
+from weft.report.totals import RunTotals
+from weft.storage.run_folder import RunFolder
 
 LEARNING = list(np.geomspace(2.3, 0.3, 100))
 
@@ -72,6 +76,59 @@ def test_a_collapse_right_after_a_restart_is_detected():
     verdicts(LEARNING, trend)
     trend.rewind(90)
     assert verdicts([2.3] * 20, trend, first=91)[-1]
+
+
+PENALTY = [0.0] * 5 + list(np.linspace(0.01, 0.1, 195))
+COLLAPSING = LEARNING + [2.3] * 100
+REWARD = {"reward": "max"}
+ACCURACY = {"accuracy": "max", "loss": "min"}
+
+
+def logged_run(folder, losses, goals, scores):
+    """Log a run whose evaluations are evenly spaced. Return its totals and the steps of its warnings."""
+    every = len(losses) // len(scores)
+    totals = RunTotals(len(losses), goals=goals, eval_every=every)
+    events = []
+    with run_log.RunLog(RunFolder(folder), SilentObserver(), totals) as log:
+        log.listeners.append(events.append)
+        for step, loss in enumerate(losses, 1):
+            ticks = {"first": step, "last": step, "loss": [float(loss)]}
+            log.on_event(Event(kind="ticks", role="worker", member=0, step=step, values=ticks))
+            if step % every == 0:
+                log.emit("eval", **dict.fromkeys(goals, scores[step // every - 1]))
+    return totals, [event.step for event in events if event.kind == "warning"]
+
+
+@pytest.mark.parametrize(
+    ("losses", "goals", "scores", "warned_at"),
+    [
+        pytest.param(PENALTY, REWARD, [0.9, 0.95], None, id="reward rises"),
+        pytest.param(PENALTY, REWARD, [0.2, 0.6, 0.5, 0.9, 0.85], None, id="with setbacks"),
+        pytest.param(PENALTY, {"error": "min"}, [0.5, 0.4], None, id="error falls"),
+        pytest.param(PENALTY, REWARD | {"loss": "min"}, [0.5, 0.8, 0.9, 0.9], None, id="with a validation loss"),
+        pytest.param(COLLAPSING, ACCURACY, [0.3, 0.4, 0.7, 0.8], None, id="curriculum"),
+        pytest.param(PENALTY, REWARD, [0.5, 0.4], 200, id="reward falls"),
+        pytest.param(PENALTY, REWARD, [0.2, 0.9, 0.3, 0.3], 150, id="policy collapses"),
+        pytest.param(PENALTY, REWARD, [0.2, 0.9] + [0.3] * 48, 25, id="long after its peak"),
+        pytest.param(PENALTY, REWARD, [0.2, 0.9, np.nan, np.nan], 150, id="not finite"),
+        pytest.param(PENALTY, REWARD, [0.9], 25, id="one evaluation"),
+        pytest.param(PENALTY, {"reward": ""}, [0.2, 0.9], 25, id="no direction"),
+        pytest.param(COLLAPSING, ACCURACY, [0.2, 0.9, 0.8, 0.8], 150, id="still better than at first"),
+        pytest.param([2.3] * 5 + [80.0] * 195, ACCURACY, [0.09, 0.11], 200, id="chance"),
+    ],
+)
+def test_the_validation_metric_decides(losses, goals, scores, warned_at, tmp_path):
+    totals, warnings = logged_run(tmp_path, losses, goals, scores)
+    assert warnings == ([warned_at] if warned_at else [])
+    stored = msgspec.json.decode(msgspec.json.encode(totals.trend), type=LossTrend)
+    assert bool(stored.collapse) == bool(warned_at)
+
+
+def test_a_resume_remembers_the_evaluations_up_to_its_step(tmp_path):
+    logged_run(tmp_path, PENALTY, REWARD, [0.2, 0.9, 0.9, 0.1])
+    totals = RunTotals(300, goals=REWARD)
+    totals.restore_history(read_events(tmp_path / "events.jsonl"), 150)
+    assert not any(verdicts(PENALTY[150:], totals.trend, first=151))
 
 
 @pytest.mark.full

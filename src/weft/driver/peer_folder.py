@@ -158,7 +158,8 @@ class PeerFolder(contextlib.ExitStack):
         member = self.place.member
         step = self.swarm.step
         self._observer.on_plan(self.swarm.plan)
-        log = self.enter_context(RunLog(self.folder, self._observer, RunTotals(self.job.total_steps, member)))
+        totals = RunTotals(self.job.total_steps, member, self.swarm.plan.metric_goals, self.job.config.eval_every)
+        log = self.enter_context(RunLog(self.folder, self._observer, totals))
         self._saver = self.enter_context(BackgroundSaver(self._prepared(), self.folder, self._session, log, self))
         self.callback(self._saver.flush)
         self.log = log

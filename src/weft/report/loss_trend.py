@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from statistics import fmean
 from typing import NamedTuple
 
@@ -16,6 +17,7 @@ WINDOW = 20
 LOST_PROGRESS = 0.5  # the fraction of its decrease that the loss must have lost again
 MIN_RISE = 0.5  # relative to the best loss; it applies if the progress was within the noise
 FIRST_MARGIN = 2.0  # the first few losses underestimate the noise, so later ones must exceed them by far
+MIN_GAIN = 0.5  # of a validation metric between two evaluations, relative to its value; more evaluations need less
 MAX_LOSS = 1e300  # larger losses are clamped, so that sums stay finite
 
 
@@ -32,11 +34,21 @@ class LossTrend(msgspec.Struct):
 
     Training has collapsed if the latest ``WINDOW`` losses all exceed every loss of the best earlier window, and their
     mean has lost most of the progress. The first condition rules out noise and spikes, whatever their distribution.
+
+    Some losses rise by design, as in reinforcement learning. So there is no collapse while the task's main validation
+    metric improves.
+
+    Attributes:
+        scores: The values of ``metric`` by step, with the sign that makes higher ones better. The first one is the
+            last that precedes the end of ``best``, if there is one.
     """
 
     first: Window | None = None
     best: Window | None = None  # the one with the lowest ceiling
     recent: list[tuple[int, float]] = []
+    metric: str = ""
+    scores: list[tuple[int, float]] = []
+    has_validation_loss: bool = True
 
     def add(self, step: int, loss: float) -> None:
         if not math.isfinite(loss):  # workers handle such steps
@@ -51,9 +63,48 @@ class LossTrend(msgspec.Struct):
             self.best = self.first
         elif self.best is not None and len(losses) == WINDOW and ceiling < self.best.ceiling:
             self.best = Window(step, fmean(losses), ceiling)
+            self._trim_scores()
+
+    def add_evaluation(self, step: int, metrics: Mapping[str, float], goals: Mapping[str, str]) -> None:
+        """Record the first metric that has a direction in ``goals``."""
+        metric = next(filter(goals.get, goals), "")
+        value = metrics.get(metric, math.nan)
+        if metric != self.metric:
+            self.scores.clear()
+        self.metric = metric
+        self.has_validation_loss = "loss" in goals
+        score = value if goals.get(metric) == "max" else -value
+        if not math.isfinite(score):  # JSON could not store it
+            score = -MAX_LOSS
+        discard_after(self.scores, step - 1)  # a resume may repeat an evaluation
+        self.scores.append((step, score))
+        self._trim_scores()
+
+    def _trim_scores(self) -> None:
+        while self.best is not None and self.has_metric_trend and self.scores[1][0] <= self.best.step:
+            del self.scores[0]
+        if len(self.scores) > WINDOW:  # keep the first score and the highest one
+            self.scores.remove(min(self.scores[1:3], key=lambda entry: entry[1]))
+
+    @property
+    def has_metric_trend(self) -> bool:
+        return len(self.scores) > 1
+
+    @property
+    def is_metric_improving(self) -> bool:
+        """Whether the metric has gained clearly more since the lowest loss than it falls below its earlier highs."""
+        scores = [score for _, score in self.scores if score > -MAX_LOSS]
+        if len(scores) < 2 or self.scores[-1][1] <= -MAX_LOSS:
+            return False
+        setbacks = [max(scores[: end + 1]) - score for end, score in enumerate(scores)]
+        noise = 2 * max(fmean(setbacks), setbacks[-1])
+        if self.has_validation_loss:  # the loss then measures quality, and a few lucky scores must not overrule it
+            noise = max(noise, MIN_GAIN * abs(scores[0]) / (len(scores) - 1))
+        return scores[-1] - scores[0] > noise
 
     def rewind(self, step: int) -> None:
         discard_after(self.recent, step)
+        discard_after(self.scores, step)
         if self.first is not None and self.first.step > step:
             self.first = self.best = None
         if self.best is not None and self.best.step - WINDOW > step:
@@ -72,9 +123,12 @@ class LossTrend(msgspec.Struct):
         progress = self.first.mean - best.mean
         has_learned = progress > 2 * (best.ceiling - best.mean)
         min_rise = LOST_PROGRESS * progress if has_learned else MIN_RISE * abs(best.mean)
-        if mean - best.mean < min_rise:
+        if mean - best.mean < min_rise or self.is_metric_improving:
             return ""
-        return (
+        text = (
             f"The training loss rose from {format_metric(best.mean)} at step {best.step:,} to {format_metric(mean)} "
             f"at step {self.recent[-1][0]:,}. Lower the learning rate or the momentum, or clip the gradients."
         )
+        if not (self.has_validation_loss or self.has_metric_trend):
+            text += " If this loss rises by design, set --eval-every, so that the validation metric decides."
+        return text

@@ -116,7 +116,7 @@ class RunLog:
             listener(event)
         if event.kind == "verified" and event.values["outcome"] in ("repaired", "differed"):
             self.emit("warning", text=event.values["text"], once=True)  # a restart may find the same again
-        if self.totals.loss_step > loss_step:
+        if self.totals.loss_step > loss_step or event.kind == "eval":
             self._warn_of_collapse()
         self._follow_membership(event)
         if "own_loss" in event.values and (global_loss := self._losses.add(event)):
@@ -127,7 +127,7 @@ class RunLog:
     def _warn_of_collapse(self) -> None:
         """Warn once, and again only if the loss has reached a new low in between."""
         trend = self.totals.trend
-        if trend.best != self._collapsed_from and trend.collapse:
+        if trend.best != self._collapsed_from and trend.collapse and not self.totals.awaits_evaluation:
             self._collapsed_from = trend.best
             self.emit("warning", text=with_page(f"Training appears to have collapsed. {trend.collapse}", "bad_steps"))
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict, deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import msgspec
@@ -12,18 +12,28 @@ import msgspec
 from weft.events import EndedEarlyPayload, Event, losses_of, number
 from weft.report.loss_trend import LossTrend
 from weft.report.run_state import MemberTotals, RunState, discard_after
+from weft.resilience.scoreboard import none_to_nan
 from weft.verification import Findings
 
 TRAIN_LOSS_STEPS = 50
 
 
 class RunTotals(RunState):
-    """The state of a run whose step and losses are those of process ``lead``, which decides when the run ends."""
+    """The state of a run whose step and losses are those of process ``lead``, which decides when the run ends.
 
-    def __init__(self, total_steps: int, lead: int = 0) -> None:
+    Args:
+        goals: The direction in which each validation metric improves, most important first.
+        eval_every: The number of steps between evaluations, or 0 if there is only the final one.
+    """
+
+    def __init__(
+        self, total_steps: int, lead: int = 0, goals: Mapping[str, str] | None = None, eval_every: int = 0
+    ) -> None:
         super().__init__()
         self.total_steps = total_steps
         self.lead = lead
+        self.goals = goals or {}
+        self.eval_every = eval_every
         self.losses: deque[tuple[int, float]] = deque(maxlen=4 * TRAIN_LOSS_STEPS)
         self.logged: dict[int, float] = {}  # losses by step, which survive a rewind for comparison with their repeats
         self.spent = defaultdict[int, MemberTotals](MemberTotals)  # by worker, excluding the warmup step 1
@@ -50,6 +60,8 @@ class RunTotals(RunState):
                 self.findings.add(values["check"], values["outcome"], event.step, values["text"])
                 if self._launch_step is not None:
                     self._found_at_launch.add(values["check"], values["outcome"], event.step, values["text"])
+            case "eval":
+                self.trend.add_evaluation(event.step, none_to_nan(values), self.goals)
             case "witness":
                 self.witness = event
             case "ended_early":
@@ -90,7 +102,7 @@ class RunTotals(RunState):
 
         The byte counts and per-worker timings are not restored.
         """
-        earlier = RunTotals(self.total_steps, self.lead)
+        earlier = RunTotals(self.total_steps, self.lead, self.goals)
         for event in events:
             if event.kind != "view":  # the log does not show that a restart reinstates the first leader
                 earlier.add(event)
@@ -102,6 +114,12 @@ class RunTotals(RunState):
         self.witness = earlier.witness
         self.logged.update(self.losses)
         self.rewind(step)
+
+    @property
+    def awaits_evaluation(self) -> bool:
+        """Whether it takes a scheduled evaluation to tell if the validation metric improves."""
+        is_scheduled = 0 < self.eval_every < self.total_steps and any(self.goals.values())
+        return is_scheduled and not self.trend.has_metric_trend
 
     @property
     def ended_early(self) -> str:

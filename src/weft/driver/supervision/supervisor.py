@@ -66,7 +66,8 @@ def supervise(
     config = prepared.config
     started = time.monotonic()
     first_step = checkpoint.step if checkpoint else 0
-    totals = RunTotals(prepared.total_steps, prepared.pattern.leader(config.workers))
+    lead = prepared.pattern.leader(config.workers)
+    totals = RunTotals(prepared.total_steps, lead, prepared.plan.metric_goals, config.eval_every)
     with RunLog(folder, observer, totals) as log:
         log_plan(prepared, log)
         interrupts.training = True
