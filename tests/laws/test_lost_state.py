@@ -146,6 +146,92 @@ def test_a_complete_restore_passes(task, tmp_path):
     assert not warnings_of(result)
 
 
+class Decay:
+    """Its ``state_dict`` omits ``value``, which follows from ``count``, and ``total``, which does not."""
+
+    def __init__(self):
+        self.count = 0
+        self.value = 1.0
+        self.total = 0
+
+    def step(self):
+        self.count += 1
+        self.value = 0.5**self.count
+
+    def state_dict(self):
+        return {"count": self.count}
+
+    def load_state_dict(self, state):
+        self.count = state["count"]
+
+
+class Derives(Plain):
+    every = 1
+
+    def model(self):
+        self.decay = Decay()
+        return super().model()
+
+    def after_update(self, model):
+        if self.progress.step % self.every == 0:
+            self.decay.step()
+
+    def state_dict(self):
+        return self.decay.state_dict()
+
+    def load_state_dict(self, state):
+        self.decay.load_state_dict(state)
+
+
+class DerivesLater(Derives):
+    every = 2
+
+
+class DerivesRarely(Derives):
+    every = 5
+
+
+class OmitsTotal(Derives):
+    def after_update(self, model):
+        super().after_update(model)
+        self.decay.total += 1
+
+
+class ReadsBeforeDeriving(Derives):
+    def loss(self, model, batch):
+        return super().loss(model, batch) * self.decay.value
+
+
+class NeverLoads(Derives):
+    def load_state_dict(self, state):
+        pass
+
+
+@pytest.mark.parametrize(
+    ("task", "outcome"),
+    [
+        (Derives, []),
+        (DerivesLater, []),
+        (DerivesRarely, ["not_restored"]),
+        (OmitsTotal, ["differed"]),
+        (ReadsBeforeDeriving, ["differed"]),
+        (NeverLoads, ["differed"]),
+    ],
+)
+def test_an_omitted_value_is_lost_only_if_it_is_read(task, outcome, tmp_path):
+    result = resumed(task, tmp_path)
+    assert list(outcomes_of(result)) == outcome
+    assert sum("self.decay" in text for text in warnings_of(result)) == outcome.count("differed")
+    assert not {"__getattribute__", "__setattr__"} & vars(Decay).keys()
+
+
+@pytest.mark.multiprocess
+@pytest.mark.parametrize("pattern", ["sharded", "ps"])
+def test_a_derived_value_is_no_loss_under_other_patterns(pattern, tmp_path):
+    with weft.warm():
+        assert not outcomes_of(resumed(Derives, tmp_path, pattern, JOB))
+
+
 def test_new_keys_of_the_model_warn_when_they_are_saved(tmp_path):
     result = weft.run(Pruned(), workers=2, steps=6, save_every=2, run_dir=tmp_path, **THREADS)
     (text,) = warnings_of(result)

@@ -18,7 +18,7 @@ from torch.optim import Optimizer
 from torch.utils.data import Sampler
 
 from weft.engine.inspection.fingerprints import SAMPLES, checksum, is_flat, sampled, short_digest
-from weft.engine.inspection.object_parts import COLLECTIONS, PLAIN, children_of
+from weft.engine.inspection.object_parts import COLLECTIONS, PLAIN, children_of, has_state_dict
 from weft.engine.inspection.rng_state import GENERATORS, generator_state
 from weft.engine.inspection.traversal import MAX_ITEMS, Limits, Node, Traversal, is_opaque
 
@@ -39,6 +39,7 @@ class Digests:
     Attributes:
         by_path: The digest of each value. That of a sharded tensor ends with "@" and its layout.
         mutable: The path of each value that can change in place, by its keys. A holder precedes what it holds.
+        stateful: The objects below the roots that have a ``state_dict``, by path.
     """
 
     def __init__(
@@ -47,6 +48,7 @@ class Digests:
         params = dict(model.named_parameters(prefix="model"))
         self.by_path = {f"{name}.requires_grad": str(p.requires_grad) for name, p in params.items()}
         self.mutable: dict[tuple[Any, ...], str] = {}
+        self.stateful: dict[str, Any] = {}
         self._names = {id(p): name for name, p in params.items()}
 
         traversal = Traversal(roots, LIMITS)
@@ -65,6 +67,8 @@ class Digests:
             is_constant = type(node.value) is tuple and not traversal.has_seen(node)  # such as a kernel size
             if self.by_path[path] != UNKNOWN and not is_constant:
                 self.mutable[node.keys] = path
+                if node.depth and has_state_dict(type(node.value)):
+                    self.stateful[path] = node.value
 
     def _label(self, key: Any) -> str:
         """Return a name for a key that is the same in every process. A key may be a parameter or its ID."""

@@ -2,6 +2,8 @@
 
 A save records the digests of what training has changed, and a restore compares them. What a hook has changed is
 probably state, and gets a warning. Anything else may be a cache or a timer, and is only listed in the summary.
+
+An object's ``state_dict`` may omit a value that the object derives. That value is lost only if it is read again.
 """
 
 from __future__ import annotations
@@ -15,12 +17,14 @@ from torch import nn
 
 from weft.config import COMMON_PART
 from weft.engine.attributes.digests import UNKNOWN, Digests, enclosing_paths, layout_of
+from weft.engine.attributes.first_uses import FirstUses
 from weft.engine.attributes.state_warnings import OF_PATTERN, changed_keys_warning, lost_state_warning
 from weft.engine.attributes.write_marks import take_marks, written_paths
 from weft.engine.context import Context, Resume
+from weft.engine.inspection.object_parts import COLLECTIONS
 from weft.utils.manual_pages import with_page
 from weft.utils.name_lists import abbreviate_names
-from weft.verification import Check, is_due
+from weft.verification import Check, check_warning, is_due
 
 #: The key of the records in a checkpoint's common part. Rank 0's comes first, and each pipeline stage has one.
 DIGESTS = "attribute_digests"
@@ -59,6 +63,8 @@ class LostStateCheck:
         self._watched: dict[tuple[Any, ...], str] = {}
         self._by_hook: set[str] = set()
         self._calls = 0
+        self._uses = FirstUses()
+        self._maybe_derived: dict[str, str] = {}  # the saved digests of what ``_uses`` watches, by path
 
     def begin(self, skipped: Iterable[Any]) -> None:
         """Note the values before training. Other checks cover the ``skipped`` objects."""
@@ -97,6 +103,10 @@ class LostStateCheck:
             marks = take_marks(self._roots, self._watched)
             yield
             self._by_hook.update(written_paths(marks, take_marks(self._roots, self._watched)))
+        self._report_lost(self._uses.take_read())
+
+    def close(self) -> None:
+        self._uses.close()
 
     def record(self) -> list[str]:
         """Return this worker's entry for ``DIGESTS``. Warn if the model no longer fits a new one."""
@@ -104,6 +114,13 @@ class LostStateCheck:
         if not self.is_enabled:
             return []
         changes = changes_between(self._initial, self._digests().by_path)
+
+        # A value that has not been used since the restore may still be read after the next one.
+        self._report_lost(self._uses.take_read())
+        unused = {path: self._maybe_derived[path] for paths in self._uses.unused.values() for path in paths}
+        if unused:
+            self.ctx.verifier.reset(Check.RESTORED_ATTRIBUTES, abbreviate_names(sorted(unused)))
+        changes |= unused
         record = Record(self.ctx.rank, self._layout, changes, by_hook=list(filter(self._is_by_hook, changes)))
         return [msgspec.json.encode(record).decode()]
 
@@ -129,7 +146,8 @@ class LostStateCheck:
 
     def _compare(self, record: Record, is_same_pattern: bool) -> None:
         self._by_hook.update(record.by_hook)
-        now = self._digests().by_path
+        digests = self._digests()
+        now = digests.by_path
         lost = []
         resharded = []
         for path, saved in record.digests.items():
@@ -140,21 +158,42 @@ class LostStateCheck:
                 resharded.append(path)
             else:
                 lost.append(path)
-        self._report(lost, resharded)
+        lost = self._without_maybe_derived(lost, record.digests, digests)
 
-    def _report(self, lost: list[str], resharded: list[str]) -> None:
+        self._report_lost(lost)
         verifier = self.ctx.verifier
-        by_hook = self._attributes(filter(self._is_by_hook, lost))
-        others = [name for name in self._attributes(lost) if name not in by_hook]
-        if by_hook:
-            verifier.mismatch(Check.RESTORED_ATTRIBUTES, lost_state_warning(by_hook))
-        if others:
-            verifier.reset(Check.RESTORED_ATTRIBUTES, abbreviate_names(others))
         if resharded:
             names = abbreviate_names(self._attributes(resharded))
             verifier.skipped(Check.RESTORED_ATTRIBUTES, f"The tensors in {names} are sharded differently now.")
         elif not lost:
             verifier.passed(Check.RESTORED_ATTRIBUTES)
+
+    def _without_maybe_derived(self, lost: list[str], saved: Mapping[str, str], now: Digests) -> list[str]:
+        """Watch the lost values of the objects that have loaded a state, and return the others."""
+        restored = (path for path, digest in saved.items() if now.by_path.get(path) == digest)
+        loaded = {owner for path in restored for owner in enclosing_paths(path) if owner in now.stateful}
+        for path in lost:
+            owner = next((each for each in enclosing_paths(path) if each in now.stateful), path)
+            if owner == path or owner not in loaded:
+                continue
+            name = path.removeprefix(f"{owner}.").partition(".")[0]
+            holder = now.stateful[owner]
+            if is_plain_attribute(holder, name) and self._uses.watch(holder, name, path):
+                self._maybe_derived[path] = saved[path]
+        return [path for path in lost if path not in self._maybe_derived]
+
+    def _report_lost(self, lost: list[str]) -> None:
+        if not lost:
+            return
+        verifier = self.ctx.verifier
+        by_hook = self._attributes(filter(self._is_by_hook, lost))
+        others = [name for name in self._attributes(lost) if name not in by_hook]
+        if by_hook:
+            text = lost_state_warning(by_hook)
+            verifier.mismatch(Check.RESTORED_ATTRIBUTES, text)
+            self.ctx.emit("warning", text=check_warning(text), once=True)  # the verifier reports only the first
+        if others:
+            verifier.reset(Check.RESTORED_ATTRIBUTES, abbreviate_names(others))
 
     def _attributes(self, paths: Iterable[str]) -> list[str]:
         """Return the attributes that hold ``paths``, such as "self.average" for "self.average.0.weight"."""
@@ -163,6 +202,13 @@ class LostStateCheck:
             attributes = (each for each in enclosing_paths(path) if each.rpartition(".")[0] in self._roots)
             names.add(path if path.endswith(".requires_grad") else next(attributes, path))
         return sorted(names)
+
+
+def is_plain_attribute(holder: Any, name: str) -> bool:
+    """Return False for an item, or for a module's tensor or child. Those can be read without their name."""
+    if isinstance(holder, nn.Module):
+        return not any(name in members for members in (holder._parameters, holder._buffers, holder._modules))
+    return not isinstance(holder, COLLECTIONS)
 
 
 def why_not_compared(resume: Resume) -> str:

@@ -67,7 +67,11 @@ def run(ctx: Context, replica: Replica, exchange: Exchange) -> Iterator[SafePoin
     memory = MemoryMeter(ctx, replica.memory, max_steps=ctx.total_steps - replica.step)
     first_step = replica.step + 1
 
-    with contextlib.closing(exchange), contextlib.closing(replica.data.feed.loaders):
+    with (
+        contextlib.closing(exchange),
+        contextlib.closing(replica.data.feed.loaders),
+        contextlib.closing(replica.hooks.lost_state),
+    ):
         ended = has_ended(ctx, replica)
         if ended or safe_points.is_due_at_start():
             yield safe_points.make(StepReport(), ended)

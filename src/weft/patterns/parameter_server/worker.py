@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import NamedTuple, cast
 
 import torch
@@ -143,8 +143,9 @@ def work(ctx: Context) -> Iterator[SafePoint]:
     """Run a worker until the run ends. This is the entry point of the worker role."""
     pattern = cast(ParameterServer, ctx.pattern)
     connection = ServerConnection(ctx, shard_layouts(pattern, ctx.facts))
-    with suppress(RunEnded):
+    with suppress(RunEnded), ExitStack() as cleanup:
         replica = WorkerReplica(ctx, connection)
+        cleanup.callback(replica.hooks.lost_state.close)
         join_run(replica, connection)
         orders = OrderHandler(ctx, pattern, replica)
         result: m.Done | EvaluationResult | None = None  # of the previous order
