@@ -313,6 +313,34 @@ def test_state_of_a_custom_pattern_is_named(tmp_path):
     assert "worker.state" in text
 
 
+class WithMemory(weft.CustomPattern):
+    memory = {}
+    constants = [1, 2]
+
+
+@dataclass(frozen=True)
+class RemembersInClass(WithMemory):
+    def before_optimizer_step(self, worker):
+        self.memory["total"] = self.memory.get("total", 0) + self.constants[0]
+
+
+class AppendsInClass(Declared):
+    history = []
+
+    def after_update(self, model):
+        super().after_update(model)
+        if self.progress.step == 3:
+            self.history.append(3)
+
+
+@pytest.mark.multiprocess
+def test_state_in_class_attributes_is_named(tmp_path):
+    with weft.warm():
+        weft.run(f"{__name__}:AppendsInClass", RemembersInClass(), workers=2, steps=6, run_dir=tmp_path, **JOB)
+        result = weft.resume(tmp_path, steps=8)
+    assert "changed pattern.memory, self.history, which" in outcomes_of(result)["differed"]
+
+
 def test_a_checkpoint_without_digests_is_not_checked(tmp_path, monkeypatch):
     monkeypatch.setattr(LostStateCheck, "record", lambda self: [])
     assert list(outcomes_of(resumed(PartlyDeclared, tmp_path))) == ["not_checked"]

@@ -9,7 +9,7 @@ from __future__ import annotations
 import zlib
 from collections.abc import Container, Iterable, Iterator, Mapping
 from enum import Enum
-from itertools import islice
+from itertools import chain, islice
 from typing import Any
 
 import numpy as np
@@ -27,6 +27,8 @@ SAMPLED_ITEMS = 64  # of a container that holds tensors or other objects
 UNKNOWN = "?"  # the digest of a value that was not read
 #: Every module has these attributes. They include ``training``, which each evaluation switches.
 MODULE_INTERNALS = frozenset(vars(nn.Module()))
+#: The roots of the task and the pattern. Unlike most modules, they are instances of the user's own classes.
+ROOTS_WITH_CLASS_STATE = ("self", "pattern")
 
 
 class Digests:
@@ -97,7 +99,10 @@ class Digests:
             return self._visit_container(traversal, node)
         if node.depth and (is_opaque(value) or isinstance(value, Sampler)):  # `next_examples` checks samplers
             return UNKNOWN
-        traversal.expand(node, ((value, key, part) for key, part in attributes_of(value, is_root=not node.depth)))
+        parts = attributes_of(value, is_root=not node.depth)
+        if not node.depth and node.keys[0] in ROOTS_WITH_CLASS_STATE:
+            parts = chain(parts, class_attributes_of(value).items())
+        traversal.expand(node, ((value, key, part) for key, part in parts))
         return "object"
 
     def _visit_container(self, traversal: Traversal, node: Node) -> str:
@@ -134,6 +139,19 @@ def attributes_of(value: Any, is_root: bool) -> Iterator[tuple[Any, Any]]:
     else:
         yield from value._parameters.items()
         yield from value._modules.items()
+
+
+def class_attributes_of(value: Any) -> dict[str, Any]:
+    """Return the data that ``value`` gets from the user's classes, without methods and properties."""
+    members: dict[str, Any] = {}
+    for cls in reversed(type(value).__mro__):
+        if cls.__module__.partition(".")[0] not in ("weft", "torch"):
+            members |= vars(cls)
+    return {
+        name: member
+        for name, member in members.items()
+        if name not in vars(value) and not name.startswith("__") and not hasattr(type(member), "__get__")
+    }
 
 
 def as_python(value: Any) -> Any:

@@ -16,7 +16,7 @@ import msgspec
 from torch import nn
 
 from weft.config import COMMON_PART
-from weft.engine.attributes.digests import UNKNOWN, Digests, enclosing_paths, layout_of
+from weft.engine.attributes.digests import UNKNOWN, Digests, class_attributes_of, enclosing_paths, layout_of
 from weft.engine.attributes.first_uses import FirstUses
 from weft.engine.attributes.state_warnings import OF_PATTERN, changed_keys_warning, lost_state_warning
 from weft.engine.attributes.write_marks import take_marks, written_paths
@@ -76,7 +76,8 @@ class LostStateCheck:
         """Follow a custom pattern and what it adds to its new ``Worker``. Only the pattern's hooks change those."""
         self._roots |= {"pattern": pattern, "worker": worker}
         self._ignored = {f"worker.{name}" for name in vars(worker)}
-        self._by_hook |= {"worker", *(f"pattern.{name}" for name in vars(pattern))}
+        attributes = vars(pattern) | class_attributes_of(pattern)
+        self._by_hook |= {"worker", *(f"pattern.{name}" for name in attributes)}
 
     def begin_pattern(self) -> None:
         """Note the custom pattern's values after its ``setup``, which a restore calls again."""

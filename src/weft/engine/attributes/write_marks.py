@@ -54,7 +54,9 @@ def _part_of(holder: Any, key: Any) -> Any:
         for members in (holder._modules, holder._parameters, holder._buffers):
             if key in members:
                 return members[key]
-    return holder[key] if isinstance(holder, list | tuple | deque) else vars(holder)[key]
+    if isinstance(holder, list | tuple | deque):
+        return holder[key]
+    return vars(holder)[key] if key in vars(holder) else getattr(type(holder), key)
 
 
 def _mark_of(value: Any) -> Any:
