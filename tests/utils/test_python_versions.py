@@ -6,6 +6,9 @@ import sys
 import pytest
 
 import weft
+from weft.engine.feed.loading.epochs import why_not_callable
+from weft.patterns import registry
+from weft.settings.options import construct, describe
 from weft.utils.python_versions import default_to_fork
 
 #: The annotation of ``loss`` cannot be evaluated, and a DataLoader worker needs a class that it cannot import.
@@ -56,6 +59,41 @@ def test_a_task_may_have_loader_processes_and_unresolved_annotations(tmp_path, f
         exec(STRING_ANNOTATIONS + TASK, names)  # cloudpickle evaluates lazy annotations
         task, cluster = names["Loading"](), "local"
     assert weft.run(task, cluster=cluster, workers=1, steps=1, run_dir=tmp_path / "run").steps == 1
+
+
+UNRESOLVED = """
+from dataclasses import dataclass
+from typing import Annotated, ClassVar
+import weft
+
+class Rows:
+    def set_epoch(self, epoch: Missing): ...
+
+class Options:
+    def __init__(self, lr: Annotated[float, "The rate."] = 1, width: missing.Width = 8, rest: list[Missing] = None):
+        self.values = (lr, width)
+
+@dataclass(frozen=True)
+class Fields(weft.CustomPattern):
+    cache: ClassVar[dict[str, Missing]] = {}
+    lr: float = 1
+    width: Missing = 8
+
+class Derived(Fields):
+    other: ClassVar[Missing] = None
+"""
+
+
+def test_annotations_that_cannot_be_evaluated_are_ignored(tmp_path):
+    file = tmp_path / "unresolved.py"
+    file.write_text(UNRESOLVED if sys.version_info >= (3, 14) else STRING_ANNOTATIONS + UNRESOLVED)
+    options = {"lr": "0.5", "width": "4"}
+    pattern = registry.build(f"{file}:Derived", options)
+    module = sys.modules[type(pattern).__module__]
+    assert (pattern.lr, pattern.width) == (0.5, 4)
+    assert construct(module.Options, options, "task").values == (0.5, 4)
+    assert describe(module.Options)[0].doc == "The rate."
+    assert not why_not_callable(module.Rows().set_epoch)
 
 
 def test_a_task_can_still_choose_a_start_method(forkserver_by_default):

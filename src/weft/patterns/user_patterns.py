@@ -12,6 +12,7 @@ from types import ModuleType
 from weft.engine.pattern import Pattern
 from weft.errors import ConfigError, UnknownName, reject_urls
 from weft.user_code.importing import Importer
+from weft.utils.python_versions import annotations_of
 
 IMPORTER = Importer("pattern", ConfigError)
 #: The module of each file that this process has imported, with the file's content at that time.
@@ -87,7 +88,7 @@ def _patterns_in(module: ModuleType) -> list[str]:
 def _check_options(cls: type[Pattern]) -> None:
     """Reject a class attribute that looks like an option or a new default, but that the constructor would ignore."""
     if "__dataclass_fields__" not in vars(cls):
-        for name, annotation in inspect.get_annotations(cls).items():
+        for name, annotation in annotations_of(cls).items():
             if "ClassVar" not in str(annotation):
                 raise ConfigError(
                     f"{cls.__name__}.{name} would have no effect as an option, because the class is not a dataclass. "
@@ -97,7 +98,7 @@ def _check_options(cls: type[Pattern]) -> None:
         owner = next((base for base in cls.__mro__ if field.name in vars(base)), None)
         if owner is None:
             continue
-        if "__dataclass_fields__" not in vars(owner) or field.name not in inspect.get_annotations(owner):
+        if "__dataclass_fields__" not in vars(owner) or field.name not in annotations_of(owner):
             raise ConfigError(
                 f"{owner.__name__}.{field.name} would have no effect, because it is not a dataclass field. Give it a "
                 "type annotation, and decorate the class with @dataclass(frozen=True)."

@@ -16,6 +16,7 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import Any, NamedTuple, TypeVar
 
 from weft.errors import ConfigError, UnknownName, WeftError
+from weft.utils.python_versions import signature, type_hints
 from weft.utils.safe_text import hide_option
 
 T = TypeVar("T")
@@ -201,7 +202,7 @@ def describe(cls: type) -> list[Option]:
 def _docs(cls: type) -> dict[str, str]:
     docs = {f.name: f.metadata.get("doc", "") for f in dataclasses.fields(cls)} if dataclasses.is_dataclass(cls) else {}
     if not _generated(cls):
-        hints = typing.get_type_hints(cls.__init__, include_extras=True)  # type: ignore[misc]
+        hints = type_hints(cls.__init__, include_extras=True)  # type: ignore[misc]
         for name, hint in hints.items():
             if help_texts := [extra for extra in getattr(hint, "__metadata__", ()) if isinstance(extra, str)]:
                 docs[name] = " ".join(help_texts)
@@ -211,9 +212,9 @@ def _docs(cls: type) -> dict[str, str]:
 def _fields(cls: type) -> dict[str, tuple[Any, Any]]:
     if cls.__init__ is object.__init__:  # type: ignore[misc]
         return {}
-    hints = typing.get_type_hints(cls) if _generated(cls) else typing.get_type_hints(cls.__init__)  # type: ignore[misc]
+    hints = type_hints(cls if _generated(cls) else cls.__init__)  # type: ignore[misc]
     result: dict[str, tuple[Any, Any]] = {}
-    for name, parameter in inspect.signature(cls).parameters.items():
+    for name, parameter in signature(cls).parameters.items():
         if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
             continue  # *args and **kwargs cannot be set as options
         default = parameter.default

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import inspect
 import sys
+import typing
 from collections.abc import Callable
+from contextlib import suppress
+from types import SimpleNamespace
 from typing import Any
 
 
@@ -16,6 +19,34 @@ def signature(function: Callable[..., Any]) -> inspect.Signature:
         return inspect.signature(function, annotation_format=Format.FORWARDREF)
     else:
         return inspect.signature(function)
+
+
+def annotations_of(owner: Any) -> dict[str, Any]:
+    """Return the annotations of a function or of a class without its bases. Some may be strings or unresolved."""
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format, get_annotations
+
+        return get_annotations(owner, format=Format.FORWARDREF)
+    else:
+        return inspect.get_annotations(owner)
+
+
+def type_hints(owner: Any, include_extras: bool = False) -> dict[str, Any]:
+    """Return ``typing.get_type_hints(owner)``, without the annotations that cannot be evaluated at run time."""
+    with suppress(Exception):
+        return typing.get_type_hints(owner, include_extras=include_extras)
+
+    # Evaluate one annotation at a time, in the scope that has defined it.
+    hints: dict[str, Any] = {}
+    for home in reversed(owner.__mro__) if isinstance(owner, type) else [inspect.unwrap(owner)]:
+        module = sys.modules.get(home.__module__)
+        names = {**vars(home), **getattr(home, "__globals__", vars(module) if module else {})}
+        for name, annotation in annotations_of(home).items():
+            hints.pop(name, None)
+            with suppress(Exception):
+                single = SimpleNamespace(__annotations__={name: annotation})
+                hints |= typing.get_type_hints(single, names, include_extras=include_extras)
+    return hints
 
 
 def default_to_fork() -> None:

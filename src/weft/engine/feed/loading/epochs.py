@@ -13,6 +13,7 @@ from weft.engine.inspection.object_parts import COLLECTIONS, inspectable_childre
 from weft.engine.inspection.reach import Reach
 from weft.engine.inspection.rng_state import preserve_cpu_rng, seed_cpu
 from weft.task import Task
+from weft.utils.python_versions import signature
 
 MAX_PARTS = 10_000  # a longer container holds data instead of datasets
 
@@ -87,7 +88,7 @@ def has_set_epoch(dataset: Any) -> bool:
 
 def why_not_callable(set_epoch: Any) -> str:
     try:
-        inspect.signature(set_epoch).bind(0)
+        signature(set_epoch).bind(0)
     except TypeError:
         return "it does not take the epoch as its only argument"
     return ""

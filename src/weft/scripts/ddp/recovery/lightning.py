@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import csv
-import inspect
 import os
 import shutil
 import sys
@@ -28,6 +27,7 @@ from weft.scripts.ddp.recovery.live_state import is_storable
 from weft.scripts.ddp.recovery.recovery import Recovery
 from weft.scripts.ddp.recovery.training_call import TrainingCall
 from weft.user_code.patching import Patches
+from weft.utils import python_versions
 
 FILE = "lightning.ckpt"
 TENSOR = "weft-tensor:"  # with an index, this stands in that file for a tensor that Weft stores
@@ -50,7 +50,7 @@ def train(recovery: Recovery, original: Callable[..., Any], trainer: Any, /, *ar
         raise Incompatible(
             "--recover supports Lightning only with DDP. Remove it, and use --restarts with this strategy."
         )
-    signature = inspect.signature(original)
+    signature = python_versions.signature(original)
     if "weights_only" not in signature.parameters:
         raise Incompatible("--recover needs Lightning 2.6 or later, which can load checkpoints safely. Upgrade it.")
     bound = signature.bind(trainer, *args, **kwargs)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import inspect
 import json
 import os
 import re
@@ -27,6 +26,7 @@ from weft.scripts.ddp.recovery.recovery import Recovery
 from weft.scripts.ddp.recovery.training_call import TrainingCall
 from weft.user_code.patching import Patches
 from weft.utils.name_lists import abbreviate_names
+from weft.utils.python_versions import signature
 
 STATE = "trainer_state.json"
 #: The arguments that keep a save complete, and away from the script's own checkpoints and repositories.
@@ -68,7 +68,7 @@ def train(recovery: Recovery, original: Callable[..., Any], trainer: Any, /, *ar
         raise Incompatible(
             "--recover supports Trainer only with DDP. Remove it, and use --restarts with FSDP or DeepSpeed."
         )
-    bound = inspect.signature(original).bind(trainer, *args, **kwargs)
+    bound = signature(original).bind(trainer, *args, **kwargs)
     framework = HuggingFace(trainer, bound.arguments)
     with TrainingCall(recovery, framework) as call:
         observe(trainer, call, framework.running_loss)
