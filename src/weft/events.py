@@ -325,6 +325,7 @@ class ClientsPayload(TypedDict):
     clients: list[int]
     metrics: Any  # with the server's model
     personal: Any  # with the client's personalized model
+    worst: NotRequired[str]  # a sentence that says which clients the "worst_" metrics average, or ""
 
 
 class RoundsPayload(TypedDict):

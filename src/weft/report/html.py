@@ -218,6 +218,8 @@ class RunPage:
         for name, series in h.evals.items():
             if series.values:
                 rows.append((f"validation {name}", format_metric(series.values[-1])))
+        if h.about_worst:
+            rows.append(("worst clients", h.about_worst))
         latest = [(name, format_metric(each.values[-1])) for name, each in h.logged.items() if each.values]
         rows += latest[:MAX_LOGGED_FACTS]
         late = h.loss.values[-TRAIN_LOSS_STEPS:]

@@ -6,7 +6,17 @@ from collections.abc import MutableSequence
 from dataclasses import dataclass
 from typing import Any
 
-from weft.events import Event, Payload, RestartedPayload, ResumedPayload, kind_of, losses_of, payload_of, steps_of
+from weft.events import (
+    ClientsPayload,
+    Event,
+    Payload,
+    RestartedPayload,
+    ResumedPayload,
+    kind_of,
+    losses_of,
+    payload_of,
+    steps_of,
+)
 from weft.resilience.scoreboard import none_to_nan
 
 MemberKey = tuple[str, int]  # role, member
@@ -97,6 +107,12 @@ class RunState:
     def latest(self, payload: type[Payload]) -> Payload | None:
         """Return the values of the latest event of a kind, or None if there was none."""
         return self.latest_values.get(kind_of(payload.__name__))
+
+    @property
+    def about_worst(self) -> str:
+        """What the "worst_" metrics of a federation mean, or "" if the run has none."""
+        clients = self.latest(ClientsPayload)
+        return clients.get("worst", "") if clients else ""
 
     def _advance(self, event: Event, step: int) -> None:
         """Record that the sender of ``event`` has reached ``step``."""

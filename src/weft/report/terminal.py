@@ -602,6 +602,8 @@ def _metric_rows(result: Mapping[str, Any], summary: Summary, plan: Plan, brief:
     if math.isnan(loss) and not has_loss:
         del metrics["loss"]
     rows: Rows = [("validation", Text(format_metrics(metrics) or "none", "bold"))]
+    if summary.about_worst:
+        rows.append(("", Text(summary.about_worst)))
     if notes:
         rows.append(("", "; ".join(_note(name, value, loss) for name, value in notes.items())))
     if result.get("best_step"):

@@ -48,7 +48,7 @@ from weft.engine.aspects import (
 )
 from weft.engine.facts import Facts
 from weft.engine.gradients.compression_plan import TOO_SMALL, CompressionPlan
-from weft.engine.metric_goals import by_set, of_first_set, ranking_metric
+from weft.engine.metric_goals import by_set, describe_worst, of_first_set, ranking_metric
 from weft.engine.option_checks import USE_SCHEDULE, check_autocast
 from weft.engine.pattern import CommGroup, Role
 from weft.engine.report_sections import Section
@@ -276,6 +276,10 @@ class Federated(FederatedOptions):
         result[:0] = privacy_plan.notes(self, facts.federated.noise, len(facts.federated.client_examples))
         if facts.test_examples and not facts.federated.evaluated_clients and not self.privacy:
             result.append("Per-client metrics are not reported, because the task has no held_out_client_of.")
+        if facts.federated.evaluated_clients and (
+            worst := describe_worst(of_first_set(facts.metric_goals, facts.sums))
+        ):
+            result.append(worst)
         if facts.running and self.personal.rule != "norms":
             rounding = ", and rounds the mean of integer buffers" if self.secure else ""
             result.append(

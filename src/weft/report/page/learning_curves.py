@@ -18,7 +18,10 @@ def learning_curves(history: History) -> Markup:
         if history.step:
             return note("Nothing was logged. Call run.log(...) to plot values here.")
         return note("No step has finished yet.")
-    return _loss_chart(history) + _metric_charts(history) + _metrics_measured_once(history) + _logged(history)
+    metrics = _metric_charts(history) + _metrics_measured_once(history)
+    if history.about_worst:
+        metrics += note(history.about_worst)
+    return _loss_chart(history) + metrics + _logged(history)
 
 
 def _logged(history: History) -> Markup:

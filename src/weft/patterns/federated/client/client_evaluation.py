@@ -15,7 +15,7 @@ from weft.data.seeding import keyed
 from weft.engine.evaluation.metrics import MetricSums, MetricTotals, evaluate_batch, evaluating
 from weft.engine.facts import Facts
 from weft.engine.inspection.rng_state import preserve_host_rng
-from weft.engine.metric_goals import of_first_set, ranking_metric
+from weft.engine.metric_goals import describe_worst, of_first_set, ranking_metric
 from weft.engine.model.running_buffers import ModelBuffers, discard_writes
 from weft.engine.optimizers.optimizer_state import options_of
 from weft.engine.step_options import validation_batch_size
@@ -87,7 +87,10 @@ class ClientEvaluation:
                 means = each[worst].nanmean(0).tolist()
                 result |= {f"{kind}worst_{name}": mean for name, mean in zip(names, means, strict=True)}
         if self.replica.ctx.rank == 0:
-            self.replica.ctx.emit("clients", clients=clients, metrics=per_client[0], personal=per_client[1])
+            worst_text = describe_worst(goals)
+            self.replica.ctx.emit(
+                "clients", clients=clients, metrics=per_client[0], personal=per_client[1], worst=worst_text
+            )
         return result
 
     def _chosen(self) -> list[int]:
