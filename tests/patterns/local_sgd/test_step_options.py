@@ -116,3 +116,8 @@ def test_a_study_rejects_an_option_under_two_spellings(fixed, searched):
 
 def test_a_searched_name_still_means_the_option_of_the_task():
     assert with_owner(parse_dimension("clip_norm", (0.1, 1)), {"clip_norm": "float"}, ["localsgd"]).owner == "task"
+
+
+def test_a_study_keeps_the_kind_of_an_island():
+    options = options_for_patterns({"island": 2, "within": weft.Sharded(clip_norm=1.0)}, ["localsgd"])
+    assert options == {"island": "2", "within": "sharded", "within.clip_norm": "1.0"}

@@ -9,7 +9,9 @@ import os
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from weft.engine.pattern import Pattern
 from weft.errors import ConfigError, WeftError
+from weft.job.fitted_settings import DEFAULT_PATTERN
 from weft.job.references import make_task_ref
 from weft.job.task_pickling import pickled
 from weft.patterns.registry import PATTERNS, stored_options
@@ -85,7 +87,9 @@ def flat_options(options: Mapping[str, Any]) -> dict[str, str]:
     """Flatten nested options: {"outer": {"kind": "diloco", "lr": 0.5}} -> {"outer": "diloco", "outer.lr": "0.5"}."""
     flat: dict[str, str] = {}
     for name, value in options.items():
-        if dataclasses.is_dataclass(value):
+        if isinstance(value, Pattern) and value.name != DEFAULT_PATTERN:  # an island's
+            value = {"kind": value.name, **arguments_of(value)}
+        elif dataclasses.is_dataclass(value):
             value = arguments_of(value)
         if isinstance(value, Mapping):
             flat |= {f"{name}.{inner}".removesuffix(".kind"): text for inner, text in flat_options(value).items()}
