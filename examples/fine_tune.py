@@ -8,7 +8,6 @@ python examples/fine_tune.py runs/lora my-adapter        # writes a folder for f
 """
 
 import argparse
-import csv
 import importlib.util
 import json
 import random
@@ -25,6 +24,7 @@ from torch.nn.utils.rnn import pad_sequence
 
 import weft
 from weft.data import Schema, Shards
+from weft.data.formats import Csv
 
 PACKAGES = ("networkx", "numpy", "rich", "sympy")  # all are installed with Weft
 WORDS = "apple bird book cloud door fish house moon river ship stone tree"
@@ -225,11 +225,8 @@ def docstrings(each=400):
 
 
 def read_csv(path):
-    with Path(path).open(newline="", encoding="utf-8-sig") as file:
-        table = csv.DictReader(file)
-        if not {"text", "label"} <= set(table.fieldnames or ()):
-            raise weft.ConfigError(f"{path!r} has the columns {table.fieldnames}: name two of them text and label.")
-        return [(row["text"], row["label"]) for row in table]
+    table = Shards(path, format=Csv(), schema=Schema({"text": str, "label": str})).read()
+    return list(zip(table["text"], table["label"], strict=True))
 
 
 def save_pretrained(run_dir, folder, merge=False):

@@ -22,6 +22,7 @@ from typer.testing import CliRunner
 import weft
 from weft.cli import app
 from weft.engine.preflight.model import eval_mode_warning
+from weft.errors import DataError
 from weft.finished_run.difference import final_parameters
 from weft.patterns.registry import PATTERNS
 
@@ -147,6 +148,29 @@ def test_warns_about_training_a_model_in_eval_mode() -> None:
     assert "BertModel in eval mode" in eval_mode_warning(model, "Mine")
     assert not eval_mode_warning(model.train(), "Mine")
     assert not eval_mode_warning(model.eval().requires_grad_(False), "Mine")
+
+
+@pytest.mark.parametrize(
+    ("name", "content"),
+    [
+        ("empty rows.csv", 'text,label\n"Late, and wet",01\n,\n  \nFine,NA\n,\n'),
+        ("semicolons.csv", "text;label\r\nLate, and wet;01\r\nFine;NA\r\n"),
+        ("header.csv", '\ufeffLabel,id,TEXT\n01,1,"Late, and wet"\nNA,2,Fine\n'),
+        ("another suffix [1].txt", 'text,label\n"Late, and wet",01\nFine,NA\n'),
+    ],
+    ids=["empty_rows", "semicolons", "header", "file_name"],
+)
+def test_example_reads_csv_files_as_spreadsheets_write_them(tmp_path: Path, name: str, content: str) -> None:
+    (tmp_path / name).write_bytes(content.encode())
+    task = runpy.run_path(EXAMPLE)["FineTune"](data=str(tmp_path / name))
+    assert task.rows == [("Late, and wet", "01"), ("Fine", "NA")]
+
+
+@pytest.mark.parametrize("row", ["No label,", ",praise"])
+def test_example_rejects_an_incomplete_row(tmp_path: Path, row: str) -> None:
+    (tmp_path / "texts.csv").write_text(f"text,label\nFine,praise\n{row}\nLate,complaint\n")
+    with pytest.raises(DataError, match=r"line 3.*missing value"):
+        runpy.run_path(EXAMPLE)["FineTune"](data=str(tmp_path / "texts.csv")).data()
 
 
 def test_default_dataset_is_large_and_its_splits_are_disjoint() -> None:
