@@ -6,8 +6,9 @@ import runpy
 import numpy as np
 import pytest
 import torch
-from tests.gallery.harness import EXAMPLES, check_kill, check_plain_loop, run_example
-from tests.support.gallery_files import OPTIONS, write_files
+import torch.nn.functional as F
+from tests.gallery.harness import EXAMPLES, check_kill, check_plain_loop, plain_loop, run_example
+from tests.support.gallery_files import OPTIONS, write_files, write_lines
 
 import weft
 from weft.job.references import make_task_ref
@@ -20,9 +21,24 @@ SECOND_PATTERNS = {
     "speech.py": "sharded",
     "embeddings.py": "sharded",
     INSTRUCTIONS: "pipeline",
+    "dpo.py": "sharded",
+    "grpo.py": "localsgd",
     "recommender.py": "ps",
     "graphs.py": "localsgd",
 }
+#: Each worker has its own random numbers, so this subclass samples each group with a seed from its prompt.
+SEEDED_GRPO = """
+class Seeded(GRPO):
+    def complete(self, model, prompts, mask, *, sample):
+        if not sample:
+            return super().complete(model, prompts, mask, sample=False)
+        rows = []
+        for group, ones in zip(prompts.split(self.group_size), mask.split(self.group_size)):
+            with torch.random.fork_rng():
+                torch.manual_seed(int(group.sum()))
+                rows += super().complete(model, group, ones, sample=True)
+        return pad_sequence(rows, batch_first=True, padding_value=self.tokenizer.eos_token_id)
+"""
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -40,11 +56,22 @@ def place(tmp_path_factory):
 
 
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("name", OPTIONS)
+@pytest.mark.parametrize("name", [name for name in OPTIONS if name != "grpo.py"])
 def test_example_equals_a_plain_loop_and_survives_a_kill(name, tmp_path):
-    tolerance = 1e-6 if name == INSTRUCTIONS else 1e-8  # Llama computes its norms and its loss in float32
+    tolerance = 1e-6 if OPTIONS[name].get("model") == "llama" else 1e-8  # Llama computes its norms in float32
     truth = check_plain_loop(name, tmp_path, OPTIONS[name], tolerance=tolerance)
     check_kill(name, tmp_path, OPTIONS[name], truth=truth, dtype="float64")
+
+
+@pytest.mark.multiprocess
+def test_grpo_equals_a_plain_loop_on_the_same_samples(tmp_path):
+    (tmp_path / "seeded.py").write_text((EXAMPLES / "grpo.py").read_text() + SEEDED_GRPO)
+    check_plain_loop(f"{tmp_path}/seeded.py:Seeded", tmp_path, OPTIONS["grpo.py"], batch=5, tolerance=1e-6)
+
+
+@pytest.mark.multiprocess
+def test_grpo_survives_a_kill(tmp_path):
+    check_kill("grpo.py", tmp_path, OPTIONS["grpo.py"])
 
 
 @pytest.mark.multiprocess
@@ -99,3 +126,110 @@ def test_instruction_tuning_learns_only_the_completion(has_template):
     tokens, labels = task.encode("a b", "c d")
     assert "s a b" in task.tokenizer.decode(tokens[labels == -100])
     assert task.tokenizer.decode(labels[labels != -100]) == "c d [SEP]"
+
+
+def policy_and_reference(name, tmp_path, **options):
+    """Return a task, its model with a nonzero adapter, and a separate copy of the base model.
+
+    The model is a GPT-2, whose dropout and absolute positions expose mistakes that Llama hides.
+    """
+    import transformers
+
+    tokenizer = transformers.AutoTokenizer.from_pretrained("llama")
+    vocabulary = {"vocab_size": len(tokenizer), "bos_token_id": 2, "eos_token_id": 3}
+    config = transformers.GPT2Config(n_embd=16, n_layer=1, n_head=2, initializer_range=0.2, **vocabulary)
+    torch.manual_seed(0)
+    reference = transformers.GPT2LMHeadModel(config).eval()
+    reference.generation_config = transformers.GenerationConfig(do_sample=True, top_p=0.3, repetition_penalty=2.0)
+    reference.save_pretrained(tmp_path)
+    tokenizer.save_pretrained(tmp_path)
+    task = load_task(make_task_ref(str(EXAMPLES / name), OPTIONS[name] | {"model": str(tmp_path)} | options))
+    model = task.model().double()
+    for parameter in trainable(model):
+        torch.nn.init.normal_(parameter, std=0.1)
+    return task, model, reference.double()
+
+
+def trainable(model):
+    return [parameter for parameter in model.parameters() if parameter.requires_grad]
+
+
+def log_probs(model, prompt, completion, temperature=1.0):
+    """Score a completion token by token, without padding or masks."""
+    values = []
+    for k, token in enumerate(completion):
+        logits = model(input_ids=torch.tensor([prompt + completion[:k]])).logits[0, -1]
+        values.append((logits / temperature).log_softmax(0)[token])
+    return torch.stack(values)
+
+
+@pytest.mark.filterwarnings("ignore:fan_in_fan_out")
+def test_dpo_loss_equals_the_formula_of_the_paper(tmp_path):
+    task, model, reference = policy_and_reference("dpo.py", tmp_path, beta=0.3, system="", max_prompt_tokens=4)
+    rows = [("a", "b c d", "e"), ("f g h i j", "k", "l m"), ("n o", "p", "q")]
+
+    def log_ratio(prompt, completion):
+        prompt = task.tokenizer.convert_tokens_to_ids([*prompt.split(), "[CLS]"])[-4:]
+        completion = task.tokenizer.convert_tokens_to_ids([*completion.split(), "[SEP]"])
+        return (log_probs(model, prompt, completion) - log_probs(reference, prompt, completion)).sum()
+
+    margins = torch.stack([0.3 * (log_ratio(prompt, good) - log_ratio(prompt, bad)) for prompt, good, bad in rows])
+    expected = -F.logsigmoid(margins).mean()
+    batch = task.collate([(task.encode(prompt, good), task.encode(prompt, bad)) for prompt, good, bad in rows])
+    loss = task.loss(model, batch)
+    torch.testing.assert_close(loss, expected)
+    torch.testing.assert_close(*(torch.autograd.grad(each, trainable(model)) for each in (loss, expected)))
+    assert task.num_examples(batch) == 3
+    assert task.evaluate(model, batch)["reward_accuracy"] == ((margins > 0).sum(), 3)
+
+
+@pytest.mark.filterwarnings("ignore:fan_in_fan_out")
+def test_grpo_gradient_equals_the_formula_of_the_paper(tmp_path):
+    task, model, reference = policy_and_reference("grpo.py", tmp_path, beta=0.3, temperature=0.7)
+    examples = [(task.encode("a"), "b c"), (task.encode("d e f g"), "h")]
+    groups = [["b c [SEP]", "[SEP]", "b e e e e"], ["h [SEP]", "i j [SEP]", "h i j k [SEP]"]]
+    rewards = torch.tensor([[1, 0, 2 / 7], [1, 0, 2 / 5]], dtype=torch.float64)
+
+    objectives = []
+    padded = []
+    for (prompt, _), group, scores in zip(examples, groups, rewards, strict=True):
+        for text, score in zip(group, scores, strict=True):
+            tokens = task.tokenizer.convert_tokens_to_ids(text.split())
+            padded.append(tokens + [task.tokenizer.eos_token_id] * (5 - len(tokens)))
+            policy, frozen = (log_probs(each, prompt.tolist(), tokens, 0.7) for each in (model, reference))
+            advantage = (score - scores.mean()) / (scores.std() + 1e-4)
+            ratio = frozen.exp() / policy.exp()
+            objectives.append((advantage * policy - 0.3 * (ratio - ratio.log() - 1)).mean())
+    expected = -torch.stack(objectives).mean()
+
+    task.complete = lambda *_, sample: torch.tensor(padded)
+    batch = task.collate(examples)
+    loss = task.loss(model, batch)
+    torch.testing.assert_close(*(torch.autograd.grad(each, trainable(model)) for each in (loss, expected)))
+    assert task.num_examples(batch) == 2
+
+
+@pytest.mark.filterwarnings("ignore:fan_in_fan_out")
+def test_grpo_samples_from_the_policy_that_it_scores(tmp_path):
+    task, model, _ = policy_and_reference("grpo.py", tmp_path, temperature=0.7, max_completion_tokens=1)
+    batch = task.collate([(task.encode("a"), ""), (task.encode("d e f g"), "")])
+    prompts, mask = batch["prompts"][:1], batch["mask"][:1]  # the padded row
+    samples = task.complete(model, prompts.repeat(4000, 1), mask.repeat(4000, 1), sample=True)
+    tokens = torch.arange(len(task.tokenizer))[:, None]
+    scored = task.token_log_probs(model, prompts.repeat(len(tokens), 1), mask.repeat(len(tokens), 1), tokens)
+    frequencies = samples[:, 0].bincount(minlength=len(tokens)) / len(samples)
+    assert (frequencies - scored[:, 0].exp()).abs().max() < 0.03
+
+
+@pytest.mark.parametrize(("name", "metric"), [("dpo.py", "reward_accuracy"), ("grpo.py", "reward")])
+def test_validation_metric_shows_learning(name, metric, tmp_path):
+    rows = [f"{first} {second},a,b,a a a" for first in "cdefg" for second in "hijklm"]
+    write_lines(tmp_path / "rows.csv", ["prompt,chosen,rejected,answer", *rows])
+
+    def after(steps, lr):
+        options = OPTIONS[name] | {"data": str(tmp_path / "rows.csv"), "lr": lr}
+        task = load_task(make_task_ref(str(EXAMPLES / name), options))
+        return plain_loop(task, steps, 12, torch.float32)[1][metric]
+
+    assert after(steps=1, lr=0.0) < 0.4
+    assert after(steps=25, lr=0.03) > 0.7

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+import torch
 from tests.support.pretrained import SIZES, WORDS, save_model
 
 #: The options with which each example reads what ``write_files`` writes.
@@ -14,6 +15,8 @@ OPTIONS = {
     "speech.py": {"model": "whisper", "data": "recordings", "lr": 1e-3},
     "embeddings.py": {"model": "bert", "data": "pairs.csv"},
     "fine_tune.py:InstructionTune": {"model": "llama", "data": "instructions.jsonl"},
+    "dpo.py": {"model": "llama", "data": "preferences.jsonl", "lr": 1e-3},
+    "grpo.py": {"model": "llama", "data": "questions.csv", "lr": 1e-3, "group_size": 3, "max_completion_tokens": 3},
     "recommender.py": {"data": "ratings.csv"},
     "graphs.py": {"data": "RINGS", "width": 8},
 }
@@ -38,6 +41,9 @@ def write_files():
     write_lines("recordings/metadata.csv", ["file_name,transcription", *(f"{n}.wav,{text()}" for n in range(35))])
     for n in range(35):
         soundfile.write(f"recordings/{n}.wav", np.sin(np.arange(2000 + 100 * n) * rng.random()), 8000)
+    preferences = [{"prompt": text(20), "chosen": text(), "rejected": text()} for _ in range(35)]
+    write_lines("preferences.jsonl", map(json.dumps, preferences))
+    write_lines("questions.csv", ["prompt,answer", *(f"{text(20)},{text()}" for _ in range(35))])
 
 
 def write_lines(path, lines):
@@ -65,6 +71,7 @@ def save_llama(folder):
     import transformers
 
     config = transformers.LlamaConfig(**SIZES | {"vocab_size": len(WORDS)}, intermediate_size=32, initializer_range=0.2)
+    torch.manual_seed(0)
     transformers.LlamaForCausalLM(config).save_pretrained(folder)
     tokenizer = transformers.BertTokenizer(vocab={word: k for k, word in enumerate(WORDS)}, eos_token="[SEP]")
     tokenizer.chat_template = "{% for message in messages %}{{ message.content }} {% endfor %}[CLS]"
