@@ -94,10 +94,8 @@ class GRPO(weft.Task):
     def collate(self, examples):
         prompts, answers = zip(*examples, strict=True)
         masks = [torch.ones_like(prompt) for prompt in prompts]
-        return {
-            "prompts": pad_sequence(
-                prompts, batch_first=True, padding_side="left"
-            ),  # generation continues on the right
+        return {  # padded on the left, because generation continues on the right
+            "prompts": pad_sequence(prompts, batch_first=True, padding_side="left"),
             "mask": pad_sequence(masks, batch_first=True, padding_side="left"),
             "answers": list(answers),
         }
@@ -153,7 +151,7 @@ class GRPO(weft.Task):
         # Each sample serves one update, so the ratio to the sampling policy is 1 and needs no clipping.
         ratio = (policy - policy.detach()).exp()
         kl = (reference - policy).exp() - (reference - policy) - 1
-        # Subtracting 1 changes neither the gradient nor the mean, but keeps rounding noise out of the loss's value.
+        # Subtracting 1 changes neither the gradient nor the mean, but makes the first loss exactly 0.
         per_token = self.beta * kl - (ratio - 1) * advantages.view(-1, 1)
 
         # Average over each completion's tokens, up to and including its first end token.

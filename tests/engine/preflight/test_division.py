@@ -317,3 +317,18 @@ def test_a_random_layer_is_found_once_for_both_batches_of_a_sampler(batches, dra
 
     assert facts_of(Sampled()).is_divisible
     assert sum(backward for _, backward in batches) == passes
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("is_random", [False, True])
+def test_a_loss_whose_terms_cancel_is_neither_blamed_nor_repeated(is_random):
+    class Policy(losses.DividedByExamples):
+        def loss(self, model, batch):
+            scores = model(batch[0])[:, :1] * torch.linspace(1, 2, 7)
+            rewards = torch.rand_like(scores) if is_random else scores.detach().sin()
+            advantages = (rewards - rewards.mean(1, keepdim=True)) / rewards.std(1, keepdim=True)
+            return -((scores - scores.detach()).exp() * advantages).mean()
+
+    facts = facts_of(Policy())
+    assert not facts.warnings
+    assert len(facts.pass_seconds["divided_batch"]) < 30

@@ -46,6 +46,7 @@ MAX_EXAMPLES = 8  # in a batch
 MIN_EXAMPLES = 4  # in a batch that is likely to expose a mistake
 ROUNDING = base_tolerance("preflight", "float32")
 MAX_AMPLIFICATION = 1000  # of a rounding error by a deep model
+NEGLIGIBLE = 1e-5  # a smaller loss may be only the rounding error of terms that cancel, as a policy's advantages do
 TOLERANCE = 2e-4  # relative to the difference between the parts
 CONCENTRATION = 5  # how many times larger a router's relative error must be than that of the other parameters
 REPEATS = 8  # of a comparison that uses random numbers, which may have an effect only now and then
@@ -188,7 +189,8 @@ class DivisionCheck:
             return self._judge_undefined(division, found)
 
         if not is_near(found, ROUNDING) and self._is_random(division, found):
-            return self._judge_noise(division) if measures_noise and not trial.is_private else RANDOM_LOSS
+            is_measurable = measures_noise and not trial.is_private and found.scale > NEGLIGIBLE
+            return self._judge_noise(division) if is_measurable else RANDOM_LOSS
         of_gradient = self._judge_gradient(division, found)
         if isinstance(of_gradient, Failed) and of_gradient.cause is Cause.ROUTERS:
             return of_gradient
@@ -239,7 +241,7 @@ class DivisionCheck:
         if not is_near(found, rounding):
             if passes.upcasts and self._is_random(division, found):
                 return RANDOM_LOSS
-            if is_near(found, MAX_AMPLIFICATION * rounding):
+            if is_near(found, MAX_AMPLIFICATION * rounding) or found.scale <= NEGLIGIBLE:
                 noise = rounding_allowance(lambda: passes.run(division.whole).loss - found.whole.loss)
                 if abs(found.error) <= noise:
                     return Inconclusive("dividing a batch changes the loss, but rounding can change it as much")
