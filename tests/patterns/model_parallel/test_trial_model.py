@@ -120,7 +120,7 @@ def facts_of(monkeypatch):
 def comparable(value):
     """Drop timings and the state of the machine, and sort lists."""
     if isinstance(value, dict):
-        ignored = ("_s", "memory_left", "skipped_blocks", "limits", "first_loss", "initial_values", "key")
+        ignored = ("_s", "_seconds", "memory_left", "skipped_blocks", "limits", "first_loss", "initial_values", "key")
         return {key: comparable(item) for key, item in value.items() if not key.endswith(ignored)}
     return sorted(map(comparable, value), key=str) if isinstance(value, list | set) else value
 
