@@ -1,5 +1,6 @@
 """State that a restore loses is named, and state that it gives back is not."""
 
+import copy
 from dataclasses import dataclass
 
 import pytest
@@ -202,6 +203,20 @@ class ReadsBeforeDeriving(Derives):
         return super().loss(model, batch) * self.decay.value
 
 
+class ReadsACopy(Derives):
+    def after_update(self, model):
+        earlier = copy.copy(self.decay)
+        super().after_update(model)
+        self.decay.total = earlier.total + 1
+
+
+class ReadsVars(Derives):
+    def after_update(self, model):
+        total = vars(self.decay)["total"]
+        super().after_update(model)
+        self.decay.total = total + 1
+
+
 class NeverLoads(Derives):
     def load_state_dict(self, state):
         pass
@@ -215,6 +230,8 @@ class NeverLoads(Derives):
         (DerivesRarely, ["not_restored"]),
         (OmitsTotal, ["differed"]),
         (ReadsBeforeDeriving, ["differed"]),
+        (ReadsACopy, ["differed"]),
+        (ReadsVars, ["differed"]),
         (NeverLoads, ["differed"]),
     ],
 )

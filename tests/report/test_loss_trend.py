@@ -106,6 +106,7 @@ def logged_run(folder, losses, goals, scores):
         pytest.param(PENALTY, REWARD, [0.2, 0.6, 0.5, 0.9, 0.85], None, id="with setbacks"),
         pytest.param(PENALTY, {"error": "min"}, [0.5, 0.4], None, id="error falls"),
         pytest.param(PENALTY, REWARD | {"loss": "min"}, [0.5, 0.8, 0.9, 0.9], None, id="with a validation loss"),
+        pytest.param(PENALTY, REWARD | {"loss": "min"}, [0.58, 0.72, 0.77, 0.8], None, id="slowly"),
         pytest.param(COLLAPSING, ACCURACY, [0.3, 0.4, 0.7, 0.8], None, id="curriculum"),
         pytest.param(PENALTY, REWARD, [0.5, 0.4], 200, id="reward falls"),
         pytest.param(PENALTY, REWARD, [0.2, 0.9, 0.3, 0.3], 150, id="policy collapses"),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
+from itertools import pairwise
 from statistics import fmean
 from typing import NamedTuple
 
@@ -89,6 +90,10 @@ class LossTrend(msgspec.Struct):
     @property
     def has_metric_trend(self) -> bool:
         return len(self.scores) > 1
+
+    @property
+    def has_metric_only_risen(self) -> bool:
+        return all(before < after for (_, before), (_, after) in pairwise(self.scores))
 
     @property
     def is_metric_improving(self) -> bool:

@@ -37,7 +37,7 @@ class RunTotals(RunState):
         self.losses: deque[tuple[int, float]] = deque(maxlen=4 * TRAIN_LOSS_STEPS)
         self.logged: dict[int, float] = {}  # losses by step, which survive a rewind for comparison with their repeats
         self.spent = defaultdict[int, MemberTotals](MemberTotals)  # by worker, excluding the warmup step 1
-        self.trend = LossTrend()
+        self.trend = LossTrend(has_validation_loss="loss" in self.goals or not self.goals)
         self.saving_s = 0.0
         self.findings = Findings()
         self._found_at_launch = Findings()  # before the first step, which counts as a rollback to the launch's start
@@ -119,7 +119,8 @@ class RunTotals(RunState):
     def awaits_evaluation(self) -> bool:
         """Whether it takes a scheduled evaluation to tell if the validation metric improves."""
         is_scheduled = 0 < self.eval_every < self.total_steps and any(self.goals.values())
-        return is_scheduled and not self.trend.has_metric_trend
+        may_still_decide = self.trend.has_metric_only_risen and self.step < self.total_steps
+        return is_scheduled and (may_still_decide or not self.trend.has_metric_trend)
 
     @property
     def ended_early(self) -> str:

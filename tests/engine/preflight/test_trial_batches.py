@@ -21,7 +21,7 @@ class Scans(weft.Task):
         self.pads = pads
 
     def model(self):
-        return nn.Conv1d(1, 1, 3, padding=1)
+        return nn.Sequential(nn.InstanceNorm1d(1), nn.Conv1d(1, 1, 3, padding=1))
 
     def data(self):
         train = [torch.randn(1, 4 if self.crops else 4 + k, dtype=torch.float64) for k in range(16)]
@@ -64,6 +64,7 @@ def test_no_validation_batch_exceeds_eval_batch(task, eval_batch):
 @pytest.mark.parametrize(("pattern", "batch"), [(weft.AllReduce(), 2), (weft.AllReduce(accumulate=2), 4)])
 def test_single_training_examples_need_not_fit_together(pattern, batch):
     facts = facts_of(Scans(crops=False), pattern, batch=batch, eval_batch=1)
+    assert facts.unchecked == {"divided_batch": "The examples do not fit into one batch."}
     assert (facts.warnings, facts.loading.why_in_worker) == ([], "")
 
 

@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
+from torch import nn
+
 from weft.user_code.patching import Patches
+
+#: Reading one of these gives access to all attributes, as ``vars``, ``copy`` and ``pickle`` do.
+WHOLE_OBJECT = ("__dict__", "__reduce_ex__")
 
 
 class FirstUses:
@@ -21,6 +27,7 @@ class FirstUses:
         self._read: list[str] = []
         self._holders: list[Any] = []  # keeps them alive, so that their IDs are not reused
         self._patches = Patches()
+        self._counts_copies = False
 
     def watch(self, holder: Any, name: str, path: str) -> bool:
         """Watch the attribute that holds the value at ``path``. Return False if its class cannot be changed."""
@@ -35,8 +42,21 @@ class FirstUses:
         self.unused.setdefault((id(holder), name), []).append(path)
         return True
 
+    @contextmanager
+    def counting_copies(self) -> Iterator[None]:
+        """Count a copy of a holder as a read of its attributes. Outside the user's hooks, Weft itself makes those."""
+        self._counts_copies = True
+        try:
+            yield
+        finally:
+            self._counts_copies = False
+
     def _use(self, is_read: bool, original: Callable[..., Any], holder: Any, name: str, *value: Any) -> Any:
-        paths = self.unused.pop((id(holder), name), ())
+        keys = [(id(holder), name)]
+        is_internal = name == "__dict__" and issubclass(type(holder), nn.Module)  # torch reads it in every assignment
+        if self._counts_copies and name in WHOLE_OBJECT and not is_internal:
+            keys = [key for key in self.unused if key[0] == id(holder)]
+        paths = [path for key in keys for path in self.unused.pop(key, ())]
         if is_read:
             self._read += paths
         return original(holder, name, *value)

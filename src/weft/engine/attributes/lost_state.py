@@ -96,13 +96,15 @@ class LostStateCheck:
         self._calls += 1
         if is_due(self._calls):
             before = self._digests().by_path
-            yield
+            with self._uses.counting_copies():
+                yield
             after = self._digests()
             self._by_hook.update(changes_between(before, after.by_path))
             self._watched = {keys: path for keys, path in after.mutable.items() if not self._is_by_hook(path)}
         else:
             marks = take_marks(self._roots, self._watched)
-            yield
+            with self._uses.counting_copies():
+                yield
             self._by_hook.update(written_paths(marks, take_marks(self._roots, self._watched)))
         self._report_lost(self._uses.take_read())
 

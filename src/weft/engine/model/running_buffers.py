@@ -200,3 +200,8 @@ class BufferWriteDetector:
         self.buffers.after_step()
         watched = zip(self.buffers.running, self.values, strict=True)
         return {n for (n, _, b), (version, value) in watched if not (b._version == version and torch.equal(b, value))}
+
+
+def has_batch_norm(model: nn.Module) -> bool:
+    kinds = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
+    return any(isinstance(module, kinds) and module.training for module in model.modules())

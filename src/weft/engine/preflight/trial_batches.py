@@ -22,6 +22,7 @@ from weft.engine.feed.batches import BatchCollator, BatchLoader, count_examples
 from weft.engine.feed.loading.keyed_batches import PrivateBatchLoader
 from weft.engine.inspection.fingerprints import sample_of
 from weft.engine.inspection.rng_state import cpu_rng_state, generator_state
+from weft.engine.model.running_buffers import has_batch_norm
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.data import Data
 from weft.engine.preflight.request import RequestedRun
@@ -51,8 +52,7 @@ class BatchLimits(NamedTuple):
         microbatch = -(-config.batch // (run.num_local_batches * microbatches))
 
         may_grow = config.balance == "auto" or (workload.chooses_microbatches(config.workers) and run.local_batch > 1)
-        needs_two = any(isinstance(module, nn.modules.batchnorm._NormBase) for module in model.modules())
-        train = max(2, config.batch) if microbatch > 1 or may_grow or needs_two else 1
+        train = max(2, config.batch) if microbatch > 1 or may_grow or has_batch_norm(model) else 1
         return cls(train, microbatch, validation_batch_size(config.eval_batch, microbatch))
 
 

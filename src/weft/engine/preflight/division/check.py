@@ -16,6 +16,7 @@ from functools import partial
 from weft.engine.model.parameters import hooked_parameter
 from weft.engine.model.precision import full_precision, without_compilation
 from weft.engine.model.rounding import rounding_allowance, rounding_tolerance
+from weft.engine.model.running_buffers import has_batch_norm
 from weft.engine.preflight.division import causes
 from weft.engine.preflight.division.examples import Division, ExamplePool
 from weft.engine.preflight.division.passes import Comparison, Passes, difference, norm
@@ -32,7 +33,6 @@ from weft.engine.preflight.outcome import (
     attempt,
     worst_outcome,
 )
-from weft.engine.preflight.probes.grouping import has_batch_norm
 from weft.engine.preflight.step_cost import LIGHT_BYTES
 from weft.engine.preflight.tried_task import TriedTask
 from weft.engine.side_effects import preserve_model_state

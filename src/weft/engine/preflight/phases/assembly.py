@@ -12,6 +12,7 @@ from weft.engine.attributes.state_warnings import iterator_warning
 from weft.engine.checks.host_loss import loss_rounding
 from weft.engine.checks.trial_pass import passes_for, trial_pass
 from weft.engine.facts import BufferFact, Facts, FederatedFacts, OptimizerFacts, ParamFact
+from weft.engine.model.running_buffers import has_batch_norm
 from weft.engine.optimizers.elementwise_optimizers import ELEMENTWISE
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.learning_rates import DryRun, RunLength, forecast_rates, lr_at
@@ -19,7 +20,6 @@ from weft.engine.preflight.optimizer import has_momentum, momentum_before
 from weft.engine.preflight.phases.batch_division import DivisionFindings
 from weft.engine.preflight.phases.setup import ModelSetup, OptimizerSetup, Setup, Workspace
 from weft.engine.preflight.phases.training import TrainingFindings
-from weft.engine.preflight.probes.grouping import has_batch_norm
 from weft.engine.preflight.tried_task import TriedTask
 from weft.machine.linux import processor_name
 from weft.task import Parameters

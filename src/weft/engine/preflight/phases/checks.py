@@ -32,7 +32,7 @@ from weft.engine.preflight.probes.buffer_averaging import probe_buffer_averaging
 from weft.engine.preflight.probes.metrics import probe_metrics
 from weft.engine.preflight.probes.own_collectives import judge_with_group, judge_without_group, layer_from
 from weft.engine.preflight.probes.written_parameters import probe_parameter_writes
-from weft.engine.preflight.trial_batches import MAX_PROBE
+from weft.engine.preflight.trial_batches import MAX_PROBE, spread_indices
 from weft.engine.preflight.trial_step import probe_repeated_writes
 from weft.engine.preflight.tried_task import TriedTask
 from weft.engine.step_options import validation_batch_size
@@ -125,6 +125,11 @@ class DividedBatch(Check):
     def run(self, trial: TriedTask, runner: CheckRunner) -> Outcome:
         if trial.is_private and trial.loader.is_random():
             return RANDOM_COLLATE
+        if trial.batches.limits.train == 1 and trial.available > 1:
+            try:
+                trial.load(spread_indices(trial.available, 2))
+            except Exception:  # the run never collates them
+                return Inconclusive("the examples do not fit into one batch")
         sources = [trial.batches.data]
         if len(trial.batches.data.sampled) > 1:  # in a sampler's first batch, all examples may have the maximum length
             sources.append(trial.batches.data._replace(sampled=trial.batches.data.sampled[-1:]))

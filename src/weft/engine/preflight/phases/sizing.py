@@ -11,12 +11,12 @@ from torch import nn
 
 from weft.engine.checks.trial_pass import trial_pass
 from weft.engine.facts import Facts, FederatedFacts, GlobalBatchFacts, OptimizerFacts
+from weft.engine.model.running_buffers import has_batch_norm
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.phases.assembly import param_facts
 from weft.engine.preflight.phases.setup import Setup, Workspace, prepare_data, prepare_model, prepare_optimizer
 from weft.engine.preflight.phases.training import plan_batches
 from weft.engine.preflight.probes.global_batch import GatherCalls
-from weft.engine.preflight.probes.grouping import has_batch_norm
 from weft.engine.preflight.request import PreflightRequest
 from weft.engine.step.global_batch.gather import gathering
 from weft.machine.out_of_memory import is_out_of_memory

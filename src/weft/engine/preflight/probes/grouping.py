@@ -27,6 +27,7 @@ from weft.engine.feed.batches import BatchLoader
 from weft.engine.feed.loading.grouper import lengths_of
 from weft.engine.inspection.rng_state import preserve_cpu_rng, random_state, seed_cpu
 from weft.engine.model.precision import full_precision, without_compilation
+from weft.engine.model.running_buffers import has_batch_norm
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.data import Data
@@ -42,7 +43,6 @@ HOOK = "example_length"
 SAMPLE = 32  # the examples whose lengths stand for the training set
 PADDING_SAMPLE = 12
 HEAVY_PADDING = 0.4  # of the elements of a batch
-BATCH_NORMS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
 
 
 class AutogradCalls(TorchFunctionMode):
@@ -225,10 +225,6 @@ class GroupingProbe:
                     "same gradients in micro-batches of similar length (docs/lengths.md)."
                 ]
         return []
-
-
-def has_batch_norm(model: nn.Module) -> bool:
-    return any(isinstance(module, BATCH_NORMS) and module.training for module in model.modules())
 
 
 def is_stored(dataset: Any) -> bool:
