@@ -15,6 +15,7 @@ from tests.support.command_line import weft_command
 from tests.support.ports import free_port
 from tests.support.reference import distance
 from tests.support.ssh_runs import TASK, events_in, output_of, wait_until
+from tests.support.tiers import rest_soak
 from tests.support.torchrun import finished, wait_for
 
 from weft.comm.tls import make_key
@@ -85,7 +86,7 @@ def replace(host):
 
 @pytest.mark.hosts
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("pattern", ["allreduce", "sharded"])
+@pytest.mark.parametrize("pattern", rest_soak(["allreduce", "sharded"]))
 def test_each_host_in_turn_is_replaced_by_an_empty_one(hosts, pattern):
     a, b, c = hosts
     options = f"--pattern {pattern} --min-workers 3 --collective ring"  # the automatic one follows measured times

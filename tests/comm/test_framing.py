@@ -63,6 +63,7 @@ def read_all(data: bytes, at_most: int, split: int = 1) -> tuple[list[tuple[Head
         reader.advance(len(piece))
 
 
+@pytest.mark.smoke
 @settings(max_examples=30)
 @given(st.lists(frames, max_size=4), st.integers(1, 300), st.integers(1, 4))
 def test_frames_are_read_as_written(sent: list, at_most: int, split: int) -> None:
