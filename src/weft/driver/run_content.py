@@ -101,7 +101,7 @@ def without_random_parts(content: RunContent, again: RunContent) -> RunContent:
 
 
 def changed_values(then: Mapping[str, Any], now: Mapping[str, Any]) -> dict[str, str]:
-    """Describe each changed value, by name. One that only a side has comes from an upgrade, and does not count."""
+    """Describe each changed value, by name. Keys that only one mapping has come from an upgrade, and are ignored."""
     return {name: f"{name} {value} -> {now[name]}" for name, value in then.items() if now.get(name, value) != value}
 
 

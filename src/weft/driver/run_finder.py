@@ -34,7 +34,7 @@ MAX_NAMED = 3  # unfinished runs of other jobs, of which a sweep may have many
 
 
 class RunFinder:
-    """The search of one command for its run."""
+    """Looks up the existing run of a command, on this machine and on the job's hosts."""
 
     def __init__(self, job: RepeatedCommand, session: Session, observer: Observer) -> None:
         self.job = job
@@ -153,7 +153,7 @@ class RunFinder:
             return decide_all()
         self._content = self._inspect("weft.runtime.main:learn_facts", contents[-1])
 
-        # Before a finished run is given up, check that the difference is not chance.
+        # Before rejecting a finished run, check that the difference is not caused by unseeded randomness.
         outcomes = [decision.outcome for decision in decide_all()]
         if Outcome.OUTDATED in outcomes and min(outcomes) > Outcome.UNCOMPARED:
             again = self._inspect("weft.runtime.main:learn_facts_reseeded", contents[-1])
@@ -183,7 +183,7 @@ class RunFinder:
         return content_of(facts, config, self.job.origin)
 
     def _name_foreign(self, runs: Sequence[StoredRun]) -> None:
-        """Name the unfinished runs that share this job's identity, but belong to another job or trial."""
+        """Warn about unfinished runs that share this job's identity, but belong to another job or trial."""
         texts: dict[str, str] = {}
         for run in runs:
             reason = why_foreign(self.job.origin, run.origin)
@@ -194,7 +194,7 @@ class RunFinder:
             self.warn(text)
 
     def _name_unused_copies(self, found: Sequence[FoundRun]) -> None:
-        """Name the copies that a person may have expected this job to continue."""
+        """Warn about copies of runs that the user may expect this job to continue."""
         job = self.job
         for each in {each.run.path: each for each in found}.values():  # hosts may share a home folder
             origin = each.run.origin

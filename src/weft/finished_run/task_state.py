@@ -1,4 +1,4 @@
-"""Reading of the state that a task has saved in a run's checkpoints."""
+"""Reads a task's saved state from a run's checkpoints."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tells a derived attribute from lost state. If it is assigned before it is read, its old value has no effect."""
+"""Detects derived attributes. They are assigned before they are read, so a checkpoint need not restore them."""
 
 from __future__ import annotations
 

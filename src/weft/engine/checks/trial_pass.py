@@ -1,4 +1,4 @@
-"""The pass through which the probes call a task's loss. It seeds, runs, undoes, and records its duration."""
+"""Runs a task's loss for a probe with a fixed seed, restores the model's state, and records the duration."""
 
 from __future__ import annotations
 
