@@ -24,7 +24,7 @@ MAX_REASON = 80  # characters in a summary
 class Check(enum.StrEnum):
     """A comparison. The values are stored in events and results, so they must not change."""
 
-    # The preflight tries the task. Except for the first, these appear in a result only if they cannot decide.
+    # The preflight tries the task. Except for the first, these do not appear in a result if they pass.
     DIVIDED_BATCH = enum.auto()
     METRIC_SUMS = enum.auto()
     BATCH_STATE = enum.auto()
@@ -33,6 +33,7 @@ class Check(enum.StrEnum):
     REPEATED_WRITES = enum.auto()
     PARAMETER_WRITES = enum.auto()
     STATE_LOADING = enum.auto()
+    VALIDATION_BATCHES = enum.auto()
     # A restore gives back what was saved.
     RESTORED_WEIGHTS = enum.auto()
     RESTORED_OPTIMIZER = enum.auto()
@@ -164,7 +165,8 @@ class Findings:
     def rewind(self, step: int) -> None:
         """Forget the differences that cannot have affected the first ``step`` updates."""
         for (check, outcome), (found_at, _) in list(self._found.items()):
-            if outcome in ("differed", "not_restored") and found_at >= step and check != Check.DIVIDED_BATCH:
+            is_about_task = check in (Check.DIVIDED_BATCH, Check.VALIDATION_BATCHES)
+            if outcome in ("differed", "not_restored") and found_at >= step and not is_about_task:
                 del self._found[check, outcome]
 
     def rows(self) -> list[tuple[str, str, int, str]]:

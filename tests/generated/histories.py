@@ -31,12 +31,13 @@ def killed(run: Run, step: int) -> None:
 
 def exhausted(run: Run, step: int) -> None:
     result = run.start(faults=[out_of_memory(rank=run.setup.workers - 1, step=step + 2)], save_every=step)
-    (change,) = [text for text in run.warnings if "The run now uses" in text]
-    run.warnings.remove(change)
+    changes = [text for text in run.warnings if "The run now uses" in text]
+    assert len(changes) == 1 + ("ruled out: At step" in changes[-1]), "Only a rejected division needs a second change."
+    run.warnings[:] = [text for text in run.warnings if text not in changes]
     assert result.fitted, "The result does not name the new settings."
     # Under ps, the other workers train until the launcher stops them, so they may reach a later save.
     allowed = range(step, STEPS + 1, step) if "ps" in run.setup.pattern.words else [step]
-    assert run.restart_steps in [[each] for each in allowed], f"The run restarted from {run.restart_steps}."
+    assert run.restart_steps in [[each] * len(changes) for each in allowed], f"The run restarted from {run.restart_steps}."
 
 
 def stopped(run: Run, step: int) -> None:
@@ -130,7 +131,7 @@ HISTORIES = [
     History(
         "out_of_memory",
         exhausted,
-        # Recomputing must remain as a remedy. In the last step, a check of the loss could take the fault.
+        # Recomputing must remain as a remedy. In the last steps, a check of the loss could take the fault.
         never=("recompute", "zero_bubble", "step10"),
     ),
     History("stop", stopped),

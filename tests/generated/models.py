@@ -458,6 +458,36 @@ class ContrastiveOwnRows(Plain):
         return ((queries @ weft.gather(keys).T).logsumexp(1) - (queries * keys).sum(1)).mean()
 
 
+class HardExamples(Plain):
+    """Trains on the nine hardest examples of a batch, so a check of eight sees an ordinary mean."""
+
+    def losses(self, model, batch):
+        tokens = tokens_of(batch["id"])
+        return F.cross_entropy(model(tokens).mT, tokens.roll(1, dims=1), reduction="none").mean(1)
+
+    def loss(self, model, batch):
+        losses = self.losses(model, batch)
+        return losses.topk(min(9, len(losses))).values.mean() if model.training else losses.mean()
+
+
+class HardestLater(HardExamples):
+    """Its hook adds the loss of each batch's hardest example after step 3."""
+
+    def build(self):
+        self.emphasis = 0.0
+        return Net()
+
+    def loss(self, model, batch):
+        losses = self.losses(model, batch)
+        return losses.mean() + model.training * self.emphasis * losses.max()
+
+    def after_update(self, model):
+        self.catch_up(model)
+
+    def catch_up(self, model):
+        self.emphasis = 0.5 * (self.progress.step >= 3)
+
+
 class NormalizedBlock(Block):
     def __init__(self) -> None:
         super().__init__()
@@ -665,6 +695,10 @@ PEFT = ("transformers.models.gpt2.modeling_gpt2", "peft", "bitsandbytes")  # pef
 NO_GLOBAL_BATCH = ("accumulate3", "mesh_pipeline", "ps", "localsgd", "gossip", "federated", "custom")
 NO_GATHER = dict.fromkeys(NO_GLOBAL_BATCH, "calls weft.gather") | {"overlap": "overlap=on is not supported"}
 HOOK_LIMIT = "Pattern 'ps' cannot call after_update.*train_sampler"
+DIVISION_DIFFERS = r"on average for its \d+ parts"
+#: Where only Weft divides a batch. The user's own division is checked only with the initial weights.
+CHOSEN_DIVISION = {"source": ("map_style",), "accumulation": ("accumulate1",), "grouping": ("ungrouped",)}
+OTHER_LAYOUTS = ("resize", "to_allreduce", "to_sharded", "to_pipeline")
 
 MODELS = [
     Model("plain", Plain),
@@ -724,6 +758,27 @@ MODELS = [
     Model("padded", Padded, only={"metrics": ("only_loss",)}, never=("gossip",)),
     Model("gather", Contrastive, rejected=NO_GATHER),
     Model("gather_own_rows", ContrastiveOwnRows, rejected=NO_GATHER),
+    Model(
+        "hard_examples",
+        HardExamples,
+        fault=DIVISION_DIFFERS,
+        only=CHOSEN_DIVISION | {"pattern": ("allreduce", "sharded", "pipeline"), "workers": ("workers1", "workers2")},
+        never=OTHER_LAYOUTS,
+        flagged={"pipeline": "does not divide batches"},
+    ),
+    Model(
+        "hardest_later",
+        HardestLater,
+        only=CHOSEN_DIVISION | {"pattern": ("allreduce",), "workers": ("workers1",)},
+        never=OTHER_LAYOUTS,
+    ),
+    Model(
+        "hardest_later_in_stages",
+        HardestLater,
+        fault=DIVISION_DIFFERS,
+        only=CHOSEN_DIVISION | {"pattern": ("pipeline",)},
+        never=(*OTHER_LAYOUTS, "out_of_memory"),
+    ),
     Model("sync_batch_norm", Normalized, never=(*NO_GLOBAL_BATCH, "pipeline", "overlap")),
     Model(
         "hooks",

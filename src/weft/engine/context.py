@@ -78,6 +78,7 @@ class Context:
     snapshot_due: Callable[[], bool] = lambda: False  # whether this process asks for an adaptive save
     write_slices: Callable[[str, list[Slice]], list[Part]] | None = None  # see DELEGATED
     pause_at: int = 0  # the step at which to save, evaluate and stop; 0 for never
+    failed_step: int = 0  # see Job.failed_step
     emit: Callable[..., None] = lambda kind, **values: None  # emits an event
     elastic: ElasticContext = ElasticContext()
     resume: Resume | None = None
@@ -156,6 +157,10 @@ class StepReport:
                 self.learning_rates = list(map(float, rates))
         except (KeyError, TypeError, ValueError, RuntimeError):
             pass  # the optimizer has no scalar rate, like Adafactor with lr=None
+
+
+class StepAbandoned(Exception):
+    """Raised inside a pass that the worker must drop. A check lets it through."""
 
 
 class LeadershipLost(Exception):

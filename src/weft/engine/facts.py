@@ -13,7 +13,7 @@ from weft.cost import LinkSpeed, StepCost
 from weft.data.length_groups import Limits
 from weft.data.shards import Index
 from weft.machine.resource_limits import MemoryLimits
-from weft.utils.run_origin import ProbeResults, Sample
+from weft.utils.run_origin import DivisionFacts, ProbeResults, Sample
 from weft.utils.run_record import RunRecord
 
 
@@ -345,7 +345,9 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     couples_examples: bool = False  # the reason is that an example's loss depends on the others in its batch
     about_microbatches: str = ""  # the warning, if any, that the task's state depends on their number
     has_batch_norm: bool = False  # in training mode
-    is_divisible: bool = False  # the check of a divided batch has passed
+    is_divisible: bool = False  # the check of a divided batch has passed, for as much as fits in memory
+    division: DivisionFacts | None = None  # None if the workers cannot repeat that check
+    about_validation: str = ""  # the warning, if any, that fitted settings change a monitored metric
     unchecked: dict[str, str] = {}  # the checks that could not decide, with the reason
     config_changes: dict[str, dict[str, Any]] = {}  # what the trial step set in Hugging Face configurations
     sampling: Sampling | None = None  # set if the task has a sampler

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, fields
 
+from weft.config import Config
+
 #: The options that wrap each block's forward pass, with their help texts.
 BLOCK_OPTIONS = {
     "recompute": "Apply activation checkpointing to each block. This uses less memory and more time.",
@@ -65,6 +67,11 @@ class StepOptions:
 
 
 STEP_OPTION_NAMES = tuple(field.name for field in fields(StepOptions))
+
+
+def is_division_fitted(config: Config) -> bool:
+    """Return True if Weft has made the micro-batches smaller after a lack of memory."""
+    return not {"accumulate", "microbatches", "micro_tokens"}.isdisjoint(config.fitted)
 
 
 def validation_batch_size(eval_batch: int, microbatch: int) -> int:

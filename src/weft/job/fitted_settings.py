@@ -73,3 +73,19 @@ def fitted_values(config: Config) -> dict[str, Any]:
     """Return the values that Weft has chosen, by name."""
     options = step_options_in(config.pattern_options)
     return {name: getattr(config, name) if name in RUN_SETTINGS else options[name] for name in config.fitted}
+
+
+def without_fitted(config: Config) -> Config:
+    """Return ``config`` with only the settings that the user has chosen."""
+
+    def users_own(options: Mapping[str, Any]) -> dict[str, Any]:
+        kept = {name: value for name, value in options.items() if name not in config.fitted}
+        if isinstance(kept.get(ISLAND), Mapping):
+            kept[ISLAND] = users_own(kept[ISLAND])
+        return kept
+
+    if "eval_batch" in config.fitted:
+        config = replace(config, eval_batch=0)
+    if "pattern" in config.fitted:
+        config = replace(config, pattern=str(DEFAULT_PATTERN), measured=None)
+    return replace(config, pattern_options=users_own(config.pattern_options), fitted=[])

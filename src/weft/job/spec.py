@@ -47,6 +47,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     measures_rounding: bool = False  # see PreflightRequest
     takes_faults: bool = False  # see Session.takes_faults
     pause_at: int = 0  # the step at which the run saves, evaluates and stops; 0 for none
+    failed_step: int = 0  # the step that ran out of memory, if it is still to be repeated with new micro-batches
     resume_from: str = ""
     resume_step: int = 0  # for the preflight
     init_from: str = ""  # the checkpoint with the initial weights

@@ -66,6 +66,20 @@ def memory_limits() -> MemoryLimits:
     return MemoryLimits(process_bytes, space.f_bavail * space.f_frsize, used_bytes)
 
 
+@contextlib.contextmanager
+def limiting_memory(share: float) -> Iterator[None]:
+    """Make allocations fail once this process has taken ``share`` of the memory that is free now."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_DATA)
+    used_bytes = getattr(psutil.Process().memory_info(), "data", 0)
+    limit = used_bytes + round(share * memory_left())
+    if used_bytes and not 0 <= soft <= limit:
+        resource.setrlimit(resource.RLIMIT_DATA, (limit, hard))
+    try:
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_DATA, (soft, hard))
+
+
 class _Group(NamedTuple):
     path: Path
     version: int

@@ -29,6 +29,10 @@ class BrokenCheck(errors.WeftError):
         self.wire_fields = {"broken_check": str(check), "why_broken": why}
 
 
+class ChangedLoss(errors.WeftError):
+    """Raised by a worker that finds that the micro-batches which Weft has just chosen change the loss."""
+
+
 @dataclass(frozen=True)
 class Failure:
     """A description of how a process failed.
@@ -69,7 +73,7 @@ class Failure:
     @property
     def is_deterministic(self) -> bool:
         """Whether Weft raised an error that is unrelated to communication, so that a restart would raise it again."""
-        kind = getattr(errors, self.kind, None)
+        kind = ChangedLoss if self.kind == ChangedLoss.__name__ else getattr(errors, self.kind, None)
         return isinstance(kind, type) and issubclass(kind, WeftError) and not issubclass(kind, CommError)
 
     @property

@@ -303,6 +303,10 @@ class RoleProcess:
         self.world_link: Link = world or SoloLink()
         return connections
 
+    def _is_snapshot_due(self) -> bool:
+        """Take no snapshot of steps whose micro-batches may still be rejected."""
+        return self.reporter.step + 1 >= self.job.failed_step and self.saver.is_snapshot_due()
+
     def make_context(self, connections: Connections) -> Context:
         """Return the argument of the role's entry point."""
         job = self.job
@@ -320,9 +324,10 @@ class RoleProcess:
             groups=connections.links,
             run_dir=job.run_dir,
             save_every=job.saving.every,
-            snapshot_due=self.saver.is_snapshot_due,
+            snapshot_due=self._is_snapshot_due,
             write_slices=self.saver.write_slices,
             pause_at=job.pause_at,
+            failed_step=job.failed_step,
             emit=self.reporter.send,
             stop_requested=handle.stop_requested,
             resume=self.resume,

@@ -19,6 +19,10 @@ def with_page(text: str, page: str) -> str:
     return f"{_REFERENCE.sub('', text)} (see docs/{page}.md)"
 
 
+def as_sentence(clause: str) -> str:
+    return f"{clause[0].upper()}{clause[1:]}."
+
+
 def first_sentences(text: str, count: int) -> str:
     """Return the first ``count`` sentences of a message, for a warning that quotes it."""
     return " ".join(re.split(r"(?<=\.)\s+", text)[:count])

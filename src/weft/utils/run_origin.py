@@ -64,13 +64,23 @@ def differing(then: Sequence[Sample], now: Sequence[Sample]) -> tuple[int, int]:
     return sum(not a.equals(b) for a, b in pairs), len(pairs)
 
 
+class DivisionFacts(msgspec.Struct, frozen=True, kw_only=True):
+    """What a worker needs to repeat the comparison of a local batch with its parts."""
+
+    examples: int  # the most that have fit in a forward pass
+    random_layers: list[str] = []  # the classes of the modules that must leave training mode
+    dtype: str = "float32"  # the least precise one in the loss
+    computes_gradients: bool = False  # the loss does so itself, and needs its activations
+
+
 class ProbeResults(msgspec.Struct, frozen=True, kw_only=True):
     """The results of the preflight's slow probes, which a resume of unchanged code reuses."""
 
     key: str = ""  # a digest of what they depend on besides the code, or "" if they must not be stored
     about_loss: str = ""
     couples_examples: bool | None = None
-    is_divisible: bool = False  # the check of a divided batch has passed
+    is_divisible: bool = False  # see ``Facts``
+    division: DivisionFacts | None = None
     unchecked: dict[str, str] | None = None  # see ``Facts``; None if an earlier version stored the results
     warnings: list[str] = []
     least_examples: int = 1

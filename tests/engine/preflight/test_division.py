@@ -16,6 +16,7 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import default_collate
 
 import weft
+from weft.engine.preflight import step_cost
 from weft.engine.preflight.division import check
 from weft.engine.preflight.phases import checks
 from weft.errors import Incompatible
@@ -284,9 +285,14 @@ def batches(monkeypatch):
     return seen
 
 
-def test_a_correct_task_costs_three_passes(batches):
+@pytest.mark.parametrize(("light_bytes", "at_real_size"), [(0, []), (1 << 20, [12, 12, 24])])
+def test_a_correct_task_costs_three_passes_and_three_more_if_it_is_small(
+    batches, monkeypatch, light_bytes, at_real_size
+):
+    monkeypatch.setattr(step_cost, "LIGHT_BYTES", light_bytes)
     facts_of(losses.DividedByExamples())
-    assert [(len(batch[0]), backward) for batch, backward in batches] == [(3, True), (5, True), (8, True)]
+    assert [len(batch[0]) for batch, backward in batches if backward] == [3, 5, 8]
+    assert [len(batch[0]) for batch, backward in batches if not backward] == at_real_size
 
 
 @pytest.mark.parametrize("tokens", [8, 12, 20, 40])

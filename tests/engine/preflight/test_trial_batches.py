@@ -126,4 +126,4 @@ def test_a_random_batch_without_rows_is_not_compared():
 
 def test_each_pass_is_recorded_under_its_check():
     seconds = facts_of(Scans(), batch=16, eval_batch=1).pass_seconds
-    assert (len(seconds["trial_step"]), len(seconds["divided_batch"])) == (1, 3)
+    assert (len(seconds["trial_step"]), len(seconds["divided_batch"])) == (1, 6)

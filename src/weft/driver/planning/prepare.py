@@ -21,6 +21,7 @@ from weft.driver.planning.early_checks import EarlyChecks
 from weft.driver.planning.evaluations import changed_metric_notes
 from weft.driver.planning.facts import learn_facts
 from weft.driver.planning.fitting.fitter import Fitter
+from weft.driver.planning.fitting.situation import Fit
 from weft.driver.planning.placement import place_processes, without_late_hosts
 from weft.driver.planning.plan_builder import make_plan
 from weft.driver.restart_limit import RestartLimit
@@ -56,6 +57,7 @@ class Prepared:
     warnings: Sequence[str] = ()  # reported when the run starts
     equal: Equivalence | None = None  # the result of the equivalence check, if requested
     changes: Changes | None = None  # the result of ``review``
+    fit: Fit | None = None  # set if other settings have run out of memory
 
 
 def prepare(
@@ -96,7 +98,8 @@ def prepare(
         resume_step=checkpoint.step if checkpoint and review else 0,
         probes=msgspec.to_builtins(probes),
     )
-    choices = Fitter(session).plan(config, choose_for, checkpoint, only_plan=folder is None)
+    fitter = Fitter(session)
+    choices = fitter.plan(config, choose_for, checkpoint, only_plan=folder is None)
 
     # Build the plan and report it.
     warnings: list[str] = []
@@ -116,7 +119,7 @@ def prepare(
     if folder is not None:
         prepared = dataclasses.replace(prepared, warnings=[*prepared.warnings, *_disk_warnings(prepared, folder)])
     _report_plan(prepared, observer, only_plan=folder is None)
-    return dataclasses.replace(prepared, changes=changes)
+    return dataclasses.replace(prepared, changes=changes, fit=fitter.latest)
 
 
 def inspect_and_choose(

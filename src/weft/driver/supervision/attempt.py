@@ -35,7 +35,7 @@ from weft.driver.supervision.failures import FailedAttempt, failed_attempt, repo
 from weft.driver.supervision.join_listener import JoinRequest
 from weft.driver.supervision.join_server import JoinedWorker, JoinServer, Swarm, offer_of
 from weft.driver.supervision.process_restarts import ProcessRestarts
-from weft.driver.supervision.refitting import Refitter
+from weft.driver.supervision.refitting import Refitter, step_on_trial
 from weft.driver.supervision.replays import Replays
 from weft.driver.supervision.resizing import Resizer
 from weft.driver.supervision.watchdog import Watchdog
@@ -108,13 +108,17 @@ class Attempt:
         if number == 0 and known_peers(run.folder):
             run.broken_checks[Check.ONE_MODEL.value] = RESUMED_ALONE
             Verifier(run.log.emit).skipped(Check.ONE_MODEL, RESUMED_ALONE)
+        facts = msgspec.structs.replace(prepared.facts, unchecked=prepared.facts.unchecked | run.broken_checks)
+        if Check.DIVIDED_BATCH in run.broken_checks:
+            facts = msgspec.structs.replace(facts, division=None)
         self.job = Job(
             config=config if number == 0 else msgspec.structs.replace(config, faults=[]),
             run_dir=str(run.folder.path),
-            facts=msgspec.structs.replace(prepared.facts, unchecked=prepared.facts.unchecked | run.broken_checks),
+            facts=facts,
             total_steps=prepared.total_steps,
             saving=prepared.saving,
             pause_at=run.pause_at,
+            failed_step=step_on_trial(prepared, checkpoint),
             mtbf_s=run.saver.mtbf_s,
             takes_faults=run.session.takes_faults,
             is_spread=not run.session.is_local,

@@ -83,7 +83,7 @@ def error_of(failed: FailedAttempt, reason: str, folder: RunFolder, step: int, d
 
     Args:
         reason: Why it is not restarted. It may be empty.
-        diagnosis: Lines about a lack of memory, which an unchanged resume would meet again.
+        diagnosis: Lines about a lack of memory, or about the settings that were chosen for one.
     """
     first = failed.culprit
     hang = failed.hang
@@ -97,7 +97,7 @@ def error_of(failed: FailedAttempt, reason: str, folder: RunFolder, step: int, d
     if diagnosis:
         lines.append(diagnosis)
     if glob.glob("step-*", root_dir=folder.checkpoints):  # unlike Path.glob, this tolerates a failed disk
-        resume = "After such a change, resume" if diagnosis else "Resume"
+        resume = "After such a change, resume" if first.is_out_of_memory else "Resume"
         lines.append(f"{resume} from the latest checkpoint with: {weft_command('resume', folder.location)}")
     if hang is not None:
         lines.append(f"The last activity of each rank is in {folder.path / HANG}")

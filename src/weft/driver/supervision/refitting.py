@@ -1,4 +1,4 @@
-"""Plans a run again with other settings after a worker has run out of memory."""
+"""Plans a run again with other settings after a worker has run out of memory, and undoes those that do harm."""
 
 from __future__ import annotations
 
@@ -9,17 +9,20 @@ from msgspec.structs import replace
 
 from weft.clusters.base import Session
 from weft.driver.newest_checkpoint import NewestCheckpoint
-from weft.driver.planning.fitting.fitter import Fitter, Shortfall
-from weft.driver.planning.fitting.policy import growth_per_step
+from weft.driver.planning.fitting.fitter import Fitter, flags_of
+from weft.driver.planning.fitting.policy import Remedy, growth_per_step
+from weft.driver.planning.fitting.situation import Shortfall
 from weft.driver.planning.prepare import Prepared, inspect_and_choose, plan
 from weft.driver.restart_limit import RestartLimit
 from weft.errors import MemberFailed
+from weft.job.fitted_settings import fitted_values, without_fitted
 from weft.report.exporters import SilentObserver
 from weft.report.run_log import RunLog
-from weft.resilience.failure_policy import Failure
+from weft.resilience.failure_policy import ChangedLoss, Failure
 from weft.storage.run_folder import PLAN
 
 FITTING_STEPS = 2  # the second step is the first that holds the activations and the optimizer state together
+SUSPECTS: tuple[Remedy, ...] = ("shard", "recompute", "divide", "eval_batch")  # the most intrusive comes first
 
 
 class Refitter:
@@ -55,6 +58,22 @@ class Refitter:
 
         If hosts have come or gone, the run stays as it is, because it must first be resized.
         """
+        return self._fit(prepared, shortfall_of(prepared, failure), checkpoint)
+
+    def replace_remedy(
+        self, prepared: Prepared, failure: Failure, checkpoint: NewestCheckpoint | None
+    ) -> Prepared | None:
+        """Reject the remedy that ``is_caused_by_fit`` blames. Return the run with another one, or None."""
+        assert prepared.fit is not None
+        if failure.kind == ChangedLoss.__name__:
+            self.fitter.rejected["divide"] = failure.message
+        else:
+            remedy = next(each for each in SUSPECTS if each in prepared.fit.remedies)
+            self.fitter.rejected[remedy] = f"The run failed with it ({failure.cause.splitlines()[0]})."
+        self.fitter.repeats = 0
+        return self._fit(prepared, prepared.fit.shortfall, checkpoint)
+
+    def _fit(self, prepared: Prepared, shortfall: Shortfall, checkpoint: NewestCheckpoint | None) -> Prepared | None:
         needs_resize = bool(self.session.change)
         if needs_resize:
             return prepared
@@ -66,29 +85,56 @@ class Refitter:
             checkpoint=checkpoint,
         )
         try:
-            choices = self.fitter.fit(shortfall_of(prepared, failure), choose, checkpoint)
+            choices = self.fitter.fit(shortfall, choose, checkpoint)
         except MemberFailed:
             if not self.session.change:
                 raise
             return prepared
         if choices is None:
             return None
-        fitted = dataclasses.replace(plan(choices, shown={}, notes=[], warnings=[]), changes=prepared.changes)
+        fitted = plan(choices, shown={}, notes=[], warnings=[])
+        fitted = dataclasses.replace(fitted, changes=prepared.changes, fit=self.fitter.latest)
         self._record(fitted)
         for text in fitted.warnings:
             if text not in prepared.warnings:
                 self.log.emit("warning", text=text)
         return fitted
 
-    def give_up(self, prepared: Prepared) -> str:
-        """Undo the changes that have not helped, so that they do not slow a resume. Return the diagnosis."""
-        if self._helpful is not prepared:
-            self._record(self._helpful)
-        return self.fitter.explain()
+    def give_up(self, prepared: Prepared, failure: Failure) -> str:
+        """Undo the changes that have not helped or may have caused ``failure``. Return lines for the error, or ""."""
+        config = prepared.config
+        if failure.is_out_of_memory:
+            if self._helpful is not prepared:
+                self._record(self._helpful)
+            return self.fitter.explain()
+        if not (config.fitted and is_task_error(failure)):
+            return ""
+        self.log.folder.write_config(without_fitted(config))
+        flags = flags_of(config, fitted_values(config))
+        text = f"Weft had chosen {flags} to save memory, and has undone that in case it caused this error."
+        return f"{text}\n{self.fitter.explain()}" if is_caused_by_fit(prepared, failure) else text
 
     def _record(self, prepared: Prepared) -> None:
         self.log.folder.write_config(prepared.config)
         self.log.folder.write(PLAN, prepared.plan)
+
+
+def is_task_error(failure: Failure) -> bool:
+    """Return True for an exception that the settings can cause, other than a lack of memory."""
+    return bool(failure.kind) and not (failure.is_out_of_memory or failure.is_infrastructure or failure.is_secondary)
+
+
+def is_caused_by_fit(prepared: Prepared, failure: Failure) -> bool:
+    """Return True if new settings have failed before they got past the step for which they were chosen."""
+    return prepared.fit is not None and is_task_error(failure) and failure.step <= prepared.fit.step + FITTING_STEPS
+
+
+def step_on_trial(prepared: Prepared, checkpoint: NewestCheckpoint | None) -> int:
+    """Return ``Job.failed_step`` for an attempt that starts from ``checkpoint``."""
+    fit = prepared.fit
+    if fit is None or "divide" not in fit.remedies:
+        return 0
+    return fit.step if checkpoint is None or checkpoint.step < fit.step else 0
 
 
 def shortfall_of(prepared: Prepared, failure: Failure) -> Shortfall:

@@ -21,7 +21,7 @@ from weft.driver.supervision.host_check import HostCheck
 from weft.driver.supervision.join_listener import JoinListener, Refusal, reply_and_close
 from weft.driver.supervision.join_server import EndNotice, Reservation, send_notice
 from weft.errors import ConfigError, DataError, Interrupted, MemberFailed, TaskError
-from weft.job.fitted_settings import fitted_values
+from weft.job.fitted_settings import fitted_values, without_fitted
 from weft.job.validation import MAX_PROCESSES, join_address
 from weft.report.exporters import SilentObserver
 from weft.report.run_log import RunLog
@@ -86,7 +86,7 @@ class Resizer:
 
     def adopt(self, prepared: Prepared) -> None:
         """Keep the settings with which the run has fitted itself in memory, for any later size and host."""
-        self.config = with_values(self.config, fitted_values(prepared.config))
+        self.config = with_values(without_fitted(self.config), fitted_values(prepared.config))
         self._configs.clear()
         self.hosts.expect(prepared)
 

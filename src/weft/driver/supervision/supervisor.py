@@ -20,7 +20,7 @@ from weft.driver.supervision.attempt import Attempt, SupervisedRun
 from weft.driver.supervision.background_saver import BackgroundSaver
 from weft.driver.supervision.failures import FailedAttempt, error_of, log_failure
 from weft.driver.supervision.join_server import EndNotice, open_join_server
-from weft.driver.supervision.refitting import Refitter
+from weft.driver.supervision.refitting import Refitter, is_caused_by_fit
 from weft.driver.supervision.replays import Replays
 from weft.driver.supervision.resizing import open_resizer
 from weft.driver.supervision.results import result_of
@@ -139,11 +139,14 @@ def log_plan(prepared: Prepared, log: RunLog) -> None:
 
 def log_preflight_checks(prepared: Prepared, log: RunLog) -> None:
     verifier = Verifier(log.emit)
-    if prepared.facts.is_divisible:
+    facts = prepared.facts
+    if facts.is_divisible and Check.DIVIDED_BATCH not in facts.unchecked:
         verifier.passed(Check.DIVIDED_BATCH)
-    elif prepared.facts.warns_of_loss:  # the log does not repeat that warning
-        verifier.mismatch(Check.DIVIDED_BATCH, prepared.facts.about_loss)
-    for name, why in prepared.facts.unchecked.items():
+    elif facts.warns_of_loss:  # the log does not repeat that warning
+        verifier.mismatch(Check.DIVIDED_BATCH, facts.about_loss)
+    if facts.about_validation:
+        verifier.mismatch(Check.VALIDATION_BATCHES, facts.about_validation)
+    for name, why in facts.unchecked.items():
         verifier.skipped(Check(name), why)
 
 
@@ -239,19 +242,31 @@ def adopt_older_checkpoint(run: SupervisedRun, checkpoint: NewestCheckpoint) -> 
 def restart_fitted(run: SupervisedRun, failed: FailedAttempt) -> tuple[SupervisedRun, NewestCheckpoint | None] | None:
     """Prepare a restart with settings that need less memory. Return None to leave it to the failure policy."""
     failure = failed.culprit
-    if not run.refitter.has_remedy(run.prepared, failure) or run.interrupts.count:
+    if run.interrupts.count:
         return None
-    run.saver.begin_restart()
-    prepared = run.refitter.refit(run.prepared, failure, run.saver.newest())
+    if is_caused_by_fit(run.prepared, failure) and not run.replays.bad_step:
+        run.saver.begin_restart()
+        prepared = run.refitter.replace_remedy(run.prepared, failure, run.saver.newest())
+        if prepared is None:
+            return None
+        reason = "the settings that Weft chose to save memory were replaced"
+    elif run.refitter.has_remedy(run.prepared, failure):
+        run.saver.begin_restart()
+        prepared = run.refitter.refit(run.prepared, failure, run.saver.newest())
+        if prepared is None and not run.prepared.pattern.capabilities.is_elastic:
+            return None  # an elastic run would otherwise have continued without the worker
+        run.limit.restarted += 1
+        reason = f"{failure.process_name} ran out of memory"
+    else:
+        return None
+
     if prepared is not None:
         run = dataclasses.replace(run, prepared=prepared)
+        run.broken_checks.pop(Check.DIVIDED_BATCH, None)  # it may have met the same lack of memory
         if run.resizer is not None:
             run.resizer.adopt(prepared)
-    elif not run.prepared.pattern.capabilities.is_elastic:  # which would otherwise have continued without the worker
-        return None
-    run.limit.restarted += 1
     run.saver.begin_restart()  # again, because planning can take long
-    checkpoint = roll_back(run, f"{failure.process_name} ran out of memory")
+    checkpoint = roll_back(run, reason)
     log_preflight_checks(run.prepared, run.log)
     return run, checkpoint
 
@@ -293,7 +308,7 @@ def prepare_restart(run: SupervisedRun, failed: FailedAttempt) -> NewestCheckpoi
     if decision.action == "end":
         with contextlib.suppress(CheckpointError):
             run.saver.flush()  # before the error, which names the latest checkpoint
-        diagnosis = run.refitter.give_up(run.prepared) if first.is_out_of_memory else ""
+        diagnosis = "" if run.replays.bad_step else run.refitter.give_up(run.prepared, first)
         raise error_of(failed, decision.reason, run.folder, totals.step, diagnosis)
     if resizer is not None and decision.action == "shrink" and decision.unit == "worker":
         resizer.lose_worker(workers, decision.reason)

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import copy
+from collections import UserDict
 from collections.abc import Mapping
+from operator import itemgetter
 from typing import Any, cast
 
 import numpy as np
 import torch
 from torch import Tensor
+from torch.utils._pytree import tree_leaves, tree_map
 from torch.utils.data import DataLoader, TensorDataset, default_collate
 
 from weft.data.partition import Indices, Partitioner
@@ -114,6 +118,15 @@ class BatchLoader(BatchCollator):
         """Return the batch of examples from a stream. ``indices`` are their positions in it."""
         return self.place(self.collate(examples), len(examples))
 
+    def rows_of(self, batch: Any, rows: Indices) -> Any:
+        """Return a copy of some rows of a batch for which ``has_rows`` is true."""
+        if isinstance(batch, UserDict):  # as transformers' collators return
+            part = copy.copy(batch)
+            part.data = tree_map(itemgetter(rows), batch.data)
+        else:
+            part = tree_map(itemgetter(rows), batch)
+        return self.place(part, len(rows))
+
     def missing(self, batch: Any) -> str:
         """Return an error text that says where ``batch`` contains NaN and how to fix it, or "" if it has no NaN.
 
@@ -135,6 +148,15 @@ class BatchLoader(BatchCollator):
             f"the batch contains NaN{where}. Fill in missing values when you create the examples, or drop those "
             "examples."
         )
+
+
+def has_rows(batch: Any, count: int) -> bool:
+    """Return True if ``batch`` consists of tensors with one row for each of its ``count`` examples."""
+    leaves = tree_leaves(batch.data if isinstance(batch, UserDict) else batch)
+    if not all(isinstance(leaf, Tensor) and not leaf.is_nested and leaf.shape[:1] == (count,) for leaf in leaves):
+        return False
+    positions = list(range(count))  # as targets or as a permutation, they would point outside of a part
+    return not any(leaf.dim() == 1 and sorted(leaf.tolist()) == positions for leaf in leaves)
 
 
 def collate(examples: list[Any]) -> Any:

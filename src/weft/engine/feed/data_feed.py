@@ -49,6 +49,7 @@ Split = Callable[[Indices], list[Indices]]
 class Feed(Protocol):
     """One rank's source of training batches. All ranks construct it the same way and call ``next`` in lockstep."""
 
+    batches: BatchLoader
     loaders: Loaders
 
     def next(self) -> Draw:

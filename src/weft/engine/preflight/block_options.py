@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from typing import Any
 from unittest.mock import patch
 
@@ -10,10 +11,13 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
 from torch.utils.checkpoint import checkpoint
 
-from weft.engine.checks.trial_pass import trial_pass
+from weft.engine.checks.trial_pass import isolated, trial_pass
+from weft.engine.inspection.rng_state import seed_everything
 from weft.engine.model.activation_memory import SavedBytes
 from weft.engine.model.block_forward import BlockForward, wrap_blocks
 from weft.engine.model.blocks import find_blocks
+from weft.engine.preflight.probes.metrics import is_near
+from weft.engine.side_effects import undoing_side_effects
 from weft.errors import Incompatible
 from weft.internals.versions import is_older
 from weft.task import Task
@@ -68,3 +72,24 @@ def recomputed_bytes(task: Task, model: nn.Module, batch: Any) -> int:
     with patch.object(BlockForward, "checkpoint", measure):
         trial_pass(task, model, batch, undo=False)
     return max(sizes)
+
+
+def check_repeated_effects(task: Task, model: nn.Module, batch: Any) -> None:
+    """Raise Incompatible if recomputing the blocks changes the next loss, as hooks that collect features do."""
+
+    def next_loss(backward: bool) -> float:
+        with undoing_side_effects(task, model), isolated(model):
+            trial_pass(task, model, copy.deepcopy(batch), backward=backward, undo=False)
+            model.zero_grad()
+            seed_everything(0)
+            return float(trial_pass(task, model, copy.deepcopy(batch), undo=False).detach())
+
+    expected = next_loss(backward=False)
+    if not is_near(next_loss(backward=False), expected):  # the task has state that cannot be restored
+        return
+    loss = next_loss(backward=True)
+    if not is_near(loss, expected):
+        raise Incompatible(
+            f"After a backward pass with recompute=true, {type(task).__name__}.loss is {loss:.6g} instead of "
+            f"{expected:.6g}. Forward hooks and other side effects inside a block run again in that pass."
+        )

@@ -6,6 +6,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from enum import Enum, auto
 
+from weft.machine.out_of_memory import describes_out_of_memory
+from weft.utils.manual_pages import as_sentence
 from weft.utils.tracebacks import one_line
 
 
@@ -39,7 +41,11 @@ class Inconclusive:
 
     @property
     def sentence(self) -> str:
-        return f"{self.reason[0].upper()}{self.reason[1:]}."
+        return as_sentence(self.reason)
+
+
+class Partial(Inconclusive):
+    """The outcome of a check that found nothing wrong, but had too little memory for a part of its comparison."""
 
 
 Outcome = Passed | Failed | Inconclusive
@@ -60,14 +66,23 @@ def attempt(probe: Callable[[], Outcome], is_private: bool) -> Outcome:
 
 
 def worst_outcome(outcomes: Iterable[Outcome]) -> Outcome:
-    """Return the first failure without reading further, or else the first inconclusive outcome, or else PASSED."""
+    """Return the first failure without reading further, or else the first of the least conclusive outcomes."""
     worst: Outcome = PASSED
     for outcome in outcomes:
         if isinstance(outcome, Failed):
             return outcome
-        if isinstance(worst, Passed):
+        if isinstance(worst, Passed) or (isinstance(worst, Partial) and type(outcome) is Inconclusive):
             worst = outcome
     return worst
+
+
+def agrees(outcome: Outcome | None) -> bool:
+    """Return True if a check has passed, for as much as fits in memory."""
+    return isinstance(outcome, Passed | Partial)
+
+
+def lacks_memory(outcome: Outcome) -> bool:
+    return isinstance(outcome, Inconclusive) and describes_out_of_memory(outcome.reason)
 
 
 def finding_of(outcome: Outcome | None) -> str:

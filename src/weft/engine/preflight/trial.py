@@ -25,6 +25,7 @@ from weft.engine.preflight.phases.batch_division import check_batch_division
 from weft.engine.preflight.phases.checks import DESTRUCTIVE_CHECKS, CheckRunner
 from weft.engine.preflight.phases.pattern_checks import check_pattern, check_schedule_metric, for_measurements
 from weft.engine.preflight.phases.privacy import find_carried_data
+from weft.engine.preflight.phases.remedies import check_remedies
 from weft.engine.preflight.phases.setup import (
     Setup,
     Workspace,
@@ -103,6 +104,7 @@ def collect_facts(request: PreflightRequest, workspace: Workspace) -> Facts:
     trial = for_measurements(trial, facts)
     facts = check_pattern(trial, checks, facts)
     facts = check_schedule_metric(trial, facts)
+    facts = check_remedies(trial, facts)
     if optimizer.why_unsupported:
         raise Incompatible(optimizer.why_unsupported)
 

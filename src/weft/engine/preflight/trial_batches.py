@@ -2,23 +2,19 @@
 
 from __future__ import annotations
 
-import copy
-from collections import UserDict
 from collections.abc import Callable
 from functools import cached_property
-from operator import itemgetter
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
-from torch import Tensor, nn
-from torch.utils._pytree import tree_leaves, tree_map
+from torch import nn
 from torch.utils.data import Subset
 
 from weft.data.partition import Indices
-from weft.engine.checks.grouped_loss import copy_of
+from weft.engine.checks.fetched_examples import copy_of
 from weft.engine.facts import Casting
-from weft.engine.feed.batches import BatchCollator, BatchLoader, count_examples
+from weft.engine.feed.batches import BatchCollator, BatchLoader, count_examples, has_rows
 from weft.engine.feed.loading.keyed_batches import PrivateBatchLoader
 from weft.engine.inspection.fingerprints import sample_of
 from weft.engine.inspection.rng_state import cpu_rng_state, generator_state
@@ -139,15 +135,6 @@ class ProbeLoader(PrivateBatchLoader):
         first, second = ((sample_of(self(indices)), self.random_state()) for _ in range(2))
         return first != second
 
-    def rows_of(self, batch: Any, rows: Indices) -> Any:
-        """Return a copy of some rows of a batch for which ``has_rows`` is true."""
-        if isinstance(batch, UserDict):  # as transformers' collators return
-            part = copy.copy(batch)
-            part.data = tree_map(itemgetter(rows), batch.data)
-        else:
-            part = tree_map(itemgetter(rows), batch)
-        return self.place(part, len(rows))
-
     def with_parts(self, indices: Indices, parts: list[Indices]) -> list[Any] | None:
         """Return the batch of each part, which lists positions in ``indices``, followed by the whole batch.
 
@@ -157,15 +144,6 @@ class ProbeLoader(PrivateBatchLoader):
             return [self(each) for each in (*(indices[part] for part in parts), indices)]
         whole = self(indices)
         return [*(self.rows_of(whole, part) for part in parts), whole] if has_rows(whole, len(indices)) else None
-
-
-def has_rows(batch: Any, count: int) -> bool:
-    """Return True if ``batch`` consists of tensors with one row for each of its ``count`` examples."""
-    leaves = tree_leaves(batch.data if isinstance(batch, UserDict) else batch)
-    if not all(isinstance(leaf, Tensor) and not leaf.is_nested and leaf.shape[:1] == (count,) for leaf in leaves):
-        return False
-    positions = list(range(count))  # as targets or as a permutation, they would point outside of a part
-    return not any(leaf.dim() == 1 and sorted(leaf.tolist()) == positions for leaf in leaves)
 
 
 def probe_source(data: Data, batches: BatchLoader) -> tuple[LoadBatch, int]:

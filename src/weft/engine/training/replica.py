@@ -16,7 +16,9 @@ from weft.comm.link import Link
 from weft.data.seeding import key_int
 from weft.engine.attributes.attribute_state import AttributeState
 from weft.engine.attributes.saved_attributes import SavedAttributes
-from weft.engine.checks.grouped_recheck import recheck_loss
+from weft.engine.checks.division_recheck import DivisionRecheck
+from weft.engine.checks.grouped_recheck import recheck_grouping
+from weft.engine.checks.recheck_passes import RecheckPasses
 from weft.engine.checks.split_loss import SplitCheck
 from weft.engine.context import Context
 from weft.engine.evaluation.validation import Validation
@@ -43,9 +45,10 @@ from weft.engine.step.forward_backward import ForwardBackward, Precision
 from weft.engine.step.global_batch.group import BatchGroup
 from weft.engine.step.grouped_data import GroupedTrainingData
 from weft.engine.step.joint_training_data import JointTrainingData
+from weft.engine.step.sliced_data import SlicedTrainingData
 from weft.engine.step.step_timer import GpuStepTimer
 from weft.engine.step.training_data import TrainingData
-from weft.engine.step_options import AUTOCAST_DTYPES
+from weft.engine.step_options import AUTOCAST_DTYPES, is_division_fitted
 from weft.engine.task_setup import adapt_model, begin_setup, call_data, seed_model
 from weft.engine.training.hook_access import GradientsOnDemand, guarding_state
 from weft.engine.update import Transform, Update, apply_all
@@ -149,6 +152,8 @@ class Replica(WorkerModel):
             data_class = GroupedTrainingData
             if self.passes.has_local_gradients and not ctx.facts.grouping.computes_gradients:
                 self._tables = large_tables(self.model)
+        elif ctx.facts.loading.is_batch_random and is_division_fitted(ctx.config):
+            data_class = SlicedTrainingData
         self.data = data_class(self, training_set, relabel, accumulate, self.computes_jointly or is_joint)
         if ctx.pattern.capabilities.saves_attributes:  # after train_sampler, which may set attributes
             attributes = AttributeState(
@@ -157,6 +162,8 @@ class Replica(WorkerModel):
             self.attributes = SavedAttributes(ctx, attributes)
         self.validation = self._make_validation(validation_set, precision)
         self.datasets = DatasetState.of(task, self.data.dataset, self.validation.dataset)
+        self._recheck_passes = RecheckPasses(self.passes, self.data, self.datasets)
+        self.division_check = DivisionRecheck(self._recheck_passes)
         self.training_state = TrainingState(
             worker=self,
             model=model_state,
@@ -242,8 +249,9 @@ class Replica(WorkerModel):
         for parameter in self.params.values():
             parameter.grad = None
         seed_torch(self.data.seed_for(self.step))
-        if isinstance(self.data, GroupedTrainingData):
-            recheck_loss(self.passes, self.data, self.datasets)
+        if self.ctx.facts.grouping is not None:
+            recheck_grouping(self._recheck_passes, self.ctx.facts.grouping, draw.indices)
+        self.division_check.before_step(draw.indices)
         with adding_rows(self._tables) if self._tables else nullcontext():
             loss = self.passes.run(self.data, draw.indices)
         self.check_task_writes()

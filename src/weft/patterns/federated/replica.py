@@ -260,6 +260,8 @@ class FederatedReplica(Replica):
         clients = [client for client in selected.clients if client in selection.simulated_here]
         if self.budget is not None:
             self.budget.charge(selection.steps)
+        if clients:
+            self.division_check.before_step(self.clients[clients[0]].examples[: self.ctx.config.batch])
 
         # Train the clients, and sum their updates.
         self.server.start_round(self.step, selected, self._weights(selected))

@@ -11,7 +11,7 @@ import numpy as np
 from weft.comm.endpoint import Arrival, Joined, Lost, Sending, Silent
 from weft.comm.framing import Head
 from weft.comm.send_buffers import Bytes, SendBufferPool
-from weft.engine.context import Context
+from weft.engine.context import Context, StepAbandoned
 from weft.errors import CommError, DeadlineExceeded, PeerLost
 from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.compression import shard_compressors
@@ -359,7 +359,7 @@ class EvaluationResult(NamedTuple):
     collected: bytes = b""  # the values of weft.PerExample
 
 
-class ViewChanged(Exception):
+class ViewChanged(StepAbandoned):
     """Raised after a failover, to make the worker drop its current work and ask the coordinator for more."""
 
 

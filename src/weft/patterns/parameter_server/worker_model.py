@@ -253,6 +253,8 @@ class FixedDrawFeed:
 
     def __init__(self, feed: Feed, draw: Draw) -> None:
         self.batch = feed.batch
+        self.batches = feed.batches
+        self.examples = feed.examples
         self.missing = feed.missing
         self._draw = draw
         self.companion = feed.companion

@@ -6,7 +6,7 @@ import pytest
 
 from weft.driver.planning.fitting.policy import MemoryPlan, Settings, growth_per_step, next_change
 
-SETTINGS = Settings(local_batch=32, eval_batch=128, is_divisible=True)
+SETTINGS = Settings(local_batch=32, eval_batch=128)
 ROOMY = MemoryPlan(state={"parameters": 1}, activations=1, free=100)
 LARGE_BATCH = MemoryPlan(state={"parameters": 40}, activations=300, free=100)
 LARGE_STATE = MemoryPlan(state={"parameters": 200}, activations=1, free=100)
@@ -30,10 +30,7 @@ CASES = [
     ("passes", ROOMY, {"divider": "micro_tokens", "micro_tokens": 900}, {}, {"micro_tokens": 450}),
     ("passes", ROOMY, {"microbatches": 32}, {}, RECOMPUTE),
     ("passes", ROOMY, {"unavailable": ["divide"]}, {}, RECOMPUTE),
-    # The check of a divided batch needs two examples.
-    ("passes", LARGE_BATCH, {"local_batch": 4, "is_divisible": False}, {}, {"accumulate": 2}),
-    ("passes", LARGE_BATCH, {"local_batch": 2, "is_divisible": False}, {}, RECOMPUTE),
-    ("passes", ROOMY, {"local_batch": 2, "is_divisible": False, "unavailable": ["recompute"]}, {}, {"accumulate": 2}),
+    ("passes", LARGE_BATCH, {"local_batch": 4}, {}, {"accumulate": 4}),
     # Sharding is worthwhile only for a large state.
     ("passes", ROOMY, {"unavailable": ["divide", "recompute"]}, {}, None),
     ("passes", LARGE_BATCH, {"unavailable": ["divide", "recompute"]}, {}, SHARDED),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple
+from typing import Any
 
 from weft.clusters.base import Session
 from weft.config import Config
@@ -21,30 +21,20 @@ from weft.driver.planning.fitting.policy import (
     growth_per_step,
     next_change,
 )
-from weft.engine.facts import Facts
+from weft.driver.planning.fitting.situation import Fit, Shortfall
 from weft.engine.pattern import dropped_state
 from weft.errors import ConfigError, DataError, MemberFailed, TaskError, WeftError
 from weft.job.fitted_settings import as_arguments, fitted_values
-from weft.machine.out_of_memory import describes_out_of_memory
 from weft.report.exporters import SilentObserver
 from weft.resilience.failure_policy import Failure
 from weft.utils.manual_pages import first_sentences, with_page
 from weft.utils.shell_commands import format_arguments
 from weft.utils.status import report_status
-from weft.verification import Check
 
 MAX_CHANGES = 6  # without progress in between
 MAX_CHANGES_WITH_GROWTH = 2  # per launch. With a memory leak, every restart makes some progress.
 #: Stands for a run whose plan shows that its state cannot fit.
 CERTAIN_SHORTAGE = Failure(member=-1, role="preflight", phase="state")
-
-
-class Shortfall(NamedTuple):
-    """Settings that do not fit. ``facts`` is None if not even the model could be measured."""
-
-    config: Config
-    facts: Facts | None
-    failure: Failure
 
 
 class Fitter:
@@ -54,6 +44,7 @@ class Fitter:
         rejected: The remedies that a preflight has ruled out, with the reason.
         repeats: The changes that have not yet been seen to help.
         has_trained: Whether the workers have completed some steps.
+        latest: The change that ``fit`` has last accepted.
     """
 
     def __init__(self, session: Session) -> None:
@@ -61,9 +52,9 @@ class Fitter:
         self.rejected: dict[Remedy, str] = {}
         self.repeats = 0
         self.has_trained = False
+        self.latest: Fit | None = None
         self._tried: dict[Remedy, Change] = {}  # the latest change of each kind
         self._num_changes = 0
-        self._is_divisible = False
         self._last: Shortfall | None = None
 
     def plan(
@@ -120,6 +111,8 @@ class Fitter:
                 if not objections:
                     self._num_changes += 1
                     line = self._describe(first, outcome.resolved.config, reasons)
+                    step = max(first.failure.step, checkpoint.step if checkpoint else 0) + 1
+                    self.latest = Fit(first, list(reasons), step)
                     return dataclasses.replace(outcome, warnings=[*outcome.warnings, line])
 
             # Start over without the rejected remedy.
@@ -131,8 +124,7 @@ class Fitter:
 
     def propose(self, shortfall: Shortfall) -> Change | None:
         self._last = shortfall
-        config, facts, failure = shortfall
-        self._is_divisible |= bool(facts and facts.is_divisible)
+        config, _, failure = shortfall
         is_growing = growth_per_step(failure.held_bytes) and self._num_changes >= MAX_CHANGES_WITH_GROWTH
         if self.repeats >= MAX_CHANGES or is_growing or why_off(config) or not has_remedies(shortfall):
             return None
@@ -142,7 +134,7 @@ class Fitter:
 
     def _assess(self, shortfall: Shortfall) -> tuple[MemoryPlan, Settings, dict[Remedy, str]]:
         config, facts, _ = shortfall
-        settings = dataclasses.replace(situation.settings_of(config, facts), is_divisible=self._is_divisible)
+        settings = situation.settings_of(config, facts)
         unavailable = self.rejected | situation.why_unavailable(config, facts, settings.divider)
         return situation.plan_of(config, facts, settings), settings, unavailable
 
@@ -176,12 +168,6 @@ class Fitter:
             return error.message.splitlines()[-1]
         if choices.shortage and choices.shortage.certain:
             return shortfall_of(choices)
-
-        # Smaller micro-batches can also make room for the check of a divided batch.
-        why_unchecked = choices.resolved.facts.unchecked.get(Check.DIVIDED_BATCH, "")
-        if change.remedy == "divide" and not self._is_divisible and describes_out_of_memory(why_unchecked):
-            failure = Failure(member=-1, role="preflight", kind="MemoryError", message=why_unchecked)
-            return shortfall_of(choices)._replace(failure=failure)
         return choices
 
     def _objections(
@@ -190,8 +176,7 @@ class Fitter:
         """Return the remedy that would change the result although its preflight has passed, with the reason."""
         resolved = choices.resolved
         facts = resolved.facts
-        self._is_divisible |= facts.is_divisible
-        if "divide" in remedies and (situation.why_coupled(facts) or not self._is_divisible):
+        if "divide" in remedies and (situation.why_coupled(facts) or not facts.is_divisible):
             return {"divide": situation.why_coupled(facts) or situation.why_unverified(facts)}
         if "shard" in remedies and checkpoint and checkpoint.has_attributes:
             return {"shard": "It would reset the attributes of the task or the model that training has changed."}
@@ -241,11 +226,11 @@ class Fitter:
 
         # Name each change that Weft may not make itself.
         named = {remedy for remedy, why in unavailable.items() if not why}
-        settings = dataclasses.replace(settings, is_divisible=True, unavailable=named)
+        settings = dataclasses.replace(settings, unavailable=named)
         while change := next_change(failure.phase, plan, settings, self.has_trained):
             named.add(change.remedy)
             why = unavailable.get(change.remedy) or why_off(config)
-            tried = self._tried[change.remedy] if change.remedy in self.rejected else change
+            tried = self._tried.get(change.remedy, change) if change.remedy in self.rejected else change
             lines.append(f"Weft has not applied {flags_of(config, tried.values)} automatically. {why}".strip())
         if not is_training:
             return [*lines, diagnosis.LAST_RESORTS[failure.phase]]

@@ -15,7 +15,6 @@ TEMPORARIES = 1.5  # the peak of a backward pass, relative to the activations th
 VALIDATION_FACTOR = 4  # small validation batches cost little, so they shrink quickly
 CPU_BYTES = 256 << 20  # of activations. With more, a CPU mostly gains page faults and cache misses.
 MINOR = 0.05  # a share of the memory that is not worth reducing
-CHECKED_EXAMPLES = 2  # the check of a divided batch needs room for this many
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -56,7 +55,6 @@ class Settings:
         micro_tokens: The padded size of a micro-batch, if the task groups examples by length.
         eval_batch: The size of the largest validation batch.
         stages: The number of workers in a pipeline, which is also how many micro-batches its first stage holds.
-        is_divisible: Whether the check of a divided batch has passed.
         unavailable: The remedies that are in use, that the user has set, or that the task does not allow.
     """
 
@@ -66,7 +64,6 @@ class Settings:
     micro_tokens: int = 0
     eval_batch: int = 0
     stages: int = 1
-    is_divisible: bool = False
     unavailable: Collection[Remedy] = ()
 
 
@@ -90,11 +87,7 @@ def next_change(
     """
     shard = Change("shard", {"pattern": "sharded"}, "each worker holds a shard of the model and its optimizer state")
     recompute = Change("recompute", {"recompute": True}, "the backward pass recomputes each block's activations")
-
-    # Recomputing comes before single examples, unless the check has passed. It can make room for that check.
-    factor = reduction_factor(plan, repeats)
-    smallest = 1 if settings.is_divisible else CHECKED_EXAMPLES
-    for_activations = [divide(settings, factor, smallest), recompute, divide(settings, factor, smallest=1)]
+    for_activations = [divide(settings, reduction_factor(plan, repeats)), recompute]
 
     changes: list[Change | None]
     if phase == "data":
@@ -126,12 +119,11 @@ def reduction_factor(plan: MemoryPlan, repeats: int) -> int:
     return 1 << math.ceil(math.log2(needed / room))
 
 
-def divide(settings: Settings, factor: int, smallest: int) -> Change | None:
-    """Shrink the micro-batches by ``factor``, but not below ``smallest`` examples."""
-    most = settings.local_batch // smallest
-    if most <= settings.microbatches:
+def divide(settings: Settings, factor: int) -> Change | None:
+    """Shrink the micro-batches by ``factor``, or to single examples."""
+    if settings.local_batch <= settings.microbatches:
         return None
-    count = min(most, factor * max(settings.microbatches, settings.stages))
+    count = min(settings.local_batch, factor * max(settings.microbatches, settings.stages))
     if settings.divider == "micro_tokens":
         tokens = math.ceil(settings.micro_tokens * settings.microbatches / count)
         return Change("divide", {"micro_tokens": tokens}, f"a micro-batch has at most {tokens:,} tokens")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
@@ -19,7 +19,24 @@ from weft.errors import ConfigError
 from weft.job import validation
 from weft.job.fitted_settings import ISLAND, as_arguments, fitted_values, is_set_by_user
 from weft.patterns import registry
+from weft.resilience.failure_policy import Failure
 from weft.verification import Check
+
+
+class Shortfall(NamedTuple):
+    """Settings that do not fit. ``facts`` is None if not even the model could be measured."""
+
+    config: Config
+    facts: Facts | None
+    failure: Failure
+
+
+class Fit(NamedTuple):
+    """The remedies with which a run repeats ``step``, the one that ``shortfall`` has prevented."""
+
+    shortfall: Shortfall
+    remedies: list[Remedy]
+    step: int
 
 
 def pattern_of(config: Config) -> Pattern:

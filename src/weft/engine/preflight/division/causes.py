@@ -10,6 +10,7 @@ import numpy as np
 from weft.config import Config
 from weft.engine.aspects import Workload
 from weft.engine.facts import summarize_names
+from weft.engine.feed.batches import has_rows
 from weft.engine.model.batch_placement import tensors_in
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.division.examples import Division
@@ -17,7 +18,6 @@ from weft.engine.preflight.division.passes import Comparison, Passes
 from weft.engine.preflight.outcome import Cause, Failed
 from weft.engine.preflight.probes.global_batch import microbatch_flag, why_no_global_batch
 from weft.engine.preflight.request import RequestedRun
-from weft.engine.preflight.trial_batches import has_rows
 from weft.engine.preflight.tried_task import TriedTask
 from weft.utils.manual_pages import with_page
 

@@ -1,7 +1,8 @@
 """Checks that a batch's loss and gradient are the means of those of its parts, weighted by ``Task.num_examples``.
 
 Workers, micro-batches and clients all rely on this. A correct task costs three small passes. Only after a difference
-does the check rule out random numbers and rounding, and then look for the cause.
+does the check rule out random numbers and rounding, and then look for the cause. ``whole_batch.py`` then compares the
+losses at the real size.
 """
 
 from __future__ import annotations
@@ -20,25 +21,27 @@ from weft.engine.model.running_buffers import has_batch_norm
 from weft.engine.preflight.division import causes
 from weft.engine.preflight.division.examples import Division, ExamplePool
 from weft.engine.preflight.division.passes import Comparison, Passes, difference, norm
+from weft.engine.preflight.division.whole_batch import WholeBatchCheck
 from weft.engine.preflight.later_steps import at_later_step
 from weft.engine.preflight.outcome import (
     PASSED,
-    RANDOM_COLLATE,
     RANDOM_LOSS,
     TOO_FEW_EXAMPLES,
     Cause,
     Failed,
     Inconclusive,
     Outcome,
+    Partial,
+    agrees,
     attempt,
+    lacks_memory,
     worst_outcome,
 )
 from weft.engine.preflight.step_cost import LIGHT_BYTES
 from weft.engine.preflight.tried_task import TriedTask
 from weft.engine.side_effects import preserve_model_state
-from weft.engine.step_options import validation_batch_size
+from weft.engine.step_options import is_division_fitted, validation_batch_size
 from weft.engine.tolerances import base_tolerance
-from weft.machine.out_of_memory import describes_out_of_memory
 from weft.task import Task
 from weft.task_support.progress import read_fields
 
@@ -51,6 +54,8 @@ TOLERANCE = 2e-4  # relative to the difference between the parts
 CONCENTRATION = 5  # how many times larger a router's relative error must be than that of the other parameters
 REPEATS = 8  # of a comparison that uses random numbers, which may have an effect only now and then
 GROSS = 0.05  # the smallest relative error to look for in a random loss
+ZERO_LOSS = Inconclusive("the loss of a small batch is zero")
+NO_ROOM = "they need more memory than one micro-batch"
 #: The t-statistic that counts as an error, by the number of samples. Noise exceeds each with a probability of 2e-5.
 CRITICAL_T = {8: 10.0, 16: 6.2, 32: 5.0}
 
@@ -61,24 +66,25 @@ class DivisionCheck:
     Args:
         limit: The most examples that the run trains on at once.
         chooses_sizes: Whether Weft may choose other sizes for the parts of a batch.
+        whole_size: The size of a real batch whose loss is compared too, or 0.
     """
 
-    def __init__(self, trial: TriedTask, pool: ExamplePool, limit: int, chooses_sizes: bool) -> None:
+    def __init__(self, trial: TriedTask, pool: ExamplePool, limit: int, chooses_sizes: bool, whole_size: int) -> None:
         self.has_fixed_parts = bool(trial.batches.data.sampled) and not (
             chooses_sizes or pool.lengths or pool.is_sliced
         )
         self.trial = trial
         self.pool = pool
         self.passes = Passes(trial, pool)
+        self.whole = WholeBatchCheck(self.passes, whole_size, limit)
         self.limit = MAX_EXAMPLES if pool.tokens else limit  # the pool counts the tokens
         self.size = max(2, min(self.limit, MAX_EXAMPLES))
         self.is_light = MAX_EXAMPLES * trial.step.activation_bytes / trial.microbatch <= LIGHT_BYTES
-        must_decide = not {"accumulate", "microbatches"}.isdisjoint(trial.config.fitted)  # or the run cannot fit itself
         self.why_no_gradient = ""
         if trial.step.side_effects.writes_parameter or hooked_parameter(trial.model):
             self.why_no_gradient = "the task changes a parameter or its gradient"
-        elif self.limit == 1 and not (self.is_light or must_decide):
-            self.why_no_gradient = "one example fills a micro-batch"
+        elif self.limit == 1 and not (self.is_light or is_division_fitted(trial.config)):
+            self.why_no_gradient = NO_ROOM
 
     def run(self) -> Outcome:
         trial = self.trial
@@ -87,22 +93,25 @@ class DivisionCheck:
         quiet = warnings.catch_warnings(action="ignore")  # about batch sizes and hooks that the run does not have
         with full_precision(), without_compilation(), preserve_model_state(trial.model), quiet:
             outcome = worst_outcome(self._outcomes_by_step())
-            if isinstance(outcome, Inconclusive) and describes_out_of_memory(outcome.reason):
+            if lacks_memory(outcome):
                 self.pool.keep_smallest()
-                self.passes.offloads = True
+                self.passes.offloads = trial.loader.place.device.type != "cpu"  # there, a failed pass would leak
                 self.size = min(self.size, MIN_EXAMPLES)
                 outcome = worst_outcome(self._outcomes_by_step())
-        if outcome != PASSED:
+            if lacks_memory(outcome) and not self.why_no_gradient:
+                self.why_no_gradient = NO_ROOM
+                outcome = worst_outcome(self._outcomes_by_step())
+        if not agrees(outcome):
             return outcome
 
         # The comparisons agree, but they may have left something out.
-        if self.pool.is_sliced:
-            return RANDOM_COLLATE
         if has_batch_norm(trial.model) and trial.global_batch.batch_norm != "global":
             return Inconclusive("BatchNorm normalizes each part of a batch separately. The rest of the loss agrees")
         if self.why_no_gradient:
-            return Inconclusive(f"the losses agree, but the gradients were not compared because {self.why_no_gradient}")
-        return PASSED
+            kind = Partial if self.why_no_gradient == NO_ROOM else Inconclusive
+            reason = f"the losses agree, but the gradients were not compared because {self.why_no_gradient}"
+            return worst_outcome([outcome, kind(reason)])
+        return outcome
 
     def _outcomes_by_step(self) -> Iterator[Outcome]:
         """Check the first step, and also a middle and the last one if the task reads its progress."""
@@ -119,6 +128,12 @@ class DivisionCheck:
             yield outcome
 
     def _check_step(self) -> Outcome:
+        outcome = self._check_small_batches()
+        if outcome not in (PASSED, ZERO_LOSS):
+            return outcome
+        return worst_outcome([outcome, self.whole.run(compared=self.size)])
+
+    def _check_small_batches(self) -> Outcome:
         outcome = self._check_divisions()
         if outcome == RANDOM_LOSS:
             # A loss that is random only ``if model.training`` can still show a wrong weight exactly.
@@ -249,7 +264,7 @@ class DivisionCheck:
         if None in passes.sampling:
             return RANDOM_LOSS
         if len(found.shares) < 2 or not (found.scale or has_gradient):
-            return Inconclusive("the loss of a small batch is zero")
+            return ZERO_LOSS
         return PASSED
 
     def _judge_gradient(self, division: Division, found: Comparison) -> Outcome:

@@ -13,11 +13,11 @@ import numpy as np
 from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
-from weft.engine.feed.batches import count_examples
+from weft.engine.feed.batches import count_examples, has_rows
 from weft.engine.feed.loading.grouper import lengths_of
 from weft.engine.preflight.data import Data
 from weft.engine.preflight.division.rare_examples import rare_and_common, scan_weight_hints, weight_hints
-from weft.engine.preflight.trial_batches import has_rows, probe_examples, probe_source, spread_indices
+from weft.engine.preflight.trial_batches import probe_examples, probe_source, spread_indices
 from weft.engine.preflight.tried_task import TriedTask
 
 CANDIDATES = 16

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterator, Sequence
-from contextlib import contextmanager, nullcontext, suppress
-from functools import partial
+from collections.abc import Collection, Sequence
+from contextlib import nullcontext, suppress
 from typing import Any, NamedTuple
 
 import torch
@@ -13,6 +12,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
+from weft.engine.checks.divided_loss import in_eval_mode
 from weft.engine.checks.trial_pass import isolated, trial_pass
 from weft.engine.feed.batches import count_examples
 from weft.engine.model.activation_memory import discarding_activations
@@ -22,7 +22,6 @@ from weft.engine.preflight.division.routers import RouterFinder
 from weft.engine.preflight.mixed_precision import Float32Forward, is_half
 from weft.engine.preflight.probes.global_batch import GatherCalls
 from weft.engine.preflight.tried_task import TriedTask
-from weft.engine.side_effects import undoing
 from weft.engine.step.global_batch.gather import gathering
 
 Gradient = dict[str, Tensor]  # the sketch of each trainable parameter's gradient
@@ -166,7 +165,11 @@ class Passes:
         weight = count_examples(trial.task, batch)
         calls = GatherCalls(rows)
         self.operations.count = 0
-        with self._isolated(), gathering(calls):
+        with (
+            isolated(trial.model, seed=None, attributes=trial.step.changed_attributes),
+            in_eval_mode(self.in_eval_mode),
+            gathering(calls),
+        ):
             with (
                 torch.autograd.graph.save_on_cpu() if self.offloads else nullcontext(),
                 nullcontext() if backward or self.operations.computes_gradients else discarding_activations(),
@@ -183,14 +186,6 @@ class Passes:
                     loss.backward()
                 gradient = {n: torch.zeros(()) if p.grad is None else sketch(p.grad) for n, p in trial.params.items()}
         return Result(float(loss.detach()), weight, gradient, calls)
-
-    @contextmanager
-    def _isolated(self) -> Iterator[None]:
-        modes = [partial(setattr, module, "training", module.training) for module in self.in_eval_mode]
-        with isolated(self.trial.model, seed=None, attributes=self.trial.step.changed_attributes), undoing(modes):
-            for module in self.in_eval_mode:
-                module.training = False
-            yield
 
 
 def norm(gradient: Gradient, names: Collection[str] | None = None) -> float:

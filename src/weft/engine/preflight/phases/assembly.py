@@ -94,6 +94,7 @@ def assemble_facts(
         or (trial.global_batch.gathers and trial.num_local_batches == 1),
         has_batch_norm=has_batch_norm(trial.model),
         is_divisible=division.probes.is_divisible,
+        division=division.probes.division,
         unchecked=dict(division.probes.unchecked or {}),
         config_changes=training.config_changes,
         casting=model.casting,

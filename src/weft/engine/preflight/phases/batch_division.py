@@ -8,7 +8,7 @@ import torch
 
 from weft.engine.inspection.fingerprints import fingerprint
 from weft.engine.preflight.division.causes import coupling_warning, slowdown_warnings
-from weft.engine.preflight.outcome import PASSED, finding_of, shows_coupling
+from weft.engine.preflight.outcome import agrees, finding_of, shows_coupling
 from weft.engine.preflight.phases.checks import WORKER_CHECKS, CheckRunner, DividedBatch
 from weft.engine.preflight.probes.batch_norm import min_batch_size
 from weft.engine.preflight.tried_task import TriedTask
@@ -62,7 +62,8 @@ def run_probes(trial: TriedTask, runner: CheckRunner, key: str) -> ProbeResults:
         key=key,
         about_loss=finding_of(outcome),
         couples_examples=shows_coupling(outcome),
-        is_divisible=outcome == PASSED,
+        is_divisible=agrees(outcome),
+        division=runner.division,
         unchecked=runner.unchecked(),
         warnings=warnings,
         least_examples=min_batch_size(trial.task, trial.model, trial.load) if runner.may_normalize else 1,
@@ -80,6 +81,7 @@ def results_key(trial: TriedTask, runner: CheckRunner, samples: list[Sample]) ->
     ]
     data = [trial.batches.data.num_train, trial.batches.data.num_test, samples]
     layout = [trial.config.pattern, trial.num_local_batches, runner.is_split, runner.chooses_sizes, runner.limit]
+    layout.append(runner.whole_size)
     if read_fields(trial.task):
         task.append(trial.timeline.total_steps)
     return fingerprint(

@@ -12,10 +12,13 @@ from functools import partial
 
 from torch import nn
 
+from weft.engine.checks.divided_loss import within_free_memory
 from weft.engine.checks.trial_pass import passes_for
 from weft.engine.model.activation_memory import discarding_activations
 from weft.engine.model.parameters import max_norm_warning
-from weft.engine.preflight.division.check import MIN_EXAMPLES, DivisionCheck
+from weft.engine.preflight import step_cost
+from weft.engine.preflight.abridgement import Abridgement
+from weft.engine.preflight.division.check import MIN_EXAMPLES, ZERO_LOSS, DivisionCheck
 from weft.engine.preflight.division.examples import ExamplePool
 from weft.engine.preflight.model import probe_state_loading
 from weft.engine.preflight.outcome import (
@@ -24,6 +27,7 @@ from weft.engine.preflight.outcome import (
     Failed,
     Inconclusive,
     Outcome,
+    agrees,
     attempt,
     worst_outcome,
 )
@@ -35,8 +39,9 @@ from weft.engine.preflight.probes.written_parameters import probe_parameter_writ
 from weft.engine.preflight.trial_batches import MAX_PROBE, spread_indices
 from weft.engine.preflight.trial_step import probe_repeated_writes
 from weft.engine.preflight.tried_task import TriedTask
-from weft.engine.step_options import validation_batch_size
+from weft.engine.step_options import is_division_fitted, validation_batch_size
 from weft.utils.manual_pages import with_page
+from weft.utils.run_origin import DivisionFacts
 from weft.verification import Check as Name
 
 
@@ -67,6 +72,8 @@ class CheckRunner:
         limit: The most examples that may be trained on at once.
         is_split: Whether the run computes the loss on parts of a batch, or on clients, which are weighted likewise.
         chooses_sizes: Whether Weft, and not the user, chooses the sizes of those parts.
+        whole_size: The size of the real batch that is compared with its parts, or 0.
+        division: What the workers need to repeat that comparison, if they can.
         may_normalize: Whether the loss may have a normalization that rejects a single example.
     """
 
@@ -86,6 +93,9 @@ class CheckRunner:
         self.asking_in_training = asking_in_training
         self.is_split = trial.is_grouped or workload.splits_batches(config.workers) or workload.is_federated
         self.chooses_sizes = workload.chooses_microbatches(config.workers) or config.balance == "auto"
+        self.chooses_sizes |= is_division_fitted(config)
+        self.whole_size = whole_batch_size(trial, self.chooses_sizes or trial.is_grouped)
+        self.division: DivisionFacts | None = None
         self.may_normalize = True
         # The privacy guarantee relies on the checks, so a small batch or an earlier run does not weaken them.
         self.is_thorough = trial.is_private or not is_checked
@@ -112,6 +122,19 @@ class CheckRunner:
         return discarding_activations() if self.limit < MIN_EXAMPLES else nullcontext()
 
 
+def whole_batch_size(trial: TriedTask, is_chosen_by_weft: bool) -> int:
+    """Return how many examples to compare with their parts. The user's own division gets this only if it is cheap."""
+    if trial.is_private or trial.global_batch.is_used:
+        return 0
+    if trial.pattern.step_options.micro_tokens and not is_division_fitted(trial.config):
+        return 0  # the user's limit applies to the checks too
+    if is_chosen_by_weft:
+        return trial.local_batch
+    size = max(trial.local_batch, min(trial.config.batch, 2 * trial.microbatch))
+    nbytes = Abridgement.of(trial.model).param_bytes + size * trial.step.activation_bytes / trial.microbatch
+    return size if nbytes <= step_cost.LIGHT_BYTES else 0
+
+
 class DividedBatch(Check):
     """A batch's loss and gradient are the weighted means of those of its parts."""
 
@@ -133,11 +156,17 @@ class DividedBatch(Check):
         sources = [trial.batches.data]
         if len(trial.batches.data.sampled) > 1:  # in a sampler's first batch, all examples may have the maximum length
             sources.append(trial.batches.data._replace(sampled=trial.batches.data.sampled[-1:]))
-        pools = (ExamplePool(trial, data) for data in sources)
-        checks = [DivisionCheck(trial, pool, runner.limit, runner.chooses_sizes) for pool in pools]
+        checks = [
+            DivisionCheck(trial, ExamplePool(trial, data), runner.limit, runner.chooses_sizes, whole_size)
+            for data, whole_size in zip(sources, (runner.whole_size, 0), strict=False)
+        ]
         checks[-1].passes.share_random_layers(checks[0].passes)
-        outcome = worst_outcome(check.run() for check in checks)
-        runner.may_normalize = outcome != PASSED or any(check.passes.operations.normalizes for check in checks)
+        with within_free_memory(trial.config, trial.loader.place.device.type):
+            outcome = worst_outcome(check.run() for check in checks)
+
+        runner.may_normalize = not agrees(outcome) or any(check.passes.operations.normalizes for check in checks)
+        if runner.whole_size and (agrees(outcome) or outcome == ZERO_LOSS):
+            runner.division = checks[0].whole.facts()
         return outcome
 
 

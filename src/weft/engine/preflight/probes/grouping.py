@@ -19,7 +19,7 @@ from weft.config import Config
 from weft.data.length_groups import Limits, group, overhead_tokens
 from weft.data.partition import DIVIDED
 from weft.data.partition import parse as parse_partitioner
-from weft.engine.checks.grouped_loss import Examples
+from weft.engine.checks.fetched_examples import Examples
 from weft.engine.checks.split_loss import DTYPES, FloatDtypes
 from weft.engine.checks.trial_pass import isolated, passes_for, trial_pass
 from weft.engine.facts import Facts, GroupingFacts

@@ -1,36 +1,22 @@
-"""The batches for the check that grouping does not change the loss.
-
-The check compares the loss of two short examples and a longer one with the weighted mean over those two groups.
-"""
+"""Builds a batch and its parts from the same fetched examples, so that their random augmentation is equal."""
 
 from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from collections.abc import Sequence
 from itertools import islice
 from typing import Any
 
 import numpy as np
 import torch
-from torch import nn
 from torch.utils._pytree import tree_map
 
 from weft.data.partition import Indices
-from weft.engine.evaluation.metrics import evaluating
-from weft.engine.facts import Facts
-from weft.engine.feed.batches import BatchLoader, count_examples
+from weft.engine.feed.batches import BatchLoader, count_examples, has_rows
 from weft.engine.feed.loading.grouper import lengths_of
-from weft.engine.model.activation_memory import discarding_activations
 from weft.engine.model.batch_placement import tensors_in
-from weft.engine.model.precision import full_precision
 from weft.task import Task
-
-REMEDY = (
-    "Mask the padding, and define num_examples(self, batch) if the loss is a mean over tokens. If it compares examples "
-    "with each other, remove example_length."
-)
 
 
 class Examples:
@@ -42,8 +28,23 @@ class Examples:
         self.examples = examples
 
     def batch(self, positions: Sequence[int]) -> Any:
+        if not isinstance(self.examples, list) or len(self.examples) != len(self.indices):
+            return self.batches(self.indices[list(positions)])  # ``__getitems__`` has returned a batch
         examples = [copy_of(self.examples[k]) for k in positions]
         return self.batches.place(self.batches.collated(examples, self.indices[list(positions)]), len(examples))
+
+    def divided(self, size: int, count: int, is_random: bool) -> list[Any]:
+        """Return ``count`` parts of the first ``size`` examples, followed by the batch of all of them.
+
+        Args:
+            is_random: Whether ``collate`` is random. The parts are then rows of the whole batch, and the list is empty
+                if that has no rows.
+        """
+        parts = np.array_split(np.arange(size), count)
+        whole = self.batch(range(size))
+        if not is_random:
+            return [*(self.batch(part.tolist()) for part in parts), whole]
+        return [*(self.batches.rows_of(whole, part) for part in parts), whole] if has_rows(whole, size) else []
 
     def shapes(self, *positions: int) -> list[torch.Size]:
         return [tensor.shape for _, tensor in tensors_in(self.batch(positions)) if not tensor.is_nested]
@@ -71,20 +72,3 @@ class Examples:
 def copy_of(example: Any) -> Any:
     """Copy an example, which collate may modify. A deep copy of a tensor would copy the dataset that it views."""
     return tree_map(lambda x: x.clone() if torch.is_tensor(x) else copy.deepcopy(x), example)
-
-
-@contextmanager
-def checking(model: nn.Module, facts: Facts, in_eval_mode: bool) -> Iterator[None]:
-    with (
-        full_precision(),
-        evaluating(model, gradients=True) if in_eval_mode else nullcontext(),
-        nullcontext() if facts.evaluates_with_gradients else discarding_activations(),
-    ):
-        yield
-
-
-def describe_dependence(task: Task) -> str:
-    return (
-        f"{type(task).__name__}.loss depends on the padding or on which examples are together in a batch, so grouping "
-        f"them by example_length changes the result. {REMEDY}"
-    )

@@ -1,0 +1,196 @@
+"""Repeats the check of a divided batch during the run, with the real batches and the current weights.
+
+It applies if Weft has chosen the micro-batches. A loss may couple its examples only once the model has learned
+something, or once a hook has turned on a term or a BatchNorm layer.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from functools import partial
+
+import torch
+from torch import nn
+
+from weft.data.partition import Indices
+from weft.engine.checks.check_errors import containing_errors
+from weft.engine.checks.divided_loss import RANDOM, describe_partial, halving_sizes, in_eval_mode, within_free_memory
+from weft.engine.checks.fetched_examples import Examples
+from weft.engine.checks.recheck_passes import RecheckPasses
+from weft.engine.context import Context
+from weft.engine.model.running_buffers import has_batch_norm
+from weft.engine.step_options import is_division_fitted
+from weft.machine.out_of_memory import describes_out_of_memory, is_out_of_memory
+from weft.resilience.failure_policy import ChangedLoss
+from weft.utils.manual_pages import as_sentence
+from weft.utils.run_origin import DivisionFacts
+from weft.verification import Check
+
+FIRST_STEP = 16
+GROWTH = 4  # of the intervals
+TIME_SHARE = 0.01  # of the run, for all comparisons
+SHORTEST_RUN_S = 600.0  # a shorter run gets the time of this one
+
+
+def way_around(ctx: Context) -> str:
+    """Return how the user can avoid the micro-batches that Weft has chosen, or "" if it has chosen none."""
+    facts = ctx.facts
+    is_fitted = is_division_fitted(ctx.config)
+    if facts.grouping and (is_fitted or not facts.grouping.limits.tokens):
+        return "remove example_length"
+    if facts.pipeline and facts.pipeline.microbatches > 1:
+        is_chosen = is_fitted or ctx.pattern.workload.chooses_microbatches(ctx.world)
+        return "use -o microbatches=1" if is_chosen else ""
+    return "use -o accumulate=1, and save memory with -o recompute=true or more workers" if is_fitted else ""
+
+
+def due_steps(total_steps: int) -> list[int]:
+    """Return the steps before which the check runs. The last step is left out, because its batch is often short."""
+    steps = []
+    step = FIRST_STEP
+    while step < total_steps - 1:
+        steps.append(step)
+        step *= GROWTH
+    return [*steps, max(1, total_steps - 1)]
+
+
+def is_affordable(num_checks: int, step_s: float, total_steps: int, stages: int) -> bool:
+    """Return True if ``num_checks`` fit in the budget. Each takes less than a step in which no stages overlap."""
+    return num_checks * stages * step_s <= TIME_SHARE * max(SHORTEST_RUN_S, total_steps * step_s)
+
+
+class DivisionRecheck:
+    """Decides when to compare a local batch with its micro-batches, and reports a difference.
+
+    After a lack of memory, a new division is on trial until the step that failed. The comparison then runs before the
+    first step and before that one, and a difference makes the launcher choose another remedy.
+    """
+
+    def __init__(self, passes: RecheckPasses) -> None:
+        ctx = passes.ctx
+        self.passes = passes
+        self.ctx = ctx
+        self.remedy = way_around(ctx)
+        self._due: list[int] = []
+        self._trials: list[int] = []
+        self._first_step = 0
+        self._started_s = 0.0
+
+    def before_step(self, indices: Indices) -> None:
+        """Compare the local batch at ``indices`` with its parts, if that is due. All ranks call this."""
+        facts = self.ctx.facts.division
+        if facts is None or not self.remedy:
+            return
+        step = self.passes.worker.step + 1
+        if not self._first_step:
+            self._begin(step)
+
+        # Under ps, a worker sees only some of the steps.
+        is_trial = bool(self._trials) and step >= self._trials[0]
+        is_due = bool(self._due) and step >= self._due[0]
+        if not (is_trial or is_due):
+            return
+        is_due = is_trial or self._has_time(step)
+        is_decisive = bool(self._trials)
+        self._trials = [each for each in self._trials if each > step]
+        self._due = [each for each in self._due if each > step]
+        if not is_due:
+            return
+
+        finding = ""
+        with containing_errors(self.ctx, Check.DIVIDED_BATCH, self.passes.is_joint):
+            finding = self._check(facts, indices)
+        if finding and is_decisive:
+            raise ChangedLoss(f"At step {step}, {finding}.")
+        if finding:
+            self.ctx.verifier.mismatch(
+                Check.DIVIDED_BATCH,
+                f"At step {step}, {finding}. The micro-batches that Weft has chosen therefore change the result. To "
+                f"keep each local batch together, {self.remedy}.",
+            )
+
+    def _begin(self, step: int) -> None:
+        ctx = self.ctx
+        self._first_step = step
+        self._started_s = time.monotonic()
+        self._due = [each for each in due_steps(ctx.total_steps) if each >= step]
+        if ctx.failed_step and not ctx.elastic.is_late:
+            self._trials = [step, ctx.failed_step]
+
+    def _has_time(self, step: int) -> bool:
+        """Return True if this check and all later ones are affordable. The later ones can reveal more."""
+        ctx = self.ctx
+        elapsed_s = time.monotonic() - self._started_s
+        step_s = self.passes.largest(elapsed_s / max(1, step - self._first_step))
+        return is_affordable(len(self._due), step_s, ctx.total_steps, ctx.pattern.workload.num_stages(ctx.world))
+
+    def _check(self, facts: DivisionFacts, indices: Indices) -> str:
+        """Compare as many examples as fit in memory. Return a clause about a difference on this rank, or ""."""
+        ctx = self.ctx
+        passes = self.passes
+        why_not = passes.why_unfair()
+        if passes.largest(bool(why_not)):
+            return self._give_up(why_not or "Another worker could not take part.")
+        if passes.largest(len(indices) < 2):  # a short batch at the end of an epoch
+            return ""
+
+        wanted = min(len(indices), facts.examples)
+        for size in halving_sizes(wanted):
+            try:
+                with within_free_memory(ctx.config, ctx.device.type, ctx.facts.per_host):
+                    finding = self._compare(facts, indices, size)
+            except Exception as error:
+                if passes.is_joint or size == 2 or not is_out_of_memory(error):
+                    raise
+                continue
+            if size < wanted and not finding:
+                ctx.verifier.skipped(Check.DIVIDED_BATCH, as_sentence(describe_partial(size, len(indices))))
+            break
+        return finding
+
+    def _compare(self, facts: DivisionFacts, indices: Indices, size: int) -> str:
+        ctx = self.ctx
+        passes = self.passes
+        model = passes.worker.model
+
+        # The parts have the size of the real micro-batches.
+        microbatch = math.ceil(len(indices) / passes.data.num_microbatches)
+        num_parts = max(2, math.ceil(size / microbatch))
+        divide = partial(Examples.divided, size=size, count=num_parts, is_random=ctx.facts.loading.is_batch_random)
+        batches, why_not = passes.load(indices[:size], divide)
+        if describes_out_of_memory(why_not):
+            raise MemoryError(why_not)
+        if passes.largest(not batches):
+            ctx.verifier.skipped(Check.DIVIDED_BATCH, why_not or "A batch could not be cut into rows.")
+            return ""
+
+        random_layers = [module for module in model.modules() if is_random_layer(module, facts)]
+        with torch.enable_grad(), passes.trying(facts.computes_gradients), in_eval_mode(random_layers):
+            comparison = passes.compare(batches, facts.dtype)
+            normalizes = passes.largest(has_batch_norm(model))  # then noise in the losses does not matter
+            error = math.inf if normalizes else comparison.confirmed_error()
+
+        if error == RANDOM:
+            return self._give_up(as_sentence(RANDOM))
+        if isinstance(error, str):
+            ctx.verifier.skipped(Check.DIVIDED_BATCH, as_sentence(error))
+            return ""
+        if error <= 1:
+            return ""
+        self._due = []
+        if comparison.own_error is None or (abs(comparison.own_error) <= 1 and not normalizes):
+            return ""  # another rank reports it
+        finding = comparison.losses.describe(ctx.task, size, num_parts)
+        return f"BatchNorm is in training mode, and {finding}" if normalizes else finding
+
+    def _give_up(self, why: str) -> str:
+        self._due = []
+        self.ctx.verifier.skipped(Check.DIVIDED_BATCH, why)
+        return ""
+
+
+def is_random_layer(module: nn.Module, facts: DivisionFacts) -> bool:
+    """Recognize a module by its class, because the preflight may have built fewer blocks. FSDP derives new classes."""
+    is_dropout = isinstance(module, nn.modules.dropout._DropoutNd)
+    return is_dropout or any(kind.__qualname__ in facts.random_layers for kind in type(module).__mro__)
