@@ -43,7 +43,8 @@ def test_a_generated_case_passes_its_oracles(case, judge):
         error.add_note(f"Repeat it with: {case.command}")
         raise
     assert passed != ["rejected"], "A rejected case does not test its entries."
-    assert (passed == ["flagged"]) == bool(case["model"].fault)
+    is_avoided = case["history"].name == "out_of_memory" and case["workers"].value == 1  # by another remedy
+    assert (passed == ["flagged"]) == bool(case["model"].fault and not is_avoided)
 
 
 def test_every_entry_is_in_the_ci_or_full_tier():
