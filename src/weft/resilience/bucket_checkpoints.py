@@ -20,8 +20,8 @@ from weft.resilience.checkpoint_folder import (
     Part,
     checked_manifest,
     encode_manifest,
-    free_name,
     list_checkpoints,
+    name_for,
     path_of,
     read_encoded_manifest,
     step_of,
@@ -70,7 +70,7 @@ def publish_upload(
 
 def _commit(manifest: Manifest, upload: Upload, claim: Claim, shares: Sequence[list[Part]] = ()) -> BucketPath:
     root = claim.url / CHECKPOINTS
-    path = free_name(root, manifest.step, claim.number)  # a replaced launcher may still be writing under its name
+    path = name_for(manifest, root, claim.number)  # a replaced launcher may still be writing under its name
     frozen = (root / FROZEN).entries()
 
     def upload_share(parts: list[Part]) -> list[Part]:

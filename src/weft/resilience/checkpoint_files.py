@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
+import os
+import re
 import zlib
 from collections.abc import Iterable, Iterator, Mapping
 from functools import cached_property
@@ -21,6 +24,7 @@ from weft.resilience.checkpoint_folder import (
     damaged,
     is_frozen,
     path_of,
+    provisional_name,
     wrong_files,
 )
 from weft.resilience.checkpoint_header import CRC32, OFFSETS, STATE, lacks_checksums, with_checksums
@@ -254,6 +258,25 @@ class Staging:
         return True
 
     def add(self, part: Part, pieces: Pieces) -> Part:
+        """Add a file. ``pieces`` may be iterated twice."""
+        return self._link(part, pieces) or self._write(part, pieces)
+
+    def _link(self, part: Part, pieces: Pieces) -> Part | None:
+        """Hard-link the file from this step's provisional checkpoint. Return None unless that has the same content."""
+        step = re.match(r"\.saving-(\d+)-", self.path.name)
+        if step is None:
+            return None
+        provisional = self.path.with_name(provisional_name(int(step[1])))
+        source = provisional / part.file
+        with contextlib.suppress(OSError):  # the file is missing, or the file system has no hard links
+            if source.stat().st_size == part.bytes:
+                part = Checksummer(pieces).final_entry(part)  # the header has the checksums of all tensors
+                if not PartReader(folder_store(provisional), part, provisional).problems():
+                    os.link(source, self.path / part.file)
+                    return part
+        return None
+
+    def _write(self, part: Part, pieces: Pieces) -> Part:
         with writing(self.path / part.file, part.bytes):
             content = Checksummer(pieces)
             FileStore(self.path.joinpath).put(part.file, content, durable=True, header=content.final_header)
@@ -261,4 +284,7 @@ class Staging:
 
     def copy(self, part: Part, source: Store, shown: Location) -> Part:
         """Add a file from ``source``, unless it is stored already. Errors call the source ``shown``."""
-        return part if self.has(part) else self.add(part, PartReader(source, part, shown).pieces())
+        if self.has(part):
+            return part
+        reader = PartReader(source, part, shown)
+        return self._link(part, reader.pieces()) or self._write(part, reader.pieces())

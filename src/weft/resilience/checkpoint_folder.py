@@ -29,6 +29,7 @@ MANIFEST = "manifest.json"
 FROZEN = "frozen"  # the folder beside the checkpoints with the files that they share, and the prefix of those files
 PRUNED = ".pruned"  # marks the folder of a deleted checkpoint that still holds the user's files
 ABANDONED = ".abandoned"  # marks a checkpoint that the run skipped, to continue from an earlier one
+PROVISIONAL = "provisional"  # the key in a checkpoint's meta, see ``Manifest.is_provisional``
 #: Files without value, which go with their folder: Weft's marks, and what file managers leave behind.
 LITTER = re.compile(rf"\{PRUNED}|\{ABANDONED}|\.DS_Store|\._.+|\.directory|Thumbs\.db|[Dd]esktop\.ini")
 L = TypeVar("L", Path, BucketPath, Location)
@@ -118,6 +119,11 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         best = self.meta.get(SCORES, {}).get("best")
         return int(best["step"]) if best else 0
 
+    @property
+    def is_provisional(self) -> bool:
+        """Whether it was saved before a monitored evaluation, so that the save with the scores replaces it."""
+        return PROVISIONAL in self.meta
+
 
 @dataclass(frozen=True)
 class Saved:
@@ -140,6 +146,19 @@ def free_name(root: L, step: int, lowest: int = 1, digits: int = 8) -> L:
     """
     times = max([lowest - 1, *(times for named_step, times, _ in _named(root) if named_step == step)])
     return root / (f"step-{step:0{digits}d}-{times + 1}" if times else f"step-{step:0{digits}d}")
+
+
+def provisional_name(step: int) -> str:
+    """Return the name with the save number 0, which sorts before the step's usual name and leaves that free."""
+    return f"step-{step:08d}-0"
+
+
+def name_for(manifest: Manifest, root: L, lowest: int = 1) -> L:
+    """Return the path at which to publish ``manifest``. See ``free_name``."""
+    provisional = provisional_name(manifest.step)
+    if manifest.is_provisional and lowest == 1 and provisional not in names_in(root):
+        return root / provisional
+    return free_name(root, manifest.step, lowest)
 
 
 def list_checkpoints(root: L) -> list[L]:

@@ -18,9 +18,9 @@ from weft.resilience.checkpoint_folder import (
     Part,
     Saved,
     encode_manifest,
-    free_name,
     is_frozen,
     list_checkpoints,
+    name_for,
     number_of,
     path_of,
     step_of,
@@ -75,7 +75,7 @@ def publish(staging: Path, manifest: Manifest, keep: int, spare: Collection[int]
     if is_too_deep(data):
         raise CheckpointError(f"Cannot save the state of step {step}: its {TOO_DEEP}. Flatten the state.")
     root = staging.parent
-    path = free_name(staging.parent, step)
+    path = name_for(manifest, root)
     with writing(path, len(data)):
         for part in parts:
             if is_frozen(part.file):

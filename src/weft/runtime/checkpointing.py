@@ -34,7 +34,7 @@ from weft.resilience.checkpoint.store import DryRun, save_jointly
 from weft.resilience.checkpoint.writer import SLICES, Destination, PartWriter
 from weft.resilience.checkpoint_copies import is_disk_error
 from weft.resilience.checkpoint_files import Staging
-from weft.resilience.checkpoint_folder import is_frozen
+from weft.resilience.checkpoint_folder import PROVISIONAL, is_frozen
 from weft.resilience.deletion import report_deletions
 from weft.resilience.intervals import DISK_WAITS, SaveTimer
 from weft.resilience.scoreboard import SCORES, Best, Scores
@@ -78,7 +78,13 @@ class Saver:
         return self.timer is not None and self.reporter.leads and self.timer.is_due()
 
     def save(
-        self, point: SafePoint, link: Link, scores: Scores, also_kept: Best | None = None, is_last: bool = False
+        self,
+        point: SafePoint,
+        link: Link,
+        scores: Scores,
+        also_kept: Best | None = None,
+        is_last: bool = False,
+        is_provisional: bool = False,
     ) -> bool:
         """Write a checkpoint to disk. If the disk fails, warn and return False on the leader.
 
@@ -90,9 +96,12 @@ class Saver:
             scores: The scores to store. Pruning keeps the checkpoint of their best step.
             also_kept: An earlier best step whose checkpoint must also stay.
             is_last: Whether this is the run's last checkpoint. CheckpointError is raised if it is lost.
+            is_provisional: Whether the step is saved again after its evaluation.
         """
         parts = point.parts()
         known = self._describe(point, parts, scores, also_kept)
+        if is_provisional:
+            known["meta"][PROVISIONAL] = True
         is_required = is_last or (scores.best is not None and scores.best.step == point.version)
         to_disk = partial(self._save_to_disk, point, link, parts, known, is_required)
         error = to_disk()

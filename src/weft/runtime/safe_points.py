@@ -120,11 +120,18 @@ class SafePointHandler:
         """Evaluate, update the scores, and save a checkpoint if one is needed. Return True if the run stops early.
 
         This order is used when --keep-best, --stop-early or a scheduler depends on the evaluation, so that the
-        checkpoint includes the new scores and scheduler state.
+        checkpoint includes the new scores and scheduler state. At the last step or a stop, a provisional checkpoint
+        comes first, from which a resume repeats only the evaluation.
         """
         link = point.link or self.link
         regroups = point.link is not None
         previous = self.board.scores
+
+        # A snapshot would not do, because it is lost if the whole job is killed during the evaluation.
+        if is_new and (point.ended or point.stop) and previous.step < point.version:
+            self.reporter.flush()
+            with self._span("save"):
+                self.saver.save(point, link, previous, is_last=True, is_provisional=True)
 
         scores, is_any_best = self._score(point, link)
         point.scored(scores)

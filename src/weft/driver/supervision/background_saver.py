@@ -27,7 +27,7 @@ from weft.report.run_log import RunLog
 from weft.report.trackers import UPLOADED, trackers_of
 from weft.resilience.bucket_checkpoints import download_checkpoints
 from weft.resilience.checkpoint_files import verified_manifest
-from weft.resilience.checkpoint_folder import Manifest, Saved, list_checkpoints, step_of
+from weft.resilience.checkpoint_folder import Manifest, Saved, list_checkpoints, number_of, step_of
 from weft.resilience.deletion import report_deletions
 from weft.resilience.disk import writing
 from weft.resilience.failure_policy import Failure
@@ -306,8 +306,9 @@ class BackgroundSaver(contextlib.ExitStack):
     def _has_intact(self, root: Path, snapshot: Snapshot) -> bool:
         """Return True if ``root`` has an intact checkpoint that replaces ``snapshot``."""
         step = snapshot.manifest.step
+        lowest = 0 if snapshot.manifest.is_provisional else 1  # a provisional checkpoint lacks the step's scores
         with writing(root):
-            later = [path for path in list_checkpoints(root) if step_of(path) >= step]
+            later = [path for path in list_checkpoints(root) if number_of(path) >= (step, lowest)]
         if snapshot.is_required and snapshot.manifest.best_step == step:
             later = list(filter(is_best, later))
         for path in reversed(later):

@@ -363,6 +363,7 @@ class Mixing(PeriodicExchange):
         peer_state: dict[str, Any] = {
             "model": dict(replica.local_model or {}),
             "weight": self.weight,
+            "metrics": dict(replica.global_metrics),  # a resume may evaluate this step without averaging again
         }
         if self.previous is not None:
             peer_state["last"] = dict(self.previous.views)
@@ -390,6 +391,7 @@ class Mixing(PeriodicExchange):
         peer_state = part[PERSONAL_STATE]
         device = self.replica.ctx.device
         self.replica.local_model = {name: tensor.to(device) for name, tensor in peer_state["model"].items()}
+        self.replica.global_metrics = peer_state.get("metrics", {})
         self.weight = peer_state["weight"]
         if self.previous is not None:
             self.previous.load_views(peer_state["last"])
