@@ -37,7 +37,9 @@ def exhausted(run: Run, step: int) -> None:
     assert result.fitted, "The result does not name the new settings."
     # Under ps, the other workers train until the launcher stops them, so they may reach a later save.
     allowed = range(step, STEPS + 1, step) if "ps" in run.setup.pattern.words else [step]
-    assert run.restart_steps in [[each] * len(changes) for each in allowed], f"The run restarted from {run.restart_steps}."
+    assert run.restart_steps in [[each] * len(changes) for each in allowed], (
+        f"The run restarted from {run.restart_steps}."
+    )
 
 
 def stopped(run: Run, step: int) -> None:

@@ -54,7 +54,7 @@ _libc = ctypes.CDLL(None, use_errno=True)
 _getsockopt = ctypes.PyDLL(None).getsockopt  # it never blocks, so it keeps the GIL
 _functions = {
     name: getattr(_libc, name)
-    for name in ("syscall", "memfd_create", "renameat2", "prctl", "setns", "mallopt")
+    for name in ("syscall", "memfd_create", "renameat2", "prctl", "setns", "mallopt", "malloc_trim")
     if hasattr(_libc, name)
 }
 
@@ -399,6 +399,12 @@ def set_malloc_thresholds(mmap_bytes: int, trim_bytes: int) -> None:
     with contextlib.suppress(OSError):
         _call("mallopt", M_MMAP_THRESHOLD, mmap_bytes)
         _call("mallopt", M_TRIM_THRESHOLD, trim_bytes)
+
+
+def trim_heap() -> None:
+    """Make glibc return its free pages to the kernel. This has no effect with other allocators."""
+    with contextlib.suppress(OSError):
+        _call("malloc_trim", 0)
 
 
 def reset_connection(fd: int) -> None:

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 import psutil
 
-from weft.machine.linux import allowed_cpus, memory_file
+from weft.machine.linux import allowed_cpus, memory_file, trim_heap
 
 ROOT = Path("/")
 
@@ -68,7 +68,10 @@ def memory_limits() -> MemoryLimits:
 
 @contextlib.contextmanager
 def limiting_memory(share: float) -> Iterator[None]:
-    """Make allocations fail once this process has taken ``share`` of the memory that is free now."""
+    """Make allocations fail once this process has taken ``share`` of the memory that is free now.
+
+    On exit, the memory that the block has freed goes back to the kernel.
+    """
     soft, hard = resource.getrlimit(resource.RLIMIT_DATA)
     used_bytes = getattr(psutil.Process().memory_info(), "data", 0)
     limit = used_bytes + round(share * memory_left())
@@ -78,6 +81,7 @@ def limiting_memory(share: float) -> Iterator[None]:
         yield
     finally:
         resource.setrlimit(resource.RLIMIT_DATA, (soft, hard))
+        trim_heap()
 
 
 class _Group(NamedTuple):

@@ -22,6 +22,7 @@ from weft.engine.context import Context
 from weft.engine.model.running_buffers import has_batch_norm
 from weft.engine.step_options import is_division_fitted
 from weft.machine.out_of_memory import describes_out_of_memory, is_out_of_memory
+from weft.machine.resource_usage import PeakMemory
 from weft.resilience.failure_policy import ChangedLoss
 from weft.utils.manual_pages import as_sentence
 from weft.utils.run_origin import DivisionFacts
@@ -77,8 +78,12 @@ class DivisionRecheck:
         self._first_step = 0
         self._started_s = 0.0
 
-    def before_step(self, indices: Indices) -> None:
-        """Compare the local batch at ``indices`` with its parts, if that is due. All ranks call this."""
+    def before_step(self, indices: Indices, memory: PeakMemory | None) -> None:
+        """Compare the local batch at ``indices`` with its parts, if that is due. All ranks call this.
+
+        Args:
+            memory: Measures the peak of the first steps, which must not include the comparison.
+        """
         facts = self.ctx.facts.division
         if facts is None or not self.remedy:
             return
@@ -101,6 +106,8 @@ class DivisionRecheck:
         finding = ""
         with containing_errors(self.ctx, Check.DIVIDED_BATCH, self.passes.is_joint):
             finding = self._check(facts, indices)
+        if memory is not None and is_decisive:
+            memory.begin()
         if finding and is_decisive:
             raise ChangedLoss(f"At step {step}, {finding}.")
         if finding:

@@ -251,7 +251,7 @@ class Replica(WorkerModel):
         seed_torch(self.data.seed_for(self.step))
         if self.ctx.facts.grouping is not None:
             recheck_grouping(self._recheck_passes, self.ctx.facts.grouping, draw.indices)
-        self.division_check.before_step(draw.indices)
+        self.division_check.before_step(draw.indices, self.memory)
         with adding_rows(self._tables) if self._tables else nullcontext():
             loss = self.passes.run(self.data, draw.indices)
         self.check_task_writes()

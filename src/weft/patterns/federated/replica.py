@@ -261,7 +261,8 @@ class FederatedReplica(Replica):
         if self.budget is not None:
             self.budget.charge(selection.steps)
         if clients:
-            self.division_check.before_step(self.clients[clients[0]].examples[: self.ctx.config.batch])
+            first_batch = self.clients[clients[0]].examples[: self.ctx.config.batch]
+            self.division_check.before_step(first_batch, self.memory)
 
         # Train the clients, and sum their updates.
         self.server.start_round(self.step, selected, self._weights(selected))
