@@ -118,7 +118,7 @@ class Noisy(Cramped):
 @pytest.mark.parametrize(("task_class", "room"), [(Cramped, 1), (Noisy, 12)])
 def test_an_unverified_division_is_only_suggested(tmp_path, task_class, room):
     settings = {"task_options": {"forward": room}, "eval_batch": 1}
-    with pytest.raises(weft.WeftError, match=r"not applied -o accumulate=\d+ automatically. Set the option") as error:
+    with pytest.raises(weft.WeftError, match=r"not applied -o accumulate=\d+ automatically.*Set the option") as error:
         run(task_class, tmp_path / "auto", **settings)
     assert "tried -o accumulate" not in str(error.value)
     run(task_class, tmp_path / "own", pattern_options={"accumulate": SIZE}, **settings)

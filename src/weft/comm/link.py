@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
@@ -507,3 +508,15 @@ class SoloLink(Link):
 
     def all_reduce_bytes(self, nbytes: int) -> int:
         return 0
+
+
+@contextmanager
+def uncounted(*links: Link) -> Iterator[None]:
+    """Leave what a check sends out of the pattern's traffic."""
+    counted = [(link.traffic, link.traffic.bytes_sent, link.traffic.messages) for link in links]
+    try:
+        yield
+    finally:
+        for traffic, bytes_sent, messages in counted:
+            traffic.bytes_sent = bytes_sent
+            traffic.messages = messages

@@ -85,22 +85,13 @@ class DivisionRecheck:
             memory: Measures the peak of the first steps, which must not include the comparison.
         """
         facts = self.ctx.facts.division
-        if facts is None or not self.remedy:
+        if facts is None or not self.remedy or not self.ctx.run_dir:  # temporary workers have no folder
             return
         step = self.passes.worker.step + 1
         if not self._first_step:
             self._begin(step)
-
-        # Under ps, a worker sees only some of the steps.
-        is_trial = bool(self._trials) and step >= self._trials[0]
-        is_due = bool(self._due) and step >= self._due[0]
-        if not (is_trial or is_due):
-            return
-        is_due = is_trial or self._has_time(step)
         is_decisive = bool(self._trials)
-        self._trials = [each for each in self._trials if each > step]
-        self._due = [each for each in self._due if each > step]
-        if not is_due:
+        if not self._advance(step):
             return
 
         finding = ""
@@ -124,6 +115,17 @@ class DivisionRecheck:
         self._due = [each for each in due_steps(ctx.total_steps) if each >= step]
         if ctx.failed_step and not ctx.elastic.is_late:
             self._trials = [step, ctx.failed_step]
+
+    def _advance(self, step: int) -> bool:
+        """Return True if a comparison runs before ``step``. Under ps, a worker may not see the step that was due."""
+        is_trial = bool(self._trials) and step >= self._trials[0]
+        is_due = bool(self._due) and step >= self._due[0]
+        if not (is_trial or is_due):
+            return False
+        runs = is_trial or self._has_time(step)
+        self._trials = [each for each in self._trials if each > step]
+        self._due = [each for each in self._due if each > step]
+        return runs
 
     def _has_time(self, step: int) -> bool:
         """Return True if this check and all later ones are affordable. The later ones can reveal more."""

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from typing import Any
 
+from weft.comm.link import uncounted
 from weft.data.partition import Indices
 from weft.engine.checks.check_errors import describe_error
 from weft.engine.checks.divided_loss import LossComparison
@@ -58,7 +59,14 @@ class RecheckPasses:
     @contextmanager
     def trying(self, computes_gradients: bool) -> Iterator[None]:
         """Provide the context for ``compare``. It saves no activations unless the loss computes gradients itself."""
-        with self.passes.trying(), full_precision(), nullcontext() if computes_gradients else discarding_activations():
+        ctx = self.ctx
+        links = [ctx.link, *ctx.groups.values()] if ctx.pattern.capabilities.splits_model else []
+        with (
+            uncounted(self.worker.lockstep_link, *links),
+            self.passes.trying(),
+            full_precision(),
+            nullcontext() if computes_gradients else discarding_activations(),
+        ):
             yield
 
     def compare(self, batches: list[Any], dtype: str) -> LossComparison:

@@ -13,7 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from weft.comm.link import Link, all_gather_object
+from weft.comm.link import Link, all_gather_object, uncounted
 from weft.data.sampler import Draw
 from weft.engine.context import Context
 from weft.engine.inspection.fingerprints import fingerprint, sample_of
@@ -70,9 +70,8 @@ class SharedBatches:
     def _compare(self, batch: Any, step: int) -> None:
         digests = {digest_of(batch)}
         for link in self._links:
-            counted = (link.traffic.bytes_sent, link.traffic.messages)
-            digests = set().union(*all_gather_object(link, sorted(digests)))
-            link.traffic.bytes_sent, link.traffic.messages = counted  # a check is not part of the pattern's traffic
+            with uncounted(link):
+                digests = set().union(*all_gather_object(link, sorted(digests)))
         if digests == {""}:
             self._ctx.verifier.skipped(
                 Check.SHARED_BATCHES, "The batches contain sparse or nested tensors, or unreadable objects."

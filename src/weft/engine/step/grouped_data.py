@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from weft.comm.link import Link
+from weft.comm.link import Link, uncounted
 from weft.data.length_groups import round_up
 from weft.data.partition import Indices
 from weft.data.sampler import Draw, without_slots
@@ -95,8 +95,7 @@ def checksum(indices: Indices) -> int:
 
 def reduced(link: Link, value: float, op: Any) -> float:
     """All-reduce one number, without counting it as the pattern's traffic."""
-    counted = (link.traffic.bytes_sent, link.traffic.messages)
     tensor = torch.tensor([value], dtype=torch.float64, device="cpu")
-    link.all_reduce([tensor], op)
-    link.traffic.bytes_sent, link.traffic.messages = counted
+    with uncounted(link):
+        link.all_reduce([tensor], op)
     return tensor.item()

@@ -20,7 +20,7 @@ from weft.job import validation
 from weft.job.fitted_settings import ISLAND, as_arguments, fitted_values, is_set_by_user
 from weft.patterns import registry
 from weft.resilience.failure_policy import Failure
-from weft.verification import Check
+from weft.verification import Check, short_reason
 
 
 class Shortfall(NamedTuple):
@@ -135,8 +135,11 @@ def why_coupled(facts: Facts) -> str:
 
 
 def why_unverified(facts: Facts) -> str:
-    why = facts.unchecked.get(Check.DIVIDED_BATCH, "")
-    return f"Set the option yourself if the loss is a mean over examples, which Weft could not verify. {why}".strip()
+    why = facts.unchecked.get(Check.DIVIDED_BATCH, "The check did not run.")
+    return (
+        f"Weft could not verify the division, because {short_reason(why)}. Set the option yourself if the "
+        "loss is a mean over examples."
+    )
 
 
 def with_values(config: Config, values: Mapping[str, Any]) -> Config:

@@ -101,6 +101,8 @@ class DivisionCheck:
             if lacks_memory(outcome) and not self.why_no_gradient:
                 self.why_no_gradient = NO_ROOM
                 outcome = worst_outcome(self._outcomes_by_step())
+        if lacks_memory(outcome):
+            return Inconclusive("the forward pass of a few examples does not fit in memory")
         if not agrees(outcome):
             return outcome
 
