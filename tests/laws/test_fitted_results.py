@@ -227,6 +227,16 @@ def test_a_later_mismatch_warns_once(tmp_path, settings, flag, restarts):
     assert count_restarts(tmp_path) == restarts
 
 
+def test_the_workers_checks_can_load_from_shards(tmp_path):
+    (tmp_path / "text.txt").write_text("The quick brown fox jumps over the lazy dog. " * 500)
+    settings = {"task_options": {"data": str(tmp_path / "text.txt"), "size": "tiny"}, "batch": 4, "steps": 3}
+    weft.run(
+        "text", run_dir=tmp_path / "run", faults=[out_of_memory(0, 2)], observer=Messages(), quiet=True, **settings
+    )
+    verified = weft.resume(tmp_path / "run", steps=4, quiet=True).verified
+    assert {"divided_batch", "witness_loss"} <= set(verified["checked"]) - set(verified["not_checked"])
+
+
 def test_rechecks_have_growing_intervals_and_a_budget():
     assert due_steps(12) == [11]
     assert due_steps(2000) == [16, 64, 256, 1024, 1999]

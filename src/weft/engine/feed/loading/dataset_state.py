@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import copy
 import inspect
-from collections.abc import Container, Hashable, Iterable, Iterator, Mapping
+from collections.abc import Container, Hashable, Iterable, Iterator, Mapping, Sized
 from contextlib import contextmanager, suppress
 from types import MethodType, NoneType
 from typing import Any
@@ -155,7 +155,7 @@ class DatasetState:
             return nodes
         for name, owners in (("train", ("train", "collate")), ("validation", ("validation", "collate"))):
             dataset = self.sources[name]
-            if dataset is None:
+            if not isinstance(dataset, Sized):  # there is none, or it is a Shards
                 continue
             for index in np.linspace(0, len(dataset) - 1, MAX_TRIAL_EXAMPLES, dtype=np.int64):
                 missing = [path for path in paths if path not in nodes or nodes[path].value is None]
