@@ -1,5 +1,6 @@
 """The settings that Weft chooses by itself keep the result, or the run says that they have not."""
 
+import os
 import resource
 
 import pytest
@@ -149,6 +150,23 @@ def test_a_random_collate_gives_the_batches_of_an_undisturbed_run(tmp_path, name
     assert distance(result.model().state_dict(), expected.model().state_dict()) < 1e-9
 
 
+def test_separately_collated_micro_batches_do_not_count_as_checked(tmp_path):
+    result, _ = run(Mixup, tmp_path, **layout("pipeline"))
+    assert "samples random numbers" in result.verified["not_checked"]["divided_batch"]
+
+
+class CrampedLater(Cramped):
+    def loss(self, model, batch):
+        return super().loss(model, batch) if self.progress.step >= 4 else FullBatch.loss(self, model, batch)
+
+
+@pytest.mark.parametrize(("task_class", "name"), [(CrampedLater, "single"), (Cramped, "pipeline"), (Cramped, "tensor")])
+def test_a_preflight_with_little_room_finds_a_division(tmp_path, task_class, name):
+    result, _ = run(task_class, tmp_path, task_options={"forward": 3}, eval_batch=1, **layout(name))
+    assert "recompute" not in result.fitted["pattern_options"]
+    assert_equals_plain_loop(result, FullBatch())
+
+
 # -- the current weights
 
 
@@ -237,6 +255,12 @@ def test_the_workers_checks_can_load_from_shards(tmp_path):
     assert {"divided_batch", "witness_loss"} <= set(verified["checked"]) - set(verified["not_checked"])
 
 
+def test_a_recheck_does_not_take_an_injected_fault(tmp_path):
+    result, _ = run(FullBatch, tmp_path, fails_at=STEPS - 1, **layout("pipeline"))
+    assert "microbatches" in result.fitted["pattern_options"]
+    assert_equals_plain_loop(result, FullBatch())
+
+
 def test_rechecks_have_growing_intervals_and_a_budget():
     assert due_steps(12) == [11]
     assert due_steps(2000) == [16, 64, 256, 1024, 1999]
@@ -296,6 +320,22 @@ def test_a_remedy_is_undone_if_the_run_fails_with_it(tmp_path, step, options):
         run(NeedsWholeBatch, tmp_path, fails_at=3, task_options={"step": step}, pattern_options=options)
     assert RunFolder.open(tmp_path).config().pattern_options == options
     assert_equals_plain_loop(weft.resume(tmp_path, quiet=True), FullBatch())
+
+
+class Flaky(FullBatch):
+    def __init__(self, marker: str = ""):
+        self.marker = marker
+
+    def loss(self, model, batch):
+        if self.progress.step == 4 and len(batch["x"]) < SIZE and not os.path.exists(self.marker):
+            os.mkdir(self.marker)
+            raise OSError("Stale file handle")
+        return super().loss(model, batch)
+
+
+def test_an_error_that_does_not_recur_is_not_blamed_on_the_remedy(tmp_path):
+    result, _ = run(Flaky, tmp_path / "run", fails_at=4, task_options={"marker": str(tmp_path / "failed")})
+    assert (result.fitted, count_restarts(tmp_path / "run")) == (DIVIDED, 2)
 
 
 class Ranked(FullBatch):

@@ -345,7 +345,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     couples_examples: bool = False  # the reason is that an example's loss depends on the others in its batch
     about_microbatches: str = ""  # the warning, if any, that the task's state depends on their number
     has_batch_norm: bool = False  # in training mode
-    is_divisible: bool = False  # the check of a divided batch has passed, for as much as fits in memory
+    is_divisible: bool = False  # the check of a divided batch has passed, as far as it could be made
     division: DivisionFacts | None = None  # None if the workers cannot repeat that check
     about_validation: str = ""  # the warning, if any, that fitted settings change a monitored metric
     unchecked: dict[str, str] = {}  # the checks that could not decide, with the reason

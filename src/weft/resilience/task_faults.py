@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Any
 
 import torch
@@ -13,6 +15,18 @@ from torch.utils.data import default_collate
 from weft.comm.fault_injection import Fault
 from weft.machine.linux import uncontended_time
 from weft.task import Task
+
+_is_spared = ContextVar("is_spared", default=False)
+
+
+@contextmanager
+def sparing_check() -> Iterator[None]:
+    """Keep an injected lack of memory for the training pass that follows this block."""
+    token = _is_spared.set(True)
+    try:
+        yield
+    finally:
+        _is_spared.reset(token)
 
 
 def inject_task_faults(task: Task, faults: Sequence[Fault], step: Callable[[], int]) -> None:
@@ -34,7 +48,7 @@ def _run_out_of_memory(task: Task, first_step: int, step: Callable[[], int]) -> 
     loss_of = task.loss
 
     def loss(model: torch.nn.Module, batch: Any) -> Tensor:
-        if torch.is_grad_enabled() and step() >= first_step:
+        if torch.is_grad_enabled() and not _is_spared.get() and step() >= first_step:
             error = torch.OutOfMemoryError if task.device.type == "cuda" else MemoryError
             raise error("Injected fault: out of memory.")
         return loss_of(model, batch)

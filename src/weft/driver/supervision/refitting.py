@@ -11,7 +11,7 @@ from weft.clusters.base import Session
 from weft.driver.newest_checkpoint import NewestCheckpoint
 from weft.driver.planning.fitting.fitter import Fitter, flags_of
 from weft.driver.planning.fitting.policy import Remedy, growth_per_step
-from weft.driver.planning.fitting.situation import Shortfall
+from weft.driver.planning.fitting.situation import Fit, Shortfall
 from weft.driver.planning.prepare import Prepared, inspect_and_choose, plan
 from weft.driver.restart_limit import RestartLimit
 from weft.errors import MemberFailed
@@ -35,6 +35,7 @@ class Refitter:
         self.fitter = Fitter(session)
         self._helpful = prepared  # the run without the changes that have yet to help
         self._point = (-1, "")  # the step and the phase of the latest failure
+        self._repeated: Fit | None = None  # the one that has had a second try
 
     def has_remedy(self, prepared: Prepared, failure: Failure) -> bool:
         """Return True if other settings may prevent ``failure``, and the run may restart with them."""
@@ -63,13 +64,19 @@ class Refitter:
     def replace_remedy(
         self, prepared: Prepared, failure: Failure, checkpoint: NewestCheckpoint | None
     ) -> Prepared | None:
-        """Reject the remedy that ``is_caused_by_fit`` blames. Return the run with another one, or None."""
+        """Reject the remedy that ``is_caused_by_fit`` blames. Return the run with another one, or None.
+
+        An error counts only once it has recurred, so the first one leaves the run as it is.
+        """
         assert prepared.fit is not None
         if failure.kind == ChangedLoss.__name__:
             self.fitter.rejected["divide"] = failure.message
+        elif self._repeated is not prepared.fit:
+            self._repeated = prepared.fit
+            return prepared
         else:
             remedy = next(each for each in SUSPECTS if each in prepared.fit.remedies)
-            self.fitter.rejected[remedy] = f"The run failed with it ({failure.cause.splitlines()[0]})."
+            self.fitter.rejected[remedy] = f"The run failed twice with it ({failure.cause.splitlines()[0]})."
         self.fitter.repeats = 0
         return self._fit(prepared, prepared.fit.shortfall, checkpoint)
 

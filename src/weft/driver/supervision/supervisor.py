@@ -249,7 +249,7 @@ def restart_fitted(run: SupervisedRun, failed: FailedAttempt) -> tuple[Supervise
         prepared = run.refitter.replace_remedy(run.prepared, failure, run.saver.newest())
         if prepared is None:
             return None
-        reason = "the settings that Weft chose to save memory were replaced"
+        reason = f"{failure.process_name} failed with the settings that were chosen to save memory"
     elif run.refitter.has_remedy(run.prepared, failure):
         run.saver.begin_restart()
         prepared = run.refitter.refit(run.prepared, failure, run.saver.newest())

@@ -20,6 +20,7 @@ from weft.engine.step.forward_backward import ForwardBackward
 from weft.engine.step.grouped_data import reduced
 from weft.engine.step.training_data import TrainingData
 from weft.engine.tolerances import least_precise
+from weft.resilience.task_faults import sparing_check
 
 
 class RecheckPasses:
@@ -64,6 +65,7 @@ class RecheckPasses:
         with (
             uncounted(self.worker.lockstep_link, *links),
             self.passes.trying(),
+            sparing_check(),
             full_precision(),
             nullcontext() if computes_gradients else discarding_activations(),
         ):

@@ -45,7 +45,7 @@ class Inconclusive:
 
 
 class Partial(Inconclusive):
-    """The outcome of a check that found nothing wrong, but had too little memory for a part of its comparison."""
+    """The outcome of a check that found nothing wrong, but could make only a part of its comparison."""
 
 
 Outcome = Passed | Failed | Inconclusive
@@ -77,7 +77,7 @@ def worst_outcome(outcomes: Iterable[Outcome]) -> Outcome:
 
 
 def agrees(outcome: Outcome | None) -> bool:
-    """Return True if a check has passed, for as much as fits in memory."""
+    """Return True if a check has passed, as far as it could be made."""
     return isinstance(outcome, Passed | Partial)
 
 

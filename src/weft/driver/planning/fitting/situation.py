@@ -85,7 +85,10 @@ def plan_of(config: Config, facts: Facts | None, settings: Settings) -> MemoryPl
     if facts is None:
         return MemoryPlan()
     transport = "nccl" if facts.device == "cuda" else "tcp"
-    state = pattern_of(config).costs.worker_memory(facts, config.workers, transport)
+    pattern = pattern_of(config)
+    if settings.stages > 1 and facts.pipeline is None:  # the preflight has not reached the stages
+        pattern = registry.build("sharded", {})
+    state = pattern.costs.worker_memory(facts, config.workers, transport)
     state.pop("activations", 0)
     if not facts.sharding.block_bytes:  # only the preflight of a sharded run finds the blocks
         state.pop("gathered", 0)

@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
 
+from weft.engine.checks.divided_loss import halving_sizes
 from weft.engine.model.parameters import hooked_parameter
 from weft.engine.model.precision import full_precision, without_compilation
 from weft.engine.model.rounding import rounding_allowance, rounding_tolerance
@@ -25,6 +26,7 @@ from weft.engine.preflight.division.whole_batch import WholeBatchCheck
 from weft.engine.preflight.later_steps import at_later_step
 from weft.engine.preflight.outcome import (
     PASSED,
+    RANDOM_COLLATE,
     RANDOM_LOSS,
     TOO_FEW_EXAMPLES,
     Cause,
@@ -92,17 +94,12 @@ class DivisionCheck:
             return Inconclusive("no two examples fit into micro_tokens") if self.pool.tokens else TOO_FEW_EXAMPLES
         quiet = warnings.catch_warnings(action="ignore")  # about batch sizes and hooks that the run does not have
         with full_precision(), without_compilation(), preserve_model_state(trial.model), quiet:
-            outcome = worst_outcome(self._outcomes_by_step())
-            if lacks_memory(outcome):
-                self.pool.keep_smallest()
-                self.passes.offloads = trial.loader.place.device.type != "cpu"  # there, a failed pass would leak
-                self.size = min(self.size, MIN_EXAMPLES)
+            for _ in self._ever_smaller():
                 outcome = worst_outcome(self._outcomes_by_step())
-            if lacks_memory(outcome) and not self.why_no_gradient:
-                self.why_no_gradient = NO_ROOM
-                outcome = worst_outcome(self._outcomes_by_step())
+                if not lacks_memory(outcome):
+                    break
         if lacks_memory(outcome):
-            return Inconclusive("the forward pass of a few examples does not fit in memory")
+            return Inconclusive("the forward pass of two examples does not fit in memory")
         if not agrees(outcome):
             return outcome
 
@@ -112,8 +109,25 @@ class DivisionCheck:
         if self.why_no_gradient:
             kind = Partial if self.why_no_gradient == NO_ROOM else Inconclusive
             reason = f"the losses agree, but the gradients were not compared because {self.why_no_gradient}"
-            return worst_outcome([outcome, kind(reason)])
+            outcome = worst_outcome([outcome, kind(reason)])
+        run_cuts_rows = is_division_fitted(trial.config) and not (
+            trial.pattern.workload.is_federated or trial.is_grouped
+        )
+        if self.pool.is_sliced and not run_cuts_rows:
+            outcome = worst_outcome([outcome, Partial(RANDOM_COLLATE.reason)])
         return outcome
+
+    def _ever_smaller(self) -> Iterator[None]:
+        """Yield with the full check, and then after each change that makes it need less memory."""
+        yield
+        self.pool.keep_smallest()
+        self.passes.offloads = self.trial.loader.place.device.type != "cpu"  # there, a failed pass would leak
+        for size in halving_sizes(min(self.size, MIN_EXAMPLES)):
+            self.size = size
+            yield
+        if not self.why_no_gradient:
+            self.why_no_gradient = NO_ROOM
+            yield
 
     def _outcomes_by_step(self) -> Iterator[Outcome]:
         """Check the first step, and also a middle and the last one if the task reads its progress."""

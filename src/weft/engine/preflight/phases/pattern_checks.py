@@ -14,6 +14,7 @@ from weft.engine.preflight.optimizer import monitored_metric
 from weft.engine.preflight.phases.checks import MICROBATCH_CHECKS, CheckRunner
 from weft.engine.preflight.step_cost import is_light
 from weft.engine.preflight.tried_task import TriedTask
+from weft.engine.step_options import is_division_fitted
 from weft.utils.manual_pages import with_page
 
 
@@ -22,7 +23,7 @@ def for_measurements(trial: TriedTask, facts: Facts) -> TriedTask:
 
     A pipeline is then compared with unsplit batches too.
     """
-    is_small = is_light(facts, trial.num_local_batches)
+    is_small = is_light(facts, trial.num_local_batches) and not is_division_fitted(trial.config)
     if trial.microbatch >= trial.local_batch or not is_small or trial.pattern.workload.has_microbatches(facts):
         return trial
     return dataclasses.replace(trial, microbatch=trial.local_batch, batch=trial.batches.of_size(trial.local_batch))
