@@ -15,6 +15,7 @@ from weft.clusters.interrupts import Interrupts
 from weft.errors import Interrupted
 from weft.machine.out_of_memory import Phase
 from weft.resilience.failure_policy import Failure, FailureRecord, root_cause
+from weft.utils.start_timeline import record_phase
 
 logger = logging.getLogger(__name__)
 
@@ -174,6 +175,8 @@ class ProcessMonitor:
                 self.handle(event)
             case Message(member, {"memory_phase": phase}):
                 self._phases[member] = phase
+            case Message(member, {"start_phase": phase}):
+                record_phase(self._name_of(member), phase)
             case Message(member, {"held_bytes": sizes}):
                 self._held_bytes[member] = sizes
             case Message(member, data):
@@ -183,6 +186,9 @@ class ProcessMonitor:
                 self.handle(event)
             case _:
                 self.handle(event)
+
+    def _name_of(self, member: int) -> str:
+        return Failure(member, self.roles.get(member, "worker")).process_name
 
     def add(self, member: int, role: str) -> None:
         """Supervise a process that has been respawned or has joined."""
@@ -194,6 +200,7 @@ class ProcessMonitor:
     # Failures
 
     def _on_exit(self, exited: Exited) -> None:
+        record_phase(self._name_of(exited.member), "")
         role = self.alive.pop(exited.member, None)
         if role is not None:
             logger.debug("Process %d exited with status %d and signal %d", exited.member, exited.code, exited.signal)

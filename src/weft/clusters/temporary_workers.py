@@ -10,7 +10,7 @@ from weft.clusters.base import LinkSpec, MemberSpec, Message, Output, Session
 from weft.clusters.process_monitor import ProcessMonitor
 from weft.errors import DeadlineExceeded, MemberFailed, TaskError, WeftError
 from weft.resilience.failure_policy import Failure
-from weft.utils.status import report_status
+from weft.utils.status import show_status
 from weft.utils.tracebacks import for_user, frames_of_task
 
 SILENCE_S = 30.0  # added to the timeout, which already bounds every wait inside a worker
@@ -23,7 +23,7 @@ class OutputReceiver(Protocol):
 def _handler(observer: OutputReceiver, on_message: Callable[[dict[str, Any]], None]) -> Callable[[object], None]:
     def handle(event: object) -> None:
         if isinstance(event, Message) and event.data.keys() == {"status"}:
-            report_status(event.data["status"])
+            show_status(event.data["status"])
         elif isinstance(event, Message):
             on_message(event.data)
         elif isinstance(event, Output):

@@ -60,7 +60,8 @@ from weft.user_code.pinned_sources import read_run_sources
 from weft.utils.digests import hex_digest
 from weft.utils.run_origin import Launch, Origin, ProcessEnvironment
 from weft.utils.run_record import RunRecord
-from weft.utils.status import report_status
+from weft.utils.start_timeline import mark_start, recording_start
+from weft.utils.status import show_status
 
 T = TypeVar("T")
 _run_counter = itertools.count(1)  # numbers a program's runs, which a restarted program starts in the same order
@@ -239,13 +240,16 @@ def lead_or_follow(
     """
     interrupts = interrupts or Interrupts()
     interrupts.once = bool(session.launch)
-    if config.hosts:
-        report_status("Connecting to the hosts")
     try:
-        if session.join(request, config):
-            result = lead(interrupts)
-            session.finish({"result": msgspec.to_builtins(result)})
-            return result
+        with recording_start():
+            if config.hosts:
+                show_status("Connecting to the hosts")
+            mark_start("connecting to the hosts" if config.hosts or session.launch else "")
+            if session.join(request, config):
+                mark_start("")
+                result = lead(interrupts)
+                session.finish({"result": msgspec.to_builtins(result)})
+                return result
     except BaseException as error:
         interrupts.over = True  # the followers exit on this error, and torchrun then signals this process
         session.finish({"error": to_wire(error)})

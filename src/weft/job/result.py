@@ -15,6 +15,7 @@ from weft.resilience.scoreboard import none_to_nan
 from weft.storage.bucket import absolute
 from weft.storage.run_folder import EVENTS, RunFolder
 from weft.task import Task
+from weft.utils.start_timeline import StartPhase
 
 if TYPE_CHECKING:
     import torch
@@ -53,6 +54,8 @@ class RunResult:
             ``"not_restored"`` is present if a restore has lost attributes that may be caches or timers.
             It is empty for scripts and for runs that an earlier version finished.
         fitted: The arguments of ``weft.run`` that Weft has changed to fit the run in memory. Pass them next time.
+        start_timeline: The phases of the latest launch up to the end of its first step, in the order in which they
+            began. Each has a ``"process"``, a ``"phase"``, and ``"begin_s"`` and ``"end_s"`` since the launch.
 
     Example:
         result = weft.run("digits", workers=2)
@@ -81,6 +84,7 @@ class RunResult:
     participation: dict[str, int] = field(default_factory=dict)
     verified: dict[str, Any] = field(default_factory=dict)
     fitted: dict[str, Any] = field(default_factory=dict)
+    start_timeline: list[StartPhase] = field(default_factory=list)
 
     def model(self, best: bool = False, *, task: Task | None = None) -> torch.nn.Module:
         """Load the trained model into this process.
@@ -151,6 +155,8 @@ class RunResult:
         result = losses | self.metrics | {k: getattr(self, k) for k in RESULT_KEYS if k not in losses} | private | sites
         if self.fitted:
             result.setdefault("fitted", self.fitted)
+        if self.start_timeline:
+            result.setdefault("start_timeline", self.start_timeline)
         if self.verified:
             result[next(key for key in VERIFIED_KEYS if key not in result)] = self.verified
         return result
@@ -164,8 +170,8 @@ class RunResult:
         values: dict[str, Any] = none_to_nan(saved)
         private = ("epsilon", "privacy") if isinstance(values.get("privacy"), str) else ()  # or else they are metrics
         attributes = {name: values.pop(name) for name in (*RESULT_KEYS, *private) if name in values}
-        for name in ("participation", "fitted"):
-            if isinstance(values.get(name), dict):
+        for name in ("participation", "fitted", "start_timeline"):
+            if isinstance(values.get(name), dict | list):
                 attributes[name] = values.pop(name)
         if key := verified_key(values):
             attributes["verified"] = values.pop(key)

@@ -580,6 +580,8 @@ def closing_summary(result: Mapping[str, Any], summary: Summary, plan: Plan, bri
         rows.append(("whole run", f"{format_count(result['steps'])} steps in {seconds}"))
     rows += _worker_rows(result, summary, plan, brief)
     rows += _finding_rows(result, brief)
+    if not brief and isinstance(result.get("start_timeline"), list):
+        rows += [("start", _start_phase(each)) for each in result["start_timeline"]]
     if summary.restarts or not brief:
         rows.append(("checkpoints", _checkpoints(summary)))
     rows += [("run folder", Text(result["run_dir"], "bold")), ("next", Text(_next_commands(result, plan), "cyan"))]
@@ -657,6 +659,11 @@ def _finding_rows(result: Mapping[str, Any], brief: bool) -> Rows:
     if result.get("bottleneck") and not result["bottleneck"].startswith(NO_DIAGNOSIS):
         rows.append(("bottleneck", Text(result["bottleneck"], "bold")))
     return rows
+
+
+def _start_phase(phase: Mapping[str, Any]) -> Text:
+    times = f"{phase['begin_s']:5.1f} to {phase['end_s']:5.1f} s  "
+    return Text.assemble(times, (f"{sanitize(phase['process'])}: ", "dim"), sanitize(phase["phase"]))
 
 
 def _is_done(result: Mapping[str, Any], plan: Plan) -> bool:

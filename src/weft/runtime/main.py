@@ -55,6 +55,7 @@ from weft.task import Task
 from weft.task_support.members import double_call_warning, watching_after_update
 from weft.utils.manual_pages import with_page
 from weft.utils.run_record import plain_value
+from weft.utils.start_timeline import mark_start, sending_start
 from weft.utils.status import status_to
 
 
@@ -64,7 +65,13 @@ def learn_facts(handle: ProcessHandle) -> None:
     torch.set_num_threads(job.config.threads)
     begun = time.monotonic()
     use_gpu_of(job)
-    with handle.sharing_imports(), status_to(lambda text: handle.send({"status": text})), phases_to(handle.send):
+    with (
+        handle.sharing_imports(),
+        status_to(lambda text: handle.send({"status": text})),
+        phases_to(handle.send),
+        sending_start(handle.send),
+    ):
+        mark_start("importing the task")
         config, facts = inspect_task(job, on_built=lambda: handle.send({"built": True}))
     handle.send(
         {
@@ -222,11 +229,14 @@ def shapes_of(found: checkpoint.Checkpoint) -> dict[str, tuple[int, ...]]:
 def work(handle: ProcessHandle) -> None:
     """Run one worker or server: load any checkpoint, connect to the other processes, and train until the run ends."""
     job = msgspec.convert(handle.spec.payload, Job, strict=False)
-    process = RoleProcess(handle, job)
-    process.load_state()
-
     with phases_to(handle.send), contextlib.ExitStack() as cleanup:
+        if handle.spec.member == 0:
+            cleanup.enter_context(sending_start(handle.send))
+        mark_start("importing the task")
+        process = RoleProcess(handle, job)
+        process.load_state()
         cleanup.enter_context(warning_of_own_calls(process.task, process.facts.hooks, process.reporter))
+        mark_start("connecting")
         connections = process.connect(cleanup)
         ctx = process.make_context(connections)
 
@@ -284,6 +294,7 @@ class RoleProcess:
     def load_state(self) -> None:
         """Load the checkpoint or snapshot to resume from, or the data position of a worker that joins the run."""
         if self.job.resume_from:
+            mark_start("reading the checkpoint")
             self.resume = load_checkpoint(self.job, self.pattern, self.rank)
             self.reporter.step = self.resume.step
         elif self.job.joins:

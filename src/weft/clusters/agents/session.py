@@ -32,6 +32,7 @@ from weft.errors import CommError, DeadlineExceeded, MemberFailed, from_wire
 from weft.machine.descriptors import wait_ready
 from weft.storage.run_folder import DATA, RunFolder
 from weft.utils.run_origin import ProcessEnvironment, hash_seed_for
+from weft.utils.start_timeline import record_phase
 
 logger = logging.getLogger(__name__)
 
@@ -466,11 +467,7 @@ class AgentSession(Session):
             elif "log" in message:
                 logger.debug("Host %s: %s", node.name, message["log"])
             elif message.get("member") == CHECK:
-                event = self._translate(node, message)
-                if isinstance(event, Message | Exited):
-                    node.check_events.append(event)
-                elif isinstance(event, Frozen):
-                    self.kill_check(node)
+                self._on_check(node, self._translate(node, message))
             elif (
                 node.is_on_probation and (error := message.get("error")) and not isinstance(from_wire(error), CommError)
             ):
@@ -480,6 +477,19 @@ class AgentSession(Session):
         events = [*events, *self._lost]
         self._lost = []
         return events
+
+    def _on_check(self, node: Node, event: SessionEvent) -> None:
+        match event:
+            case Message(_, {"start_phase": phase}):
+                if node is self.node_of(self.hosts[-1][0]):  # one host stands for all
+                    record_phase(f"check of {node.name}", phase)
+            case Message():
+                node.check_events.append(event)
+            case Exited():
+                record_phase(f"check of {node.name}", "")
+                node.check_events.append(event)
+            case Frozen():
+                self.kill_check(node)
 
     def _translate(self, node: Node, message: dict[str, Any]) -> SessionEvent:
         if message["event"] == "stop":

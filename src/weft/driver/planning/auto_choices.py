@@ -31,6 +31,7 @@ from weft.errors import ConfigError
 from weft.job.measurements import MeasureRequest, pair_name
 from weft.patterns import registry
 from weft.report.exporters import Observer
+from weft.utils.start_timeline import mark_start
 from weft.utils.status import report_status
 
 ALL_PAIRS = 8  # with more workers than this, or in shared memory, only ring neighbors are measured
@@ -109,6 +110,7 @@ def measure(
         [world_link, *pairs],
         on_message,
     )
+    mark_start("planning")
     return results
 
 

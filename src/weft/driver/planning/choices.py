@@ -22,6 +22,7 @@ from weft.job import validation
 from weft.job.equivalence_plan import describe_check
 from weft.patterns import registry
 from weft.report.exporters import Observer
+from weft.utils.start_timeline import mark_start
 
 
 @dataclass(frozen=True)
@@ -77,6 +78,7 @@ def choose(
                 "The run will time the most promising schedules before training. To time them now, add -o trial=always."
             )
         else:
+            mark_start("timing the schedules")
             resolved = decide(resolved, transport.links, total, total - done, session, observer)
             shortage = shortage_of(resolved.pattern, resolved.facts, resolved.config, transport.name, session)
     descriptions = resolved.choices | descriptions

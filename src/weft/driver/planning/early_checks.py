@@ -13,6 +13,7 @@ from weft.clusters.process_monitor import POLL_S
 from weft.config import Config
 from weft.errors import Interrupted, WeftError
 from weft.job.spec import Job
+from weft.utils.start_timeline import mark_start
 from weft.utils.status import report_status
 
 CHECK_WAITS = 60  # a check may take this many times --deadline, beyond the time of the first host's preflight
@@ -47,6 +48,7 @@ class EarlyChecks:
         if self._running() and (error is None or has_failed):
             report_status("Waiting for the checks of the other hosts")
             self._wait()
+            mark_start("planning")
 
     def _running(self) -> list[Node]:
         return [node for node in self.nodes if CHECK in node.running]

@@ -13,7 +13,8 @@ from weft.clusters.temporary_workers import call, call_all
 from weft.config import Config
 from weft.engine.facts import Facts
 from weft.report.exporters import Observer
-from weft.utils.status import report_status
+from weft.utils.start_timeline import mark_start, record_phase
+from weft.utils.status import show_status
 
 logger = logging.getLogger(__name__)
 
@@ -40,8 +41,11 @@ def learn_facts(
         job["gpu"] = session.gpus[0]
     while True:
         job |= {"config": msgspec.to_builtins(config), "per_host": max(map(len, hosts)), "shares_gpus": shares_gpus}
-        report_status("Importing torch and the task")
+        mark_start("")
+        record_phase("preflight", "importing torch")
+        show_status("Importing torch and the task")
         reply = call(session, observer, entry, job, on_message=on_message)
+        mark_start("planning")
         session.setup_s = max(session.setup_s, reply.get("seconds", 0))
         completed = msgspec.convert(reply["config"], Config, strict=False)
         completed = msgspec.structs.replace(completed, task=config.task, key=config.key)  # not another host's paths

@@ -50,6 +50,7 @@ from weft.storage.run_folder import RunFolder
 from weft.utils.manual_pages import with_page
 from weft.utils.run_origin import Origin
 from weft.utils.shell_commands import weft_command
+from weft.utils.start_timeline import finish_timeline, mark_start
 from weft.verification import Check, Verifier
 
 logger = logging.getLogger(__name__)
@@ -178,6 +179,7 @@ class Attempt:
         links = [replace(link, token=self.token) for link in run.prepared.links]
         if self.is_watched and not self.watchdog.is_elastic:
             links = [replace(link, deadline_s=NO_TIMEOUT_S, nccl_s=self.watchdog.nccl_s) for link in links]
+        mark_start("")
         failure = self.monitor.run(links)
         if run.interrupts.count > 1 or (self.monitor.timed_out and failure is None):
             raise Interrupted(
@@ -244,6 +246,7 @@ class Attempt:
             self.replay_shown_at = time.monotonic()
         if event.kind == "ticks":
             self.watchdog.setup_s = 0.0
+            finish_timeline()
         if event.kind == "back":
             self.monitor.record.mark_replaced(event.member)
         self.restarts.on_event(event)

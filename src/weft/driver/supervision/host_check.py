@@ -18,6 +18,7 @@ from weft.errors import Interrupted, WeftError
 from weft.job.spec import Job
 from weft.report.run_log import RunLog
 from weft.utils.manual_pages import with_page
+from weft.utils.start_timeline import mark_start
 from weft.verification import Check, Verifier
 
 ROUNDS = 3  # a task with an unseeded generator may repeat its loss by chance
@@ -50,6 +51,7 @@ class HostCheck:
         nodes = [self.session.node_of(workers[0]) for workers in self.session.hosts]
         if len(nodes) < 2 or self.session.is_task_checked or self._admit_early(nodes[1:]):
             return
+        mark_start("checking the hosts again")
         problem = self._find_difference(nodes, interrupts)
         if not problem:
             return

@@ -15,6 +15,7 @@ from weft.report.bottleneck import RunSetup, diagnose
 from weft.report.totals import RunTotals
 from weft.resilience.scoreboard import none_to_nan
 from weft.storage.run_folder import RunFolder
+from weft.utils.start_timeline import finish_timeline
 
 
 def result_of(prepared: Prepared, totals: RunTotals, folder: RunFolder, seconds: float, resumed_at: int) -> RunResult:
@@ -43,6 +44,7 @@ def result_of(prepared: Prepared, totals: RunTotals, folder: RunFolder, seconds:
         participation=totals.latest_values.get("participation", {}).get("updates", {}),
         verified=totals.findings.as_json(),
         fitted=as_arguments(prepared.config.pattern, fitted_values(prepared.config)),
+        start_timeline=finish_timeline(),
     )
 
 

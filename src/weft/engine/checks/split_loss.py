@@ -49,6 +49,7 @@ from weft.engine.step.forward_backward import ForwardBackward, Precision
 from weft.engine.step.training_data import MIN_BATCH_WITH_STATISTICS
 from weft.engine.tolerances import NOISE_MARGIN, NOISE_TRIALS, TOLERANCES, base_tolerance
 from weft.errors import CommError
+from weft.utils.start_timeline import mark_start
 from weft.utils.tracebacks import one_line
 from weft.verification import Check
 
@@ -117,6 +118,7 @@ class SplitCheck:
         """
         if not self.is_due:
             return
+        mark_start("computing the reference for split_loss")
         why_not = self.ctx.facts.unchecked.get(Check.SPLIT_LOSS) or why_not_repeatable(self.ctx) or self._load_batch()
         if not why_not and self.link.rank == 0:
             why_not = self._run_reference(model, running)
@@ -129,6 +131,7 @@ class SplitCheck:
                 is_done, value, dtype = self._share(0, 0, 0)
             self._expected = value
             self._dtype = DTYPES[int(dtype)]
+        mark_start("splitting or wrapping the model")
         self.is_due = math.isfinite(self._expected)
         if not self.is_due and self.link.rank == 0:
             self.ctx.verifier.skipped(Check.SPLIT_LOSS, why_not or "The loss of the initial weights is not finite.")
@@ -216,6 +219,7 @@ class SplitCheck:
         """Compute the loss as the workers now do, and stop the run if it differs from the reference."""
         if not math.isfinite(self._expected):
             return
+        mark_start("checking split_loss")
         with containing_errors(self.ctx, Check.SPLIT_LOSS, self.ctx.pattern.capabilities.splits_model):
             self._compare(passes)
         self._batch = None

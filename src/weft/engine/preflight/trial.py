@@ -42,6 +42,7 @@ from weft.engine.preflight.sampling import check_sampler_allowed
 from weft.engine.preflight.task_hooks import find_hooks
 from weft.errors import Incompatible
 from weft.task_support.progress import read_fields
+from weft.utils.start_timeline import mark_start
 
 
 def preflight(request: PreflightRequest) -> Facts:
@@ -96,11 +97,13 @@ def collect_facts(request: PreflightRequest, workspace: Workspace) -> Facts:
     new_model = partial(workspace.builder.rebuild, request.task, workspace.device, model.casting)
     checks = CheckRunner(trial, request.is_checked, new_model, model.group_queries, group_queries)
     division = check_batch_division(trial, checks, request.recorded, data.samples, plan.min_batch)
+    mark_start("measuring the task")
     measured = measure(trial, data.length, request.measures_rounding)
     facts = assemble_facts(trial, workspace, setup, training, division, measured, carries_data)
     facts = plan.grouping.complete(facts)
 
     # Let the pattern accept or reject the task.
+    mark_start(f"checking the task for {request.pattern.name}")
     trial = for_measurements(trial, facts)
     facts = check_pattern(trial, checks, facts)
     facts = check_schedule_metric(trial, facts)
@@ -110,6 +113,7 @@ def collect_facts(request: PreflightRequest, workspace: Workspace) -> Facts:
 
     # End with what may change the model.
     if request.is_timed:
+        mark_start("timing a step")
         facts = add_timings(trial, training.stepper, facts)
     facts = add_resumed_lr(trial, setup, facts, request.resume_step)
     facts.warnings.extend(checks.run(trial, DESTRUCTIVE_CHECKS))

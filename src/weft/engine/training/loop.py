@@ -25,6 +25,7 @@ from weft.engine.step.traffic_meter import Meter
 from weft.engine.training.replica import Replica
 from weft.machine.out_of_memory import begin_phase, in_phase, is_out_of_memory
 from weft.resilience.checkpoint.writer import SLICES, slices_in
+from weft.utils.start_timeline import mark_start
 
 
 @in_phase("state")
@@ -35,8 +36,10 @@ def set_up(ctx: Context) -> tuple[Replica, Exchange]:
     resume = ctx.resume
     stored = resume if resume is not None and resume.is_stored else None  # a running peer's state is not verified
     if stored is not None and computes_witness(replica):
+        mark_start("checking witness_loss")
         if verify_witness(replica, replica.data.feed, stored):
             replica.training_state.reload(stored)
+        mark_start("first step")
 
     # Most exchanges load state of their own into the replica, but some take the momentum out of its optimizer.
     takes_momentum = ctx.pattern.resolver.needs_momentum

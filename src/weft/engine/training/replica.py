@@ -57,6 +57,7 @@ from weft.machine.resource_usage import PeakMemory
 from weft.task import Parameters, Task
 from weft.task_support.progress import set_position
 from weft.utils.manual_pages import with_page
+from weft.utils.start_timeline import mark_start
 
 
 class Replica(WorkerModel):
@@ -114,6 +115,7 @@ class Replica(WorkerModel):
             self.timer = GpuStepTimer(ctx.spans, ctx.device, ctx.link)
 
         # Open the datasets.
+        mark_start("loading the data")
         total_epochs = ctx.pattern.workload.total_epochs(ctx.total_steps, ctx.facts.train_examples, ctx.config)
         begin_setup(task, ctx.device, total_steps=ctx.total_steps, total_epochs=total_epochs)
         training_set, validation_set = ctx.data or call_data(task, self.seed)
@@ -121,6 +123,7 @@ class Replica(WorkerModel):
         self.memory = measure_memory(ctx)
 
         # Build the model. The optimizer may copy the initial weights, so even a resume loads them first.
+        mark_start("building the model")
         seed_model(self.seed)
         precision = precision_for(autocast, ctx.device)
         accumulate = ctx.facts.memory_parts(accumulate)  # checks and evaluations do not group their batches
@@ -135,6 +138,7 @@ class Replica(WorkerModel):
         self._watcher = ParameterWatcher(self.model, self.params, task_name)
 
         # Build the optimizer.
+        mark_start("building the optimizer and the sampler")
         self.optimizer = self._make_optimizer()
         self.schedule = self._make_schedule()
         self.optimizer_state = partial(optimizer_state_by_name, self.optimizer, self.params)
@@ -175,6 +179,7 @@ class Replica(WorkerModel):
         )
 
         # Start from the checkpoint, or from rank 0's model.
+        mark_start("synchronizing the weights" if ctx.resume is None else "restoring the state")
         first_step = 0 if ctx.resume is None else ctx.resume.step
         seed_everything(key_int(self.seed, "worker", self.data.local_batch, first_step))
         if ctx.resume is None:
@@ -185,6 +190,7 @@ class Replica(WorkerModel):
             self.publish_progress()
             self.training_state.restore(ctx.resume)
         self.buffers.begin()
+        mark_start("first step")
 
     # The parts that a pattern may replace
 

@@ -42,6 +42,7 @@ from weft.engine.preflight.tried_task import TriedTask
 from weft.engine.step_options import is_division_fitted, validation_batch_size
 from weft.utils.manual_pages import with_page
 from weft.utils.run_origin import DivisionFacts
+from weft.utils.start_timeline import mark_start
 from weft.verification import Check as Name
 
 
@@ -106,6 +107,7 @@ class CheckRunner:
         findings = []
         for check in checks:
             if check.applies(trial, self):
+                mark_start(f"checking {check.name}")
                 with passes_for(check.name):
                     outcome = attempt(partial(check.run, trial, self), trial.is_private)
                 self.outcomes[check.name] = outcome
