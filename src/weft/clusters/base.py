@@ -153,6 +153,10 @@ class ProcessHandle(ABC):
         """Let the task's later processes start with the libraries that this block imports."""
         return nullcontext()
 
+    def awaiting_start(self) -> Callable[[], None]:
+        """In a process that stands by, return a function that waits until it has its real ``spec`` and its links."""
+        raise NotImplementedError
+
     def remember(self, data: bytes) -> None:
         """Save ``data`` for the process that replaces this one if it is killed."""
 
@@ -306,6 +310,9 @@ class Session(ABC):
         """Assign a run's processes to hosts. Return each one's host name, unless all are here, and any warnings."""
         self.hosts = (tuple(range(workers)),)
         return [], []
+
+    def dismiss(self) -> None:
+        """End the workers that stand by for a start, if there are any."""
 
     @property
     def capacity(self) -> int:

@@ -21,12 +21,10 @@ import socket
 import sys
 import time
 import traceback
-from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
 import msgspec
-import psutil
 
 from weft.clusters.base import (
     Exited,
@@ -35,9 +33,10 @@ from weft.clusters.base import (
     ListenAddresses,
     MemberSpec,
     Message,
-    Output,
     ProcessSnapshot,
 )
+from weft.clusters.children import Child, Standby, kill_descendants
+from weft.clusters.copy_switch import CopySwitch
 from weft.clusters.debugger import Debugger
 from weft.clusters.forked_process import LEAVE, STOP, ForkedProcessHandle, run_child, run_program
 from weft.clusters.links import GroupTransport, namespace_for
@@ -46,18 +45,18 @@ from weft.clusters.network_namespace import NetworkNamespace
 from weft.clusters.oom_kills import POLL_S, OomKills
 from weft.clusters.respawn_state import RespawnState
 from weft.clusters.stack_dumps import collect_stacks, ignore_stack_requests
-from weft.clusters.warm_server import WarmServer, importing, repeat_imports
+from weft.clusters.warm_server import RepeatedImports, importing
 from weft.clusters.worker_output import Capture, open_captures
 from weft.comm.flight_recorder import CallBoard
 from weft.errors import WeftError, to_wire
-from weft.machine.child_processes import handle_stop_signals, kill_trees, survive_sigterm
+from weft.machine.child_processes import handle_stop_signals, survive_sigterm
 from weft.machine.descriptors import allow_open_files, nonblocking_pipe, require_open_files
 from weft.machine.linux import adopt_orphans, die_with_parent, process_state
 from weft.machine.resource_limits import oom_kill_count
 from weft.settings.options import load_validator
 from weft.user_code.import_watch import when_imported
 from weft.user_code.library_imports import ImportReport
-from weft.user_code.pinned_sources import PINNED, pin
+from weft.user_code.pinned_sources import pin
 from weft.utils.lossy_output import drop_unwritable_output
 from weft.utils.python_versions import default_to_fork
 
@@ -68,30 +67,14 @@ BARE = "bare"
 PARENT_DIED = signal.SIGPWR  # unlike SIGKILL, it leaves time to kill the processes that a task has started
 
 
-@dataclass
-class Child:
-    member: int
-    pid: int
-    pipe: Pipe
-    captures: list[Capture]  # of its stdout and stderr
-    stack_fd: int  # read end of the pipe for stack dumps
-    oom_kills_at_start: int
-    error: dict[str, Any] | None = None
-    is_killed_on_request: bool = False
-
-    def close(self) -> None:
-        self.pipe.close()
-        for fd in (self.stack_fd, *(capture.fd for capture in self.captures)):
-            os.close(fd)
-
-
 class ForkServer:
     def __init__(self, launcher: Pipe, is_copy: bool = False) -> None:
         self.launcher = launcher
         self.is_copy = is_copy
-        self.copy: WarmServer | None = None
-        self.task: object = None  # the task and the sources of the latest start that had a task
+        self.switch = CopySwitch(self)
         self.children: dict[int, Child] = {}
+        self.standby = Standby()
+        self.imports = RepeatedImports()
         self.transports: list[GroupTransport] = []
         self.namespaces: list[NetworkNamespace] = []
         self.board = CallBoard([])
@@ -141,6 +124,9 @@ class ForkServer:
             importlib.import_module("torch._dynamo")
             load_validator()
         self.serve_once(0)  # a preflight may have been requested in the meantime
+        self.import_preload()
+
+    def import_preload(self) -> None:
         self._import(*self.preload)
 
     def _import(self, *modules: str) -> None:
@@ -155,16 +141,21 @@ class ForkServer:
         for command in self.launcher.read():
             if "sources" in command:
                 pin(command["sources"])
-            if not self._passes_to_copy(command):
+            if not self.switch.takes(command):
                 self._run_command(command)
 
     def _run_command(self, command: dict[str, Any]) -> None:
         match command:
             case {"do": "start", "members": members, "links": links}:
-                for previous, member in itertools.pairwise(members):
-                    if member["payload"] is None:
-                        member["payload"] = previous["payload"]
-                self._start(msgspec.convert(members, list[MemberSpec]), msgspec.convert(links, list[LinkSpec]))
+                self._start(specs_of(members), msgspec.convert(links, list[LinkSpec]))
+            case {"do": "stand by", "members": members}:
+                self._stand_by(specs_of(members))
+            case {"do": "dismiss"}:
+                self.standby.dismiss()
+            case {"do": "import", "report": report}:
+                self.imports.repeat(msgspec.convert(report, ImportReport))
+            case {"do": "verify"}:
+                self.launcher.send(self.imports.outcome())
             case {"do": "respawn", "members": [member]}:
                 self._respawn(msgspec.convert(member, MemberSpec))
             case {"do": "path"}:
@@ -186,58 +177,17 @@ class ForkServer:
             case {"do": "dump stacks"}:
                 self._dump_stacks()
             case {"do": "reset"}:
+                self.standby.dismiss()
                 self.close_transports()
                 self.namespaces = []
                 self.launcher.send({"event": "reset", "members": len(self.children)})
 
-    def _passes_to_copy(self, command: dict[str, Any]) -> bool:
-        """Send ``command`` to the warm copy if that is in charge. Return True if there is nothing else to do."""
-        action = command["do"]
-        if action == "start" and "config" in command["members"][0]["payload"]:
-            self.task = (command["members"][0]["payload"]["config"].get("task"), dict(PINNED))
-        copy = self.copy
-        if copy is None:
-            return False
-        if action in ("path", "reset") or copy.task != self.task:
-            self._close_copy()
-            return False
-
-        if action == "start" and not copy.is_serving:
-            problem = copy.start_serving()
-            if problem:
-                text = f"Each process imports the task's libraries again, because {problem}."
-                self.launcher.send(Output(command["members"][0]["member"], text))
-                self._close_copy()
-                return False
-            self.selector.register(copy.pipe, selectors.EVENT_READ, partial(self._on_copy, copy))
-            copy.pipe.send({"do": "namespaces", "namespaces": self.namespaces})
-        if copy.is_serving:
-            copy.pipe.send(command)
-        return copy.is_serving and action != "namespaces"
-
-    def _on_copy(self, copy: WarmServer) -> None:
-        if copy is not self.copy:  # it was closed after this event arrived
-            return
-        try:
-            messages = copy.pipe.read()
-        except Closed:  # the launcher watches only this process, so it must die too
-            kill_descendants()
-            os.kill(os.getpid(), signal.SIGKILL)
-        for message in messages:
-            self.launcher.send(message)
-
-    def _on_import(self, report: ImportReport) -> None:
-        if self.copy is None and report.environ and not self.is_copy:
-            with contextlib.suppress(OSError):
-                self.copy = WarmServer(self.task, partial(self._run_copy, os.getpid()))
-        if self.copy is not None:
-            self.copy.follow(report)
-
-    def _run_copy(self, parent: int, original: Pipe) -> None:
+    def run_copy(self, parent: int, original: Pipe) -> None:
         die_with_parent(parent)
         self._close_inherited()
         adopt_orphans()
-        repeat_imports(original)
+        with open(os.devnull, "w") as devnull:
+            os.dup2(devnull.fileno(), 2)  # the preflight shows the same warnings
         server = ForkServer(original, is_copy=True)
         server.terminal = self.terminal
         signal.signal(PARENT_DIED, server.exit)
@@ -245,21 +195,13 @@ class ForkServer:
             server.serve()
         server.exit()
 
-    def _close_copy(self) -> None:
-        copy = self.copy
-        self.copy = None
-        if copy is not None:
-            if copy.is_serving:
-                self.selector.unregister(copy.pipe)
-            copy.close()
-
     def _close_inherited(self) -> None:
         """Drop this server's signal handlers and descriptors in a process that it has just forked."""
         signal.signal(PARENT_DIED, signal.SIG_DFL)
         signal.set_wakeup_fd(-1)
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         os.close(self.wake_read)
-        for child in self.children.values():
+        for child in (*self.children.values(), *self.standby.children.values()):
             child.close()
         self.launcher.close()
         self.selector.close()
@@ -279,6 +221,10 @@ class ForkServer:
                     child.pipe.send(text)
 
     def _start(self, members: list[MemberSpec], links: list[LinkSpec]) -> None:
+        is_awaited = self.standby.can_become(members) and not any(link.is_local for link in links)
+        if self.standby.is_awaited_by(members[0].entry) and not is_awaited:
+            self.standby.dismiss()
+
         # Create what the children inherit.
         self.close_transports()
         self.transports = [GroupTransport(link, self.namespaces) for link in links]
@@ -293,9 +239,9 @@ class ForkServer:
         for transport in self.transports:
             if transport.spec.open_from is not None:
                 self.launcher.send(ListenAddresses(transport.addresses))
-        ids = [spec.member for spec in members]
-        self.board = CallBoard(ids)
-        self.respawn_state = RespawnState(ids)
+        standby = self.standby if is_awaited else Standby(members)
+        self.board = standby.board
+        self.respawn_state = standby.respawn_state
         if links:  # a joining worker may start during ``warm_up``, whose imports would then hold up its events
             self._import(*self.preload)
         for spec in members:
@@ -303,7 +249,22 @@ class ForkServer:
 
         self.pids = {}
         for spec in members:
-            self._fork(spec)
+            child = standby.children.pop(spec.member, None)
+            if child is None:
+                self._fork(spec)
+                continue
+            self._watch(child)
+            with contextlib.suppress(Closed):  # it has just exited, which is reported like any exit
+                child.pipe.send({"spec": spec, "links": links})
+        standby.dismiss()
+
+    def _stand_by(self, members: list[MemberSpec]) -> None:
+        self.standby.dismiss()
+        self.standby = Standby(members)
+        self._import(*self.preload, *members[0].imports)
+        with contextlib.suppress(WeftError):  # the start reports it, if it cannot fork either
+            for spec in members:
+                self._fork(spec, stands_by=True)
 
     def _respawn(self, spec: MemberSpec) -> None:
         try:
@@ -315,7 +276,9 @@ class ForkServer:
                 transport.mark_dead(spec.member)
             self.launcher.send(Exited(spec.member, code=1, error=to_wire(error, traceback.format_exc())))
 
-    def _fork(self, spec: MemberSpec) -> None:
+    def _fork(self, spec: MemberSpec, stands_by: bool = False) -> None:
+        transports = [] if stands_by else self.transports
+        shared = self.standby if stands_by else self
         ours, theirs = socket.socketpair()
         captures = open_captures(spec.streams, has_stdin=spec.member == 0)
         ends = [fd for capture in captures for fd in (capture.fd, capture.child_fd)]
@@ -347,20 +310,26 @@ class ForkServer:
                 os.close(fd)
             ours.close()
             pipe = Pipe(theirs)
-            handle = ForkedProcessHandle(spec, pipe, self.transports, self.board, self.respawn_state, stack_write)
+            handle = ForkedProcessHandle(spec, pipe, transports, shared.board, shared.respawn_state, stack_write)
             when_imported("pdb", Debugger(spec, handle.send, pipe, self.terminal).install)
             run = run_child if spec.streams is None else run_program
             run(handle, namespace_for(spec.member, self.namespaces))
 
-        # The parent watches the child's messages and output.
         theirs.close()
-        os.close(stack_write)
+        for fd in (stack_write, *(capture.child_fd for capture in captures)):
+            os.close(fd)
         child = Child(spec.member, pid, Pipe(ours), captures, stack_read, oom_kills_at_start)
-        self.children[pid] = child
-        self.pids[spec.member] = pid
+        if stands_by:
+            self.standby.children[spec.member] = child
+        else:
+            self._watch(child)
+
+    def _watch(self, child: Child) -> None:
+        """Forward the child's messages, output and exit from now on."""
+        self.children[child.pid] = child
+        self.pids[child.member] = child.pid
         self.selector.register(child.pipe, selectors.EVENT_READ, lambda: self._on_message(child))
-        for capture in captures:
-            os.close(capture.child_fd)
+        for capture in child.captures:
             self.selector.register(capture.fd, selectors.EVENT_READ, partial(self._on_output, child, capture))
 
     def _dump_stacks(self) -> None:
@@ -379,7 +348,7 @@ class ForkServer:
 
     def exit(self, *_: object) -> None:
         try:
-            self._close_copy()
+            self.switch.close()
             kill_descendants()
             self.close_transports()
         finally:
@@ -401,7 +370,7 @@ class ForkServer:
             if "raised" in message:
                 child.error = message["raised"]
             elif "importing" in message:
-                self._on_import(msgspec.convert(message["importing"], ImportReport))
+                self.switch.on_import(msgspec.convert(message["importing"], ImportReport), child.member)
             else:
                 self.launcher.send(Message(child.member, message))
 
@@ -432,6 +401,8 @@ class ForkServer:
                 self.suspended[pid] = 0.0
             elif pid in self.children and not os.WIFCONTINUED(status):
                 self._reap(self.children.pop(pid), status)
+            elif not (os.WIFSTOPPED(status) or os.WIFCONTINUED(status)):
+                self.standby.forget(pid)
 
     def _reap(self, child: Child, status: int) -> None:
         for transport in self.transports:
@@ -442,7 +413,7 @@ class ForkServer:
         with contextlib.suppress(OSError):
             os.killpg(child.pid, signal.SIGKILL)
         if not self.children:
-            kill_descendants()
+            kill_descendants(spared=self.standby.pids)
         for capture in child.captures:
             while not capture.ended and self._on_output(child, capture):
                 pass
@@ -463,9 +434,12 @@ class ForkServer:
         )
 
 
-def kill_descendants() -> None:
-    """Kill the workers and what they have started. The fork server's own helpers are in its group, and stay."""
-    kill_trees(child.pid for child in psutil.Process().children() if os.getpgid(child.pid) != os.getpgrp())
+def specs_of(members: list[dict[str, Any]]) -> list[MemberSpec]:
+    """Decode the members of a command. One without a payload has that of the previous one."""
+    for previous, member in itertools.pairwise(members):
+        if member["payload"] is None:
+            member["payload"] = previous["payload"]
+    return msgspec.convert(members, list[MemberSpec])
 
 
 def main() -> None:

@@ -9,9 +9,12 @@ import signal
 import sys
 import threading
 import traceback
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NoReturn
+
+import msgspec
 
 from weft.clusters.base import (
     LinkSpec,
@@ -88,6 +91,24 @@ class ForkedProcessHandle(ProcessHandle):
 
     def sharing_imports(self) -> contextlib.AbstractContextManager[None]:
         return reporting_imports(lambda report: self.send({"importing": report}))
+
+    def awaiting_start(self) -> Callable[[], None]:
+        received = ThreadPoolExecutor(1, "standby")
+        start = received.submit(self._read_start)  # the fork server must not wait until the data is loaded
+        received.shutdown(wait=False)
+
+        def wait() -> None:
+            message = start.result()
+            self.spec = msgspec.convert(message["spec"], MemberSpec)
+            links = msgspec.convert(message["links"], list[LinkSpec])
+            self._transports = [GroupTransport(link, ()) for link in links]
+
+        return wait
+
+    def _read_start(self) -> Any:
+        while not (messages := self._pipe.read()):
+            pass
+        return messages[0]
 
     def remember(self, data: bytes) -> None:
         self._respawn_state.write(self.spec.member, data)

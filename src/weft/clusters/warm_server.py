@@ -1,7 +1,7 @@
 """A copy of the fork server that imports a task's libraries during the preflight, and then forks the task's workers.
 
 Workers and restarts therefore import nothing again. The original stays clean, so it takes over if the imports turn
-out to be unsafe before a fork, and for the next task.
+out to be unsafe before a fork, and for the next task. On the other hosts, a copy follows the first host's preflight.
 """
 
 from __future__ import annotations
@@ -17,7 +17,6 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import psutil
 
 from weft.clusters.message_pipe import Closed, Pipe
@@ -27,6 +26,7 @@ from weft.utils.tracebacks import one_line
 
 NVML_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"
 LAG_S = 10.0  # how far the copy's imports may lag behind those of the preflight
+FORWARDED_LAG_S = 120.0  # another host may have a slower disk, and must import the libraries anyway
 EXIT_S = 0.5
 FORK_SAFE_THREADS = {"jemalloc_bg_thd"}  # of pyarrow's allocator, which has fork handlers
 
@@ -35,14 +35,21 @@ class WarmServer:
     """The fork server's connection to its copy.
 
     Args:
-        task: Identifies the task and its code.
+        task: Identifies the task and its code. It is None until a start names it, if another host's reports come first.
         run: The copy's main function, which gets its end of the connection.
+
+    Attributes:
+        is_forwarded: Whether it follows the reports of another host, whose own copy is compared with the preflight.
+        is_serving: Whether it has taken over the starts.
+        is_verified: Whether it is known to be safe with all the imports that it has been sent.
     """
 
     def __init__(self, task: object, run: Callable[[Pipe], None]) -> None:
         self.task = task
+        self.is_forwarded = task is None
         self.is_serving = False
-        self._files: dict[str, str] | None = None
+        self.is_verified = False
+        self._is_lost = False  # it has crashed, or has missed a timeout
         ours, theirs = socket.socketpair()
         with theirs:
             pid = os.fork()
@@ -52,33 +59,49 @@ class WarmServer:
                     run(Pipe(theirs))
                 finally:
                     os._exit(1)
-        ours.settimeout(LAG_S)
         self._socket = ours
         self.pipe = Pipe(ours)
         self._process = psutil.Process(pid)
 
     def follow(self, report: ImportReport) -> None:
-        """Pass on one of the preflight's reports."""
-        self._files = report.files
-        try:
-            self.pipe.send(msgspec.structs.replace(report, files=None))
-        except Closed:
-            self.pipe.close()
+        """Make the copy import a module."""
+        self.is_verified = False
+        with self._timeout():
+            if not self._is_lost:
+                self.pipe.send({"do": "import", "report": report})
 
-    def start_serving(self) -> str:
-        """Wait for the copy's imports. Return why it must not fork workers, or ""."""
-        if self._files is None:
-            return "the preflight did not finish"
-        try:
-            problem, files = next(messages_of(self.pipe))
-        except Closed:
+    def verify(self, relay: Callable[[Any], None], files: Mapping[str, str] | None = None) -> str:
+        """Wait for the copy's imports. Return why it must not fork workers, or "".
+
+        Args:
+            relay: Receives the copy's other messages.
+            files: The modules of the preflight, once it has ended.
+        """
+        replies: list[dict[str, Any]] = []
+        with self._timeout():
+            if not self._is_lost:
+                self.pipe.send({"do": "verify"})
+            while not (replies or self._is_lost):
+                for message in self.pipe.read():
+                    (replies.append if message["event"] == "verified" else relay)(message)
+        if self._is_lost:
             return "importing them a second time crashed or took too long"
-        for name, file in files.items():
-            if self._files.get(name) != file:
+        for name, file in replies[0]["files"].items():
+            if files is not None and files.get(name) != file:
                 return f"the task replaces the module {name}"
-        self._socket.settimeout(None)
-        self.is_serving = not problem
-        return str(problem)
+        problem = str(replies[0]["problem"])
+        self.is_verified = not problem and (files is not None or self.is_forwarded)
+        return problem
+
+    @contextlib.contextmanager
+    def _timeout(self) -> Iterator[None]:
+        self._socket.settimeout(FORWARDED_LAG_S if self.is_forwarded else LAG_S)
+        try:
+            yield
+        except Closed:
+            self._is_lost = True
+        finally:
+            self._socket.settimeout(None)
 
     def close(self) -> None:
         self.pipe.close()
@@ -88,36 +111,51 @@ class WarmServer:
             kill_trees([self._process.pid])
 
 
-def messages_of(pipe: Pipe) -> Iterator[Any]:
-    while True:
-        yield from pipe.read()
+class RepeatedImports:
+    """The imports of the copy, and what they have left behind."""
 
+    def __init__(self) -> None:
+        self._problem = ""
+        self._environ: dict[bytes, bytes] | None = None
+        self._has_stopped = False
+        self._modules: set[str] = set()
+        self._resources: set[str] = set()
 
-def repeat_imports(original: Pipe) -> None:
-    """Import the reported modules in the copy. Reply with any problem, and with the files of the new modules."""
-    with open(os.devnull, "w") as devnull:
-        os.dup2(devnull.fileno(), 2)  # the preflight shows the same warnings
-    modules = set(sys.modules)
-    resources = process_resources()
-    problem = ""
-    environ: dict[bytes, bytes] = {}
-    for message in messages_of(original):
-        report = msgspec.convert(message, ImportReport)
-        if not report.module:
-            break
-        environ = report.environ or environ
+    def repeat(self, report: ImportReport) -> None:
+        environ = self._environment_for(report)
+        if environ is None:
+            return
+        modules = set(sys.modules)
+        resources = process_resources()
         generators = generator_states(report.is_seeded)
         try:
             with borrowed_environment(environ), reseeding_in_forks(), importing():
                 importlib.import_module(report.module)
         except Exception as error:
-            problem = problem or f"importing {report.module} fails: {one_line(error)}"
+            self._problem = self._problem or f"importing {report.module} fails: {one_line(error)}"
         if generator_states(report.is_seeded) != generators:
-            problem = f"importing {report.module} uses a global random generator"
+            self._problem = f"importing {report.module} uses a global random generator"
+        self._modules |= sys.modules.keys() - modules
+        self._resources |= process_resources() - resources
 
-    for resource in sorted(process_resources() - resources):
-        problem = f"importing them leaves {resource}"
-    original.send([problem, module_files(sys.modules.keys() - modules)])
+    def _environment_for(self, report: ImportReport) -> dict[bytes, bytes] | None:
+        """Return this host's environment at that point of the task, or None once it is unknown."""
+        self._environ = report.environ or self._environ
+        if self._environ is not None:
+            return self._environ
+
+        # The report is from another host. A variable that exists here might be one that the task only defaults.
+        variables = report.variables
+        if variables is None or any(os.environb.get(name, value) != value for name, value in variables.items()):
+            self._has_stopped = True
+        return None if self._has_stopped else dict(os.environb) | (variables or {})
+
+    def outcome(self) -> dict[str, Any]:
+        """Return the reply for ``WarmServer.verify``."""
+        problem = self._problem
+        for resource in sorted(self._resources & process_resources()):
+            problem = f"importing them leaves {resource}"
+        return {"event": "verified", "problem": problem, "files": module_files(self._modules)}
 
 
 def process_resources() -> set[str]:

@@ -290,6 +290,8 @@ def plan_and_supervise(
         contextlib.ExitStack() as after_trackers,
         exported(config, folder, observer) as observers,
     ):
+        after_trackers.callback(session.dismiss)  # in case the run ends before its workers start
+
         # Find the state to start from: a checkpoint, the weights of --init-from, or nothing.
         if config.copy_folder:
             check_copy(config, folder, resumes)

@@ -24,6 +24,18 @@ class SavedModel(msgspec.Struct, frozen=True):
     is_parent: bool = False  # the checkpoint is that of --init-from, not the run's own
 
 
+class DataCost(msgspec.Struct, frozen=True, kw_only=True):
+    """What it has taken to load a task's data, and what its host has left."""
+
+    device: str  # of the workers
+    seconds: float
+    cpu_s: float
+    nbytes: int
+    needs_plan: bool  # it has used a GPU, or has read the length of the run
+    cores: float
+    free_bytes: int
+
+
 class ParamFact(msgspec.Struct, frozen=True):
     name: str
     shape: tuple[int, ...]

@@ -12,6 +12,7 @@ from weft.job.saving import Saving
 from weft.resilience.scoreboard import Scores
 from weft.utils.run_origin import ProbeResults, ProcessEnvironment
 
+WORK = "weft.runtime.main:work"  # the entry point of workers and servers
 SNAPSHOT = "snapshot"  # in place of the path of a checkpoint: the newest snapshot
 LOST_PARENT = "The weights of --init-from are not available. If optimizer() copies the model, it gets those of model()."
 
@@ -43,6 +44,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     gpu: int = 0  # the GPU that a preflight uses
     shares_gpus: bool = True  # False if an outer launcher may have given each process its own GPU
     is_checked: bool = False  # see Session.is_task_checked
+    stands_by: bool = False  # the worker loads its data, and then waits for its real job
     is_timed: bool = True  # False for the check of a host, on which no plan is based
     measures_rounding: bool = False  # see PreflightRequest
     takes_faults: bool = False  # see Session.takes_faults

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import re
 import secrets
 import time
@@ -18,7 +19,7 @@ from weft.comm.link import WORLD, Link, SoloLink
 from weft.config import COMMON_PART, Config
 from weft.data.shards import Index
 from weft.engine.context import Context, ElasticContext, Resume
-from weft.engine.facts import Facts
+from weft.engine.facts import DataCost, Facts
 from weft.engine.inspection.rng_state import seed_cpu
 from weft.engine.model.devices import joiner_device, worker_device
 from weft.engine.model.task_device import explaining_device_errors
@@ -45,6 +46,7 @@ from weft.resilience.task_faults import inject_task_faults
 from weft.runtime.checkpointing import Saver
 from weft.runtime.connections import Connections
 from weft.runtime.cuda_start import when_cuda_starts
+from weft.runtime.early_data import EarlyTask
 from weft.runtime.heartbeat import Heartbeat
 from weft.runtime.reporter import Reporter
 from weft.runtime.resuming import check_records_pattern, initial_weights, joiner_resume, load_checkpoint
@@ -64,6 +66,7 @@ def learn_facts(handle: ProcessHandle) -> None:
     job = msgspec.convert(handle.spec.payload, Job, strict=False)
     torch.set_num_threads(job.config.threads)
     begun = time.monotonic()
+    environ = dict(os.environ)
     use_gpu_of(job)
     with (
         handle.sharing_imports(),
@@ -72,12 +75,13 @@ def learn_facts(handle: ProcessHandle) -> None:
         sending_start(handle.send),
     ):
         mark_start("importing the task")
-        config, facts = inspect_task(job, on_built=lambda: handle.send({"built": True}))
+        config, facts = inspect_task(job, lambda cost: handle.send({"built": msgspec.to_builtins(cost)}))
     handle.send(
         {
             "facts": msgspec.to_builtins(facts),
             "config": msgspec.to_builtins(config),
             "seconds": time.monotonic() - begun,
+            "variables": [name for name, _ in os.environ.items() - environ.items()],
         }
     )
 
@@ -100,7 +104,7 @@ def with_gpu_memory(facts: Facts) -> Facts:
     return msgspec.structs.replace(facts, gpu_memory_left=torch.cuda.mem_get_info()[0] + torch.cuda.memory_reserved())
 
 
-def inspect_task(job: Job, on_built: Callable[[], None] = lambda: None) -> tuple[Config, Facts]:
+def inspect_task(job: Job, on_built: Callable[[DataCost], None] = lambda cost: None) -> tuple[Config, Facts]:
     """Return the config with the task's defaults filled in, and the results of the preflight."""
     task = task_of(job.config)
     config, why = apply_task_defaults(job.config, task)
@@ -229,11 +233,21 @@ def shapes_of(found: checkpoint.Checkpoint) -> dict[str, tuple[int, ...]]:
 def work(handle: ProcessHandle) -> None:
     """Run one worker or server: load any checkpoint, connect to the other processes, and train until the run ends."""
     job = msgspec.convert(handle.spec.payload, Job, strict=False)
+    reporter = None
+
+    # Start the heartbeat first, because loading the task may be slow.
+    if job.config.cluster != "inprocess" and job.joins is None:
+        Heartbeat(handle, job.config.deadline_s, lambda: reporter.step if reporter else 0).start()
+
     with phases_to(handle.send), contextlib.ExitStack() as cleanup:
         if handle.spec.member == 0:
             cleanup.enter_context(sending_start(handle.send))
-        mark_start("importing the task")
-        process = RoleProcess(handle, job)
+        early = None
+        if job.stands_by:
+            early = stand_by(handle, job)
+            job = msgspec.convert(handle.spec.payload, Job, strict=False)
+        process = RoleProcess(handle, job, early)
+        reporter = process.reporter
         process.load_state()
         cleanup.enter_context(warning_of_own_calls(process.task, process.facts.hooks, process.reporter))
         mark_start("connecting")
@@ -251,10 +265,24 @@ def work(handle: ProcessHandle) -> None:
             raise
 
 
+def stand_by(handle: ProcessHandle, job: Job) -> EarlyTask:
+    """Load the task and its data, and wait until the launcher starts the run."""
+    wait_for_start = handle.awaiting_start()
+    torch.set_num_threads(job.config.threads)
+    use_gpu_of(job)
+    task = task_of(job.config)
+    device = torch.device("cpu")
+    if job.config.device == "cuda":  # a context would take memory that the preflight may need
+        device = torch.device("cuda", job.gpu % torch.cuda.device_count())
+    early = EarlyTask.load(task, job.config, device)
+    wait_for_start()
+    return early
+
+
 class RoleProcess:
     """The setup of a worker or server process before it runs its role. The constructor loads the task."""
 
-    def __init__(self, handle: ProcessHandle, job: Job) -> None:
+    def __init__(self, handle: ProcessHandle, job: Job, early: EarlyTask | None = None) -> None:
         assert job.facts is not None
         config = job.config
         self.handle = handle
@@ -263,17 +291,15 @@ class RoleProcess:
         self.rank = handle.spec.member
         torch.set_num_threads(config.threads)
         self.pattern = pattern_of(config).resolver.resolved(job.facts, config)
-
-        # Start the heartbeat first, because loading the task may be slow.
         reporter = Reporter(handle, Usage(), config.workers, self.pattern.leader(config.workers))
         self.reporter = reporter
-        if config.cluster != "inprocess" and job.joins is None:
-            Heartbeat(handle, config.deadline_s, lambda: reporter.step).start()
 
         # Load the task, and choose the device.
+        mark_start("importing the task")
         if handle.spec.device == "cuda":
             when_cuda_starts(lambda: device_of(handle.spec, job))
-        self.task = task_of(config)
+        is_loaded = early is not None and early.suits(config, device_of(handle.spec, job))
+        self.task = early.task if early is not None and is_loaded else task_of(config)
         self.device = device_of(handle.spec, job)
         reporter.usage = Usage(self.device)
         self.unread: dict[int, Any] = {}

@@ -42,6 +42,8 @@ class ImportReport(msgspec.Struct, frozen=True):
     environ: dict[bytes, bytes] | None = None  # None if it is that of the previous report
     is_seeded: bool = False  # other code than imports has used the global generator of ``random``
     files: dict[str, str] | None = None  # the result of ``module_files``, in the last report
+    #: The environment variables that the task has set so far. It is None if another host cannot set the same ones.
+    variables: dict[bytes, bytes] | None = None
 
 
 @contextlib.contextmanager
@@ -70,6 +72,7 @@ class ImportReporter(importlib.abc.MetaPathFinder):
         self._is_paused = False
         self._environ: dict[bytes, bytes] = {}
         self._common_environ = dict(os.environb)  # which every worker has at this point of the task
+        self._variables: dict[bytes, bytes] | None = {}
         self._attributes = LibraryAttributes()
         self._unseeded = random.getstate()
 
@@ -96,7 +99,9 @@ class ImportReporter(importlib.abc.MetaPathFinder):
             return
         environ = dict(os.environb)
         is_seeded = random.getstate() != self._unseeded
-        self._report(ImportReport(module.__name__, None if environ == self._environ else environ, is_seeded))
+        self._add_variables(environ)
+        changed = None if environ == self._environ else environ
+        self._report(ImportReport(module.__name__, changed, is_seeded, variables=self._variables))
         self._environ = environ
         self.has_reported = True
         with self._paused():
@@ -105,6 +110,14 @@ class ImportReporter(importlib.abc.MetaPathFinder):
         self._common_environ = dict(os.environb)
         if not is_seeded:
             self._unseeded = random.getstate()
+
+    def _add_variables(self, environ: dict[bytes, bytes]) -> None:
+        added = dict(environ.items() - self._common_environ.items())
+        has_local_folder = any(INSTALLED.search(os.fsdecode(value)) for value in added.values())
+        if self._variables is None or has_local_folder or self._common_environ.keys() - environ.keys():
+            self._variables = None
+        else:
+            self._variables = self._variables | added
 
     def _can_share(self, module: ModuleType) -> bool:
         if initializes_cuda(module.__name__) or self._attributes.find_replaced():

@@ -96,6 +96,7 @@ class AgentSession(Session):
         self.hash_seed = hash_seed_for(os.environ)
         self.cleanup = contextlib.ExitStack()
         self.cleanup.callback(self.inbox.close)
+        self.on_check_message: Callable[[Node, dict[str, Any]], None] = lambda node, message: None
         self._preload = preload
         self._env = env
         self._agent: Agent | None = None
@@ -300,6 +301,23 @@ class AgentSession(Session):
         job["gpu"] = next(self._gpus_of(node))
         self._start_on(node, "start", [MemberSpec(CHECK, "preflight", "weft.runtime.main:learn_facts", job)], [])
 
+    def forward_import(self, node: Node, message: dict[str, Any]) -> None:
+        """Let an agent import what the preflight has reported."""
+        self._send(node, {"do": "follow", "report": message["import"], "is_first": message["is_first"]})
+
+    def drop_forwarded_imports(self, node: Node) -> None:
+        self._send(node, {"do": "drop forwarded imports"})
+
+    def stand_by(self, members: Sequence[MemberSpec]) -> None:
+        """Start workers without links. The next start with the same entry point and IDs on their host takes them."""
+        for node, own in itertools.groupby(members, key=lambda spec: self.node_of(spec.member)):
+            if node in self.nodes:
+                self._send(node, self._command_for(node, "stand by", list(own), []))
+
+    def dismiss(self) -> None:
+        for node in self.nodes:
+            self._send(node, {"do": "dismiss"})
+
     def kill_check(self, node: Node) -> None:
         self._send(node, {"do": "signal", "signal": signal.SIGKILL, "member": CHECK})
 
@@ -359,6 +377,11 @@ class AgentSession(Session):
         node.running.update(spec.member for spec in members)
         if node not in self.nodes:
             return self._lose(node, "the connection was closed")
+        self._send(node, self._command_for(node, action, members, links))
+
+    def _command_for(
+        self, node: Node, action: str, members: Sequence[MemberSpec], links: list[dict[str, Any]]
+    ) -> dict[str, Any]:
         command: dict[str, Any] = {"do": action, "members": [], "links": links, "sources": self.sources}
 
         # A payload describes every tensor, so an agent gets it once for all processes that share it.
@@ -376,7 +399,7 @@ class AgentSession(Session):
         if node.channel is not None and first.member < 0 and first.payload.get("run_dir"):
             with contextlib.suppress(FileNotFoundError):
                 command["indexes"] = Path(first.payload["run_dir"], DATA).read_bytes()
-        self._send(node, command)
+        return command
 
     def _encode(self, payload: dict[str, Any]) -> msgspec.Raw:
         """Encode a payload for remote agents, once for all that share it."""
@@ -483,8 +506,9 @@ class AgentSession(Session):
             case Message(_, {"start_phase": phase}):
                 if node is self.node_of(self.hosts[-1][0]):  # one host stands for all
                     record_phase(f"check of {node.name}", phase)
-            case Message():
+            case Message(_, data):
                 node.check_events.append(event)
+                self.on_check_message(node, data)
             case Exited():
                 record_phase(f"check of {node.name}", "")
                 node.check_events.append(event)

@@ -1,4 +1,8 @@
-"""Runs the other hosts' checks during the preflight, when those hosts would be idle. ``HostCheck`` judges them."""
+"""Gives the hosts work during the preflight, when they would be idle.
+
+The other hosts import the preflight's libraries at once. They run their checks when the first host has built the task,
+and ``HostCheck`` judges those. On each host, the workers then load their data.
+"""
 
 from __future__ import annotations
 
@@ -8,53 +12,119 @@ from typing import Any
 import msgspec
 
 from weft.clusters.agents.session import CHECK, AgentSession, Node
-from weft.clusters.base import Session, StopRequested
+from weft.clusters.base import MemberSpec, Message, Session, StopRequested
 from weft.clusters.process_monitor import POLL_S
 from weft.config import Config
+from weft.engine.facts import DataCost
 from weft.errors import Interrupted, WeftError
-from weft.job.spec import Job
+from weft.job.spec import WORK, Job
+from weft.patterns import registry
 from weft.utils.start_timeline import mark_start
 from weft.utils.status import report_status
 
 CHECK_WAITS = 60  # a check may take this many times --deadline, beyond the time of the first host's preflight
+SHORT_S = 0.5  # of CPU time, which is over before the preflight times anything
+BUSY_SHARE = 0.25  # a call of ``data`` that computes less than this is mostly waiting
+PROCESS_BYTES = 100 << 20  # that a waiting worker takes besides its data
+MEMORY_SHARE = 0.25  # of the free memory. The checks need the rest.
+
+
+def can_load_early(cost: DataCost, workers: int, threads: int) -> bool:
+    """Return True if a host's ``workers`` can call ``data`` now, without disturbing the checks or their timings."""
+    is_quiet = cost.cpu_s <= max(SHORT_S, BUSY_SHARE * cost.seconds)
+    has_cores = cost.cores >= workers + (threads if cost.device == "cpu" else 1)
+    fits = workers * (cost.nbytes + PROCESS_BYTES) <= MEMORY_SHARE * cost.free_bytes
+    return fits and (is_quiet or has_cores) and not cost.needs_plan
 
 
 class EarlyChecks:
     """A context for one preflight. Afterward, each other host's ``check_events`` has a complete check or nothing."""
 
     def __init__(self, session: Session, config: Config, is_wanted: bool) -> None:
-        self.job = Job(config=config, run_dir="", is_checked=True, is_timed=False)
+        self.config = config
         self.nodes: list[Node] = []
-        self._has_started = False
+        self._device = ""  # of the workers, once the preflight has built the task
+        self._are_imports_safe = False
+        self._has_forwarded = False
+        self._variables: set[str] = set()  # that the preflight has set
         if is_wanted and isinstance(session, AgentSession) and not session.is_task_checked:
             self.session = session
             self.nodes = [session.node_of(workers[0]) for workers in session.hosts[1:]]
+            self._importers = set(map(session.node_of, range(config.workers))) - {session.node_of(0)}
 
     def __enter__(self) -> EarlyChecks:
         for node in self.nodes:
             node.check_events = []
+        if self.nodes:
+            self.session.on_check_message = self._load_data
         return self
 
     def on_message(self, message: dict[str, Any]) -> None:
-        """Start the checks once the preflight has built the task, so that its downloads and caches are complete."""
-        if "built" in message and not self._has_started:
-            self._has_started = True
+        """Handle a message of the preflight."""
+        if not self.nodes:
+            return
+        self._are_imports_safe |= "imports_are_safe" in message
+        self._variables.update(message.get("variables", ()))
+        if "import" in message:
+            self._has_forwarded = True
+            for node in self._importers:
+                self.session.forward_import(node, message)
+
+        # The user's code runs on the other hosts only once its downloads and caches are complete.
+        if "built" in message and not self._device:
+            self._device = message["built"]["device"]
+            job = Job(config=self.config, run_dir="", is_checked=True, is_timed=False)
             for node in self.nodes:
-                self.session.start_check(node, msgspec.to_builtins(self.job))
+                self.session.start_check(node, msgspec.to_builtins(job))
+            self._load_data(self.session.node_of(0), message)
+
+    def _load_data(self, node: Node, message: dict[str, Any]) -> None:
+        """Start a host's workers once its own check has built the task, and so has filled the host's caches."""
+        if "built" not in message:
+            return
+        session = self.session
+        config = msgspec.structs.replace(self.config, device=self._device)
+        pattern = registry.build(config.pattern, config.pattern_options)
+        ranks = next((ranks for ranks in session.hosts if session.node_of(ranks[0]) is node), ())
+        cost = msgspec.convert(message["built"], DataCost)
+        if pattern.capabilities.is_elastic or not can_load_early(cost, len(ranks), config.threads):
+            return  # elastic workers connect with a timeout, so they must start together
+        role = pattern.roles(config.workers)[0]
+        members = []
+        for rank in ranks:
+            job = Job(config=config, run_dir="", gpu=session.gpus[rank], stands_by=True)
+            members.append(MemberSpec(rank, role.name, WORK, msgspec.to_builtins(job), imports=role.modules))
+        session.stand_by(members)
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        # Also wait after a failed preflight. Another one may follow, and a host may be writing its own caches.
-        has_failed = isinstance(error, WeftError) and error.failure is not None
-        if self._running() and (error is None or has_failed):
-            report_status("Waiting for the checks of the other hosts")
-            self._wait()
-            mark_start("planning")
+        if not self.nodes:
+            return
+        try:
+            # Also wait after a failed preflight. Another one may follow, and a host may be writing its own caches.
+            has_failed = isinstance(error, WeftError) and error.failure is not None
+            if self._running() and (error is None or has_failed):
+                report_status("Waiting for the checks of the other hosts")
+                self._wait()
+                mark_start("planning")
+        finally:
+            self.session.on_check_message = lambda node, message: None
+        if error is not None:  # another preflight may need the memory
+            self.session.dismiss()
+        if self._has_forwarded and not (self._are_imports_safe and all(map(self._has_same_variables, self.nodes))):
+            for node in self._importers:
+                self.session.drop_forwarded_imports(node)
+                node.check_events = []
+
+    def _has_same_variables(self, node: Node) -> bool:
+        """Return False if the task sets other variables on that host, which its libraries should have seen."""
+        messages = (event.data for event in node.check_events if isinstance(event, Message))
+        return all(self._variables.issuperset(message.get("variables", ())) for message in messages)
 
     def _running(self) -> list[Node]:
         return [node for node in self.nodes if CHECK in node.running]
 
     def _wait(self) -> None:
-        until = time.monotonic() + self.session.setup_s + CHECK_WAITS * self.job.config.deadline_s
+        until = time.monotonic() + self.session.setup_s + CHECK_WAITS * self.config.deadline_s
         while running := self._running():
             if time.monotonic() > until:
                 for node in running:

@@ -42,7 +42,7 @@ from weft.driver.supervision.watchdog import Watchdog
 from weft.engine.pattern import enumerate_processes
 from weft.errors import Interrupted, MemberFailed
 from weft.events import Event
-from weft.job.spec import Job
+from weft.job.spec import WORK, Job
 from weft.report.run_log import RunLog
 from weft.resilience.failure_policy import Failure, RestartBudget
 from weft.storage.known_peers import known_peers, remember_peers
@@ -50,7 +50,7 @@ from weft.storage.run_folder import RunFolder
 from weft.utils.manual_pages import with_page
 from weft.utils.run_origin import Origin
 from weft.utils.shell_commands import weft_command
-from weft.utils.start_timeline import finish_timeline, mark_start
+from weft.utils.start_timeline import finish_timeline, mark_start, record_phase
 from weft.verification import Check, Verifier
 
 logger = logging.getLogger(__name__)
@@ -135,7 +135,7 @@ class Attempt:
             MemberSpec(
                 member=member,
                 role=role.name,
-                entry="weft.runtime.main:work",
+                entry=WORK,
                 payload=payload,
                 imports=role.modules,
                 uses_gpu=role.uses_gpu,
@@ -180,6 +180,7 @@ class Attempt:
         if self.is_watched and not self.watchdog.is_elastic:
             links = [replace(link, deadline_s=NO_TIMEOUT_S, nccl_s=self.watchdog.nccl_s) for link in links]
         mark_start("")
+        record_phase("worker 0", "starting")
         failure = self.monitor.run(links)
         if run.interrupts.count > 1 or (self.monitor.timed_out and failure is None):
             raise Interrupted(

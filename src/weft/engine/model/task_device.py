@@ -28,8 +28,9 @@ MISMATCH = re.compile(
 
 def assign_device(task: Task, device: torch.device) -> None:
     """Set the value of ``task.device``. Call this before ``task.data``."""
-    indexed = torch.empty(0, device=device).device  # "cuda" would not compare equal to a tensor's "cuda:0"
-    object.__setattr__(task, DEVICE_ATTR, indexed)  # the task may be a frozen dataclass
+    if ":" not in str(device):  # "cuda" would not compare equal to a tensor's "cuda:0"
+        device = torch.empty(0, device=device).device
+    object.__setattr__(task, DEVICE_ATTR, device)  # the task may be a frozen dataclass
 
 
 def build_model(task: Task, device: torch.device, casting: Casting) -> nn.Module:

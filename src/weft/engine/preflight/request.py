@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from weft.config import Config
 from weft.data.shards import Index
-from weft.engine.facts import SavedModel
+from weft.engine.facts import DataCost, SavedModel
 from weft.engine.pattern import Pattern
 from weft.task import Task
 from weft.utils.run_origin import ProbeResults
@@ -69,4 +69,4 @@ class PreflightRequest(RequestedRun):
     measures_rounding: bool = False
     resume_step: int = 0
     recorded: ProbeResults | None = None
-    on_built: Callable[[], None] = lambda: None
+    on_built: Callable[[DataCost], None] = lambda cost: None

@@ -85,7 +85,7 @@ def collect_facts(request: PreflightRequest, workspace: Workspace) -> Facts:
     optimizer = prepare_optimizer(request, data, model)
     setup = Setup(data, model, optimizer)
     if not data.data.indexes:
-        request.on_built()
+        request.on_built(data.cost)
 
     # Try each part of training once.
     group_queries = set[str]()

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import time
 from contextlib import ExitStack
 from typing import Any, NamedTuple
 
+import psutil
 import torch
 from torch import nn
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import IterableDataset
 
 from weft.config import Config
-from weft.engine.facts import Casting, DatasetFact, GlobalBatchFacts, ShardingFacts
+from weft.engine.facts import Casting, DataCost, DatasetFact, GlobalBatchFacts, ShardingFacts
 from weft.engine.feed.loading.epochs import has_set_epoch, parts_of
 from weft.engine.feed.validation_sets import index_key
 from weft.engine.inspection.fingerprints import initial_fingerprints, layers_digest
@@ -46,10 +48,10 @@ from weft.engine.preflight.trial_step import describe_moved_parameter
 from weft.engine.task_setup import adapt_model, begin_setup, seed_model
 from weft.errors import Incompatible
 from weft.machine.out_of_memory import begin_phase
-from weft.machine.resource_limits import MemoryLimits, memory_left, memory_limits
+from weft.machine.resource_limits import MemoryLimits, memory_left, memory_limits, usable_cores
 from weft.task import Parameters, PerEpoch
 from weft.task_support.members import recording_sampler_calls, watching_after_update
-from weft.task_support.progress import set_progress
+from weft.task_support.progress import LENGTH_FIELDS, read_fields, set_progress
 from weft.utils.manual_pages import with_page
 from weft.utils.run_origin import Sample
 from weft.utils.run_record import RunRecord, plain_value
@@ -81,6 +83,7 @@ class DataSetup(NamedTuple):
     length: RunLength
     timeline: Timeline
     limits: MemoryLimits  # with the data, but without the model
+    cost: DataCost
 
 
 class ModelSetup(NamedTuple):
@@ -145,8 +148,20 @@ def prepare_data(request: PreflightRequest, workspace: Workspace) -> DataSetup:
     report_status("Loading the data")
     begin_phase("data")
     is_spread = bool(config.hosts) or request.per_host < config.workers
+    before = usage_now()
     with recording_sampler_calls(task) as sampled:
         data = load_data(task, pattern, config, request.known_indexes, is_spread)
+    seconds, cpu_s, nbytes = (now - then for now, then in zip(usage_now(), before, strict=True))
+    has_used_gpu = torch.cuda.is_initialized() and torch.cuda.max_memory_allocated() > 0
+    cost = DataCost(
+        device=workspace.worker_device.type,
+        seconds=seconds,
+        cpu_s=cpu_s,
+        nbytes=int(nbytes),
+        needs_plan=has_used_gpu or bool(LENGTH_FIELDS & read_fields(task)),
+        cores=usable_cores(),
+        free_bytes=memory_left(),
+    )
     data.notes.extend(unused_method_notes(task, pattern, has_validation=data.test is not None))
     samples = [] if data.indexes else samples_of(data.train, data.first)  # shards are checked by their index
     validation_facts = {} if request.is_private else describe_validation_sets(data)
@@ -174,7 +189,12 @@ def prepare_data(request: PreflightRequest, workspace: Workspace) -> DataSetup:
         length=length,
         timeline=Timeline(updates, 1 if workload.is_federated else steps_per_epoch),
         limits=memory_limits(),
+        cost=cost,
     )
+
+
+def usage_now() -> tuple[float, float, float]:
+    return time.monotonic(), time.process_time(), psutil.Process().memory_info().rss
 
 
 def describe_validation_sets(data: Data) -> dict[str, DatasetFact]:
