@@ -141,3 +141,23 @@ def test_all_hosts_import_at_once_what_is_safe(hosts, case):
     assert json.loads(b.path("seen").read_text()) == [is_shared, True, scale]
     assert "host_losses" in checks_of(run)
     assert_clean(a, b)
+
+
+#: Makes every process believe that it waits for a core during this share of its time.
+MEASURING = """
+import time, weft.machine.linux
+weft.machine.linux.run_queue_time_s = lambda: {delay} * time.perf_counter()
+"""
+
+
+@pytest.mark.parametrize(("delay", "measurers"), [(0, ["link workers"]), (1, ["link workers", "launcher"])])
+def test_the_link_is_measured_during_the_checks_unless_that_lacks_cores(hosts, delay, measurers):
+    a = hosts[0]
+    (a.base / "sitecustomize.py").write_text(MEASURING.format(delay=delay))
+    path = os.pathsep.join([str(a.base), *filter(None, [os.environ.get("PYTHONPATH")])])
+    run = Run(a, "--hosts a,b --steps 3 --pattern pipeline --env PYTHONPATH", env={"PYTHONPATH": path})
+    run.finish()
+    timeline = json.loads((run.folder / "result.json").read_text())["start_timeline"]
+    assert [each["process"] for each in timeline if each["phase"] == "measuring the link"] == measurers
+    assert run.events("measured")[0]["bytes_per_s"] > 0
+    assert_equals_one_host(run.folder, "-w 1 --steps 3")

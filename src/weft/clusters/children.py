@@ -67,6 +67,12 @@ class Standby:
         for child in [each for each in self.children.values() if each.pid == pid]:
             self._end(child)
 
+    def pause(self, is_paused: bool) -> None:
+        """Stop or continue the workers, whose loading would disturb a measurement of the link or of schedules."""
+        for pid in self.pids:
+            with contextlib.suppress(OSError):
+                os.killpg(pid, signal.SIGSTOP if is_paused else signal.SIGCONT)
+
     def dismiss(self) -> None:
         for child in list(self.children.values()):
             self._end(child)

@@ -45,7 +45,7 @@ class CopySwitch:
 
     def takes(self, command: dict[str, Any]) -> bool:
         """Send ``command`` to the warm copy if that is in charge. Return True if there is nothing else to do."""
-        action = command["do"]
+        action: str = command["do"]
         is_start = action in ("start", "stand by")
         if is_start and "config" in command["members"][0]["payload"]:
             self.task = (command["members"][0]["payload"]["config"].get("task"), dict(PINNED))
@@ -64,9 +64,10 @@ class CopySwitch:
 
         if is_start:
             first = command["members"][0]
-            problem = self._why_unsafe(copy, is_early=action == "stand by")
-            if problem and action == "stand by":  # the copy may be running a check, so only the next start rejects it
-                return True
+            is_early = command.get("is_early", False)
+            problem = self._why_unsafe(copy, is_early)
+            if problem and is_early:  # the copy may be running a check, so only a later start rejects it
+                return action == "stand by"
             if problem:
                 self._reject(problem, first["member"])
                 return False

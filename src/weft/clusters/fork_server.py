@@ -224,6 +224,7 @@ class ForkServer:
         is_awaited = self.standby.can_become(members) and not any(link.is_local for link in links)
         if self.standby.is_awaited_by(members[0].entry) and not is_awaited:
             self.standby.dismiss()
+        self.standby.pause(bool(links) and not is_awaited)
 
         # Create what the children inherit.
         self.close_transports()
@@ -412,6 +413,8 @@ class ForkServer:
         # Kill what the child has started. A process that has left its group may be any child's, so it goes last.
         with contextlib.suppress(OSError):
             os.killpg(child.pid, signal.SIGKILL)
+        if all(each.member < 0 for each in self.children.values()):
+            self.standby.pause(False)
         if not self.children:
             kill_descendants(spared=self.standby.pids)
         for capture in child.captures:

@@ -35,6 +35,7 @@ from weft.job.measurements import (
     with_settled,
 )
 from weft.job.task_loading import load_task
+from weft.machine.linux import run_queue_time_s
 from weft.machine.resource_limits import memory_left
 from weft.patterns import registry
 from weft.runtime.cuda_start import when_cuda_starts
@@ -61,6 +62,8 @@ def measure(handle: ProcessHandle) -> None:
             if rank == 0:
                 handle.send({"doing": what})
 
+        begun_s = time.perf_counter()
+        queued_s = run_queue_time_s()
         for pair in request.pairs:
             say(f"worker {pair[0]} and worker {pair[1]}")
             if rank in pair:
@@ -74,6 +77,7 @@ def measure(handle: ProcessHandle) -> None:
         cpu_s = time.process_time()
         measurement = link_benchmark.measure(world, effort, device)
         cores = (time.process_time() - cpu_s) / (time.perf_counter() - wall_s)
+        handle.send({"delay": (run_queue_time_s() - queued_s) / (time.perf_counter() - begun_s)})
         hidden = hidden_share(cores, config.threads) if device.type == "cpu" else 1.0
         # The size of the buckets depends on the link's speed.
         measured = Measurements(

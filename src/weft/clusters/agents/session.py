@@ -97,6 +97,7 @@ class AgentSession(Session):
         self.cleanup = contextlib.ExitStack()
         self.cleanup.callback(self.inbox.close)
         self.on_check_message: Callable[[Node, dict[str, Any]], None] = lambda node, message: None
+        self._on_early_event: Callable[[SessionEvent], None] | None = None
         self._preload = preload
         self._env = env
         self._agent: Agent | None = None
@@ -345,7 +346,14 @@ class AgentSession(Session):
 
     # Commands and events
 
-    def start(self, members: Sequence[MemberSpec], links: Sequence[LinkSpec]) -> None:
+    def start(
+        self,
+        members: Sequence[MemberSpec],
+        links: Sequence[LinkSpec],
+        on_event: Callable[[SessionEvent], None] | None = None,
+    ) -> None:
+        """Start the processes. With ``on_event``, they run next to a preflight, and ``poll`` passes it their events."""
+        self._on_early_event = on_event
         self._reset()
         prefix = next(self._starts)
         links = [
@@ -383,6 +391,7 @@ class AgentSession(Session):
         self, node: Node, action: str, members: Sequence[MemberSpec], links: list[dict[str, Any]]
     ) -> dict[str, Any]:
         command: dict[str, Any] = {"do": action, "members": [], "links": links, "sources": self.sources}
+        command["is_early"] = action == "stand by" or (bool(links) and self._on_early_event is not None)
 
         # A payload describes every tensor, so an agent gets it once for all processes that share it.
         is_attended = node.channel is None and (self.shares_stdin or not self.runs_trials)
@@ -499,7 +508,14 @@ class AgentSession(Session):
                 events.append(self._translate(node, message))
         events = [*events, *self._lost]
         self._lost = []
-        return events
+        return [event for event in events if not self._is_early(event)]
+
+    def _is_early(self, event: SessionEvent) -> bool:
+        """Pass on an event of the processes that run next to a preflight, and return True if it is one."""
+        if self._on_early_event is None or getattr(event, "member", -1) < 0:
+            return False
+        self._on_early_event(event)
+        return True
 
     def _on_check(self, node: Node, event: SessionEvent) -> None:
         match event:

@@ -35,6 +35,7 @@ from weft.utils.start_timeline import mark_start
 from weft.utils.status import report_status
 
 ALL_PAIRS = 8  # with more workers than this, or in shared memory, only ring neighbors are measured
+MEASURE = "weft.runtime.benchmark:measure"
 WHY_KEPT = "chosen when the run started, and kept together with its state"
 
 
@@ -44,6 +45,13 @@ class MeasureResults:
 
     links: list[LinkRow]  # the last row is for all workers communicating at once
     ways: list[ExchangeOption]
+    keys: set[tuple[object, ...]] = dataclasses.field(default_factory=set)  # see ``keys_of``
+
+    def add(self, message: dict[str, Any]) -> None:
+        if "link" in message:
+            self.links.append(msgspec.convert(message["link"], LinkRow))
+        if "ways" in message:
+            self.ways += msgspec.convert(message["ways"], list[ExchangeOption])
 
     def among(self, pairs: Sequence[tuple[int, ...]]) -> LinkSpeed:
         """Return the highest latency and the lowest bandwidth measured for the given pairs of ranks.
@@ -63,53 +71,45 @@ def pairs_of(world: int, transport: str) -> list[tuple[int, int]]:
     return sorted([(k, k + 1) for k in range(world - 1)] + [(0, world - 1)])
 
 
-def measure(
-    request: MeasureRequest,
-    link: LinkSpec,
-    session: Session,
-    observer: Observer,
-    progress: Callable[[str], None],
-    pair_transport: str = "",
-) -> MeasureResults:
-    """Run the measurements in temporary workers, and return the results.
+def keys_of(links: Sequence[LinkSpec]) -> set[tuple[object, ...]]:
+    """Return what identifies the measurement of each link."""
+    return {(link.transport, link.device, link.member_ids) for link in links}
 
-    Args:
-        request: What to measure.
-        link: The link that connects all workers.
-        progress: A callback for progress messages.
-        pair_transport: The transport for measuring individual pairs of ranks. Defaults to that of ``link``.
-    """
-    results = MeasureResults([], [])
 
-    def on_message(message: dict[str, Any]) -> None:
-        if "doing" in message:
-            progress(message["doing"])
-        if "link" in message:
-            results.links.append(msgspec.convert(message["link"], LinkRow))
-        if "ways" in message:
-            results.ways += msgspec.convert(message["ways"], list[ExchangeOption])
-
+def links_to_time(link: LinkSpec, pairs: Sequence[tuple[int, int]], pair_transport: str) -> list[LinkSpec]:
+    """Return the links of a measurement: one like ``link``, which connects all workers, and one for each pair."""
     world_link = dataclasses.replace(link, nbytes=HEAP_BYTES, port=0)
-    pairs = [
+    pair_links = [
         dataclasses.replace(
             world_link,
-            transport=pair_transport or link.transport,
+            transport=pair_transport,
             world=2,
             group=pair_name(pair),
             members=pair,
             hosts=hosts_of(pair, link.hosts),
         )
-        for pair in request.pairs
+        for pair in pairs
     ]
+    return [world_link, *pair_links]
+
+
+def measure(
+    request: MeasureRequest,
+    links: Sequence[LinkSpec],
+    session: Session,
+    observer: Observer,
+    progress: Callable[[str], None] = lambda text: None,
+) -> MeasureResults:
+    """Run the measurements on the result of ``links_to_time`` in temporary workers."""
+    results = MeasureResults([], [], keys_of(links))
+
+    def on_message(message: dict[str, Any]) -> None:
+        if "doing" in message:
+            progress(message["doing"])
+        results.add(message)
+
     report_status("Measuring the link")
-    call_all(
-        session,
-        observer,
-        "weft.runtime.benchmark:measure",
-        msgspec.to_builtins(request),
-        [world_link, *pairs],
-        on_message,
-    )
+    call_all(session, observer, MEASURE, msgspec.to_builtins(request), links, on_message)
     mark_start("planning")
     return results
 
@@ -139,12 +139,16 @@ def resolve(
     link: LinkSpec,
     session: Session,
     observer: Observer,
+    early: MeasureResults | None = None,
 ) -> Resolved:
     """Resolve the "auto" settings that need measurements, reusing saved measurements where they still apply.
 
     A resumed run keeps its compression codec, because the saved error feedback and momentum are specific to that codec.
     It also keeps its pipeline schedule and split points unless the layout has changed, because they determine the order
     of summation.
+
+    Args:
+        early: What was measured during the preflight, if anything.
     """
     fresh = Measurements(world=link.world, transport=link.transport)
     saved = config.measured or fresh
@@ -163,12 +167,12 @@ def resolve(
         return _apply_measured(config, facts, link, saved, "as recorded")
 
     # Skip the measurement if nothing depends on it.
-    benchmark = _Benchmark(config, facts, pattern, link, saved, neighbours)
+    benchmark = Benchmark(config, facts, pattern, link, saved, neighbours)
     if not benchmark.is_needed():
         return _apply_measured(config, facts, link, benchmark.skip())
 
     # Measure, and record everything for a later resume.
-    measured, codec_timings = benchmark.run(session, observer)
+    measured, codec_timings = benchmark.run(session, observer, early)
     how = ""
     if config.measured:
         how = f"measured again for {link.world} workers over {link.transport}"
@@ -179,7 +183,7 @@ def resolve(
 
 
 @dataclass(frozen=True)
-class _Benchmark:
+class Benchmark:
     """The measurement of a run's links and codecs, and the choice of codec that follows from it."""
 
     config: Config
@@ -226,28 +230,35 @@ class _Benchmark:
             why = "compression does not help on one host"
         return Measurements(world=link.world, transport=link.transport, compress=self.kept_codec or NONE, why=why)
 
-    def run(self, session: Session, observer: Observer) -> tuple[Measurements, list[ExchangeOption]]:
+    @property
+    def leader_pairs(self) -> list[tuple[int, int]]:
+        leaders = [ranks[0] for ranks in self.link.hosts] if self.link.transport == HIERARCHICAL else []
+        return list(itertools.pairwise(leaders))
+
+    def plan(self, session: Session, candidates: Sequence[str] = ()) -> tuple[MeasureRequest, list[LinkSpec]]:
+        """Select the links between hosts and between pipeline stages. ``candidates`` are the codecs to time."""
+        link = self.link
+        pair_transport = background_transport(link.transport, self.config.link)
+        pairs = set(self.leader_pairs)
+        if link.world > 2 or pair_transport != link.transport:
+            pairs.update(representative_pairs(self.neighbours, session.hosts).values())
+        if self.pattern.resolver.needs_speed and link.transport == "gloo":  # the background link has less latency
+            link = dataclasses.replace(link, transport=pair_transport)
+        return self._request(candidates, sorted(pairs)), links_to_time(link, sorted(pairs), pair_transport)
+
+    def run(
+        self, session: Session, observer: Observer, early: MeasureResults | None
+    ) -> tuple[Measurements, list[ExchangeOption]]:
         """Measure in temporary workers. Return the link speeds with the chosen codec, and the codecs' timings."""
         link = self.link
         candidates, exclusions = candidates_of(self.pattern, self.facts) if self.is_codec_auto else ([], [])
+        request, links = self.plan(session, candidates)
+        results = early
+        if results is None or request.codecs or not keys_of(links) <= results.keys:
+            results = measure(request, links, session, observer)
 
-        # Select the links between hosts and between pipeline stages.
-        leaders = [ranks[0] for ranks in link.hosts] if link.transport == HIERARCHICAL else []
-        leader_pairs = list(itertools.pairwise(leaders))
         proxies = representative_pairs(self.neighbours, session.hosts)
-        pair_transport = background_transport(link.transport, self.config.link)
-        pairs = set(leader_pairs)
-        if link.world > 2 or pair_transport != link.transport:
-            pairs.update(proxies.values())
-
-        # Measure them, and time the codecs.
-        request = self._request(candidates, sorted(pairs))
-        timed_link = link
-        if self.pattern.resolver.needs_speed and link.transport == "gloo":  # the background link has less latency
-            timed_link = dataclasses.replace(link, transport=pair_transport)
-        results = measure(request, timed_link, session, observer, lambda _: None, pair_transport)
-
-        speed = results.among(leader_pairs)
+        speed = results.among(self.leader_pairs)
         choice = self._choose_codec(results.ways, speed)
         measured = Measurements(
             world=link.world,
@@ -262,7 +273,7 @@ class _Benchmark:
         )
         return measured, results.ways
 
-    def _request(self, candidates: list[str], pairs: list[tuple[int, int]]) -> MeasureRequest:
+    def _request(self, candidates: Sequence[str], pairs: list[tuple[int, int]]) -> MeasureRequest:
         return MeasureRequest(
             config=with_compress(self.config, self.kept_codec or NONE) if self.is_codec_auto else self.config,
             facts=self.facts,
@@ -406,7 +417,7 @@ def survey(config: Config, session: Session, observer: Observer, progress: Calla
         hosts=[len(ranks) for ranks in hosts],
         thorough=True,
     )
-    results = measure(request, link, session, observer, progress)
+    results = measure(request, links_to_time(link, request.pairs, transport), session, observer, progress)
 
     # Recommend one of the codecs that "auto" may choose.
     nbytes = sum(facts.gradient_bytes.values())

@@ -11,7 +11,7 @@ import msgspec
 from weft.clusters.base import Session
 from weft.config import CHECKED_STEPS, Config
 from weft.driver.newest_checkpoint import NewestCheckpoint, check_pattern_switch
-from weft.driver.planning.auto_choices import Resolved, resolve
+from weft.driver.planning.auto_choices import MeasureResults, Resolved, resolve
 from weft.driver.planning.evaluations import with_evaluations
 from weft.driver.planning.memory import Shortage, host_memory_of, shortage_of
 from weft.driver.planning.schedule_trial import decide, pays
@@ -46,6 +46,7 @@ def choose(
     observer: Observer,
     checkpoint: NewestCheckpoint | None,
     only_plan: bool,
+    early: MeasureResults | None = None,
 ) -> Choices:
     """Resolve all "auto" settings, benchmarking links and pipeline schedules where needed.
 
@@ -54,6 +55,7 @@ def choose(
     Args:
         checkpoint: The checkpoint to resume from, if any.
         only_plan: Whether no training follows. Schedules are then timed only with ``trial=always``.
+        early: The link speeds that were measured during the preflight, if any.
     """
     validation.check(config)
     pattern = registry.build(config.pattern, config.pattern_options)
@@ -62,7 +64,7 @@ def choose(
 
     # Choose the transport, and then the settings that depend on its speed or on the task.
     transport = choose_transport(config, facts, pattern, session)
-    resolved = resolve(config, facts, pattern, transport.links(pattern, facts)[0], session, observer)
+    resolved = resolve(config, facts, pattern, transport.links(pattern, facts)[0], session, observer, early)
     done = checkpoint.step if checkpoint else 0
     resolved, total = adapt_to_task(resolved, done)
     config, notes = with_evaluations(resolved.config, resolved.facts, resolved.pattern, total)

@@ -1,7 +1,8 @@
 """Gives the hosts work during the preflight, when they would be idle.
 
 The other hosts import the preflight's libraries at once. They run their checks when the first host has built the task,
-and ``HostCheck`` judges those. On each host, the workers then load their data.
+and ``HostCheck`` judges those. On each host, the workers then load their data. Once all hosts have built the task,
+the link is measured.
 """
 
 from __future__ import annotations
@@ -15,7 +16,10 @@ from weft.clusters.agents.session import CHECK, AgentSession, Node
 from weft.clusters.base import MemberSpec, Message, Session, StopRequested
 from weft.clusters.process_monitor import POLL_S
 from weft.config import Config
+from weft.driver.planning.auto_choices import MeasureResults
+from weft.driver.planning.early_link import EarlyLink
 from weft.engine.facts import DataCost
+from weft.engine.pattern import Pattern
 from weft.errors import Interrupted, WeftError
 from weft.job.spec import WORK, Job
 from weft.patterns import registry
@@ -44,6 +48,8 @@ class EarlyChecks:
         self.config = config
         self.nodes: list[Node] = []
         self._device = ""  # of the workers, once the preflight has built the task
+        self._built: set[Node] = set()
+        self._link: EarlyLink | None = None
         self._are_imports_safe = False
         self._has_forwarded = False
         self._variables: set[str] = set()  # that the preflight has set
@@ -52,11 +58,15 @@ class EarlyChecks:
             self.nodes = [session.node_of(workers[0]) for workers in session.hosts[1:]]
             self._importers = set(map(session.node_of, range(config.workers))) - {session.node_of(0)}
 
+    @property
+    def speeds(self) -> MeasureResults | None:
+        return None if self._link is None else self._link.results
+
     def __enter__(self) -> EarlyChecks:
         for node in self.nodes:
             node.check_events = []
         if self.nodes:
-            self.session.on_check_message = self._load_data
+            self.session.on_check_message = self._on_host_message
         return self
 
     def on_message(self, message: dict[str, Any]) -> None:
@@ -76,17 +86,29 @@ class EarlyChecks:
             job = Job(config=self.config, run_dir="", is_checked=True, is_timed=False)
             for node in self.nodes:
                 self.session.start_check(node, msgspec.to_builtins(job))
-            self._load_data(self.session.node_of(0), message)
+            self._on_host_message(self.session.node_of(0), message)
 
-    def _load_data(self, node: Node, message: dict[str, Any]) -> None:
-        """Start a host's workers once its own check has built the task, and so has filled the host's caches."""
-        if "built" not in message:
+    def _on_host_message(self, node: Node, message: dict[str, Any]) -> None:
+        if "built" not in message or node in self._built:
             return
+        self._built.add(node)
+        self._load_data(node, msgspec.convert(message["built"], DataCost))
+
+        # No host downloads anything now. On GPUs, more processes would take memory that the checks may need.
+        if len(self._built) > len(self.nodes) and self._device == "cpu" and not self._pattern.capabilities.is_elastic:
+            self._link = EarlyLink(self.session)
+            self._link.start(self.config)
+
+    @property
+    def _pattern(self) -> Pattern:
+        return registry.build(self.config.pattern, self.config.pattern_options)
+
+    def _load_data(self, node: Node, cost: DataCost) -> None:
+        """Start a host's workers, whose caches its own check has filled."""
         session = self.session
         config = msgspec.structs.replace(self.config, device=self._device)
-        pattern = registry.build(config.pattern, config.pattern_options)
+        pattern = self._pattern
         ranks = next((ranks for ranks in session.hosts if session.node_of(ranks[0]) is node), ())
-        cost = msgspec.convert(message["built"], DataCost)
         if pattern.capabilities.is_elastic or not can_load_early(cost, len(ranks), config.threads):
             return  # elastic workers connect with a timeout, so they must start together
         role = pattern.roles(config.workers)[0]
@@ -102,8 +124,8 @@ class EarlyChecks:
         try:
             # Also wait after a failed preflight. Another one may follow, and a host may be writing its own caches.
             has_failed = isinstance(error, WeftError) and error.failure is not None
-            if self._running() and (error is None or has_failed):
-                report_status("Waiting for the checks of the other hosts")
+            if self._is_busy and (error is None or has_failed):
+                report_status("Waiting for the checks of the other hosts" if self._running() else "Measuring the link")
                 self._wait()
                 mark_start("planning")
         finally:
@@ -120,14 +142,20 @@ class EarlyChecks:
         messages = (event.data for event in node.check_events if isinstance(event, Message))
         return all(self._variables.issuperset(message.get("variables", ())) for message in messages)
 
+    @property
+    def _is_busy(self) -> bool:
+        return bool(self._running() or (self._link and self._link.running))
+
     def _running(self) -> list[Node]:
         return [node for node in self.nodes if CHECK in node.running]
 
     def _wait(self) -> None:
         until = time.monotonic() + self.session.setup_s + CHECK_WAITS * self.config.deadline_s
-        while running := self._running():
+        while self._is_busy:
             if time.monotonic() > until:
-                for node in running:
+                for node in self._running():
                     self.session.kill_check(node)
+                if self._link is not None:
+                    self._link.cancel()
             if any(isinstance(event, StopRequested) for event in self.session.poll(POLL_S)):
                 raise Interrupted("Stopped before training started. Nothing was lost.")

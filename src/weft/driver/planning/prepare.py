@@ -162,7 +162,7 @@ def inspect_and_choose(
     if folder is not None:
         check_writable(folder.checkpoints, _checkpoint_bytes(facts))
 
-    choices = choose(config, facts, session, observer, checkpoint, only_plan=folder is None)
+    choices = choose(config, facts, session, observer, checkpoint, only_plan=folder is None, early=early.speeds)
     return dataclasses.replace(choices, notes=[*choices.notes, *notes], warnings=warnings)
 
 
