@@ -117,6 +117,9 @@ class LargeState(OneLongExample):
 
 
 class Grouped(LargeBatch):
+    def length(self, index):
+        return 5000 if index < 96 else 4  # so that the validation is far from the limit
+
     def example_length(self, example):
         return len(example)
 

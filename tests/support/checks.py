@@ -3,7 +3,7 @@
 import inspect
 import traceback
 
-CHECKS = {"trial_loss", "measure_reference", "recheck_loss", "check_batch_division"}
+CHECKS = {"trial_loss", "measure_reference", "trial_forward", "check_batch_division"}
 
 
 def is_in_check() -> bool:
