@@ -44,7 +44,7 @@ SHARDING = Feature(
         "torch.distributed.fsdp._common_utils": "collect_grad_tensors",
         "torch.distributed.fsdp:fully_shard": "_is_fsdp_managed_module",
         f"{FSDP}._fsdp_param:FSDPParam": "_contiguous_orig_stride _get_grad_inner_tensor _module_info _unsharded_param "
-        "init_dtype_attrs init_unsharded_param sharded_param unsharded_param",
+        "init_dtype_attrs init_unsharded_param param_dtype sharded_param unsharded_param",
         f"{FSDP}._fsdp_param:ParamModuleInfo": "module param_name",
         f"{FSDP}._fsdp_param_group:FSDPCommContext": "post_forward_order",
         f"{FSDP}._fsdp_param_group:FSDPParamGroup": "_post_forward_indices _register_post_backward_hook "

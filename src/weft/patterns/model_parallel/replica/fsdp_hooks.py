@@ -61,6 +61,8 @@ class GatherLog:
     def __init__(self) -> None:
         self.counting = True  # False during a placeholder batch, which has no real examples
         self.collectives: CollectiveOrder | None = None  # only with NCCL, because a link compares its calls itself
+        #: Called with the output and the parameters of an all-gather, which is skipped if this returns True.
+        self.substitute: Callable[[Tensor, Sequence[Any]], bool] | None = None
         self.begin()
 
     def begin(self) -> None:
@@ -111,7 +113,8 @@ def install_hooks(model: nn.Module, log: GatherLog) -> None:
     for k, module in enumerate(model.modules()):
         if isinstance(module, FSDPModule):
             log.watch(module, k)
-            module.set_custom_all_gather(cast(Any, LoggedGather(scratch, log, k)))
+            params = [param for group in module._get_fsdp_state()._fsdp_param_groups for param in group.fsdp_params]
+            module.set_custom_all_gather(cast(Any, LoggedGather(scratch, log, k, params)))
             # Each worker's gradient is already weighted by its examples, so the sum is the mean.
             module.set_gradient_divide_factor(1.0)
             module.set_force_sum_reduction_for_comms(True)
@@ -173,16 +176,19 @@ class ScratchBuffer:
 class LoggedGather:
     """An all-gather that reports to ``log``. Its output is stored in the scratch buffer, if there is one."""
 
-    def __init__(self, scratch: ScratchBuffer | None, log: GatherLog, block: int) -> None:
+    def __init__(self, scratch: ScratchBuffer | None, log: GatherLog, block: int, params: Sequence[Any]) -> None:
         self.scratch = scratch
         self.log = log
         self.block = block
+        self.params = params
 
     def allocate(self, size: Sequence[int | torch.SymInt], *, dtype: torch.dtype, device: torch.device) -> Tensor:
         return self.scratch.take(size, dtype) if self.scratch else torch.empty(*size, dtype=dtype, device=device)
 
     def __call__(self, output_tensor: Tensor, input_tensor: Tensor, group: Any, async_op: bool = False) -> Any:
         self.log.note(self.block)
+        if self.log.substitute is not None and self.log.substitute(output_tensor, self.params):
+            return None
         return dist.all_gather_single(output_tensor, input_tensor, group=group, async_op=async_op)
 
 

@@ -1,27 +1,32 @@
-"""The initial values of a split model. One rank reads or computes each tensor, and sends it to the ranks that hold it.
+"""The initial values of a split model, which are those that rank 0 would compute.
 
-All values are those that rank 0 would compute. Another rank takes a part of the work only if it has recorded the same
-operations on the very same files. Ranks whose ``model()`` or files differ therefore cannot produce a mixture.
+Each tensor has a *source*: rank 0, or a rank that has recorded the same operations on the very same files. Ranks whose
+``model()`` or files differ therefore cannot produce a mixture.
+
+On one host, only the source reads or computes a tensor, and sends it to the ranks that hold it. On several hosts, these
+ranks compute it too, and the source sends it only if their checksums differ.
 """
 
 from __future__ import annotations
 
 import heapq
 from collections.abc import Callable, Collection
+from functools import partial
 
 import psutil
 import torch
 from torch import Tensor, nn
 
 from weft.comm.link import all_gather_object, name_ranks
-from weft.engine.inspection.fingerprints import fingerprint
+from weft.engine.inspection.fingerprints import checksum, fingerprint
 from weft.engine.model.deferred_init import DeferredInit, all_tensors, swap_values
 from weft.errors import TaskError
 from weft.machine.resource_limits import memory_left, memory_limits
 from weft.patterns.model_parallel.device_mesh import DATA, PIPELINE, SHARDED, TENSOR
 from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
 
-MAX_HOST_FRACTION = 0.5  # of the free host memory, for values that are read ahead
+MAX_HOST_FRACTION = 0.5  # of the free host memory, for values that are read ahead or kept
+NO_CHECKSUM = -(1 << 32)  # less than any checksum and its negative
 
 
 class InitialWeights:
@@ -30,13 +35,17 @@ class InitialWeights:
     Args:
         deferred: The recorded initialization, which is empty if the model already has values.
         per_host: The number of workers that share this host's memory.
+        spans_hosts: Whether the workers are on several hosts.
     """
 
-    def __init__(self, position: MeshPosition, model: nn.Module, deferred: DeferredInit, per_host: int) -> None:
+    def __init__(
+        self, position: MeshPosition, model: nn.Module, deferred: DeferredInit, per_host: int, spans_hosts: bool
+    ) -> None:
         self.position = position
         self.link = position.link
         self.deferred = deferred
         self.per_host = per_host
+        self.spans_hosts = spans_hosts
         #: The tensors that are not initialized yet.
         self._pending = {name: t for name, t in all_tensors(model) if not t.is_meta or deferred.is_deferred(t)}
         self._names = list(self._pending)
@@ -47,7 +56,7 @@ class InitialWeights:
         self._sources = self._assign_sources()
 
     def _assign_sources(self) -> dict[str, int]:
-        """Return the rank that computes each deferred tensor. The other tensors come from rank 0."""
+        """Return the source of each deferred tensor. That of the other tensors is rank 0."""
         tensors = self._pending
         summary = {
             "shapes": fingerprint([(name, t.shape, str(t.dtype)) for name, t in tensors.items()]),
@@ -93,6 +102,16 @@ class InitialWeights:
             self._ready.pop(name, None)
         self._local = self._pending.keys() - self._sources.keys()
 
+    def originals(self) -> dict[str, Callable[[], Tensor]]:
+        """Return functions that give this rank's own values of its tensors, even after the model is split.
+
+        They keep the tensors that are not deferred in memory, so there are none if the host lacks the room.
+        """
+        held = {name: t.data for name, t in self._pending.items() if self._is_held(name) and is_plain(t)}
+        if sum(t.nbytes for t in held.values() if not t.is_meta) > MAX_HOST_FRACTION * self._free_bytes():
+            return {}
+        return {name: partial(self.deferred.values, t) for name, t in held.items()}
+
     def read_ahead(self) -> None:
         """Compute the next tensors on all ranks at once. Each fills only the room that its missing shards will take."""
         stage_bytes = sum(self._pending[name].nbytes for name in self._sources if self._is_held(name))
@@ -114,8 +133,11 @@ class InitialWeights:
             free_bytes = min(free_bytes, limit_bytes - psutil.Process().memory_info().data)
         return free_bytes
 
+    def _computes(self, name: str) -> bool:
+        return self._sources.get(name, 0) == self.link.rank or (self.spans_hosts and self._is_held(name))
+
     def _is_missing(self, name: str) -> bool:
-        return self._sources.get(name) == self.link.rank and name not in self._ready
+        return name in self._sources and name not in self._ready and self._computes(name)
 
     def _is_true_anywhere(self, condition: bool) -> bool:
         flag = torch.tensor([int(condition)], device="cpu")
@@ -129,10 +151,10 @@ class InitialWeights:
         return self.deferred.values(self._pending[name]).data
 
     def _buffer(self, name: str) -> Tensor:
-        """Return a tensor on the device for the broadcast of ``name``. On the source, it has the values."""
+        """Return a tensor on the device for the broadcast of ``name``. It has this rank's own values, if any."""
         tensor = self._pending[name]
         device = self.position.device
-        if self._sources.get(name, 0) == self.link.rank or not tensor.is_meta:
+        if self._computes(name) or not tensor.is_meta:
             return self._values(name).to(device)
         if device.type == "cpu":  # where the source keeps even the strides of a slice
             return torch.empty_strided(tensor.shape, tensor.stride(), dtype=tensor.dtype, device=device)
@@ -155,10 +177,14 @@ class InitialWeights:
         self._ready.pop(name, None)
 
     def _distribute(self, name: str) -> Tensor | None:
-        """Send a tensor from its source to the ranks that hold it. Other ranks may get None."""
+        """Return the source's values of a tensor on the ranks that hold it. Other ranks may get None."""
         position = self.position
-        if name in self._sources and self._is_true_anywhere(self._is_missing(name)):
+        takes_turns = position.layout.pipeline > 1 or not self.spans_hosts  # or all ranks compute the same tensor
+        if takes_turns and name in self._sources and self._is_true_anywhere(self._is_missing(name)):
             self.read_ahead()
+        if self.spans_hosts and self._is_equal_everywhere(name):
+            return self._buffer(name) if self._is_held(name) else None
+
         source = self._sources.get(name, 0)
         if position.layout.pipeline == 1 or self._stages_of(name) != [self._stages[source]]:
             values = self._buffer(name)
@@ -171,6 +197,18 @@ class InitialWeights:
             position.link_on(axis).broadcast([values], position.layout.place(source)[axis])
         return values
 
+    def _is_equal_everywhere(self, name: str) -> bool:
+        """Compute a tensor on its source and on the ranks that hold it, and compare their checksums."""
+        if not is_plain(self._pending[name]):
+            return False  # a checksum may not cover all of its state
+        extremes = torch.full((2,), NO_CHECKSUM, device="cpu")
+        if self._computes(name):
+            self._ready[name] = self._values(name)
+            own = checksum(self._ready[name])
+            extremes = torch.tensor([own, -own], device="cpu")
+        self.link.all_reduce([extremes], "max")
+        return not extremes.sum()
+
     # Rank 0 runs the whole model once, before it is split.
 
     def borrow(self, ask: Callable[[int], object], tensor: Tensor) -> Tensor:
@@ -180,7 +218,7 @@ class InitialWeights:
             return tensor.to(device)
         number = self._numbers[id(tensor)]
         name = self._names[number]
-        if self._sources.get(name, 0) == 0:
+        if self.spans_hosts or self._computes(name):
             return self._values(name).to(device, copy=name in self._ready)
         values = self._buffer(name)  # if this runs out of memory, the others must not be in a broadcast
         ask(number)
@@ -190,3 +228,7 @@ class InitialWeights:
     def lend(self, number: int) -> None:
         name = self._names[number]
         self.link.broadcast([self._buffer(name)], self._sources[name])
+
+
+def is_plain(tensor: Tensor) -> bool:
+    return type(tensor) in (Tensor, nn.Parameter) and tensor.layout is torch.strided and not tensor.is_quantized

@@ -37,6 +37,7 @@ from weft.patterns.model_parallel.replica.collective_order import CollectiveOrde
 from weft.patterns.model_parallel.replica.fsdp_hooks import GatherLog, explain_mismatch
 from weft.patterns.model_parallel.replica.fsdp_layout import gather_in
 from weft.patterns.model_parallel.replica.initial_weights import InitialWeights
+from weft.patterns.model_parallel.replica.local_gather import LocalGather
 from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
 from weft.patterns.model_parallel.replica.model_partitioner import ModelPartitioner, device_mesh
 from weft.patterns.model_parallel.replica.optimizer_step import OptimizerShards, make_optimizer
@@ -134,13 +135,15 @@ class SplitReplica(Replica):
         convert_batch_norms(self.task, model, ctx.facts.global_batch)
         names = first_names(model)
         release_large_blocks(128 << 10)  # or the freed full tensors would leave holes between the shards in the heap
-        weights = InitialWeights(position, model, deferred, ctx.facts.per_host or ctx.world)
+        weights = InitialWeights(position, model, deferred, ctx.facts.per_host or ctx.world, ctx.facts.between_hosts)
 
         # Compute the loss that splitting must preserve.
         check = self.split_check
         if check.is_due:
             weights.read_ahead()
         check.measure_reference(model, partial(block_by_block, ctx, model, weights.borrow, check.seed), weights.lend)
+        gathers_remotely = ctx.facts.between_hosts and self.layout.crossing(SHARDED, ctx.facts.local_groups)
+        originals = weights.originals() if check.is_due and gathers_remotely else None
 
         # Keep only this worker's stages and shards.
         mesh = self.cleanup.enter_context(device_mesh(position))
@@ -170,6 +173,8 @@ class SplitReplica(Replica):
                 log=self.gather_log,
             )
         gather_in(ctx.facts.gather_dtype, model, ctx.facts.gathered_in_half)
+        if originals is not None:
+            self.gather_log.substitute = LocalGather(position.link_on(SHARDED), model, originals)
         release_large_blocks(self.release_bytes)
         if position.chosen is not None:
             self._make_pipeline(model, position.chosen)
@@ -214,6 +219,7 @@ class SplitReplica(Replica):
         return SplitTaskHooks(self, self.sliced_state, self.has_own_optimizer)
 
     def _make_optimizer(self) -> torch.optim.Optimizer:
+        self.gather_log.substitute = None  # the check of the split is over, and the optimizer may need its memory
         return make_optimizer(self.task, self.model, self.ctx.device)
 
     def _make_passes(self, precision: Precision) -> ForwardBackward:
