@@ -155,7 +155,7 @@ class StandInKeeper:
     def address(self) -> tuple[str, int]:
         return "127.0.0.1", 0
 
-    def open(self, source: str, manifest: bytes, routes: bytes, own: dict[str, str], folder: str) -> str:
+    def open(self, source: str, manifest: bytes, routes: bytes, own: dict[str, str], **others: Any) -> str:
         assert self.names.issuperset(own.values())
         return "/proc/0/fd/0"
 

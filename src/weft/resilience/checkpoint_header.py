@@ -47,3 +47,10 @@ def with_checksums(header: bytes, checksums: Iterable[int]) -> bytes:
     digits = b"".join(b"%08x" % each for each in checksums)
     start = 8 + len(_BEFORE_CHECKSUMS)
     return header[:start] + digits + header[start + len(digits) :]
+
+
+def without_checksums(header: bytes) -> bytes:
+    """Return ``header`` as it was in the snapshot. This undoes ``with_checksums``."""
+    start = 8 + len(_BEFORE_CHECKSUMS)
+    end = header.index(b'"', start)
+    return header[:start] + b"-" * (end - start) + header[end:]

@@ -24,7 +24,8 @@ from typing import Any
 import msgspec
 
 from weft.clusters.agents.chunk_cache import ChunkCache
-from weft.clusters.agents.host_store import HostView
+from weft.clusters.agents.host_store import Copy, HostView
+from weft.clusters.agents.kept_copy import find_copies
 from weft.clusters.agents.routes import Address, Fetcher, Route, Sender, serve_hosts
 from weft.clusters.channel import Channel, Inbox
 from weft.clusters.gateway import Call, Gateway
@@ -168,7 +169,17 @@ class Keeper:
 
     # Loading
 
-    def open(self, source: str, manifest: bytes, routes: bytes, own: dict[str, str], folder: str) -> str:
+    def open(
+        self,
+        source: str,
+        manifest: bytes,
+        routes: bytes,
+        own: dict[str, str],
+        folder: str,
+        stored: bytes,
+        checkpoints: list[str],
+        leftovers: dict[str, str],
+    ) -> str:
         """Prepare for workers that load ``source``, and return the path of a file with their ``HostView``.
 
         Args:
@@ -176,17 +187,29 @@ class Keeper:
             routes: The encoded ``Route`` to each file, for those that must be fetched.
             own: The files that this keeper holds, with its name for each.
             folder: See ``create``.
+            stored: The encoded entries of the checkpoint that was written from this snapshot, if there is one.
+            checkpoints: Other checkpoints that may have the same files, if this host sees them.
+            leftovers: Like ``own``, for the snapshot from which this checkpoint was written. They may be gone.
         """
         index = msgspec.json.decode(manifest, type=Manifest)
         paths = {file: self._path(name) for file, name in own.items()}
         if os.path.isabs(source) and _holds(Path(source), index, wrong_files):
             paths = {part.file: str(path_of(Path(source), part.file)) for part in index.parts}
+
+        # Find what this host has elsewhere.
+        entries = index.updated(msgspec.json.decode(stored, type=list[Part])).parts
+        missing = [part for part in entries if part.file not in paths]
+        copies = find_copies(missing, checkpoints) if missing else {}
+        for part in missing:
+            if leftovers.get(part.file) in self._files:
+                copies[part.file] = Copy(self._path(leftovers[part.file]), part)
+
         with self._lock:
-            if any(part.file not in paths for part in index.parts):
+            if missing:
                 self._routes[source] = msgspec.json.decode(routes, type=dict[str, Route])
                 self._cache = self._cache or self._start_cache(folder)
             view = descriptor_path(self._attempt.enter_context(_new_file("")).fileno())
-            Path(view).write_bytes(msgspec.json.encode(HostView(source, index, paths, self._gateway)))
+            Path(view).write_bytes(msgspec.json.encode(HostView(source, index, paths, self._gateway, copies)))
         return view
 
     def _start_cache(self, folder: str) -> ChunkCache:

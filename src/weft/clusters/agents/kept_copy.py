@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import contextlib
 import os
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
+from weft.clusters.agents.host_store import Copy
 from weft.config import Config
 from weft.cost import AUTO
-from weft.errors import RunFolderError, WeftError
-from weft.resilience.checkpoint_folder import list_checkpoints
+from weft.errors import CheckpointError, RunFolderError, WeftError
+from weft.resilience.checkpoint_folder import Part, list_checkpoints, path_of, read_encoded_manifest
 from weft.resilience.deletion import Duplicate, delete_run
-from weft.storage.run_folder import ORIGIN, RunFolder
+from weft.storage.run_folder import CHECKPOINTS, ORIGIN, RunFolder
 from weft.utils.digests import hex_digest
 
 CODE = "code"  # the folder in a copy with the user's source files
@@ -33,6 +35,18 @@ def path_of_copy(original: str, run_id: str) -> Path:
     """Return where this host keeps its copy of the run folder ``original``."""
     digest = hex_digest(f"{original} {run_id}".encode(errors="replace"), 8)
     return copies_folder() / f"{Path(original).name[:200]}-{digest}"
+
+
+def find_copies(parts: Iterable[Part], checkpoints: Iterable[str]) -> dict[str, Copy]:
+    """Find the files ``parts`` in ``checkpoints`` and in this host's copies of runs, by their manifest entries."""
+    wanted = {part.file: part for part in parts}
+    found = {}
+    for checkpoint in [*map(Path, checkpoints), *sorted(copies_folder().glob(f"*/{CHECKPOINTS}/step-*"))]:
+        with contextlib.suppress(CheckpointError):
+            for part in read_encoded_manifest(checkpoint).parts:
+                if wanted.get(part.file) == part:
+                    found[part.file] = Copy(str(path_of(checkpoint.absolute(), part.file)), part)
+    return found
 
 
 def discard_copy(original: str, run_id: str, stored_step: int) -> None:

@@ -57,6 +57,7 @@ class Snapshot:
     holders: dict[str, list[int]] = field(default_factory=dict)  # the hosts with each file, writers first
     written: list[tuple[int, str]] = field(default_factory=list)  # the hosts and files that workers wrote
     readers: set[Hashable] = field(default_factory=set)  # it is not overwritten while it has any
+    stored: list[Part] = field(default_factory=list)  # the entries of its checkpoint, which add the checksums
 
     def name_of(self, file: str) -> str:
         """Return the keepers' name for ``file``. Snapshots share their frozen files."""
@@ -89,6 +90,18 @@ class Located:
 
     def arguments_for(self, host: int) -> dict[str, Any]:
         return {"manifest": self.manifest, "routes": self.routes, "own": self.held.get(host, {})}
+
+
+@dataclass
+class PossibleCopies:
+    """Where else a host may have the files of a snapshot or checkpoint. See ``Keeper.open``."""
+
+    stored: bytes = b"[]"
+    checkpoints: list[str] = field(default_factory=list)
+    leftovers: dict[int, dict[str, str]] = field(default_factory=dict)
+
+    def arguments_for(self, host: int) -> dict[str, Any]:
+        return {"stored": self.stored, "checkpoints": self.checkpoints, "leftovers": self.leftovers.get(host, {})}
 
 
 class Once:
@@ -129,6 +142,7 @@ class Snapshots:
         self._spill_folder = "" if in_memory or session.is_local else str(folder.path.absolute())
         self._complete: list[Snapshot] = []  # oldest first
         self._pending: Snapshot | None = None
+        self._last_written: tuple[Snapshot, Path] | None = None  # even after it has left the catalog
         self._sequences = itertools.count(1)
         self._readable: set[str] = set()  # the files on this disk that other hosts may request
         self._disk = Sender(FileStore(str))
@@ -292,9 +306,19 @@ class Snapshots:
         def open_on_host() -> str:
             with self._opening:
                 files = opened.get(name, lambda: self.locate(source)).arguments_for(host)
-                return str(self.call(host, "open", source=name, folder=self._spill_folder, **files))
+                copies = opened.get((name, "copies"), lambda: self._locate_copies(source)).arguments_for(host)
+                return str(self.call(host, "open", source=name, folder=self._spill_folder, **files, **copies))
 
         return opened.get((name, host), open_on_host)
+
+    def _locate_copies(self, source: Snapshot | Path) -> PossibleCopies:
+        written = self._last_written
+        if isinstance(source, Snapshot):
+            return PossibleCopies(msgspec.json.encode(source.stored), [str(written[1])] if written else [])
+        if written and written[1] == source:  # a part of its snapshot was lost with a host
+            return PossibleCopies(leftovers=written[0].names_by_host())
+        parent = self.folder.origin().record.parent  # of --init-from
+        return PossibleCopies(checkpoints=[str(Path(parent).absolute())] if parent else [])
 
     def _read(self, host: int, name: str, offset: int, count: int, reader: Address | None = None) -> Any:
         if host != DISK:
@@ -394,10 +418,12 @@ class Snapshots:
 
         def copy_files(staging: Staging) -> list[Part]:
             with writing(root):
-                return self._write_files(snapshot, staging)
+                snapshot.stored = self._write_files(snapshot, staging)
+            return snapshot.stored
 
         saved = publish_copy(snapshot.manifest, copy_files, root, self.config.keep, snapshot.spare)
         self.published.add(saved.path)
+        self._last_written = snapshot, saved.path.absolute()
         snapshot.is_on_disk = True
         return saved
 
