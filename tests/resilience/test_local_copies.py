@@ -215,5 +215,4 @@ def test_the_host_with_the_copy_of_a_run_resumes_from_it(tmp_path):
         received = received_bytes() - before
         run.process.send_signal(signal.SIGINT)
         run.process.communicate(timeout=LIMIT_S)
-        print(f"received {received}")
         assert received < 0.1 * 64e6

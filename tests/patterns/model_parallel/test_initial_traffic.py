@@ -150,5 +150,4 @@ def test_only_weights_that_differ_from_those_of_rank_0_are_sent(tmp_path, networ
     model_bytes = sum(tensor.nbytes for tensor in expected.values())
     odd_blocks = (0.5 + (layout == "sharded")) if odd_hosts else 0
     sent = bytes_at_start(tmp_path) / model_bytes
-    print(f"sent {sent:.3f} of {model_bytes} bytes")
     assert sent < 0.1 + (HOSTS - 1) * odd_blocks / BLOCKS

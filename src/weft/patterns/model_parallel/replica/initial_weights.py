@@ -211,13 +211,15 @@ class InitialWeights:
 
     # Rank 0 runs the whole model once, before it is split.
 
-    def borrow(self, ask: Callable[[int], object], tensor: Tensor) -> Tensor:
+    def borrow(self, ask: Callable[..., object], tensor: Tensor) -> Tensor:
         """Return a copy of ``tensor`` on rank 0's device. ``ask(number)`` makes the others call ``lend(number)``."""
         device = self.position.device
         if id(tensor) not in self._numbers:
             return tensor.to(device)
         number = self._numbers[id(tensor)]
         name = self._names[number]
+        if self.spans_hosts:
+            ask()  # only reports progress, so that the others never wait for more than one tensor
         if self.spans_hosts or self._computes(name):
             return self._values(name).to(device, copy=name in self._ready)
         values = self._buffer(name)  # if this runs out of memory, the others must not be in a broadcast
