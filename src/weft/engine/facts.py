@@ -366,6 +366,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     sampled: list[int] = []  # examples that this sampler puts into one batch
     owned: list[int] = []  # training examples per worker, if shards make the counts unequal
     least_examples: int = 1  # the minimum training batch size; 2 if BatchNorm fails on a single example
+    few_examples: int = 0  # a batch size that is enough to probe a split model; 0 if unknown
     probes: ProbeResults | None = None  # for origin.json
     casting: Casting = Casting()
     record: RunRecord = RunRecord()  # the task's options and hyperparameters

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
+import math
 from typing import Any
 
 import pytest
@@ -16,6 +16,7 @@ from weft.driver.planning.advice import advise
 from weft.driver.planning.plan_builder import make_plan
 from weft.engine.facts import Facts, OptimizerFacts, ParamFact
 from weft.engine.preflight import step_cost
+from weft.engine.preflight.phases import timing
 from weft.engine.preflight.request import PreflightRequest
 from weft.engine.preflight.trial import preflight
 from weft.job.saving import Saving
@@ -116,7 +117,7 @@ class Clocked(Regression):
 @pytest.mark.parametrize("light_bytes", [0, step_cost.LIGHT_BYTES], ids=["heavy", "light"])
 def test_measured_step_cost_reaches_the_plan(light_bytes: int, monkeypatch: pytest.MonkeyPatch) -> None:
     task, config = Clocked(), config_of(device="cpu")
-    monkeypatch.setattr(step_cost, "time", SimpleNamespace(perf_counter=lambda: task.now))
+    monkeypatch.setattr(timing, "synchronized_time", lambda: task.now)
     monkeypatch.setattr(step_cost, "LIGHT_BYTES", light_bytes)
     monkeypatch.setattr("weft.engine.preflight.phases.training.usable_cores", lambda: 2)
     facts = preflight(PreflightRequest(task, AllReduce(), config))
@@ -125,7 +126,8 @@ def test_measured_step_cost_reaches_the_plan(light_bytes: int, monkeypatch: pyte
     assert plan.advice.endswith("use --workers 2.")
 
 
-def test_short_runs_and_tasks_that_refuse_a_global_batch_are_not_timed() -> None:
+def test_short_runs_and_tasks_that_refuse_a_global_batch_are_not_timed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(timing, "BUDGET_S", math.inf)  # a slow machine would extrapolate to the global batch
     task = Clocked()
     assert preflight(PreflightRequest(task, AllReduce(), config_of(steps=49))).step_cost is None
     task.most = 63

@@ -1,6 +1,6 @@
 """The check that splitting a model, or wrapping its blocks, does not change its loss.
 
-Both losses come from the initial weights, one micro-batch and one seed. The reference is the worker's own model, just
+Both losses come from the initial weights, one small batch and one seed. The reference is the worker's own model, just
 before it is split. The comparison follows right afterward, before any weights are loaded.
 """
 
@@ -158,8 +158,9 @@ class SplitCheck:
             dataset = first_set(open_shards(validation_set, ctx.facts.indexes, partial(report_once, ctx)))
             name = "validation"
 
-        # With the size of a real micro-batch, training reuses what is compiled for this one.
         size = math.ceil(ctx.config.batch / ctx.pattern.workload.num_local_batches(ctx.world) / self.microbatches)
+        if "compile" not in self.options:  # with a real micro-batch, training reuses what is compiled for this one
+            size = min(size, ctx.facts.few_examples or size)
         size = max(size, MIN_BATCH_WITH_STATISTICS if ctx.facts.running else ctx.facts.least_examples)
         why_not = ""
         digest = -1

@@ -38,6 +38,11 @@ class RequestedRun:
         return -(-self.config.batch // self.num_local_batches)
 
     @property
+    def is_compiled(self) -> bool:
+        """Whether the blocks are compiled, again for each new batch size."""
+        return "compile" in self.pattern.step_options.block_options
+
+    @property
     def is_single(self) -> bool:
         """Whether a step has a single local batch, and its optimizer may read whatever the loss has stored."""
         return self.num_local_batches == 1 and bool(self.pattern.capabilities.step_may_read)
@@ -53,7 +58,8 @@ class PreflightRequest(RequestedRun):
         saved_model: The tensor shapes in the checkpoint to start from.
         shares_gpus: Whether all workers on this host see the same GPUs.
         is_checked: Whether to skip the slow checks that only lead to warnings, because an earlier run has made them.
-        is_timed: Whether to time a step for the plan.
+        is_timed: Whether a plan is based on the facts. Otherwise they are only compared with those of another
+            preflight, which needs no timings and no checks.
         measures_rounding: Whether to measure ``Facts.loss_rounding``.
         resume_step: The step of the checkpoint to resume from.
         recorded: The results of an earlier preflight of the same code.

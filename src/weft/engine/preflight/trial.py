@@ -21,7 +21,7 @@ from weft.engine.model.task_device import explaining_device_errors
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.model import ModelBuilder, restored_on_error
 from weft.engine.preflight.phases.assembly import add_learning_rate, add_resumed_lr, assemble_facts, measure
-from weft.engine.preflight.phases.batch_division import check_batch_division
+from weft.engine.preflight.phases.batch_division import NOT_PROBED, check_batch_division
 from weft.engine.preflight.phases.checks import DESTRUCTIVE_CHECKS, CheckRunner
 from weft.engine.preflight.phases.pattern_checks import check_pattern, check_schedule_metric, for_measurements
 from weft.engine.preflight.phases.privacy import find_carried_data
@@ -96,10 +96,17 @@ def collect_facts(request: PreflightRequest, workspace: Workspace) -> Facts:
     # Run the checks that all patterns share.
     new_model = partial(workspace.builder.rebuild, request.task, workspace.device, model.casting)
     checks = CheckRunner(trial, request.is_checked, new_model, model.group_queries, group_queries)
-    division = check_batch_division(trial, checks, request.recorded, data.samples, plan.min_batch)
+    # The pattern may correct the facts of a partial model, or fall back to the full one.
+    is_partial = bool(model.sharding.skipped_blocks or model.sharding.sliced_tables)
+    is_only_compared = not (request.is_timed or request.is_private or is_partial)
+    division = NOT_PROBED
+    if not is_only_compared:
+        division = check_batch_division(trial, checks, request.recorded, data.samples, plan.min_batch)
     mark_start("measuring the task")
     measured = measure(trial, data.length, request.measures_rounding)
     facts = assemble_facts(trial, workspace, setup, training, division, measured, carries_data)
+    if is_only_compared:
+        return facts
     facts = plan.grouping.complete(facts)
 
     # Let the pattern accept or reject the task.

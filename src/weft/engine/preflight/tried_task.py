@@ -56,6 +56,8 @@ class TriedTask(RequestedRun):
     is_grouped: bool  # by length
     microbatch: int  # the batch size for measurements, which are then scaled to a local batch
     batch: Any  # of that size
+    first_batch: Any  # that of the trial step, which may be smaller
+    first_examples: int
 
     step: StepFindings
     evaluation: EvaluationFindings

@@ -18,6 +18,7 @@ from weft.engine.model.blocks import find_blocks, kind_of
 from weft.engine.model.precision import full_precision
 from weft.engine.optimizers.parameter_replacement import check_optimizer_uses_params
 from weft.engine.preflight.abridgement import Abridgement
+from weft.engine.preflight.few_examples import activation_bytes, few_examples
 from weft.engine.preflight.tried_task import TriedTask
 from weft.errors import Incompatible, TaskError
 from weft.patterns.model_parallel.base import SplitPattern
@@ -62,11 +63,12 @@ def learn(pattern: SplitPattern, tried: TriedTask, facts: Facts) -> Facts:
     sharding = replace(facts.sharding, block_bytes={} if is_small else block_bytes, is_small=is_small)
 
     check_optimizer(tried, facts, layout)
+    few = few_examples(tried)
     if layout.pipeline > 1:
-        check_fixed_blocks(type(task).__name__, model, blocks, microbatch_loss(tried))
+        check_fixed_blocks(type(task).__name__, model, blocks, loss_of(tried, few))
     if layout.sharded > 1:
         check_modes(task, model)
-        loss = microbatch_loss(tried)
+        loss = loss_of(tried, few)
         if not is_small:
             sharding = replace(sharding, skippable_lists=skippable_lists(model, blocks, loss))
         check_sharded_loss(pattern, tried, facts, loss)
@@ -77,12 +79,12 @@ def learn(pattern: SplitPattern, tried: TriedTask, facts: Facts) -> Facts:
                 pattern.step_options.autocast_dtype,
                 tried,
                 facts,
-                loss,
+                loss_of(tried, tried.microbatch),
                 share,
                 pattern.reshard_after_forward and not is_small,
             )
 
-    learned: dict[str, Any] = {"sharding": sharding}
+    learned: dict[str, Any] = {"sharding": sharding, "few_examples": few}
     if layout.tensor > 1:
         if pattern.sequence_parallel and not blocks:
             raise Incompatible(
@@ -91,15 +93,15 @@ def learn(pattern: SplitPattern, tried: TriedTask, facts: Facts) -> Facts:
             )
         ends = list(blocks) if layout.pipeline > 1 else list(blocks)[-1:]  # a stage sends unsharded activations
         by_sequence = SequenceParallelRequest(list(blocks), ends) if pattern.sequence_parallel else None
-        learned["tensor"] = plan_tensor_parallelism(tried, share, layout.tensor, by_sequence)
+        learned["tensor"] = plan_tensor_parallelism(tried, share, layout.tensor, by_sequence, few)
     if layout.pipeline > 1:
-        learned["pipeline"] = plan_pipeline(pattern, tried, facts, share, learned.get("tensor"))
+        learned["pipeline"] = plan_pipeline(pattern, tried, facts, share, learned.get("tensor"), few)
     return replace(facts, **learned)
 
 
-def microbatch_loss(tried: TriedTask) -> Callable[[], Tensor]:
-    """Return a function that runs the forward pass on one micro-batch, with new random numbers in each call."""
-    return partial(trial_pass, tried.task, tried.model, tried.batches.of_size(tried.microbatch), undo=False)
+def loss_of(tried: TriedTask, examples: int) -> Callable[[], Tensor]:
+    """Return a function that runs the forward pass on one batch, with new random numbers in each call."""
+    return partial(trial_pass, tried.task, tried.model, tried.batches.of_size(examples), undo=False)
 
 
 def check_optimizer(tried: TriedTask, facts: Facts, layout: Layout) -> None:
@@ -145,12 +147,13 @@ def evaluates_outside_blocks(tried: TriedTask) -> bool:
 
 
 def plan_tensor_parallelism(
-    tried: TriedTask, share: int, degree: int, by_sequence: SequenceParallelRequest | None
+    tried: TriedTask, share: int, degree: int, by_sequence: SequenceParallelRequest | None, few: int
 ) -> TensorFacts:
     """Find the tensor-parallel plan on a micro-batch, and scale its costs to a local batch of ``share`` examples."""
     examples = min(share, max(2, tried.microbatch))  # DTensor treats a dimension of size 1 specially
     batch = tried.batches.of_size(examples)
-    plan = learn_tensor(tried.task, tried.model, batch, degree, by_sequence, tried.evaluation.batches)
+    small_batch = tried.batches.of_size(few) if 1 < few < examples else None
+    plan = learn_tensor(tried.task, tried.model, batch, degree, by_sequence, tried.evaluation.batches, small_batch)
     if examples == share:
         return plan
     ratio = share / examples
@@ -167,12 +170,13 @@ def plan_tensor_parallelism(
 
 
 def plan_pipeline(
-    pattern: SplitPattern, tried: TriedTask, facts: Facts, share: int, tensor: TensorFacts | None
+    pattern: SplitPattern, tried: TriedTask, facts: Facts, share: int, tensor: TensorFacts | None, few: int
 ) -> PipelineFacts:
     """Divide a local batch of ``share`` examples into micro-batches, and profile the possible stages on one.
 
     Args:
         tensor: The tensor-parallel plan, if there is one.
+        few: The number of examples that are enough for the dry runs.
     """
     task = tried.task
     model = tried.model
@@ -181,13 +185,8 @@ def plan_pipeline(
     sizes = facts
     if (pattern.step_options.uses_autocast or pattern.recompute) and tried.microbatch == share:
         # The number of micro-batches affects the result, so it does not depend on these options.
-        with (
-            full_precision(),
-            patch.object(BlockForward, "checkpoint", staticmethod(lambda run, *_: run())),
-            Abridgement.of(model).saved_bytes() as saved,
-        ):
-            trial_pass(task, model, tried.batches.of_size(share), undo=False)
-        sizes = replace(facts, activation_bytes=saved.total)
+        with full_precision(), patch.object(BlockForward, "checkpoint", staticmethod(lambda run, *_: run())):
+            sizes = replace(facts, activation_bytes=activation_bytes(model, tried.batches, share))
     wanted = worthwhile_microbatches(sizes, config, layout, pattern.pipelined.chunks)
     wanted = facts.passes_per_step(wanted)
     if facts.couples_examples:
@@ -204,6 +203,7 @@ def plan_pipeline(
         model,
         tried.batches.of_size(examples),
         *tried.evaluation.batches,
+        small_batch=tried.batches.of_size(few) if few < examples else None,
         workers=layout.pipeline,
         written=[buffer.name for buffer in facts.running],
         tensor=tensor,

@@ -38,8 +38,9 @@ def measure(trial: TriedTask, length: RunLength, measures_rounding: bool) -> Mea
     task = trial.task
     is_sparse = bool(trial.step.sparse)
     momentum = momentum_before(task, Parameters(trial.params), trial.pattern, trial.optimizer, length, is_sparse)
-    Abridgement.of(trial.model).measure_time_ratio(lambda: trial_pass(task, trial.model, trial.batch, undo=False))
-    rounding = loss_rounding(task, trial.model, trial.batch) if measures_rounding and not trial.is_private else 0.0
+    batch = trial.first_batch
+    Abridgement.of(trial.model).measure_time_ratio(lambda: trial_pass(task, trial.model, batch, undo=False))
+    rounding = loss_rounding(task, trial.model, batch) if measures_rounding and not trial.is_private else 0.0
     return Measurements(momentum, rounding)
 
 
@@ -103,7 +104,7 @@ def assemble_facts(
         why_device=workspace.why_device,
         gpus=torch.cuda.device_count() if workspace.worker_device.type == "cuda" else 0,
         first_loss=0.0 if trial.is_private else step.loss,
-        loss_examples=0 if trial.is_private else trial.microbatch,
+        loss_examples=0 if trial.is_private else trial.first_examples,
         loss_rounding=measured.loss_rounding,
         processor=torch.cuda.get_device_name() if workspace.device.type == "cuda" else processor_name(),
         cores=trial.threads.cores,

@@ -29,6 +29,9 @@ class DivisionFindings(NamedTuple):
     warnings: list[str]
 
 
+NOT_PROBED = DivisionFindings(ProbeResults(key=""), about_loss="", warns_of_loss=False, min_batch=1, warnings=[])
+
+
 def check_batch_division(
     trial: TriedTask, runner: CheckRunner, recorded: ProbeResults | None, samples: list[Sample], min_batch: int
 ) -> DivisionFindings:

@@ -45,6 +45,8 @@ from weft.utils.run_origin import DivisionFacts
 from weft.utils.start_timeline import mark_start
 from weft.verification import Check as Name
 
+METRIC_EXAMPLES = 16  # on which the metrics of a large model are compared
+
 
 class Check(ABC):
     """A question about a task that has passed its trial step."""
@@ -133,8 +135,12 @@ def whole_batch_size(trial: TriedTask, is_chosen_by_weft: bool) -> int:
     if is_chosen_by_weft:
         return trial.local_batch
     size = max(trial.local_batch, min(trial.config.batch, 2 * trial.microbatch))
-    nbytes = Abridgement.of(trial.model).param_bytes + size * trial.step.activation_bytes / trial.microbatch
-    return size if nbytes <= step_cost.LIGHT_BYTES else 0
+    return size if is_cheap(trial, size) else 0
+
+
+def is_cheap(trial: TriedTask, examples: int) -> bool:
+    nbytes = Abridgement.of(trial.model).param_bytes + examples * trial.step.activation_bytes / trial.microbatch
+    return nbytes <= step_cost.LIGHT_BYTES
 
 
 class DividedBatch(Check):
@@ -183,6 +189,8 @@ class MetricSums(Check):
 
     def run(self, trial: TriedTask, runner: CheckRunner) -> Outcome:
         size = validation_batch_size(trial.config.eval_batch, runner.limit)
+        if not is_cheap(trial, min(size, MAX_PROBE)):
+            size = min(size, METRIC_EXAMPLES)
         return probe_metrics(trial.task, trial.model, trial.batches, trial.evaluation, size)
 
 

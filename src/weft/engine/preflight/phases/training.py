@@ -16,6 +16,7 @@ from weft.engine.model.running_buffers import BufferWriteDetector
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.block_options import recomputed_bytes
 from weft.engine.preflight.data import describe_stream, drop_small_clients
+from weft.engine.preflight.few_examples import SOME, activation_bytes
 from weft.engine.preflight.loading import probe_loading
 from weft.engine.preflight.mixed_precision import half_precision_warnings
 from weft.engine.preflight.model import eval_mode_warning
@@ -33,8 +34,8 @@ from weft.engine.preflight.trial_optimizer import TrialOptimizer
 from weft.engine.preflight.trial_step import StepFindings, TrialStep
 from weft.engine.preflight.tried_task import EvaluationFindings, Threads, TriedTask
 from weft.engine.step.global_batch.gather import gathering
-from weft.engine.step_options import validation_batch_size
-from weft.errors import Incompatible
+from weft.engine.step_options import is_division_fitted, validation_batch_size
+from weft.errors import Incompatible, WeftError
 from weft.machine.allocator import reuse_memory_between_steps
 from weft.machine.out_of_memory import begin_phase, in_phase
 from weft.machine.resource_limits import usable_cores
@@ -64,6 +65,7 @@ class TrainingFindings(NamedTuple):
 class FirstStep(NamedTuple):
     findings: StepFindings
     batch: Any
+    examples: int  # in that batch
     microbatch: int
     gathers: bool
 
@@ -102,9 +104,15 @@ def try_training(
     threads = use_idle_cores(request, workspace, model, stepper)
     step = try_step(request, setup, plan, stepper, buffers)
     config_changes = {} if request.is_private else setup.model.configs.changes()
+    findings = step.findings
+    batch = step.batch
+    if step.examples < step.microbatch:
+        with gathering(GatherCalls()):
+            findings = findings._replace(activation_bytes=activation_bytes(model, batches, step.microbatch))
+        batch = batches.of_size(step.microbatch)
     recomputed = 0
     if "recompute" in pattern.step_options.block_options:
-        recomputed = recomputed_bytes(task, model, step.batch)
+        recomputed = recomputed_bytes(task, model, batch)
 
     # Run what follows a step.
     hook_warnings = setup.data.hook_warnings
@@ -138,8 +146,10 @@ def try_training(
         available=available,
         is_grouped=plan.grouping.grouping is not None,
         microbatch=step.microbatch,
-        batch=step.batch,
-        step=step.findings,
+        batch=batch,
+        first_batch=step.batch,
+        first_examples=step.examples,
+        step=findings,
         evaluation=evaluation,
         loading=loading,
         global_batch=replace(setup.model.global_batch, gathers=gathers),
@@ -171,24 +181,43 @@ def use_idle_cores(
 def try_step(
     request: PreflightRequest, setup: Setup, plan: BatchPlan, stepper: TrialOptimizer, buffers: BufferWriteDetector
 ) -> FirstStep:
-    """Run the trial step. If BatchNorm rejects a micro-batch of one example, use two, as the workers do."""
+    """Run the trial step. If it fails on a few examples, use a whole micro-batch.
+
+    If BatchNorm rejects a micro-batch of one example, use two, as the workers do.
+    """
     batches = plan.batches
     microbatch = plan.microbatch
     gathered = GatherCalls()
     has_declared_state = "state_dict" in setup.data.hooks
+    examples = trial_examples(request, plan)
     while True:
-        batch = batches.of_size(microbatch)
-        other_batch = None if request.is_single else partial(batches.of_size, microbatch, from_end=True)
+        batch = batches.of_size(examples)
+        other_batch = None if request.is_single else partial(batches.of_size, examples, from_end=True)
         try:
             with gathering(gathered):
                 step = TrialStep(request.task, request.pattern, setup.model.model, setup.model.params, stepper, buffers)
                 findings = step.run(batch, batches.train.missing, other_batch, has_declared_state)
-            return FirstStep(findings, batch, microbatch, bool(gathered))
-        except ValueError as error:
-            can_grow = microbatch == 1 and request.local_batch > 1
-            if not (can_grow and SINGLE_EXAMPLE_ERROR in str(error)):
+            return FirstStep(findings, batch, examples, microbatch, bool(gathered))
+        except Exception as error:
+            may_need_more = not isinstance(error, WeftError) or error.is_first_loss_non_finite
+            if microbatch == 1 and request.local_batch > 1 and SINGLE_EXAMPLE_ERROR in str(error):
+                microbatch = 2
+            elif examples == microbatch or not may_need_more:
                 raise
-            microbatch = 2
+            examples = microbatch
+
+
+def trial_examples(request: PreflightRequest, plan: BatchPlan) -> int:
+    """Return the size of the trial step's batch.
+
+    A micro-batch shows whether a worker's step fits in memory. If several workers compute it together, it shows no such
+    thing, and costs the steps of them all.
+    """
+    is_shared = request.pattern.capabilities.splits_model and request.num_local_batches < request.config.workers
+    has_own_batches = plan.grouping.grouping is not None or bool(plan.batches.data.sampled)
+    if is_shared and not (has_own_batches or request.is_compiled or is_division_fitted(request.config)):
+        return min(plan.microbatch, SOME)
+    return plan.microbatch
 
 
 def try_evaluation(

@@ -25,6 +25,7 @@ def learn(
     model: nn.Module,
     batch: Any,
     *held_out: Any,
+    small_batch: Any = None,
     workers: int = 2,
     written: Collection[str] = (),
     tensor: TensorFacts | None = None,
@@ -35,11 +36,13 @@ def learn(
 
     Args:
         held_out: A batch of each validation set.
+        small_batch: Replaces ``batch`` in the dry runs. The trace keeps ``batch``, which may reach more of the model.
         written: The names of the buffers that a training step writes to.
         split: Whether to also time and check a backward pass that computes input and weight gradients separately.
         beside: The number of other workers that compute on this host at the same time.
     """
     training = TaskCall(task.loss, batch, is_training=True)
+    brief = training if small_batch is None else training._replace(batch=small_batch)
     evaluations, loss_aside = evaluation_calls(task, model, held_out)
 
     runs = count_runs(task, model, training)
@@ -60,7 +63,7 @@ def learn(
             staged.track_buffers(written, uses)
             rejected = boundaries_across_buffers(names, written, uses)
             if not rejected:
-                dry_run = DryRun(staged, uses, training)
+                dry_run = DryRun(staged, uses, brief)
                 rejected = dry_run.invalid_boundaries()
             if rejected:
                 source = Abridgement.of(model).source

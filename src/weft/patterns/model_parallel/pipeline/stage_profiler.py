@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import statistics
-import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from functools import partial
@@ -30,9 +29,8 @@ from weft.patterns.model_parallel.pipeline.tape import Boundary
 
 T = TypeVar("T")
 
-MIN_PASSES = 2
 MAX_PASSES = 10
-PASSES_S = 10.0  # the time budget of the profiling passes
+PASSES_S = 1.0  # the profiling passes are not repeated after this time
 
 
 @torch.no_grad()
@@ -65,11 +63,11 @@ def profile(
     full_passes: list[TimedPass] = []
     split_passes: list[TimedPass] = []
     unsplit = ""
-    begin = time.monotonic()
     trained = {n: p for n, p in staged.model.named_parameters() if p.requires_grad}
     weights = [[p for n, p in trained.items() if k in uses[n]] for k in range(staged.num_items)]
     with background_load(beside, lambda: background_forward(staged, batch)):
-        while len(full_passes) < MAX_PASSES and (len(full_passes) < MIN_PASSES or time.monotonic() - begin < PASSES_S):
+        begin = synchronized_time()
+        while len(full_passes) < MAX_PASSES and (not full_passes or synchronized_time() - begin < PASSES_S):
             if split and not unsplit:
                 try:
                     split_passes.append(TimedPass(staged, batch, weights, split=not staged.flow.has_side_gradients))
@@ -77,9 +75,10 @@ def profile(
                     unsplit = str(error)
                     split_passes = []
             full_passes.append(TimedPass(staged, batch, weights, split=False, count=not full_passes))
-    counted = full_passes.pop(0)
-    del split_passes[:1]
-    return _item_facts(staged, full_passes, split_passes, counted), unsplit
+    # The first passes are a little slower, so they count only if there was no time for others.
+    return _item_facts(
+        staged, full_passes[1:] or full_passes, split_passes[1:] or split_passes, full_passes[0]
+    ), unsplit
 
 
 def _item_facts(

@@ -38,7 +38,7 @@ from weft.patterns.model_parallel.tensor.parallelize import (
 from weft.patterns.model_parallel.tensor.sequence_parallel import BetweenPairs, is_sharded
 from weft.task import Task
 
-REPEATS = 2  # number of timed steps
+REPEAT_S = 0.5  # a shorter step is timed twice
 
 
 class BufferLost(Exception):
@@ -115,7 +115,9 @@ def dry_run(
         # From here on, the model is the same as on a worker.
         replicate_parameters(trial.model, trial.model, within, first_names(trial.model), trial.mesh)
         if timed:
-            step_s = min(trial.timed_step(batch) for _ in range(REPEATS))
+            step_s = trial.timed_step(batch)
+            if step_s < REPEAT_S:
+                step_s = min(step_s, trial.timed_step(batch))
             measured = replace(measured, compute_s=abridgement.time_ratio * step_s)
         for each in held_out:
             trial.evaluate(each)

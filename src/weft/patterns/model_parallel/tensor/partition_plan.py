@@ -10,8 +10,8 @@ from __future__ import annotations
 
 import fnmatch
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -88,12 +88,14 @@ def learn(
     degree: int,
     by_sequence: SequenceParallelRequest | None = None,
     held_out: Sequence[Any] = (),
+    small_batch: Any = None,
 ) -> TensorFacts:
     """Return the tensor-parallel plan for ``degree`` workers, with the traffic of one step.
 
     The split model must also be able to evaluate the ``held_out`` batches. Raise Incompatible if no layer can be split.
+    A pair or a head that works on ``small_batch`` is not tested separately on ``batch``.
     """
-    planner = Planner(task, model, batch, degree, held_out)
+    planner = Planner(task, model, batch, degree, held_out, small_batch)
     asked = task.tensor_plan(model)
     facts = planner.plan_from_task(asked) if asked else planner.find_plan()
     return facts if by_sequence is None else planner.with_sequence_parallelism(facts, by_sequence)
@@ -102,11 +104,14 @@ def learn(
 class Planner:
     """Proposes splits from a trace of the model, and tests them in dry runs."""
 
-    def __init__(self, task: Task, model: nn.Module, batch: Any, degree: int, held_out: Sequence[Any]) -> None:
+    def __init__(
+        self, task: Task, model: nn.Module, batch: Any, degree: int, held_out: Sequence[Any], small_batch: Any
+    ) -> None:
         before = {n: b.clone() for n, b in model.named_buffers()}
         self.trace = WeightTrace(model, partial(trial_pass, task, model, batch, undo=False))
         running = [n for n, b in model.named_buffers() if not b.equal(before[n])]
-        self._dry_run = partial(dry_run, task, model, batch, running=running, held_out=held_out)
+        self._dry_run = partial(dry_run, task, model, batch=batch, running=running, held_out=held_out)
+        self.small_batch = small_batch
         self.task_name = type(task).__name__
         self.degree = degree
         self.blocks = [f"{name}." for name in find_blocks(task, model, disjoint=False)]
@@ -117,7 +122,7 @@ class Planner:
     def run(self, plan: TensorFacts, **options: Any) -> TensorFacts:
         """Return ``plan`` with the measurements of a dry run, or raise CannotSplit."""
         try:
-            return self._dry_run(plan, **options)
+            return self._dry_run(asked=plan, **options)
         except (WeftError, torch.OutOfMemoryError) as error:
             kernel = failed_kernel(error.__cause__ or error)
             if not kernel:
@@ -299,9 +304,9 @@ class Planner:
                 try:
                     self.check_sizes(splits)
                     if splits[0].style == COLUMN:
-                        self.check_pair(splits)
+                        self.check_briefly(self.check_pair, splits)
                     if any(split.style == HEAD for split in splits):
-                        self.check_head(splits)
+                        self.check_briefly(self.check_head, splits)
                     if tests_all:
                         self.run(self.plan_of(splits))
                 except CannotSplit as error:
@@ -312,21 +317,29 @@ class Planner:
                 chosen += splits
         return chosen
 
-    def check_pair(self, pair: list[Split]) -> None:
+    def check_briefly(self, check: Callable[..., None], splits: list[Split]) -> None:
+        """Run ``check`` on the small batch. A failure counts only at the real size, which guides DTensor's choices."""
+        if self.small_batch is not None:
+            with suppress(CannotSplit):
+                check(splits, batch=self.small_batch)
+                return
+        check(splits)
+
+    def check_pair(self, pair: list[Split], **options: Any) -> None:
         """Raise CannotSplit unless the pair needs at most one all-reduce per call of a layer."""
         calls: list[None] = []  # activation checkpointing calls the layers again during the backward pass
         with ExitStack() as hooks:
             for split in pair:
                 module = self.trace.modules[split.module]
                 hooks.enter_context(module.register_forward_pre_hook(lambda *_: calls.append(None)))
-            measured = self.run(self.plan_of(pair), held_out=())
+            measured = self.run(self.plan_of(pair), held_out=(), **options)
         repeats = max(self.abridgement.count(split.module) for split in pair)
         if measured.gathered or measured.exchanges > len(calls) * repeats:
             raise CannotSplit("the code between its pair of layers needs the full tensor")
 
-    def check_head(self, splits: list[Split]) -> None:
+    def check_head(self, splits: list[Split], **options: Any) -> None:
         """Raise CannotSplit if sharded logits turn other gradients into DTensors, as an auxiliary loss does."""
-        if self.run(self.plan_of(splits), held_out=()).within:
+        if self.run(self.plan_of(splits), held_out=(), **options).within:
             raise CannotSplit("the loss combines its output with other results")
 
     # Sequence parallelism
