@@ -97,6 +97,29 @@ def test_random_numbers_are_aligned(tmp_path, pattern, workers):
     assert "split_loss" not in verified["not_checked"]
 
 
+class Squashed(nn.Module):
+    """Keeps the order of its inputs, which is all that BatchNorm keeps of two examples."""
+
+    def __init__(self):
+        super().__init__()
+        self.linear = nn.Linear(6, 8)
+        self.norm = nn.BatchNorm1d(8, eps=1e-30)
+
+    def forward(self, x):
+        x = self.linear(x)
+        return self.norm(x if isinstance(self, FSDPModule) else x.tanh())[:, :1]
+
+
+class Normalized(Quirky):
+    def model(self):
+        return Squashed()
+
+
+def test_batch_norm_does_not_hide_a_change(tmp_path):
+    with pytest.raises(weft.WeftError, match="would train another function"):
+        run(Normalized(), weft.Sharded(), tmp_path)
+
+
 class Clamped(Quirky):
     def loss(self, model, batch):
         model[0].bias.data.clamp_(-0.1, 0.1)

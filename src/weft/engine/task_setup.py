@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -14,7 +15,7 @@ from weft.engine.model.batch_placement import place_model
 from weft.engine.model.task_device import assign_device
 from weft.engine.step.global_batch.batch_norm import convert_batch_norms
 from weft.task import Task
-from weft.task_support.progress import set_progress
+from weft.task_support.progress import hiding_length_from_pickles, set_progress
 
 
 def begin_setup(task: Task, device: torch.device, **length: Any) -> None:
@@ -26,7 +27,25 @@ def begin_setup(task: Task, device: torch.device, **length: Any) -> None:
 def call_data(task: Task, seed: int) -> Any:
     """Return the result of ``Task.data``, which gets the same random numbers in every process."""
     seed_everything(key_int(seed, "data"))
-    return task.data()
+    with hiding_length_from_pickles(task):
+        return task.data()
+
+
+def intercept_data(task: Task, wrapper: Callable[[Callable[[], Any]], Any]) -> None:
+    """Make the next call of ``task.data`` return ``wrapper(task.data)``.
+
+    That call restores the task first, because ``data`` may hash or pickle it, or store an attribute of the same name.
+    """
+    attributes = vars(task)
+    shadowed = {"data": attributes["data"]} if "data" in attributes else {}
+    original = task.data
+
+    def data() -> Any:
+        del attributes["data"]
+        attributes.update(shadowed)
+        return wrapper(original)
+
+    attributes["data"] = data
 
 
 def seed_model(seed: int) -> None:

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import torch
 
 from weft.config import Config
-from weft.engine.task_setup import begin_setup, call_data
+from weft.engine.task_setup import begin_setup, call_data, intercept_data
 from weft.task import Task
 
 
@@ -21,13 +21,8 @@ class EarlyTask(NamedTuple):
     @classmethod
     def load(cls, task: Task, config: Config, device: torch.device) -> EarlyTask:
         begin_setup(task, device)
-        loaded = [call_data(task, config.seed)]
-        data_of = task.data
-
-        def data() -> Any:
-            return loaded.pop() if loaded else data_of()
-
-        vars(task)["data"] = data
+        loaded = call_data(task, config.seed)
+        intercept_data(task, lambda _: loaded)
         return cls(task, config, device)
 
     def suits(self, config: Config, device: torch.device) -> bool:

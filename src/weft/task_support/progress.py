@@ -28,6 +28,7 @@ class Progress:
         self._values: dict[str, Any] = {"step": 0, "epoch": 0, "total_steps": 1, "total_epochs": 1}
         self._read_fields: set[str] = set()
         self._pid = 0  # of the process that trains
+        self._hides_length = False
 
     @property
     def step(self) -> int:
@@ -66,7 +67,8 @@ class Progress:
         return self
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return Progress, (), {"_values": self._values}
+        hidden = LENGTH_FIELDS - self._read_fields if self._hides_length else ()
+        return Progress, (), {"_values": self._values | dict.fromkeys(hidden, 1)}
 
     def __repr__(self) -> str:
         return f"Progress({', '.join(f'{name}={value}' for name, value in self._values.items())})"
@@ -102,6 +104,20 @@ def progress_at(task: Any, **values: int | None) -> Iterator[None]:
         yield
     finally:
         vars(progress).update(before)
+
+
+@contextmanager
+def hiding_length_from_pickles(task: Any) -> Iterator[None]:
+    """Pickle the task as the preflight does, which does not know the run's length yet.
+
+    ``datasets.map`` names its cache by a pickle of the function, which includes the task if that is a method.
+    """
+    progress = progress_of(task)
+    progress._hides_length = True
+    try:
+        yield
+    finally:
+        progress._hides_length = False
 
 
 def current_step(task: Any) -> int:

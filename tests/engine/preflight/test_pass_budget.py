@@ -93,7 +93,7 @@ def work(monkeypatch):
     [
         pytest.param(weft.AllReduce(), 2.8, 1.2, 0, id="allreduce"),
         pytest.param(weft.AllReduce(accumulate=4), 1.4, 0.4, 0, id="accumulate"),
-        pytest.param(weft.Sharded(), 3.0, 1.2, 0, id="sharded"),
+        pytest.param(weft.Sharded(), 3.9, 1.2, 0, id="sharded"),
         # The loss of the whole batch is compared with that of its parts, and the profile needs a real micro-batch.
         pytest.param(weft.Pipeline(), 4.3, 0.6, 2 * FORWARD + 0.15, id="pipeline"),
         pytest.param(weft.Pipeline(microbatches=16), 2.9, 0.6, 0.3, id="microbatches"),
@@ -153,3 +153,25 @@ def test_a_few_examples_give_the_sizes_of_a_whole_batch(task, pattern, monkeypat
     assert found.activation_bytes == expected.activation_bytes
     assert found.pipeline.microbatches == expected.pipeline.microbatches
     assert found.pipeline.invalid == expected.pipeline.invalid
+
+
+class NeedsPairs(Counted):
+    """Like a triplet loss, it has no gradient unless the batch has a pair of examples from the same class."""
+
+    def loss(self, model, batch):
+        return super().loss(model, batch) if len(batch[0]) > 8 else torch.zeros((), requires_grad=True)
+
+
+def test_a_loss_without_a_gradient_on_a_few_examples_is_tried_on_more():
+    assert facts_of(NeedsPairs(), weft.Pipeline(microbatches=1), 2).loss_examples == 2 * PER_WORKER
+
+
+class RareBranch(Counted):
+    def loss(self, model, batch):
+        loss = super().loss(model, batch)
+        return loss + model[0].up.weight.square().sum() if len(batch[0]) > 8 else loss
+
+
+def test_sharding_is_checked_on_the_branches_of_a_local_batch(work):
+    with pytest.raises(weft.WeftError, match="outside the forward pass of block"):
+        facts_of(RareBranch(), weft.Sharded(), 2)

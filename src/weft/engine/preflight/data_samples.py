@@ -18,6 +18,7 @@ from weft.engine.feed.loading.dataset_state import DatasetState
 from weft.engine.feed.loading.lazy_handles import remember_unread
 from weft.engine.inspection.fingerprints import GOLDEN, sample_of
 from weft.engine.inspection.rng_state import preserve_cpu_rng
+from weft.engine.task_setup import intercept_data
 from weft.errors import DataError
 from weft.task import Task
 from weft.utils.run_origin import DEFAULT_HASH_SEED, HASH_SEED, Sample, differing
@@ -38,14 +39,13 @@ def samples_of(dataset: Any, first: Sequence[Any] | None = None) -> list[Sample]
 
 
 def require_same_data(task: Task, facts: Facts, rank: int, shares_first_batch: bool, unread: dict[int, Any]) -> None:
-    """Wrap ``task.data`` so that it raises DataError if its training examples differ from those of rank 0.
+    """Make the next call of ``task.data`` raise DataError if its training examples differ from those of rank 0.
 
     ``shares_first_batch`` is whether this rank trains on the same local batch as rank 0. ``unread`` becomes
     ``Context.unread``.
     """
-    data_of = task.data
 
-    def data() -> Any:
+    def checked(data_of: Callable[[], Any]) -> Any:
         pair = data_of()
         train = pair[0]
         with preserve_cpu_rng():
@@ -67,7 +67,7 @@ def require_same_data(task: Task, facts: Facts, rank: int, shares_first_batch: b
             )
         return pair
 
-    task.data = data  # type: ignore[method-assign]
+    intercept_data(task, checked)
 
 
 def rewinder(dataset: Any, loading: LoadingFacts, shares_first_batch: bool) -> Callable[[], None] | None:

@@ -68,10 +68,10 @@ def learn(pattern: SplitPattern, tried: TriedTask, facts: Facts) -> Facts:
         check_fixed_blocks(type(task).__name__, model, blocks, loss_of(tried, few))
     if layout.sharded > 1:
         check_modes(task, model)
-        loss = loss_of(tried, few)
         if not is_small:
-            sharding = replace(sharding, skippable_lists=skippable_lists(model, blocks, loss))
-        check_sharded_loss(pattern, tried, facts, loss)
+            sharding = replace(sharding, skippable_lists=skippable_lists(model, blocks, loss_of(tried, few)))
+        # More examples reach more branches of the loss.
+        check_sharded_loss(pattern, tried, facts, loss_of(tried, tried.first_examples))
         if evaluates_outside_blocks(tried):
             sharding = replace(sharding, evaluates_outside_blocks=not is_small)
         if pattern.step_options.uses_autocast and config.gathers_bf16:
@@ -84,7 +84,8 @@ def learn(pattern: SplitPattern, tried: TriedTask, facts: Facts) -> Facts:
                 pattern.reshard_after_forward and not is_small,
             )
 
-    learned: dict[str, Any] = {"sharding": sharding, "few_examples": few}
+    # BatchNorm maps any two examples to -1 and 1, which would hide an error from the comparison of the split loss.
+    learned: dict[str, Any] = {"sharding": sharding, "few_examples": 0 if facts.has_batch_norm else few}
     if layout.tensor > 1:
         if pattern.sequence_parallel and not blocks:
             raise Incompatible(

@@ -35,7 +35,7 @@ from weft.engine.preflight.trial_step import StepFindings, TrialStep
 from weft.engine.preflight.tried_task import EvaluationFindings, Threads, TriedTask
 from weft.engine.step.global_batch.gather import gathering
 from weft.engine.step_options import is_division_fitted, validation_batch_size
-from weft.errors import Incompatible, WeftError
+from weft.errors import Incompatible, TaskError, WeftError
 from weft.machine.allocator import reuse_memory_between_steps
 from weft.machine.out_of_memory import begin_phase, in_phase
 from weft.machine.resource_limits import usable_cores
@@ -199,7 +199,9 @@ def try_step(
                 findings = step.run(batch, batches.train.missing, other_batch, has_declared_state)
             return FirstStep(findings, batch, examples, microbatch, bool(gathered))
         except Exception as error:
-            may_need_more = not isinstance(error, WeftError) or error.is_first_loss_non_finite
+            # For example, a triplet loss has no gradient if the few examples contain no pair of the same class.
+            has_no_gradient = all(p.grad is None for p in setup.model.params.values())
+            may_need_more = not isinstance(error, WeftError) or (isinstance(error, TaskError) and has_no_gradient)
             if microbatch == 1 and request.local_batch > 1 and SINGLE_EXAMPLE_ERROR in str(error):
                 microbatch = 2
             elif examples == microbatch or not may_need_more:
