@@ -203,7 +203,7 @@ def test_the_host_with_the_copy_of_a_run_resumes_from_it(tmp_path):
     with ssh_hosts(tmp_path, 2) as (a, b):
         a.path("task.py").write_text(TASK.read_text() + BALLAST)
         task = f"task.py:Heavy -t brake={tmp_path / 'brake'}"
-        run = Run(a, "--hosts a:1,b:1 --steps 5000 --save-every 5000 --env PYTHONPATH", brake=True, task=task)
+        run = Run(a, "--hosts a:1,b:1 --steps 5000 --save-every 5000", brake=True, task=task)
         run.train(1)
         run.process.send_signal(signal.SIGINT)
         run.process.communicate(timeout=LIMIT_S)

@@ -125,7 +125,8 @@ class EarlyChecks:
             # Also wait after a failed preflight. Another one may follow, and a host may be writing its own caches.
             has_failed = isinstance(error, WeftError) and error.failure is not None
             if self._is_busy and (error is None or has_failed):
-                report_status("Waiting for the checks of the other hosts" if self._running() else "Measuring the link")
+                awaited = "checks of the other hosts" if self._running() else "measurement of the link"
+                report_status(f"Waiting for the {awaited}")
                 self._wait()
                 mark_start("planning")
         finally:
