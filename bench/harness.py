@@ -12,7 +12,8 @@ import shutil
 import statistics
 import subprocess
 import sys
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
@@ -23,6 +24,7 @@ T = TypeVar("T")
 
 RESULTS = Path(__file__).parent / "results"
 PEERS = Path(__file__).parent / "peers"
+RUNS = Path(__file__).parents[1] / "runs"
 CPU_TIMES_AT_START = psutil.cpu_times()
 
 
@@ -59,6 +61,33 @@ class Sample:
             return self.text(digits=3)
         low, high = self.interval()
         return f"{self.text(digits=3)}, geometric mean {self.geometric_mean:.3f} (95% CI {low:.3f}..{high:.3f})"
+
+
+class Cache:
+    """Finished measurements in runs/BENCH, with one file per name, so that an interrupted benchmark can continue."""
+
+    def __init__(self, bench: str, say: Callable[[str], None], fresh: bool, enabled: bool) -> None:
+        self.folder = RUNS / bench
+        self.say = say
+        self.enabled = enabled
+        if fresh:
+            shutil.rmtree(self.folder, ignore_errors=True)
+
+    def __call__(self, name: str, measure: Callable[[], Any]) -> Any:
+        if not self.enabled:
+            return measure()
+        path = self.folder / f"{name.replace(' ', '_').replace(':', '')}.json"
+        if path.exists():
+            kept = json.loads(path.read_text())
+            age_min = (time.time() - path.stat().st_mtime) / 60
+            self.say(f"  kept {name}: {age_min:.0f} min old, commit {kept['commit']}")
+            return kept["value"]
+        print(f"  measuring {name}", flush=True)
+        text = json.dumps({"commit": commit(), "value": measure()})
+        self.folder.mkdir(parents=True, exist_ok=True)
+        path.with_suffix(".part").write_text(text)
+        path.with_suffix(".part").rename(path)
+        return json.loads(text)["value"]
 
 
 def rotated(items: Sequence[T], number: int) -> list[T]:

@@ -1,181 +1,386 @@
-"""Weft's mechanisms for slow networks. time_to_accuracy.py compares whole jobs with DDP.
+"""Time to allreduce's loss on a very slow link: Weft's local SGD, DDP with PowerSGD, and torchft's Streaming DiLoCo.
 
-    python bench/slowlink.py [--quick] [--hosts 2 4] [--only PART ...] [--fresh] [--save]
+    python bench/slowlink.py [--quick] [--cases CASE ...] [--fresh] [--save]
 
 Hosts are rate-limited network namespaces (weft.testing.hosts, which needs Linux and root). Each runs one
-single-threaded worker of `codelm` under torchrun.
+single-threaded worker of `codelm` under torchrun. Finished measurements are cached in runs/slowlink.
 
-Parts:
-    ring: Weft's uncompressed TCP ring against 2(p-1)a + 2(p-1)/p n b, with a and b measured between two hosts.
-    overlap: Step times with gradients sent during the backward pass or after it, in alternating turns.
-    streaming: Weft's local SGD against PowerSGD and torchft at 10 Mbit/s. Its setup and options are described below.
+The target is the validation loss of `weft run codelm --workers N --steps 1000` on one host, with the same seed. All
+contenders get the same, longer schedule, and stop at the first evaluation that reaches the target. The clock starts
+with torchrun. In the case two, Weft also runs with the target's schedule, to compare its loss.
 
-Finished measurements are cached in runs/slowlink, and --fresh discards them.
+Cases:
+    two: size=tiny on two hosts at 10 Mbit/s, with three seeds, against the fastest peer.
+    peers: The same with one seed, and two settings of each peer.
+    latency: The same with 50 ms added in each direction, for Weft only.
+    four: size=tiny on four hosts at 10 Mbit/s.
+    small: size=small on two hosts at 100 Mbit/s, with a target of 200 steps.
 
-The last line is a JSON object:
-    formula_error: the error of the ring formula (maximum over host counts).
-    overlap_*: the step time without overlap / that with it.
+A contender is a name and its settings, such as "weft every=20 delay_steps=5 compress=int8" (options of localsgd),
+"powersgd rank=2" or "torchft sync_every=20". bench/peers/README.md lists the peers' settings.
+
+Figures, as means over the seeds, for the first Weft contender:
+    seconds: Time to the target. It is omitted, like the speedup, if any seed misses the target.
+    speedup: The fastest peer's seconds / Weft's. It is named speedup_at_least if that peer missed a target.
+    compute_share: The part of all workers' step time spent computing, after their first report.
+    step_vs_one_host: Wall time per step, including evaluations / that of the target's run.
+    payload_ratio, kernel_ratio: allreduce's bytes per step / Weft's, as counted by Weft and by the kernel.
+    kernel_ratio_with_startup: The same for the whole run, including the link measurement and the initial weights.
+    loss_gap: Weft's final validation loss with the target's schedule / the target - 1.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
-import shutil
-import statistics
-import subprocess
+import math
 import sys
 import tempfile
-import time
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any
+from statistics import mean
+from typing import Any, NamedTuple
 
-import slowlink_streaming
-from harness import PEERS, Sample, machine, ratio, save
+from harness import Cache, machine, own_python, rotated, run, save
+from latency import add_latency, round_trip_s
 from slowlink_runner import (
-    PORT,
-    RATE,
+    SOURCE,
     Say,
     Setup,
-    environment,
+    Timed,
+    follow,
+    peer_command,
     read_weft,
+    start_torchrun,
     start_weft,
     weft_command,
 )
-from turns import Program, in_turns
 
+from weft.events import read_events
 from weft.testing.hosts import hosts, why_not
 
-WORLDS = (2, 4)
-PARTS = ("ring", "overlap", "streaming")
-TURNS, TURN_S = 10, 2.0
-PARTIAL = Path(__file__).parent.parent / "runs" / "slowlink"
-OVERLAP = (("1gbit", "small", 8, "none"), ("100mbit", "small", 8, "int8"), ("1gbit", "medium", 1, "int8"))
-RING_NUMEL = 6_250_000  # 25 MB
+TARGET_STEPS = 1000
+SCHEDULE_FACTOR = 1.2  # the contenders' schedule, relative to the target's
+SMALL_STEPS = 200
+EVALUATIONS = 10  # within the target's steps
+QUICK_STEPS = 50
+BATCH = 16  # codelm's default
+POLL_S = 0.5  # reading the logs more often would take CPU time from the workers
+ALLREDUCE = "weft-allreduce"
+ALLREDUCE_STEPS = 12  # enough to count its bytes per step
+TORCHFT = "torchft sync_every={} fragments=2 delay={} alpha=0.5 lr=1.0 momentum=0.9"
+WEFT = "weft every=auto"
+CONTENDERS = {"weft": WEFT, "powersgd": "powersgd rank=12", "torchft": TORCHFT.format(40, 10)}
 
 
-# -- ring
+class Case(NamedTuple):
+    world: int = 2
+    rate: str | None = "10mbit"
+    size: str = "tiny"
+    latency_s: float = 0.0  # in each direction
+    seeds: tuple[int, ...] = (0,)
+    contenders: tuple[str, ...] = (WEFT, CONTENDERS["torchft"])
+
+    @property
+    def setup(self) -> Setup:
+        return Setup(self.world, size=self.size, share=BATCH // self.world)
 
 
-def ring_member(rank: int, addresses: Sequence[str]) -> None:
-    """Time a small and a large frame between ranks 0 and 1, and then the ring. Rank 0 prints the results."""
-    import torch
-
-    from weft.comm.collectives import RingLink
-    from weft.comm.framing import Meta
-    from weft.comm.tcp import TcpEndpoint, listen
-
-    world = len(addresses)
-    payload = torch.zeros(RING_NUMEL)
-    data, meta = memoryview(payload.numpy()).cast("B"), Meta("measure")
-
-    def join(members: Sequence[str], port: int) -> TcpEndpoint:
-        listener = listen(addresses[rank], port, insecure=True)
-        return TcpEndpoint(rank, listener, {k: (a, port) for k, a in enumerate(members)}, deadline_s=60.0)
-
-    def one_way(endpoint: TcpEndpoint, num_bytes: int, repeats: int) -> float:
-        """Return the seconds to send a frame of ``num_bytes`` and receive an empty reply."""
-        took = []
-        for number in range(repeats):
-            begin = time.perf_counter()
-            if rank == 0:
-                endpoint.send(1, number, meta, [data[:num_bytes]])
-            endpoint.recv_any(place=lambda head: [data[: head.payload_bytes]])
-            if rank == 1:
-                endpoint.send(0, number, meta)
-            took.append(time.perf_counter() - begin)
-        return statistics.median(took)
-
-    alpha = beta = 0.0
-    if rank < 2:
-        pair = join(addresses[:2], PORT + 1)
-        both_ways, large = one_way(pair, 0, 50), one_way(pair, payload.nbytes, 3)
-        alpha, beta = both_ways / 2, (large - both_ways) / payload.nbytes
-        pair.close()
-    endpoint = join(addresses, PORT)
-    link = RingLink(endpoint, rank, world)
-    took = []
-    for _ in range(4):
-        link.barrier()
-        begin = time.perf_counter()
-        link.all_reduce([payload])
-        took.append(time.perf_counter() - begin)
-    if rank == 0:
-        formula = 2 * (world - 1) * alpha + 2 * (world - 1) / world * payload.nbytes * beta
-        print(
-            json.dumps({"alpha_s": alpha, "bytes_per_s": 1 / beta, "formula_s": formula, "took_s": min(took[1:])}),
-            flush=True,
-        )
-    link.barrier()
-    link.close()
+CASES = {
+    "two": Case(seeds=(0, 1, 2)),
+    "peers": Case(contenders=(*CONTENDERS.values(), TORCHFT.format(20, 9), "powersgd rank=4")),
+    "latency": Case(latency_s=0.05, contenders=(WEFT,)),
+    "four": Case(world=4, contenders=(WEFT, TORCHFT.format(20, 5))),
+    "small": Case(rate="100mbit", size="small", contenders=(WEFT, TORCHFT.format(6, 1), "powersgd rank=12")),
+}
 
 
-def ring(world: int) -> dict[str, float]:
-    with hosts(world, rate=RATE) as members:
-        addresses = ",".join(host.address for host in members)
-        processes = [
-            host.popen(
-                [sys.executable, __file__, "--ring-member", str(rank), addresses],
-                env=environment(),
-                stdout=subprocess.PIPE,
+@dataclass
+class Result(Timed):
+    """A timed run, with the link's round-trip time and, for Weft, a summary of its run folder."""
+
+    round_trip_s: float = 0.0
+    compute_share: float = 0.0
+    payload_per_step: float = 0.0  # bytes from each worker
+    choices: dict[str, str] = field(default_factory=dict)
+
+    @property
+    def losses(self) -> dict[int, float]:
+        return {step: loss for step, _, loss in self.marks if loss is not None}
+
+    @property
+    def mean_step_s(self) -> float:
+        """The mean wall time per step after the first report. A median would hide the rounds."""
+        first_step, first_s, _ = self.marks[0]
+        last_step, last_s, _ = self.marks[-1]
+        return (last_s - first_s) / max(1, last_step - first_step)
+
+
+# -- command line
+
+
+def parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--quick", action="store_true", help="smoke test: one short race")
+    parser.add_argument("--fresh", action="store_true", help="discard the measurements cached in runs/slowlink")
+    parser.add_argument("--save", action="store_true", help="write bench/results")
+    parser.add_argument("--cases", nargs="+", choices=CASES, help="default: all, or two with --quick")
+    parser.add_argument(
+        "--contenders", nargs="+", type=parse_contender, help="a name alone selects its default settings"
+    )
+    parser.add_argument("--seeds", nargs="+", type=int, help="default: those of each case")
+    parser.add_argument("--target-steps", type=int, help=f"default: {TARGET_STEPS}, or {QUICK_STEPS} with --quick")
+    parser.add_argument("--small-steps", type=int, help="--target-steps for the case small")
+    parser.add_argument("--schedule-factor", type=float, help=f"schedule / target steps (default: {SCHEDULE_FACTOR})")
+    parser.add_argument("--eval-every", type=int, help=f"default: the target's steps / {EVALUATIONS}")
+    parser.add_argument("--tune", action="store_true", help="print whole loss curves and bytes, on an unlimited link")
+    args = parser.parse_args()
+    for name in ("target_steps", "small_steps", "schedule_factor", "eval_every"):
+        value = getattr(args, name)
+        if value is not None and value <= 0:
+            parser.error(f"--{name.replace('_', '-')} {value} is invalid. Use a positive number.")
+    return args
+
+
+def parse_contender(text: str) -> str:
+    name, _, settings = text.partition(" ")
+    if name not in CONTENDERS or not all("=" in setting for setting in settings.split()):
+        raise argparse.ArgumentTypeError(f"{text!r} is invalid. Use one of {', '.join(CONTENDERS)}, then KEY=VALUE ...")
+    return CONTENDERS.get(text, text)
+
+
+def peer_settings(settings: Sequence[str]) -> dict[str, Any]:
+    parsed = {}
+    for setting in settings:
+        key, _, value = setting.partition("=")
+        try:
+            parsed[key] = json.loads(value.lower())
+        except json.JSONDecodeError:
+            parsed[key] = value
+    return parsed
+
+
+# -- measuring
+
+
+def summarize_run(run_dir: Path) -> dict[str, Any]:
+    """Return the fields of ``Result`` that come from Weft's run folder."""
+    ticks = [event.values for event in read_events(run_dir / "events.jsonl") if event.kind == "ticks"]
+    steps = sum(tick["last"] - tick["first"] + 1 for tick in ticks)
+    payload = sum(tick["bytes_sent"] for tick in ticks)
+    steady = [tick for tick in ticks if tick["first"] > 1] or ticks
+    total_s = sum(tick["compute_s"] + tick["exchange_s"] + tick["wait_s"] + tick["data_s"] for tick in steady)
+    return {
+        "compute_share": sum(tick["compute_s"] for tick in steady) / total_s,
+        "payload_per_step": payload / steps,
+        "choices": json.loads((run_dir / "plan.json").read_text())["choices"],
+    }
+
+
+@dataclass
+class Trial:
+    """The runs of one case and seed. ``kept`` caches each under a name that contains all of its settings."""
+
+    case: Case
+    seed: int
+    eval_every: int
+    kept: Cache
+
+    def on_one_host(self, steps: int) -> Result:
+        return Result(**self.kept(f"{self._name(steps)} target", partial(self._run_on_one_host, steps)))
+
+    def on_hosts(self, side: str, steps: int, target: float = -math.inf) -> Result:
+        name = f"{self._name(steps)} {self.case.rate or 'unlimited'} {self.case.latency_s:g}s until={target:.5f} {side}"
+        return Result(**self.kept(name, partial(self._run_on_hosts, side, steps, target)))
+
+    def _name(self, steps: int) -> str:
+        return f"streaming {self.case.size} {self.case.world} seed={self.seed} steps={steps} eval={self.eval_every}"
+
+    def _run_on_one_host(self, steps: int) -> dict[str, Any]:
+        with tempfile.TemporaryDirectory(prefix="weft-bench-") as temporary:
+            run_dir = Path(temporary) / "run"
+            command = weft_command(None, self.case.setup, steps, self.eval_every, self.seed)
+            command += [
+                "--pattern",
+                "allreduce",
+                "--workers",
+                str(self.case.world),
+                "--run-dir",
+                str(run_dir),
+                "--json",
+            ]
+            run(
+                [sys.executable, "-m", "weft", *command], {"PYTHONPATH": SOURCE, "OMP_NUM_THREADS": "1"}, timeout_s=3600
             )
-            for rank, host in enumerate(members)
-        ]
-        out = [p.communicate(timeout=240)[0] for p in processes]
-        if any(p.returncode for p in processes):
-            raise SystemExit(f"the ring of {world} hosts failed")
-    found: dict[str, float] = json.loads(out[0])
-    return found
+            return asdict(Timed(ALLREDUCE, self.case.world, read_weft(run_dir.parent))) | summarize_run(run_dir)
+
+    def _command(self, side: str, steps: int) -> list[str]:
+        name, *settings = side.split()
+        if name == ALLREDUCE:
+            return [*weft_command("none", self.case.setup, steps, steps, self.seed), "--pattern", "allreduce"]
+        if name == "weft":
+            command = [*weft_command(None, self.case.setup, steps, self.eval_every, self.seed), "--pattern", "localsgd"]
+            for setting in settings:
+                command += ["-o", setting]
+            return command
+        parsed = peer_settings(settings)
+        if name == "powersgd":
+            parsed.setdefault("init_sync", False)  # the ranks have the same seed
+        command = peer_command(name, self.case.setup, steps, steps, self.eval_every, self.seed)
+        return [*command, "--settings", json.dumps(parsed)]
+
+    def _run_on_hosts(self, side: str, steps: int, target: float) -> dict[str, Any]:
+        case = self.case
+        is_weft = side.startswith("weft")
+        start = start_weft if is_weft else partial(start_torchrun, own_python("torchft"))
+        with tempfile.TemporaryDirectory(prefix="weft-bench-") as temporary, hosts(case.world, case.rate) as members:
+            folder = Path(temporary)
+            if case.latency_s:
+                add_latency(members, case.latency_s)
+            round_trip = round_trip_s(members[0], members[1])
+            if round_trip < 2 * case.latency_s:
+                raise SystemExit(f"A round trip took only {round_trip:.4f} s, so packets bypass the relay.")
+            launch = start(self._command(side, steps), members, folder)
+            poll_s = POLL_S if steps >= 100 else 0.02  # short runs need precise byte counts
+            timed = follow(side, members, launch, folder, steps, target, poll_s)
+            if timed.failed:
+                raise SystemExit(f"{side} on {case.world} hosts failed: {timed.failed}")
+            summary = summarize_run(folder / "run") if is_weft else {}
+        return asdict(timed) | summary | {"round_trip_s": round_trip}
 
 
-# -- benchmark
+# -- reporting
 
 
-class Kept:
-    """An on-disk cache of measurements, with one file per name."""
+class Finish(NamedTuple):
+    """The time to the target. If the target was not reached, it is the length of the run, a lower bound."""
 
-    def __init__(self, say: Say) -> None:
-        self.say = say
-        self.commit = subprocess.run(
-            ["git", "rev-parse", "--short", "HEAD"], capture_output=True, text=True, cwd=PEERS
-        ).stdout.strip()
+    seconds: float
+    reached: bool
 
-    def __call__(self, name: str, measure: Callable[[], Any]) -> Any:
-        path = PARTIAL / f"{name.replace(' ', '_').replace(':', '')}.json"
-        if not path.exists():
-            print(f"  measuring {name}", flush=True)
-            PARTIAL.mkdir(parents=True, exist_ok=True)
-            text = json.dumps({"commit": self.commit, "value": measure()})
-            path.with_suffix(".part").write_text(text)
-            path.with_suffix(".part").rename(path)
-            return json.loads(text)["value"]
-        kept = json.loads(path.read_text())
-        age = (time.time() - path.stat().st_mtime) / 60
-        self.say(f"  kept {name}: {age:.0f} min old, commit {kept['commit'] or 'unknown'}")
-        return kept["value"]
+    @classmethod
+    def of(cls, result: Timed, target: float) -> Finish:
+        seconds = result.seconds_to(target)
+        return cls(result.marks[-1][1], False) if seconds is None else cls(seconds, True)
+
+    @classmethod
+    def average(cls, finishes: Sequence[Finish]) -> Finish:
+        return cls(mean(each.seconds for each in finishes), all(each.reached for each in finishes))
+
+    def __str__(self) -> str:
+        return f"{self.seconds:.1f} s" if self.reached else f"target missed, over {self.seconds:.1f} s"
+
+
+def time_figures(ours: Finish, peers: Sequence[Finish]) -> dict[str, float]:
+    if not ours.reached:
+        return {}
+    figures = {"seconds": ours.seconds}
+    if peers:
+        best = min(peers)
+        figures["speedup" if best.reached else "speedup_at_least"] = best.seconds / ours.seconds
+    return figures
+
+
+def describe(result: Result) -> str:
+    step = max(result.losses)
+    text = (
+        f"loss {result.losses[step]:.4f} at step {step}, first report after {result.marks[0][1]:.1f} s, "
+        f"{1e3 * result.mean_step_s:.1f} ms and {result.bytes_per_step / 1e3:.1f} kB per step, "
+        f"round trip {1e3 * result.round_trip_s:.1f} ms"
+    )
+    return "\n      ".join([text, *(f"{key}: {choice}" for key, choice in result.choices.items())])
+
+
+def compare_with_allreduce(result: Result, one_host: Result, allreduce: Result, steps: int) -> dict[str, float]:
+    """Compare a run of ``steps`` steps with the target's run, and with a short allreduce run on the same link."""
+    allreduce_total = allreduce.sent_before + allreduce.bytes_per_step * (steps - allreduce.counted_from)
+    return {
+        "compute_share": result.compute_share,
+        "step_vs_one_host": result.mean_step_s / one_host.mean_step_s,
+        "payload_ratio": allreduce.payload_per_step / result.payload_per_step,
+        "kernel_ratio": allreduce.bytes_per_step / result.bytes_per_step if result.sent else math.nan,
+        "kernel_ratio_with_startup": allreduce_total / (result.sent_before + result.sent),
+    }
+
+
+def race(trials: Sequence[Trial], sides: Sequence[str], steps: int, schedule: int, say: Say) -> dict[str, float]:
+    """Run all contenders for each seed in turn, and return the figures of the first Weft contender."""
+    finishes: dict[str, list[Finish]] = {side: [] for side in sides}
+    comparisons: dict[str, list[dict[str, float]]] = {side: [] for side in sides if side.startswith("weft")}
+    if comparisons:
+        allreduce = trials[0].on_hosts(ALLREDUCE, ALLREDUCE_STEPS)
+        say(f"  allreduce on this link: {describe(allreduce)}")
+    for trial in trials:
+        one_host = trial.on_one_host(steps)
+        target = one_host.losses[steps]
+        say(
+            f"  seed {trial.seed}: target {target:.4f}, {1e3 * one_host.mean_step_s:.1f} ms per step and compute share {one_host.compute_share:.1%} on one host"
+        )
+        for side in rotated(sides, trial.seed):
+            has_equal_schedule = side in comparisons and schedule == steps
+            result = trial.on_hosts(side, schedule, -math.inf if has_equal_schedule else target)
+            finishes[side].append(Finish.of(result, target))
+            say(f"    {side}: {finishes[side][-1]}, {describe(result)}")
+            if side not in comparisons:
+                continue
+            if not has_equal_schedule and trial.case == CASES["two"]:
+                result = trial.on_hosts(side, steps)
+                has_equal_schedule = True
+                say(f"    {side}, schedule of {steps} steps: {describe(result)}")
+            comparisons[side].append(compare_with_allreduce(result, one_host, allreduce, max(result.losses)))
+            if has_equal_schedule:
+                comparisons[side][-1]["loss_gap"] = result.losses[steps] / target - 1
+
+    means = {side: Finish.average(finishes[side]) for side in sides}
+    peers = [means[side] for side in sides if side not in comparisons]
+    figures = {}
+    for side, rows in comparisons.items():
+        figures[side] = time_figures(means[side], peers) | {key: mean(row[key] for row in rows) for key in rows[0]}
+    for side in sides:
+        details = [f"{key} {value:.4g}" for key, value in figures.get(side, {}).items() if key != "seconds"]
+        say(", ".join([f"  mean of {side}: {means[side]}", *details]))
+    return next(iter(figures.values()), {})
+
+
+def tune(trials: Sequence[Trial], sides: Sequence[str], schedule: int, say: Say) -> None:
+    for trial in trials:
+        for side in sides:
+            result = trial.on_hosts(side, schedule)
+            curve = ", ".join(f"{step}: {loss:.4f}" for step, loss in result.losses.items())
+            say(f"  seed {trial.seed}, {side}: {result.bytes_per_step / 1e3:.1f} kB per step, losses {curve}")
+
+
+def report(args: argparse.Namespace, kept: Cache, say: Say) -> dict[str, float]:
+    figures = {}
+    for name in args.cases or (["two"] if args.quick else CASES):
+        case = CASES[name]
+        if args.tune:
+            case = case._replace(rate=None, latency_s=0.0)
+        steps = args.target_steps or (QUICK_STEPS if args.quick else TARGET_STEPS)
+        if name == "small":
+            steps = args.small_steps or min(steps, SMALL_STEPS)
+        schedule = round(steps * (args.schedule_factor or SCHEDULE_FACTOR))
+        seeds = args.seeds or (case.seeds[:1] if args.quick else case.seeds)
+        trials = [Trial(case, seed, args.eval_every or max(1, steps // EVALUATIONS), kept) for seed in seeds]
+        sides = args.contenders or case.contenders
+        say(
+            f"streaming, {name}: size={case.size}, {case.world} hosts at {case.rate or 'full speed'}, "
+            f"{1e3 * case.latency_s:g} ms added each way, target of {steps} steps, schedule of {schedule}"
+        )
+        if args.tune:
+            tune(trials, sides, schedule, say)
+            continue
+        for key, value in race(trials, sides, steps, schedule, say).items():
+            figures[f"streaming_{name}_{key}"] = round(value, 4)
+    return figures
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--quick", action="store_true", help="smoke test of ring, or of --only streaming")
-    parser.add_argument("--hosts", type=int, nargs="+", choices=WORLDS, default=WORLDS)
-    parser.add_argument("--only", nargs="+", choices=PARTS, default=PARTS)
-    parser.add_argument("--fresh", action="store_true", help="discard the measurements cached in runs/slowlink")
-    parser.add_argument("--save", action="store_true", help="write bench/results")
-    parser.add_argument("--ring-member", nargs=2, metavar=("RANK", "ADDRESSES"), help=argparse.SUPPRESS)
-    slowlink_streaming.add_arguments(parser)
-    args = parser.parse_args()
-    slowlink_streaming.check_arguments(parser, args)
-    if args.ring_member:
-        ring_member(int(args.ring_member[0]), args.ring_member[1].split(","))
-        return
+    args = parse_arguments()
     if reason := why_not():
         raise SystemExit(f"slowlink cannot run here: {reason}.")
-    if args.fresh:
-        shutil.rmtree(PARTIAL, ignore_errors=True)
     where = machine()
     lines: list[str] = []
 
@@ -183,68 +388,12 @@ def main() -> None:
         print(line, flush=True)
         lines.append(line)
 
-    say(f"{where['cpu']}, {where['cores']} cores for all hosts, torch {where['torch']}, {RATE} unless noted")
-    figures: dict[str, float] = {}
-    if args.quick and args.only == ["streaming"]:
-        figures = slowlink_streaming.report(args, lambda name, measure: measure(), say)
-    elif args.quick:
-        figures = report_ring([2], lambda name, measure: measure(), say)
-    else:
-        kept = Kept(say)
-        if "ring" in args.only:
-            figures |= report_ring(args.hosts, kept, say)
-        if "overlap" in args.only:
-            figures |= report_overlap(kept, say)
-        if "streaming" in args.only:
-            figures |= slowlink_streaming.report(args, kept, say)
+    say(f"{where['cpu']}, {where['cores']} cores for all hosts, torch {where['torch']}")
+    figures = report(args, Cache("slowlink", say, fresh=args.fresh, enabled=not args.quick), say)
     if args.save:
-        parts = () if args.only is PARTS else args.only
-        for path in save("slowlink", where, lines, {"ratios": figures}, " ".join(["python", *sys.argv]), parts):
+        for path in save("slowlink", where, lines, {"ratios": figures}, " ".join(["python", *sys.argv])):
             print(f"wrote {path}")
     print(json.dumps(figures))
-
-
-def report_ring(worlds: Sequence[int], kept: Callable[..., Any], say: Say) -> dict[str, float]:
-    errors = []
-    for world in worlds:
-        r = kept(f"ring {world}", lambda world=world: ring(world))
-        errors.append(abs(r["took_s"] / r["formula_s"] - 1))
-        say(
-            f"ring of {world}, {4 * RING_NUMEL / 1e6:.0f} MB: {r['took_s']:.3f} s, by formula {r['formula_s']:.3f} s "
-            f"(a {1e6 * r['alpha_s']:.0f} us, {8e-6 * r['bytes_per_s']:.1f} Mbit/s measured): off by {errors[-1]:.1%}"
-        )
-    return {"formula_error": round(max(errors), 4)}
-
-
-def steps_in_turns(contenders: Sequence[tuple[str, Setup]], warmup: int = 3) -> list[list[float]]:
-    """Return each contender's step time in each turn. Every contender has its own hosts."""
-    with ExitStack() as at_end:
-
-        def program(codec: str, setup: Setup) -> Program:
-            folder = Path(at_end.enter_context(tempfile.TemporaryDirectory(prefix="weft-bench-")))
-            members = at_end.enter_context(hosts(setup.world, rate=setup.rate))
-            setup = setup._replace(options=(*setup.options, "--deadline", "900"))  # it is frozen between turns
-            command = weft_command(codec, setup, steps=10_000, eval_every=10_000)
-            return Program(
-                lambda: list(start_weft(command, members, folder)),
-                lambda: [(at, step) for step, at, _ in read_weft(folder)],
-            )
-
-        return in_turns([program(*each) for each in contenders], warmup, TURNS, TURN_S)
-
-
-def report_overlap(kept: Callable[..., Any], say: Say) -> dict[str, float]:
-    """Compare Weft with and without overlapping communication and the backward pass."""
-    figures: dict[str, float] = {}
-    for rate, size, share, codec in OVERLAP:
-        pair = [(codec, Setup(2, rate, size, share, ("-o", f"overlap={each}"))) for each in ("off", "on")]
-        off, on = map(Sample, kept(f"overlap {rate} {size} {codec}", partial(steps_in_turns, pair)))
-        figures[f"overlap_{size}_{rate}_{codec}"] = round(ratio(off, on).median, 3)
-        say(
-            f"2 hosts at {rate}, {size}, {share} sequences each, compress={codec}: {off.text(1, ' s', 3)} per step, "
-            f"with overlap {on.text(1, ' s', 3)}, speedup {ratio(off, on).text()}"
-        )
-    return figures
 
 
 if __name__ == "__main__":

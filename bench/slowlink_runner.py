@@ -77,19 +77,20 @@ class Timed:
 
 
 def start_torchrun(
-    python: str, command: Sequence[str], members: Sequence[Host], folder: Path
+    python: str, command: Sequence[str], members: Sequence[Host], folder: Path, per_host: int = 1
 ) -> Iterator[subprocess.Popen[bytes]]:
-    """Start one worker on each host. Nothing starts until the result is iterated."""
+    """Start ``per_host`` workers on each host. Nothing starts until the result is iterated."""
     for rank, host in enumerate(members):
-        launcher = [python, "-m", "torch.distributed.run", "--nnodes", str(len(members)), "--nproc-per-node", "1"]
-        launcher += ["--node-rank", str(rank), "--master-addr", members[0].address, "--master-port", str(PORT)]
-        launcher += ["--rdzv-id", "slowlink"]
+        launcher = [python, "-m", "torch.distributed.run", "--nnodes", str(len(members)), "--node-rank", str(rank)]
+        launcher += ["--master-addr", members[0].address, "--master-port", str(PORT)]
+        launcher += ["--nproc-per-node", str(per_host), "--rdzv-id", "slowlink"]
         with (folder / f"out-{rank}").open("wb") as out, (folder / f"err-{rank}").open("wb") as err:
             yield host.popen([*launcher, *command], env=environment(), stdin=subprocess.DEVNULL, stdout=out, stderr=err)
 
 
 def start_weft(arguments: Sequence[str], members: Sequence[Host], folder: Path) -> Iterator[subprocess.Popen[bytes]]:
-    command = ["-m", "weft", *arguments, "--insecure", "--run-dir", str(folder / "run")]
+    security = [] if "--key" in arguments else ["--insecure"]
+    command = ["-m", "weft", *arguments, *security, "--run-dir", str(folder / "run")]
     return start_torchrun(sys.executable, command, members, folder)
 
 

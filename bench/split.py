@@ -19,8 +19,6 @@ Parts:
         each round.
     slowlink: The same between two hosts at 100 Mbit/s (network namespaces, which need Linux and root). It also compares
         the schedule that `auto` chooses with the fastest one, using `-o trial=always` because the runs are short.
-    layouts: Memory, bytes sent and step time, measured and predicted, for one worker, two replicas and each two-worker
-        layout. It runs on one host and between two at 1 Gbit/s and 100 Mbit/s. --save writes docs/split.svg.
 
 With --device cuda, only memory (4 GPUs, as measured by torch's allocator), recompute, step and llama (2 GPUs, against
 NCCL) are run. The other parts test predictions of step time, which Weft makes only for CPUs.
@@ -57,7 +55,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from harness import PEERS, RESULTS, Sample, machine, peer_python, python_path, ratio, run, save, torchrun
+from harness import PEERS, Sample, machine, python_path, ratio, run, save, torchrun
 from msgspec import structs
 from turns import Mark, Program, in_turns
 
@@ -71,7 +69,7 @@ from weft.patterns.model_parallel.pipeline.schedule_choice import AUTO
 from weft.report.exporters import SilentObserver
 from weft.testing.hosts import Host, hosts, why_not
 
-PARTS = ("memory", "step", "recompute", "llama", "small", "schedules", "slowlink", "layouts")
+PARTS = ("memory", "step", "recompute", "llama", "small", "schedules", "slowlink")
 GPU_PARTS = ("memory", "step", "recompute", "llama")
 WANTED = {
     "mem_sharded": 0.35,
@@ -99,15 +97,6 @@ WEFT = (sys.executable, "-m", "weft")
 SOURCE = python_path()
 ENV = {"OMP_NUM_THREADS": "1", "PYTHONPATH": SOURCE}
 RATE = "100mbit"
-LAYOUTS = {  # name -> workers, pattern
-    "one worker": (1, "allreduce"),
-    "2 copies": (2, "allreduce"),
-    "sharded": (2, "sharded"),
-    "tensor": (2, "tensor"),
-    "pipeline": (2, "pipeline"),
-}
-RATES = {"one host": None, "1 Gbit/s": "1gbit", "100 Mbit/s": "100mbit"}
-PICTURE = Path(__file__).parent.parent / "docs" / "split.svg"
 PORT = 29500
 FROZEN_S = 3600  # timeout long enough for a worker to stay frozen during the other turns
 Say = Callable[[str], None]
@@ -164,7 +153,6 @@ class Ours(NamedTuple):
     predicted_s: float
     schedule: str
     tried_s: float
-    bytes_a_step: float = 0.0  # maximum over workers
 
 
 def main() -> None:
@@ -211,8 +199,6 @@ def main() -> None:
             say(f"slowlink cannot run here: {reason}")
         else:
             figures |= slowlink(SLOW, rounds, step_turns, names(), samples, say)
-    if "layouts" in args.only and not args.quick:
-        layouts(SLOW, rounds, samples, say)
     if args.quick:
         say("quick: a smaller model, one round, no slow link and so no schedule_regret; no figures to go by")
     else:
@@ -224,9 +210,6 @@ def main() -> None:
         command = " ".join(["python", *sys.argv])
         for path in save("split", where, lines, {"ratios": figures, "samples": samples}, command, parts):
             print(f"wrote {path}")
-        if "layouts" in samples:
-            saved_memory = json.loads((RESULTS / "split-memory.json").read_text())["samples"]
-            draw(saved_memory | samples)
     print(json.dumps(figures))
 
 
@@ -422,7 +405,6 @@ def read_run(place: Path, warmup: int) -> Ours:
         predicted_s=predicted_s,
         tried_s=(plan.get("step") or {"tried_s": 0.0})["tried_s"],
         schedule=(((config.get("measured") or {}).get("pipeline")) or {}).get("schedule", ""),
-        bytes_a_step=most_sent(events),
     )
 
 
@@ -435,14 +417,6 @@ def read_plan(place: Path) -> tuple[dict[str, Any], float]:
 def seconds_of(plan: dict[str, Any]) -> float:
     """Return the predicted seconds per step, or 0 if the plan has no prediction."""
     return sum((plan.get("step") or {"seconds": {}})["seconds"].values())
-
-
-def most_sent(events: Sequence[Event]) -> float:
-    of: dict[int, list[tuple[float, int]]] = {}
-    for e in events:
-        if e.kind == "ticks":
-            of.setdefault(e.member, []).append((e.values["bytes_sent"], e.values["last"] - e.values["first"] + 1))
-    return max(sum(nbytes for nbytes, _ in each) / sum(steps for _, steps in each) for each in of.values())
 
 
 def step_seconds(events: Sequence[Event], warmup: int) -> float:
@@ -535,44 +509,8 @@ def slowlink(
     return {"schedule_regret": round(statistics.median(regrets), 3)}
 
 
-def layouts(setup: Setup, rounds: int, samples: dict[str, Any], say: Say) -> None:
-    """Measure each layout for the report and the plot. These results have no targets."""
-    found: dict[str, dict[str, list[Ours]]] = {}
-    rates = {where: rate for where, rate in RATES.items() if rate is None or not why_not()}
-    for _ in range(rounds):
-        for where, rate in rates.items():
-            for name, (workers, pattern) in LAYOUTS.items():
-                if rate is None:
-                    one = weft_run(setup.command(pattern), workers, setup.warmup)
-                elif workers > 1:
-                    one = hosts_run(setup, pattern, rate=rate)
-                else:
-                    continue
-                found.setdefault(where, {}).setdefault(name, []).append(one)
-    samples["layouts"] = {
-        where: {name: [r._asdict() for r in runs] for name, runs in each.items()} for where, each in found.items()
-    }
-    say(f"layouts: codelm {setup.size}, {setup.batch} sequences a step of {setup.seq_len or 128} bytes")
-    for where, each in found.items():
-        for name, runs in each.items():
-            guess = statistics.median(r.predicted_s for r in runs)
-            say(
-                f"    {where}, {name}: {Sample([r.step_s for r in runs]).text(1e3, ' ms', 0)} a step"
-                + f" (predicted {1e3 * guess:.0f} ms)" * bool(guess)
-                + f", {runs[0].peak_bytes / 1e6:.0f} MB and {runs[0].bytes_a_step / 1e6:.1f} MB sent a step by the worst worker"
-            )
-
-
-def draw(samples: dict[str, Any]) -> None:
-    with tempfile.NamedTemporaryFile("w", suffix=".json") as file:
-        json.dump(samples, file)
-        file.flush()
-        run([peer_python(), str(PEERS / "draw_split.py"), file.name, str(PICTURE)])
-    print(f"wrote {PICTURE}")
-
-
-def hosts_run(setup: Setup, *pattern: str, rate: str = RATE) -> Ours:
-    with tempfile.TemporaryDirectory(prefix="weft-bench-") as folder, hosts(2, rate=rate) as members:
+def hosts_run(setup: Setup, *pattern: str) -> Ours:
+    with tempfile.TemporaryDirectory(prefix="weft-bench-") as folder, hosts(2, rate=RATE) as members:
         place = Path(folder) / "run"
         processes = start_on(members, [*setup.command(*pattern), "--run-dir", str(place)], PORT, Path(folder))
         codes = [process.wait(timeout=600) for process in processes]

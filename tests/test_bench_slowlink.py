@@ -35,7 +35,7 @@ assert connection.makefile("rb").read() == data
 @pytest.fixture
 def streaming(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
     monkeypatch.syspath_prepend(Path(__file__).parents[1] / "bench")
-    return importlib.import_module("slowlink_streaming")
+    return importlib.import_module("slowlink")
 
 
 @pytest.mark.parametrize(

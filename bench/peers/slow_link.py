@@ -1,4 +1,4 @@
-"""Baselines for slow networks: DDP with torch's communication hooks, or torchft's Streaming DiLoCo, on a Weft task.
+"""Baselines for slow networks: DDP with torch's hooks, FSDP2, or torchft's Streaming DiLoCo, on a Weft task.
 
 The model, initial weights, loss, optimizer, schedule, evaluation and data order match a Weft run with the same seed.
 Rank 0 prints one JSON object per line: {"step", "time"} after each step, and the same with the task's metrics
@@ -18,6 +18,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
+from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import TensorDataset
 
@@ -33,8 +34,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("task", help="module:Class")
     parser.add_argument("--options", type=json.loads, default={}, help="arguments of the task, as JSON")
-    parser.add_argument("--hook", default="none", help="none, fp16, powersgd:RANK, powersgd or torchft")
-    parser.add_argument("--settings", type=json.loads, default={}, help="JSON for wrap_powersgd or StreamingDiLoCo")
+    parser.add_argument("--hook", default="none", help="none, fp16, powersgd:RANK, powersgd, fsdp2 or torchft")
+    parser.add_argument(
+        "--settings", type=json.loads, default={}, help="JSON for DDP, wrap_powersgd or StreamingDiLoCo"
+    )
     parser.add_argument("--batch", type=int, required=True, help="global batch of all workers")
     parser.add_argument("--steps", type=int, required=True, help="length of the learning-rate schedule")
     parser.add_argument("--until-step", type=int, required=True, help="stop at this step")
@@ -52,6 +55,9 @@ def main() -> None:
     assert isinstance(train, TensorDataset)
     torch.manual_seed(key_int(args.seed, "init"))
     model = task.model()
+    if args.hook == "fsdp2":
+        for module in (*model.children(), model):
+            fully_shard(module, reshard_after_forward=True)
     optimizer = task.optimizer([p for p in model.parameters() if p.requires_grad])
     schedule = task.schedule(optimizer, args.steps)
     if args.hook == "torchft":
@@ -60,7 +66,7 @@ def main() -> None:
         wrapped = model
         global_parameters = StreamingDiLoCo(model, optimizer, **args.settings).global_parameters
     else:
-        wrapped = wrap(model, args.hook, args.settings) if world > 1 else model
+        wrapped = wrap(model, args.hook, args.settings) if world > 1 and args.hook != "fsdp2" else model
         global_parameters = contextlib.nullcontext
     sampler = Sampler(len(train), args.batch, rank, world, args.seed)
     held_out = [t[rank::world] for t in test.tensors]

@@ -20,7 +20,7 @@ MIN_FURTHER_GAIN = 1.1
 #: (bench/quality.py), and up to 2 in short ones (bench/time_to_accuracy.py).
 DELAY_PENALTY = 1.5
 #: The compute time that a transfer costs, over the CPU time that its process is charged. An estimate that allows for
-#: the kernel's work on the packets and for the interruptions. Compare with `bench/slowlink.py --only overlap`.
+#: the kernel's work on the packets and for the interruptions.
 INTERFERENCE = 2.0
 
 
