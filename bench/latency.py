@@ -21,6 +21,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import psutil
+
 if TYPE_CHECKING:
     from weft.testing.hosts import Host
 
@@ -65,7 +67,7 @@ def _divert(address: str, others: Sequence[str]) -> int:
     """Route the packets for ``others`` into a new TUN device, and return its file descriptor."""
     device = os.open("/dev/net/tun", os.O_RDWR)
     fcntl.ioctl(device, TUNSETIFF, struct.pack("16sH22x", DEVICE.encode(), IFF_TUN | IFF_NO_PI))
-    commands = [f"link set {DEVICE} txqueuelen 10000 up"]
+    commands = [f"link set {DEVICE} txqueuelen 10000 mtu {psutil.net_if_stats()['eth0'].mtu} up"]
     commands += [f"route add {other} dev {DEVICE} src {address}" for other in others]
     subprocess.run(["ip", "-batch", "-"], input="\n".join(commands), text=True, check=True, timeout=TIMEOUT_S)
     # Replies arrive on eth0, which strict reverse-path filtering would now reject.

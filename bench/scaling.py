@@ -3,8 +3,9 @@
     python bench/scaling.py [--quick] [--hosts 2 4 8] [--only ROW ...] [--flags "FLAG ..."] [--fresh] [--save]
 
 The task (peers/paced_task.py) waits instead of computing, as a host waits for its GPU. It has 8.4 MB of parameters, and
-takes one worker 3.2 s per step. Hosts are network namespaces with a link of 100 Mbit/s each (weft.testing.hosts, which
-needs Linux and root). The ratio of sending to computing is that of a model 100 times as large at 10 Gbit/s.
+takes one worker 3.2 s per step. Hosts are network namespaces with a link of 100 Mbit/s and jumbo frames
+(weft.testing.hosts, which needs Linux and root). The ratio of sending to computing is that of a model 100 times as
+large at 10 Gbit/s.
 
 Each row is one run under torchrun, with Weft's defaults for a long job and without saves. It is timed from step 4 to
 step 12. DDP runs with each of several bucket sizes, and its row has the fastest. Rows with "2 per host" have two workers
@@ -147,7 +148,7 @@ def time_steps(
 
 def measure(row: Row, count: int, flags: Sequence[str]) -> dict[str, Any]:
     """Run a row once on ``count`` hosts, with further ``flags``."""
-    with tempfile.TemporaryDirectory(prefix="weft-bench-") as name, hosts(count, rate=RATE) as members:
+    with tempfile.TemporaryDirectory(prefix="weft-bench-") as name, hosts(count, RATE, limits.MTU) as members:
         folder = Path(name)
         if row.latency_s:
             add_latency(members, row.latency_s)

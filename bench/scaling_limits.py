@@ -9,8 +9,9 @@ from typing import NamedTuple
 
 from peers.paced_task import ACTIVATION_BYTES, BLOCKS, BRANCHES, FORWARD_SHARE, PARAMETER_BYTES, STEP_S
 
-#: A full packet has 1,448 bytes of payload in 1,514 bytes, and every second one is acknowledged with 66 bytes.
-PAYLOAD_SHARE = 1448 / (1514 + 66 / 2)
+MTU = 9000  # jumbo frames, since the work on ordinary packets would fill two cores
+#: TCP and IP take 52 bytes of a packet, and Ethernet adds 14. Every second packet is acknowledged with an empty one.
+PAYLOAD_SHARE = (MTU - 52) / (MTU + 14 + 66 / 2)
 
 
 class Need(NamedTuple):

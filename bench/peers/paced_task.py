@@ -28,6 +28,7 @@ ACTIVATION_BYTES = 4 * BATCH * TOKENS * WIDTH
 PARAMETER_BYTES = 4 * BLOCKS * BRANCHES * 2 * TOKENS * WIDTH * HIDDEN
 
 HIDDEN_UNIT_S = STEP_S / (BLOCKS * BRANCHES * BATCH * HIDDEN)
+MAX_OVERSLEPT_S = 0.005
 
 
 def local_numel(tensor: Tensor) -> int:
@@ -35,17 +36,29 @@ def local_numel(tensor: Tensor) -> int:
     return int(getattr(tensor, "_local_tensor", tensor).numel())
 
 
+class Clock:
+    """Sleeps, and shortens the next sleep if this one took too long, as a GPU goes on with its queue meanwhile."""
+
+    overslept_s = 0.0
+
+    @classmethod
+    def sleep(cls, seconds: float) -> None:
+        until = time.perf_counter() + seconds - cls.overslept_s
+        time.sleep(max(0.0, seconds - cls.overslept_s))
+        cls.overslept_s = min(MAX_OVERSLEPT_S, time.perf_counter() - until)
+
+
 class Wait(torch.autograd.Function):
     """An identity that takes time for each hidden unit, so that every way of splitting the work also splits the time."""
 
     @staticmethod
     def forward(ctx: Any, hidden: Tensor) -> Tensor:
-        time.sleep(FORWARD_SHARE * HIDDEN_UNIT_S * local_numel(hidden))
+        Clock.sleep(FORWARD_SHARE * HIDDEN_UNIT_S * local_numel(hidden))
         return hidden.clone()
 
     @staticmethod
     def backward(ctx: Any, gradient: Tensor) -> Tensor:
-        time.sleep((1 - FORWARD_SHARE) * HIDDEN_UNIT_S * local_numel(gradient))
+        Clock.sleep((1 - FORWARD_SHARE) * HIDDEN_UNIT_S * local_numel(gradient))
         return gradient
 
 

@@ -29,10 +29,11 @@ from weft.errors import ConfigError
 from weft.machine.linux import die_with_parent, start_time
 
 UNITS = {"bit": 1.0, "kbit": 1e3, "mbit": 1e6, "gbit": 1e9}  # the units of ``tc``
-#: The burst size of a rate-limited link, in seconds at that rate, and its minimum in bytes. A large burst would make
+#: The burst size of a rate-limited link, in seconds at that rate, and its minimum in packets. A large burst would make
 #: short messages free, and one below a few packets would keep the kernel from reaching the rate.
 BURST_S = 1e-4
-LEAST_BURST = 3200
+LEAST_BURST = 2
+FRAME_BYTES = 100  # the most that a link adds to a packet
 NETWORK = ipaddress.ip_network("10.213.0.0/24")  # not visible outside the namespaces
 MARK = "WEFT_TESTING_HOSTS"  # set in every process on a virtual host, and identifies the host's creator
 END_S = 5.0
@@ -138,12 +139,13 @@ class Host:
 
 
 @contextmanager
-def hosts(number: int, rate: str | None = None) -> Iterator[list[Host]]:
+def hosts(number: int, rate: str | None = None, mtu: int = 1500) -> Iterator[list[Host]]:
     """Create connected virtual hosts. On exit, kill their processes and remove them.
 
     Args:
         number: Number of hosts, from 1 to 250.
         rate: Bandwidth limit of each host in each direction, in the notation of ``tc``. None means unlimited.
+        mtu: Largest packet in bytes, from 1280 to 9000. Larger packets take less CPU time per byte.
 
     Yields:
         The list of hosts.
@@ -157,7 +159,9 @@ def hosts(number: int, rate: str | None = None) -> Iterator[list[Host]]:
     """
     if not 1 <= number <= 250:
         raise ConfigError(f"Cannot create {number} virtual hosts. Use a number from 1 to 250.")
-    burst = 0 if rate is None else max(LEAST_BURST, round(bits_per_s(rate) / 8 * BURST_S))
+    if not 1280 <= mtu <= 9000:
+        raise ConfigError(f"mtu={mtu} is invalid. Use a number of bytes from 1280 to 9000.")
+    burst = 0 if rate is None else max(LEAST_BURST * (mtu + FRAME_BYTES), round(bits_per_s(rate) / 8 * BURST_S))
     if reason := why_not():
         raise ConfigError(f"Cannot create virtual hosts: {reason}.")
     sweep()
@@ -169,7 +173,7 @@ def hosts(number: int, rate: str | None = None) -> Iterator[list[Host]]:
         switch, *others = keepers
         _in(switch, "ip link add bridge type bridge", "ip link set bridge up")
         for k, (keeper, address) in enumerate(zip(others, NETWORK.hosts())):
-            _in(switch, f"ip link add eth0 netns {keeper.pid} type veth peer name port{k}")
+            _in(switch, f"ip link add eth0 netns {keeper.pid} mtu {mtu} type veth peer name port{k} mtu {mtu}")
             _in(switch, f"ip link set port{k} master bridge", f"ip link set port{k} up")
             _in(
                 keeper,
