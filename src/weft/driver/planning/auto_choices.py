@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import itertools
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -268,7 +269,7 @@ class Benchmark:
             compress=choice.compress,
             why="; ".join([choice.why, *exclusions]),
             neighbours={
-                name: results.among([proxies[pair] for pair in pairs]) for name, pairs in self.neighbours.items()
+                name: neighbour_speed(pairs, proxies, results, session.hosts) for name, pairs in self.neighbours.items()
             },
         )
         return measured, results.ways
@@ -297,16 +298,31 @@ def representative_pairs(
 ) -> dict[tuple[int, int], tuple[int, int]]:
     """Choose which pairs of neighboring ranks to benchmark, so that each pair of hosts is measured only once.
 
-    Returns a dict that maps every pair of neighbors to the benchmarked pair on the same hosts.
+    Returns a dict that maps every pair of neighbors to the benchmarked pair on the same hosts. Between hosts, that is
+    their first ranks under any layout, so the measurement during the preflight has usually covered it.
     """
     host_of = {rank: k for k, ranks in enumerate(hosts) for rank in ranks}
     first: dict[tuple[int, int], tuple[int, int]] = {}
     pairs = sorted({pair for each in neighbours.values() for pair in each})
     result = {}
     for a, b in pairs:
-        host_pair = host_of.get(a, 0), host_of.get(b, 0)
-        result[a, b] = first.setdefault(host_pair, (a, b))
+        here, there = host_of.get(a, 0), host_of.get(b, 0)
+        pair = (a, b) if here == there else (hosts[here][0], hosts[there][0])
+        result[a, b] = first.setdefault((here, there), pair)
     return result
+
+
+def neighbour_speed(
+    pairs: Sequence[tuple[int, int]],
+    proxies: Mapping[tuple[int, int], tuple[int, int]],
+    results: MeasureResults,
+    hosts: Sequence[Sequence[int]],
+) -> LinkSpeed:
+    """Return the speed of the slowest of ``pairs``. They all send at once, so those on the same hosts share a link."""
+    host_of = {rank: k for k, ranks in enumerate(hosts) for rank in ranks}
+    users = Counter(proxies[a, b] for a, b in pairs if host_of.get(a) != host_of.get(b))
+    speed = results.among([proxies[pair] for pair in pairs])
+    return LinkSpeed(speed.latency_s, speed.bytes_per_s / max(users.values(), default=1))
 
 
 def _apply_measured(

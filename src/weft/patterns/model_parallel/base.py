@@ -37,7 +37,7 @@ from weft.engine.step_options import AUTOCAST, BLOCK_OPTIONS, MICRO_TOKENS
 from weft.errors import ConfigError
 from weft.internals.feature import Feature
 from weft.internals.model_parallel import PIPELINING, SEVERAL_AXES, SHARDING, SPLITTING, TENSOR_PARALLELISM
-from weft.patterns.model_parallel.device_mesh import AXES, PIPELINE, TENSOR, Layout
+from weft.patterns.model_parallel.device_mesh import AXES, DATA, PIPELINE, TENSOR, Layout
 from weft.patterns.model_parallel.forecast import compatibility, plan_notes
 from weft.patterns.model_parallel.forecast.memory_forecast import worker_memory
 from weft.patterns.model_parallel.forecast.model_split import ModelSplit
@@ -173,6 +173,8 @@ class SplitPattern(Pattern):
                 change = {**change, "sequence": False}
             if change.get(PIPELINE) == 1:
                 change = {**change, "trial": "auto"}
+                if self.layout(workers).outermost == PIPELINE:
+                    change["outermost"] = DATA
             with contextlib.suppress(ConfigError):
                 pattern = dataclasses.replace(self, **change)
                 pattern.layout(workers // 2)

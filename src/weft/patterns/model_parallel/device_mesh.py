@@ -2,12 +2,12 @@
 
 From innermost to outermost, the axes are ``tensor`` (communicates within each block), ``sharded`` (once per block and
 pass), ``pipeline`` (at stage boundaries) and ``data`` (once per step). Ranks are consecutive along the innermost axis,
-so the workers that communicate most tend to share a host.
+so the workers that communicate most tend to share a host. ``pipeline`` and ``data`` can swap places, because a stage's
+activations are often smaller than its gradients.
 """
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
@@ -17,7 +17,7 @@ DATA = "data"
 PIPELINE = "pipeline"
 SHARDED = "sharded"
 TENSOR = "tensor"
-AXES = (DATA, PIPELINE, SHARDED, TENSOR)  # outermost first
+AXES = (DATA, PIPELINE, SHARDED, TENSOR)  # outermost first, in the default order
 #: Metadata of the ``sequence`` option, shared by the patterns that support tensor parallelism.
 SEQUENCE = {
     "doc": (
@@ -29,28 +29,34 @@ SEQUENCE = {
 
 @dataclass(frozen=True)
 class Layout:
-    """The number of workers along each axis of the device mesh.
+    """The number of workers along each axis of the device mesh, and the order of the axes.
 
     Workers that differ on the ``data`` or ``sharded`` axis train on different local batches. Workers that differ only
     on the ``pipeline`` or ``tensor`` axis share a local batch.
+
+    Args:
+        outermost: The axis whose coordinate changes least often with the rank. The others keep their default order.
     """
 
     data: int = 1
     pipeline: int = 1
     sharded: int = 1
     tensor: int = 1
+    outermost: str = DATA
 
     def __str__(self) -> str:
-        """Format the axes of size greater than 1, for example "data=2 x tensor=2"."""
-        return " x ".join(f"{axis}={n}" for axis, n in zip(AXES, self.degrees, strict=True) if n > 1) or "one worker"
+        """Format the axes in use, for example "data=2 x tensor=2". Stored runs identify their layout by this text."""
+        return " x ".join(f"{axis}={n}" for axis, n in self.sizes.items() if n > 1) or "one worker"
 
     @property
-    def degrees(self) -> tuple[int, ...]:
-        return self.data, self.pipeline, self.sharded, self.tensor
+    def sizes(self) -> dict[str, int]:
+        """The size of each axis, outermost first."""
+        axes = [self.outermost, *(axis for axis in AXES if axis != self.outermost)]
+        return {axis: getattr(self, axis) for axis in axes}
 
     @property
     def world(self) -> int:
-        return math.prod(self.degrees)
+        return self.data * self.pipeline * self.sharded * self.tensor
 
     @property
     def shares(self) -> int:
@@ -59,7 +65,7 @@ class Layout:
     def place(self, rank: int) -> dict[str, int]:
         """Return the coordinate of ``rank`` on each axis."""
         places = {}
-        for axis, n in zip(reversed(AXES), reversed(self.degrees), strict=True):
+        for axis, n in reversed(self.sizes.items()):
             rank, places[axis] = divmod(rank, n)
         return places
 
@@ -69,14 +75,13 @@ class Layout:
 
     def groups(self, axis: str) -> list[tuple[int, ...]]:
         """Return the groups of ranks that differ only along ``axis``, each ordered by that coordinate."""
-        stride = math.prod(self.degrees[AXES.index(axis) + 1 :])
-        span = stride * getattr(self, axis)
-        return [tuple(range(first, first + span, stride)) for first in self.ranks_at({axis: [0]})]
+        offsets = self.ranks_at({other: [0] for other in AXES if other != axis})
+        return [tuple(first + offset for offset in offsets) for first in self.ranks_at({axis: [0]})]
 
     def ranks_at(self, coordinates: Mapping[str, Sequence[int]]) -> tuple[int, ...]:
         """Return the ranks with the given ``coordinates`` on some axes, and any on the others."""
         ranks = [0]
-        for axis, n in zip(AXES, self.degrees, strict=True):
+        for axis, n in self.sizes.items():
             ranks = [rank * n + k for rank in ranks for k in coordinates.get(axis, range(n))]
         return tuple(ranks)
 

@@ -8,13 +8,13 @@ al. 2019).
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import ClassVar
+from typing import ClassVar, Literal
 
 from weft.codecs.spec import NONE
 from weft.engine.aspects import Trials
 from weft.errors import Incompatible
 from weft.patterns.model_parallel.base import SplitPattern
-from weft.patterns.model_parallel.device_mesh import AXES, SEQUENCE, Layout
+from weft.patterns.model_parallel.device_mesh import AXES, DATA, SEQUENCE, Layout
 from weft.patterns.model_parallel.forecast.replica_compression import COMPRESS, check_codec
 from weft.patterns.model_parallel.pipeline.schedule_choice import (
     CHUNKS,
@@ -26,6 +26,11 @@ from weft.patterns.model_parallel.pipeline.schedule_choice import (
     check_pipeline_options,
 )
 from weft.utils.fields import option_field
+
+OUTERMOST = (
+    "The axis that spans the hosts. With pipeline, the replicas of a stage have adjacent ranks, so the network carries "
+    "activations instead of gradients."
+)
 
 
 @dataclass(frozen=True)
@@ -40,6 +45,8 @@ class Mesh(SplitPattern):
         tensor: Tensor-parallel degree.
         pipeline: Number of workers in each pipeline. It cannot be combined with ``sharded``.
         sharded: Number of workers that each parameter is sharded across.
+        outermost: The axis that spans the hosts. With ``"pipeline"``, the replicas of a stage have adjacent ranks, so
+            the network carries activations instead of gradients.
         reshard: See ``Sharded``.
         sequence: See ``Tensor``.
         schedule: See ``Pipeline``.
@@ -73,6 +80,7 @@ class Mesh(SplitPattern):
     tensor: int = option_field(1, "Tensor-parallel degree. These workers have adjacent ranks and should share a host.")
     pipeline: int = option_field(1, "Number of workers in each pipeline.")
     sharded: int = option_field(1, "Number of workers that each parameter is sharded across.")
+    outermost: Literal["data", "pipeline"] = field(default="data", kw_only=True, metadata={"doc": OUTERMOST})
     reshard: bool = option_field(
         True,
         "With sharded, free a block's parameters between forward and backward. This uses less memory and more traffic.",
@@ -103,6 +111,11 @@ class Mesh(SplitPattern):
                 "The options schedule, microbatches, stages_per_worker, chunks and trial require a pipeline, but "
                 "pipeline=1. Add -o pipeline=2, or remove these options."
             )
+        # A single replica is accepted, because a run that shrinks to one must keep its order for when it grows again.
+        if self.outermost != DATA and self.pipeline == 1:
+            raise Incompatible(
+                "outermost=pipeline requires a pipeline, but pipeline=1. Add -o pipeline=2, or use -o outermost=data."
+            )
         if self.pipeline > 1 and self.sharded > 1:
             raise Incompatible(
                 f"pipeline={self.pipeline} is not supported with sharded={self.sharded}, because each stage would "
@@ -126,7 +139,7 @@ class Mesh(SplitPattern):
         return {"data": max(1, workers // (self.pipeline * self.sharded * self.tensor))}
 
     def layout(self, workers: int) -> Layout:
-        layout = Layout(self.data, self.pipeline, self.sharded, self.tensor)
+        layout = Layout(self.data, self.pipeline, self.sharded, self.tensor, self.outermost)
         layout.check(workers)
         return layout
 

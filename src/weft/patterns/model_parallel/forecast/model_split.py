@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -62,6 +63,12 @@ class ModelSplit:
         return [sorted(group.intersection(ranks)) for ranks in self.facts.hosts if not group.isdisjoint(ranks)]
 
     @cached_property
+    def tied_params(self) -> list[ParamFact]:
+        """The parameters that stages on several workers use. Those workers sum their gradients in every step."""
+        holders = Counter(p.name for params in self.params_by_pipeline_rank for p in params)
+        return [p for p in self.facts.params if holders[p.name] > 1]
+
+    @cached_property
     def duplicated_params(self) -> set[str]:
         """The names of the parameters that several workers of the same replica hold.
 
@@ -69,13 +76,13 @@ class ModelSplit:
         split.
         """
         facts = self.facts
-        chosen = self.chosen
-        shared = set[str]()
         cut = facts.tensor.parameters if facts.tensor else ()
-        if chosen is not None:
-            assert facts.pipeline is not None
-            shared = {p.name for p in facts.params if len(chosen.workers_of(facts.pipeline.uses[p.name])) > 1}
-        return shared | {p.name for p in facts.params if self.layout.tensor > 1 and p.name not in cut}
+        tied = {p.name for p in self.tied_params}
+        return tied | {p.name for p in facts.params if self.layout.tensor > 1 and p.name not in cut}
+
+    def spans_hosts(self, axis: str) -> bool:
+        """Return True if some workers along ``axis`` communicate over the network."""
+        return bool(self.layout.crossing(axis, self.facts.local_groups))
 
     def sums_in_place(self, transport: str) -> bool:
         """Return True if there are several replicas, and they sum their gradients without a second copy."""

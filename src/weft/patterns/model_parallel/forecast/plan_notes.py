@@ -4,19 +4,22 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 
 from weft.codecs.selection import format_size, format_time
 from weft.codecs.spec import NONE, is_compressed
 from weft.engine.facts import LARGE_BYTES, summarize_names
-from weft.patterns.model_parallel.device_mesh import TENSOR
+from weft.patterns.model_parallel.device_mesh import DATA, PIPELINE, TENSOR
 from weft.patterns.model_parallel.forecast.model_split import DEFAULT_PIPELINE_OPTIONS, ModelSplit
 from weft.patterns.model_parallel.forecast.replica_compression import compression
+from weft.patterns.model_parallel.forecast.step_traffic import network_bytes
 from weft.patterns.model_parallel.pipeline.schedule_choice import min_step_s
 from weft.patterns.model_parallel.scaled_facts import compute_s
 from weft.utils.manual_pages import with_page
 from weft.utils.name_lists import counted
 
 MAX_USEFUL_SHARE = 0.85  # a run warns if one worker holds more of the parameters
+MAX_TRAFFIC_SHARE = 0.8  # the plan suggests another order of the axes if that sends less between hosts
 NUM_LISTED = 3  # how many kinds of unsplit parameters the plan lists
 
 
@@ -24,6 +27,7 @@ def notes(split: ModelSplit) -> list[str]:
     return [
         *_preflight(split),
         *_stages(split),
+        *_axis_order(split),
         *_tensor_parallelism(split),
         *_held_parameters(split),
         *_gathered_blocks(split),
@@ -118,6 +122,29 @@ def _time_chunks(steps: Sequence[int]) -> str:
         return ""
     each = str(steps[0]) if steps[0] == steps[-1] else f"{steps[0]} or {steps[-1]}"
     return f", each in {len(steps)} time chunks of {each} steps (a wavefront)"
+
+
+def _axis_order(split: ModelSplit) -> Iterator[str]:
+    layout = split.layout
+    if layout.pipeline == 1:
+        return
+    if layout.data == 1:
+        if layout.outermost == PIPELINE:
+            yield "With data=1, outermost=pipeline has no effect until the run grows."
+        return
+    if layout.outermost == PIPELINE and split.spans_hosts(DATA):
+        yield (
+            f"The {layout.data * layout.tensor} workers of a stage span hosts, so gradients cross the network despite "
+            "outermost=pipeline. Use a number that divides the number of workers on each host."
+        )
+    other = DATA if layout.outermost == PIPELINE else PIPELINE
+    nbytes = network_bytes(split)
+    other_bytes = network_bytes(replace(split, layout=replace(layout, outermost=other)))
+    if other_bytes < MAX_TRAFFIC_SHARE * nbytes:
+        yield (
+            f"With -o outermost={other}, a worker would send about {format_size(other_bytes)} per step between hosts "
+            f"instead of {format_size(nbytes)}."
+        )
 
 
 def _tensor_parallelism(split: ModelSplit) -> Iterator[str]:

@@ -2,16 +2,24 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple
 
 from weft.codecs.spec import NONE
 from weft.comm.link import WORLD
 from weft.config import Config
-from weft.cost import BytesFor, all_gather_bytes, background_transport, reduce_scatter_bytes, ring_all_reduce_bytes
+from weft.cost import (
+    HIERARCHICAL,
+    BytesFor,
+    all_gather_bytes,
+    background_transport,
+    reduce_scatter_bytes,
+    ring_all_reduce_bytes,
+)
 from weft.engine.aspects import tail_numel
 from weft.engine.facts import ParamFact
-from weft.patterns.model_parallel.device_mesh import DATA, PIPELINE, SHARDED, TENSOR
+from weft.patterns.model_parallel.device_mesh import AXES, DATA, PIPELINE, SHARDED, TENSOR
 from weft.patterns.model_parallel.forecast.model_split import ModelSplit, trainable
 from weft.patterns.model_parallel.forecast.replica_compression import compression
 from weft.patterns.model_parallel.pipeline.schedule_choice import sent_bytes
@@ -26,9 +34,10 @@ class AxisTraffic(NamedTuple):
 
 
 def sent_by_axis(split: ModelSplit, bytes_for: BytesFor, transport: str) -> dict[str, AxisTraffic]:
-    """Return the per-step traffic of the busiest worker along each mesh axis in use, except ``pipeline``.
+    """Return the per-step traffic of the busiest worker along each mesh axis in use.
 
-    The additional ``WORLD`` entry covers the example counts, losses, stop flags and running buffers that all workers
+    The ``pipeline`` entry covers only the gradients of tied parameters, because the schedule sends the activations. The
+    additional ``WORLD`` entry covers the example counts, losses, stop flags and running buffers that all workers
     exchange.
     """
     facts = split.facts
@@ -43,6 +52,8 @@ def sent_by_axis(split: ModelSplit, bytes_for: BytesFor, transport: str) -> dict
         nbytes, exchanges = _gathered_parameters(split, *direct)
         passes = facts.passes_per_step(split.accumulate)
         sent[SHARDED] = AxisTraffic(nbytes * passes, exchanges * passes)
+    if tied := trainable(split.tied_params):
+        sent[PIPELINE] = AxisTraffic(bytes_for(split.held_bytes(tied), layout.pipeline), len(tied))
     if layout.data > 1:
         sent[DATA] = max(_gradients(split, params, bytes_for, transport) for params in split.params_by_pipeline_rank)
     return sent
@@ -91,6 +102,15 @@ def _gradients(
     return AxisTraffic(compression(split, params).bytes_sent(uncompressed, size, bytes_for, transport, steps), 1)
 
 
+def network_bytes(split: ModelSplit) -> int:
+    """Estimate what one worker sends per step along the axes that span hosts, without a transport's overhead."""
+    sent = Counter({axis: on.nbytes for axis, on in sent_by_axis(split, ring_all_reduce_bytes, "shm").items()})
+    if split.chosen is not None:
+        assert split.facts.pipeline is not None
+        sent[PIPELINE] += max(sent_bytes(split.chosen, split.facts.pipeline))
+    return sum(sent[axis] for axis in AXES if split.spans_hosts(axis))
+
+
 def link_plans(split: ModelSplit, config: Config, bytes_for: BytesFor, transport: str) -> list[LinkPlan]:
     """Return the plan's description of each link: its members, payload and bytes per step."""
     if config.workers == 1:
@@ -102,7 +122,9 @@ def link_plans(split: ModelSplit, config: Config, bytes_for: BytesFor, transport
 
     def plan(axis: str, members: str, what: str, nbytes: int) -> LinkPlan:
         group = WORLD if axis == WORLD or getattr(layout, axis) == config.workers else axis
-        return LinkPlan(members=members, transport=transport, bytes_per_step=nbytes, what=what, group=group)
+        is_shared_memory = transport == HIERARCHICAL and group != WORLD and not split.spans_hosts(axis)
+        carrier = "shm" if is_shared_memory else transport
+        return LinkPlan(members=members, transport=carrier, bytes_per_step=nbytes, what=what, group=group)
 
     bookkeeping = "weights, losses, stop flags" + (", running buffers" if facts.running else "")
     plans = [plan(WORLD, f"{config.workers} workers", bookkeeping, sent[WORLD].nbytes)]
@@ -118,6 +140,9 @@ def link_plans(split: ModelSplit, config: Config, bytes_for: BytesFor, transport
         kinds = ", ".join(sorted({p.dtype for p in facts.gathered_params}))
         plans.append(plan(SHARDED, members, f"parameters ({kinds}), gathered {when}; gradients", sent[SHARDED].nbytes))
     plans += _between_stages(split, background_transport(transport, config.link))
+    if PIPELINE in sent:
+        members = f"{layout.pipeline} pipeline workers"
+        plans.append(plan(PIPELINE, members, "gradients of the parameters that stages share", sent[PIPELINE].nbytes))
     if layout.data > 1:
         members = f"{layout.data} workers that hold the same part"
         compressed = f", compressed by {split.codec} except for small tensors" if split.codec != NONE else ""

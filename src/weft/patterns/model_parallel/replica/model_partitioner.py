@@ -22,7 +22,7 @@ from weft.comm.nccl_groups import make_mesh, nccl_groups
 from weft.comm.process_group_backend import process_groups
 from weft.engine.facts import TensorFacts
 from weft.engine.model.deferred_init import all_tensors, normalized_weights
-from weft.patterns.model_parallel.device_mesh import AXES, DATA, SHARDED, TENSOR
+from weft.patterns.model_parallel.device_mesh import DATA, SHARDED, TENSOR
 from weft.patterns.model_parallel.pipeline.executor import drop_unused_parameters
 from weft.patterns.model_parallel.replica.fsdp_hooks import (
     GatherLog,
@@ -40,13 +40,13 @@ from weft.patterns.model_parallel.tensor.parallelize import parallelize_model, r
 def device_mesh(position: MeshPosition) -> Iterator[DeviceMesh]:
     """Yield a ``DeviceMesh`` over the axes with more than one worker, backed by NCCL or by Weft's links."""
     layout = position.layout
-    axes = [axis for axis in AXES if getattr(layout, axis) > 1]
+    sizes = {axis: size for axis, size in layout.sizes.items() if size > 1}
     groups = {
-        next(ranks for ranks in layout.groups(axis) if position.rank in ranks): position.link_on(axis) for axis in axes
+        next(ranks for ranks in layout.groups(axis) if position.rank in ranks): position.link_on(axis) for axis in sizes
     }
     world = position.link
     with nccl_groups(world, groups) if world.transport == "nccl" else process_groups(world, groups):
-        yield make_mesh(world, position.device, {axis: getattr(layout, axis) for axis in axes})
+        yield make_mesh(world, position.device, sizes)
 
 
 def saved_frozen_parameters(model: nn.Module) -> list[str]:
