@@ -112,6 +112,14 @@ PATTERNS = [
     Pattern("mesh_sharded", "mesh", {"sharded": 2}, never=("accumulate3",), **MESH),  # for 4 small local batches
     Pattern("mesh_tensor", "mesh", {"tensor": 2}, **HALVES),
     Pattern("mesh_pipeline", "mesh", {"pipeline": 2}, accumulate="microbatches", **HALVES),
+    Pattern(
+        "mesh_outer_pipeline",
+        "mesh",
+        {"pipeline": 2, "outermost": "pipeline"},
+        accumulate="microbatches",
+        tags=("mesh_pipeline",),
+        **HALVES | {"only": {"workers": ("workers4",)}},  # with one replica, both orders are the same
+    ),
     Pattern("ps", "ps", flagged={"kill": r"Worker \d is gone"}),  # docs/parameter_server.md#failures
     Pattern("localsgd_1", "localsgd", {"every": 1}, needs_plain_sgd=True),
     Pattern(

@@ -31,6 +31,7 @@ FULL = [
     "frozen,every_auto,workers3,adam,kill",
     "per_epoch,weighted_sampler,adam,kill,step8",
     "plain,mesh_pipeline,workers4,per_example",
+    "tied,shards,mesh_outer_pipeline,workers4,adam,clip,kill",
     "frozen,own_generator,zero_bubble,adam,clip,to_allreduce",
     "adapter,shards,mesh_pipeline,accumulate3,lengths,adam,export,named_sets",
     "disable_adapter,wds_ordered,wds.with_epoch,tensor,clip",

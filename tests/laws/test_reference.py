@@ -157,6 +157,8 @@ CASES = [
     row("data-tensor-full-rate", "full", partial(Compressible, "adamw"), Mesh(data=2, tensor=2, compress="topk:1:full"), 4),
     row("data-pipeline-clip-small-batch", "full", MaskedBlocks, Mesh(data=2, pipeline=2, microbatches=4, clip_norm=CLIP), 4, **EMPTY_RANK),
     row("data-pipeline-chunks", "full", Sequences, Mesh(data=2, pipeline=2, chunks=TIME, microbatches=1), 4),
+    row("pipeline-data-tied-clip-small-batch", "full", MaskedBlocks, Mesh(data=2, pipeline=3, outermost="pipeline", microbatches=2, clip_norm=CLIP), 6, **EMPTY_RANK),
+    row("pipeline-data-tensor-sequence", "full", sgd_lm, Mesh(data=2, pipeline=2, tensor=2, outermost="pipeline", sequence=True), 8, **GRADIENTS),
     row("tensor-pipeline-sequence", "full", sgd_lm, Mesh(tensor=2, pipeline=2, sequence=True), 4, **GRADIENTS),
     # A stage skips the blocks before it, yet receives their sharded outputs. AdamW divides by values near zero here.
     row("tensor-pipeline-many-blocks", "full", partial(adamw_lm, layers=6), Mesh(tensor=2, pipeline=2, schedule="zbv"), 4, batch=8, steps=2, eval_every=1, tolerance=1e-7),

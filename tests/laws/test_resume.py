@@ -71,6 +71,7 @@ LAYOUTS: dict[str, tuple[Pattern, int]] = {
     "sharded x tensor": (Mesh(sharded=2, tensor=2), 4),
     "allreduce-3": (AllReduce(shared_step="off"), 3),
     "data x pipeline": (Mesh(data=2, pipeline=2), 4),
+    "pipeline x data": (Mesh(data=2, pipeline=2, outermost="pipeline"), 4),
     "tensor-2": (weft.Tensor(), 2),
     "sharded-4": (Sharded(replicas=2), 4),
     "sharded-2": (Sharded(), 2),
@@ -177,6 +178,7 @@ SAME_LAYOUT = [
     row("mesh-data-sign", "smoke", LARGE, Mesh(data=2, compress="sign"), 2),
     row("mesh-data-tensor-powersgd", "full", LARGE, Mesh(data=2, tensor=2, compress="powersgd:2"), 4),
     row("mesh-data-pipeline-sign", "full", LARGE, Mesh(data=2, pipeline=2, schedule="1f1b", compress="sign"), 4),
+    row("mesh-pipeline-data-topk-kill", "full", LARGE, Mesh(data=2, pipeline=2, outermost="pipeline", schedule="1f1b", compress="topk:0.05"), 4, "kill"),
     # The schedule is fixed, because separate runs could choose different ones and so sum in a different order.
     row("mesh-tensor-pipeline-kill", "full", DROPOUT, Mesh(tensor=2, pipeline=2, schedule="1f1b"), 4, "kill"),
 ]

@@ -26,7 +26,7 @@ from tests.support.command_line import weft_command
 from tests.support.joining import events_of
 from tests.support.parameter_server import ConstantPositive
 from tests.support.ports import free_port
-from tests.support.probed_runs import Probed, ProbedProcess, ProbedWeights, Run, probed_run
+from tests.support.probed_runs import Probed, ProbedProcess, ProbedWeights, Run, probed_run, record
 from tests.support.reference import Regression, distance
 from tests.support.sequences import Sequences
 from tests.support.split import ShortSequences
@@ -184,6 +184,11 @@ def layout(run: Run) -> tuple[int, bool, int]:
     return largest_forward(run), run.recorded("model", "last_weight") == {"DTensor"}, len(first_block)
 
 
+def first_block_ranks(run: Run) -> set[int]:
+    first_block = {each["pid"] for each in run.records if each.get("block") == 0}
+    return {each["rank"] for each in run.records if each["kind"] == "rank" and each["pid"] in first_block}
+
+
 def servers(run: Run) -> int:
     return len({event.member for event in run.events if event.kind == "ticks" and event.role == "server"})
 
@@ -275,6 +280,13 @@ def case(
 class WithLengths(Probed):
     def example_length(self, example: Any) -> int:
         return 5
+
+
+class ProbedRank(Probed):
+    def loss(self, model: Any, batch: Any) -> torch.Tensor:
+        if torch.distributed.is_initialized():
+            record(self.log, kind="rank", rank=torch.distributed.get_rank())
+        return super().loss(model, batch)
 
 
 def step_cases(pattern: str, given: str = "", prefix: str = "") -> Iterator[Case]:
@@ -374,6 +386,7 @@ OPTION_CASES = [
     case("mesh", "tensor=2 data=1", becomes(layout, (24, True, 2)), "data=2"),
     case("mesh", "pipeline=2 data=1 microbatches=1", becomes(layout, (24, False, 1)), "data=2"),
     case("mesh", "sharded=2 data=1", becomes(layout, (12, True, 2)), "data=2"),
+    case("mesh", "outermost=pipeline", becomes(first_block_ranks, {0, 1}), "data=2 pipeline=2 schedule=1f1b", ProbedRank, workers=4),
     case("mesh", "reshard=false", shrinks(bytes_sent), "sharded=2"),
     case("mesh", "sequence=true", grows(messages), "tensor=2", ShortSequences, steps=2),
     case("mesh", "compress=topk:0.1", compresses, "data=2"),
@@ -513,6 +526,7 @@ REJECTED = [
     ("tensor", "degree=2", 4, "degree=2 leaves 2 of 4 workers unused"),
     ("pipeline", "stages=2", 4, "stages=2"),
     ("pipeline", "accumulate=2", 2, "Use -o microbatches=2"),
+    ("mesh", "data=2 outermost=pipeline", 2, "outermost=pipeline requires a pipeline"),
     ("localsgd", "within=gossip", 2, "within=gossip is not supported"),
     ("localsgd", "within.compress=int8", 2, "within.compress=int8 is not supported"),
     ("localsgd", "within.combine=median", 2, "within.combine=median is not supported"),

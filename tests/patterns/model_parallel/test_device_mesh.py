@@ -13,14 +13,16 @@ from weft.errors import ConfigError
 from weft.patterns.model_parallel.device_mesh import AXES, Layout
 
 degrees = st.integers(1, 3)
-layouts = st.builds(Layout, degrees, degrees, degrees, degrees)
+layouts = st.builds(Layout, degrees, degrees, degrees, degrees, st.sampled_from(["data", "pipeline"]))
 
 
 @few_examples
 @given(layouts)
 def test_coordinates_follow_row_major_rank_order(layout: Layout) -> None:
     places = [layout.place(rank) for rank in range(layout.world)]
-    assert [tuple(place[axis] for axis in AXES) for place in places] == list(product(*map(range, layout.degrees)))
+    order = AXES if layout.outermost == "data" else ("pipeline", "data", "sharded", "tensor")
+    expected = product(*(range(getattr(layout, axis)) for axis in order))
+    assert [tuple(place[axis] for axis in order) for place in places] == list(expected)
 
 
 @few_examples
@@ -45,6 +47,13 @@ def test_tensor_parallel_ranks_are_adjacent() -> None:
     layout = Layout(data=2, tensor=2)
     assert layout.groups("tensor") == [(0, 1), (2, 3)]
     assert layout.groups("data") == [(0, 2), (1, 3)]
+
+
+def test_an_outermost_pipeline_gives_each_stage_adjacent_ranks() -> None:
+    layout = Layout(data=2, pipeline=3, outermost="pipeline")
+    assert layout.groups("data") == [(0, 1), (2, 3), (4, 5)]
+    assert layout.groups("pipeline") == [(0, 2, 4), (1, 3, 5)]
+    assert str(layout) == "pipeline=3 x data=2"
 
 
 @few_examples
