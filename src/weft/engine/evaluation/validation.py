@@ -163,16 +163,21 @@ class Validation:
         return totals
 
     def _evaluate_set(self, data: ValidationSet, part: int, num_parts: int, totals: MetricTotals) -> None:
-        group = self.worker.batch_group
         divide = self._divide_global_batches if self.ctx.facts.global_batch.gathers else self._divide
         local_part = divide(data, part, num_parts)
         with self.evaluation_mode(), contextlib.closing(data.loaders):
-            for number, batch in enumerate(data.load(local_part)):
-                has_examples = bool(local_part.examples(number))
-                with self.precision(), group.computing(has_examples) if group.gathers else contextlib.nullcontext():
-                    sums = self.evaluate_batch(batch)
-                if has_examples and sums:  # only one rank of a split model has results
+            for number, sums in enumerate(self.evaluate_batches(data.load(local_part), local_part)):
+                if local_part.examples(number) and sums:  # only one rank of a split model has results
                     totals.add(sums, data.name, local_part.to_load(number))
+
+    def evaluate_batches(self, batches: Iterator[Any], part: Part) -> Iterator[MetricSums]:
+        """Yield the results of the ``batches`` of ``part``, in order."""
+        group = self.worker.batch_group
+        for number, batch in enumerate(batches):
+            has_examples = bool(part.examples(number))
+            with self.precision(), group.computing(has_examples) if group.gathers else contextlib.nullcontext():
+                sums = self.evaluate_batch(batch)
+            yield sums
 
     def evaluate_batch(self, batch: Any) -> MetricSums:
         return evaluate_batch(self.ctx.task, self.worker.model, batch)

@@ -6,6 +6,7 @@ Outputs are sent as soon as they are computed, and inputs are received in the ba
 from __future__ import annotations
 
 import sys
+from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any, NamedTuple
@@ -27,7 +28,7 @@ from weft.patterns.model_parallel.pipeline.backward import (
     needing_gradients,
 )
 from weft.patterns.model_parallel.pipeline.schedule.channels import Transfer, channel_order, issue_order
-from weft.patterns.model_parallel.pipeline.schedule.schedules import Action, Input
+from weft.patterns.model_parallel.pipeline.schedule.schedules import Action, Input, forward_only
 from weft.patterns.model_parallel.pipeline.schedule_choice import ChosenPipeline, channel_name
 from weft.patterns.model_parallel.pipeline.stage_dry_run import meta_parameters
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel, ignore
@@ -41,6 +42,13 @@ class ForwardResult(NamedTuple):
 
     inputs: list[Tensor]
     output: list[Tensor]
+
+
+class SeededCall(NamedTuple):
+    """A function that calls the model once, and the seed of its random numbers, which is the same on all stages."""
+
+    code: Callable[[], Any]
+    seed: int
 
 
 def drop_unused_parameters(
@@ -108,7 +116,6 @@ class PipelineExecutor:
                 self.incoming[at] = kind(groups[channel_name(at, to)], False, pipeline_group[at], deadline_s)
         fail_together(self.channels)
         self.num_incoming = {at: len(orders[at, pipeline_rank]) for at in self.incoming}
-        self.own_stages = [k for k, worker in enumerate(self.program.placement) if worker == pipeline_rank]
         self.last = len(self.stages) - 1
 
     @property
@@ -138,7 +145,7 @@ class PipelineExecutor:
             channel.expect(self.num_incoming[at])
         with self._seeded(run.seed_item):
             for each in self.order:
-                run.transfer(each) if isinstance(each, Transfer) else run.execute(each)
+                run.mailbox.transfer(each) if isinstance(each, Transfer) else run.execute(each)
         for channel in self.channels:
             channel.flush()
         return [float(loss) for loss in run.losses]  # read last, because reading waits for the GPU
@@ -157,36 +164,73 @@ class PipelineExecutor:
         finally:
             self.staged.on_item = ignore
 
-    @torch.no_grad()
-    def evaluate(self, code: Callable[[], Any], seed: int) -> Any:
-        """Run ``code`` through the pipeline without gradients.
+    def evaluate(self, calls: Sequence[SeededCall]) -> Iterator[Any]:
+        """Run ``calls`` through the pipeline without gradients, so that the stages work on several of them at once.
 
-        The worker with the last stage returns the result of ``code``. The other workers return None.
+        The worker with the last stage yields the result of each call, in order. The other workers yield nothing. All of
+        them must exhaust the iterator.
         """
-        with self._seeded(lambda item: seed_everything(seed + item)):
-            return self._evaluate(code)
+        program = forward_only(self.program, len(calls))
+        remaining = Counter({way: len(actions) for way, actions in channel_order(program).items()})
 
-    def _evaluate(self, code: Callable[[], Any]) -> Any:
-        result = None
-        for stage in self.own_stages:
-            before = self.program.placement[stage - 1]
-            if stage > 0 and before != self.pipeline_rank:
-                channel = self.incoming[before]
-                channel.expect(1)
-                channel.post(("evaluate", stage))
-                result = Boundary.from_message(channel.take(("evaluate", stage)), self.staged.device)
-            result = self.staged.run(code, self.stages[stage], result)
-            if stage < self.last and (after := self.program.placement[stage + 1]) != self.pipeline_rank:
-                self.outgoing[after].send(("evaluate", stage + 1), result.to_message())
-                result = None
+        def receive_ahead(sender: int) -> None:
+            if remaining[sender, self.pipeline_rank]:
+                remaining[sender, self.pipeline_rank] -= 1
+                self.incoming[sender].expect(1)
+
+        for sender in self.incoming:
+            receive_ahead(sender)
+        mailbox = Mailbox(self)
+        for each in issue_order(program, self.pipeline_rank):
+            if isinstance(each, Transfer):
+                # No stage gets far ahead of the next, or it would time out while slow metrics catch up.
+                if each.sender == self.pipeline_rank:
+                    self.outgoing[each.receiver].flush()
+                else:
+                    receive_ahead(each.sender)
+                mailbox.transfer(each)
+                continue
+            needs = program.needs(each)
+            inputs = Boundary.from_message(mailbox.take(needs), self.staged.device) if needs else None
+            result = self._evaluate_stage(each.stage, calls[each.microbatch], inputs)
+            if (gives := program.produces(each)) is not None:
+                mailbox.kept[gives] = result.to_message()
+            else:
+                yield result
         for channel in self.channels:
             channel.flush()
-        return result
+
+    @torch.no_grad()
+    def _evaluate_stage(self, stage: int, call: SeededCall, inputs: Boundary | None) -> Any:
+        with self._seeded(lambda item: seed_everything(call.seed + item)):
+            return self.staged.run(call.code, self.stages[stage], inputs)
 
     def close(self) -> None:
         error = sys.exc_info()[1]  # forward a communication error, so that peers learn which rank failed
         left = PeerLost(f"rank {self.rank} exited during a step", (self.rank,))
         close_all(self.channels, error if isinstance(error, CommError) else left)
+
+
+class Mailbox:
+    """Passes the results of a worker's actions to the stages that need them."""
+
+    def __init__(self, executor: PipelineExecutor) -> None:
+        self.executor = executor
+        self.kept: dict[Input, Sequence[Tensor]] = {}  # results that are yet to be sent, or used by this worker
+
+    def transfer(self, transfer: Transfer) -> None:
+        message, sender, receiver = transfer
+        if sender == self.executor.pipeline_rank:
+            self.executor.outgoing[receiver].send(tuple(message), self.kept.pop(message))
+        else:
+            self.executor.incoming[sender].post(tuple(message))
+
+    def take(self, needs: Input) -> Sequence[Tensor]:
+        if needs in self.kept:
+            return self.kept.pop(needs)
+        stages = self.executor.program.placement
+        sender = stages[needs.stage - 1] if needs.forward else stages[needs.stage + 1]
+        return self.executor.incoming[sender].take(tuple(needs))
 
 
 class PipelineStep:
@@ -212,11 +256,11 @@ class PipelineStep:
         self.ran: dict[tuple[int, int], ForwardResult] = {}
         self.waves: dict[tuple[int, int], Wave] = {}  # by stage and micro-batch; used only with time chunks
         self.later: dict[tuple[int, int], Callable[[], None]] = {}
-        self.kept: dict[Input, Sequence[Tensor]] = {}  # results that are yet to be sent, or used by this worker
+        self.mailbox = Mailbox(executor)
 
     def execute(self, action: Action) -> None:
         needs = self.executor.program.needs(action)
-        inputs = self._take(needs) if needs is not None else None
+        inputs = self.mailbox.take(needs) if needs is not None else None
         key = (action.stage, action.microbatch)
         output: Sequence[Tensor] = ()
         if action.kind == "F":
@@ -236,21 +280,7 @@ class PipelineStep:
                 weights = self.executor.weights[action.stage]
                 output, self.later[key] = input_gradient(ran.output, inputs, ran.inputs, weights)
         if (gives := self.executor.program.produces(action)) is not None:
-            self.kept[gives] = output
-
-    def transfer(self, transfer: Transfer) -> None:
-        message, sender, receiver = transfer
-        if sender == self.executor.pipeline_rank:
-            self.executor.outgoing[receiver].send(tuple(message), self.kept.pop(message))
-        else:
-            self.executor.incoming[sender].post(tuple(message))
-
-    def _take(self, needs: Input) -> Sequence[Tensor]:
-        if needs in self.kept:
-            return self.kept.pop(needs)
-        stages = self.executor.program.placement
-        sender = stages[needs.stage - 1] if needs.forward else stages[needs.stage + 1]
-        return self.executor.incoming[sender].take(tuple(needs))
+            self.mailbox.kept[gives] = output
 
     def _forward(self, stage: int, piece: int, received: Sequence[Tensor] | None) -> list[Tensor]:
         executor = self.executor

@@ -19,7 +19,7 @@ from weft.engine.step.training_data import TrainingData
 from weft.errors import TaskError
 from weft.patterns.model_parallel.device_mesh import PIPELINE
 from weft.patterns.model_parallel.dtensors import full_tensor, local, placed_like
-from weft.patterns.model_parallel.pipeline.executor import PipelineExecutor
+from weft.patterns.model_parallel.pipeline.executor import PipelineExecutor, SeededCall
 from weft.patterns.model_parallel.random_skips import block_lists
 from weft.patterns.model_parallel.replica.fsdp_hooks import GatherLog
 from weft.patterns.model_parallel.replica.live_sharding import forget_forward
@@ -149,9 +149,8 @@ class PipelinePasses(SplitPasses):
         def loss() -> Tensor:
             return self.task.loss(self.worker.model, batch)
 
-        result = self.pipeline.evaluate(loss, seed)
-        result = None if result is None else full_tensor(result)
-        return result if self.position.reports else None
+        results = [full_tensor(result) for result in self.pipeline.evaluate([SeededCall(loss, seed)])]
+        return results[0] if results and self.position.reports else None
 
     def _check_frozen(self) -> None:
         """Raise TaskError if the task froze a parameter during training.

@@ -2,23 +2,29 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from itertools import islice
 from typing import Any
 
 import torch
 
 from weft.engine.evaluation.metrics import MetricSums, validate_sums
-from weft.engine.evaluation.validation import Validation, ValidationSet
+from weft.engine.evaluation.validation import Part, Validation, ValidationSet
 from weft.engine.inspection.rng_state import preserve_host_rng
 from weft.errors import Incompatible, WeftError
 from weft.machine.out_of_memory import in_phase, is_out_of_memory
 from weft.patterns.model_parallel.device_mesh import SHARDED
 from weft.patterns.model_parallel.dtensors import full_tensor
-from weft.patterns.model_parallel.pipeline.executor import PipelineExecutor
+from weft.patterns.model_parallel.pipeline.executor import PipelineExecutor, SeededCall
 from weft.patterns.model_parallel.replica.borrowed_parameters import BorrowedParameters
 from weft.patterns.model_parallel.replica.fsdp_evaluation import GatherOnDemand
 from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
 from weft.patterns.model_parallel.replica.passes import tensor_parallel
 from weft.utils.tracebacks import one_line
+
+#: The validation batches that are in a pipeline at once, per worker. More would shrink the bubble, but need memory.
+BATCHES_PER_WORKER = 4
 
 
 class SplitValidation(Validation):
@@ -28,6 +34,8 @@ class SplitValidation(Validation):
         super().__init__(*args)
         self.position = position
         self.pipeline = pipeline
+        facts = self.ctx.facts.pipeline
+        self.is_staged = pipeline is not None and facts is not None and not facts.why_not_staged
 
     def run(self) -> dict[str, float]:
         with tensor_parallel(self.position, self.ctx):
@@ -61,6 +69,13 @@ class SplitValidation(Validation):
                     "or use another pattern."
                 ) from error
 
+    def evaluate_batches(self, batches: Iterator[Any], part: Part) -> Iterator[MetricSums]:
+        if not self.is_staged or self.worker.batch_group.gathers:
+            yield from super().evaluate_batches(batches, part)
+            return
+        while window := list(islice(batches, BATCHES_PER_WORKER * self.position.layout.pipeline)):
+            yield from map(self._reported, self._evaluate_in_stages(window))
+
     def evaluate_batch(self, batch: Any) -> MetricSums:
         if self.position.layout.sharded > 1:
             gathers = GatherOnDemand(self.worker.model, self.position.link_on(SHARDED))
@@ -68,30 +83,36 @@ class SplitValidation(Validation):
                 parts = super().evaluate_batch(batch)
         elif self.pipeline is None:
             parts = super().evaluate_batch(batch)
+        elif self.is_staged:
+            (parts,) = list(self._evaluate_in_stages([batch])) or [{}]
         else:
-            parts = self._evaluate_in_stages(self.pipeline, batch)
+            with BorrowedParameters(self.worker.model, self.position):
+                parts = super().evaluate_batch(batch)
+        return self._reported(parts)
+
+    def _reported(self, parts: MetricSums) -> MetricSums:
         gathered = {
             name: (full_tensor(part[0]), part[1]) if isinstance(part, tuple) else part for name, part in parts.items()
         }
         return gathered if self.position.reports else {}  # count each local batch only once
 
-    def _evaluate_in_stages(self, pipeline: PipelineExecutor, batch: Any) -> MetricSums:
-        """Evaluate ``batch`` through the pipeline.
-
-        The worker with the last stage returns each metric's sum and count. The other workers return an empty dict.
-        """
+    def _evaluate_in_stages(self, batches: Sequence[Any]) -> Iterator[MetricSums]:
+        """Evaluate ``batches`` through the pipeline. Only the worker with the last stage yields their results."""
         task = self.ctx.task
-        model = self.worker.model
         facts = self.ctx.facts.pipeline
-        assert facts is not None
-        if facts.why_not_staged:
-            with BorrowedParameters(model, self.position):
-                return super().evaluate_batch(batch)
-        seed = int(torch.randint(1 << 62, ()))  # one seed per batch, the same on all stages
-        parts = pipeline.evaluate(lambda: task.evaluate(model, batch), seed)
-        loss = None
-        if facts.loss_aside:
-            loss = pipeline.evaluate(lambda: task.loss(model, batch), seed)
-        if parts is None:
-            return {}
-        return validate_sums(task, batch, parts, lambda: loss)
+        assert facts is not None and self.pipeline is not None
+
+        def call(method: Callable[..., Any], batch: Any) -> Any:
+            with self.precision():
+                return method(self.worker.model, batch)
+
+        methods = [task.evaluate, task.loss] if facts.loss_aside else [task.evaluate]
+        calls = []
+        for batch in batches:
+            seed = int(torch.randint(1 << 62, ()))
+            calls += [SeededCall(partial(call, method, batch), seed) for method in methods]
+
+        results = self.pipeline.evaluate(calls)
+        for number, parts in enumerate(results):
+            loss = next(results) if facts.loss_aside else None
+            yield validate_sums(task, batches[number], parts, lambda loss=loss: loss)

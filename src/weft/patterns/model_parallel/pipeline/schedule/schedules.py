@@ -529,6 +529,17 @@ def program(
     )
 
 
+def forward_only(training: Program, batches: int) -> Program:
+    """Return a program that passes ``batches`` batches forward through the stages of ``training``.
+
+    Each stage processes all of them in a row, so a rank with several stages does not wait for a batch to come back.
+    """
+    rows: list[list[Action]] = [[] for _ in range(training.ranks)]
+    for stage, rank in enumerate(training.placement):
+        rows[rank] += [Action(stage, "F", batch) for batch in range(batches)]
+    return Program(training.schedule, batches, training.placement, tuple(map(tuple, rows)))
+
+
 def _in_chunks(action: Action, chunks: int) -> Iterator[Action]:
     """Expand ``action`` into one action per time chunk, in reverse order for a backward pass.
 
