@@ -154,6 +154,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     computes_order: bool = False
     task_hooks: bool = False
     groups_lengths: bool = False
+    counts_rows: bool = False
     casts_under_autocast: bool = False
     reduces_chunks: bool = False
 
@@ -206,6 +207,8 @@ COMPATIBILITY_FLAGS: dict[str, Any] = {
     "task_hooks": True,
     # example_length is one of those hooks.
     "groups_lengths": True,
+    # A pipeline's default number of micro-batches also depends on the rows of its activations.
+    "counts_rows": True,
     # Tensors keep any dtype that autocast accepts, instead of being cast beforehand.
     "casts_under_autocast": True,
     # Under int8, qsgd and sign, each rank reduces one chunk instead of all-gathering everything.

@@ -70,6 +70,7 @@ NOT_SETTINGS = {
     "keys_examples",
     "computes_order",
     "task_hooks",
+    "counts_rows",
     "groups_lengths",
 }
 

@@ -249,7 +249,7 @@ class SplitWorkload(Workload[SplitPattern]):
             return self.pattern.accumulate
         asked = self.pattern.pipelined
         most = -(-MICROBATCHES_PER_WORKER * workers // asked.chunks)
-        # For a smaller model, the number depends on the activations of a local batch (see worthwhile_microbatches).
+        # The final number depends on the activations of a local batch (see worthwhile_microbatches).
         is_large = param_bytes >= most * config.grain_bytes * asked.chunks
         return asked.microbatches or (most if is_large else 1)
 

@@ -35,7 +35,7 @@ class Pipeline(SplitPattern):
     Args:
         stages: Number of workers in the pipeline. If given, it must equal the number of workers in the run.
         schedule: Name of the schedule, such as ``"1f1b"``. ``"auto"`` picks the one predicted to be fastest.
-        microbatches: Number of micro-batches per step. 0 selects up to four per worker, by model size.
+        microbatches: Number of micro-batches per step. 0 selects up to four per worker, by size.
         stages_per_worker: Number of stages on each worker. 0 selects it automatically.
         chunks: Number of time chunks per sequence, which lets the layers of a recurrent model run concurrently.
         trial: Whether to time the most promising schedules before training. ``"auto"`` does so if it takes less than 5%

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -34,6 +35,7 @@ from weft.patterns.model_parallel.parameter_checks import (
     check_sharded_optimizer,
     check_uses,
 )
+from weft.patterns.model_parallel.pipeline.activation_rows import activation_rows, is_division_neutral
 from weft.patterns.model_parallel.pipeline.preflight import learn as learn_stages
 from weft.patterns.model_parallel.pipeline.schedule_choice import num_microbatches, worthwhile_microbatches
 from weft.patterns.model_parallel.pipeline.stage_runner import min_microbatch_size
@@ -188,7 +190,11 @@ def plan_pipeline(
         # The number of micro-batches affects the result, so it does not depend on these options.
         with full_precision(), patch.object(BlockForward, "checkpoint", staticmethod(lambda run, *_: run())):
             sizes = replace(facts, activation_bytes=activation_bytes(model, tried.batches, share))
-    wanted = worthwhile_microbatches(sizes, config, layout, pattern.pipelined.chunks)
+    is_by_size = config.grain_bytes > 0 and not pattern.pipelined.microbatches
+    rows = math.inf
+    if is_by_size and config.counts_rows and is_division_neutral(facts) and not pattern.micro_tokens:
+        rows = activation_rows(tried, share, few)
+    wanted = worthwhile_microbatches(sizes, config, layout, pattern.pipelined.chunks, rows)
     wanted = facts.passes_per_step(wanted)
     if facts.couples_examples:
         wanted = 1
@@ -211,7 +217,6 @@ def plan_pipeline(
         split=chunks == 1 and not options,
         beside=tried.threads.other_workers,
     )
-    is_by_size = config.grain_bytes > 0 and not pattern.pipelined.microbatches
     known = replace(known, examples=examples, microbatches=microbatches, is_by_size=is_by_size)
     if options:
         known = replace(known, unsplit=f"with {options[0]}=true, each part would repeat the work of a whole block")

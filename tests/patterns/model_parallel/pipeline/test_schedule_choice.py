@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import importlib
 from typing import Any
 
@@ -203,6 +204,15 @@ def test_microbatches_grow_with_the_size_up_to_four_per_worker() -> None:
     for grain, chunks, expected in [(2 * size, 1, 1), (size // 4, 1, 4), (size // 4, 2, 2), (1, 1, 8), (0, 3, 3)]:
         config = msgspec.structs.replace(config_of(2), grain_bytes=grain)
         assert worthwhile_microbatches(facts, config, Pipeline().layout(2), chunks) == expected
+
+
+@pytest.mark.parametrize(
+    ("rows", "workers", "expected"),
+    [(32, 2, 2), (544, 2, 4), (544, 4, 8), (8192, 2, 8), (8192, 4, 16), (8192, 8, 32), (math.inf, 3, 12)],
+)
+def test_few_rows_get_fewer_microbatches(rows: float, workers: int, expected: int) -> None:
+    config = msgspec.structs.replace(config_of(workers), grain_bytes=1)
+    assert worthwhile_microbatches(facts_of(), config, Pipeline().layout(workers), 1, rows) == expected
 
 
 def test_another_transport_triggers_a_new_choice(monkeypatch: pytest.MonkeyPatch) -> None:

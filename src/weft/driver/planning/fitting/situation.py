@@ -57,7 +57,8 @@ def settings_of(config: Config, facts: Facts | None) -> Settings:
     stages = workload.num_stages(config.workers)
     count = workload.planned_microbatches(facts.param_bytes, config)
     if facts.pipeline:
-        count = max(count, facts.pipeline.microbatches)
+        is_chosen = workload.chooses_microbatches(config.workers)
+        count = facts.pipeline.microbatches if is_chosen else max(count, facts.pipeline.microbatches)
 
     parts = config.workers if workload.is_federated else workload.num_local_batches(config.workers)
     eval_batch = validation_batch_size(config.eval_batch, math.ceil(local_batch / count))

@@ -43,6 +43,8 @@ MAX_SLOWDOWN = 0.30
 MIN_GAIN = 0.05  # links are measured only if that could save more than this fraction of a step
 ANYWHERE = (LinkSpeed(0.2, 1e5), LinkSpeed(1e-3, 1e7), GIGABIT, LinkSpeed(10e-6, 1e11))
 MICROBATCHES_PER_WORKER = 4  # the default for large models, which keeps the bubble below 20%
+#: A micro-batch reads all weights and adds to all gradients, which takes a CPU as long as this many more rows would.
+FIXED_ROWS = 32
 ACTION_S = 0.4e-3  # CPU time to enter a stage and to handle its messages, per forward or backward pass
 
 SCHEDULE: dict[str, Any] = {
@@ -154,12 +156,13 @@ def check_pipeline_options(asked: PipelineOptions, accumulate: int) -> None:
         )
 
 
-def worthwhile_microbatches(facts: Facts, config: Config, layout: Layout, chunks: int) -> int:
-    """Return the default number of micro-batches: one per ``config.grain_bytes``, up to four per worker.
+def worthwhile_microbatches(facts: Facts, config: Config, layout: Layout, chunks: int, rows: float = math.inf) -> int:
+    """Return the default number of micro-batches.
 
-    More micro-batches shrink the bubble, but each has a fixed cost. The work is estimated from sizes instead of times,
-    because the number affects the result. A resumed run keeps its number, even if its activations measure differently.
-    Each time chunk counts as a micro-batch.
+    More micro-batches shrink the bubble, but each has a fixed cost. There is therefore at most one per
+    ``config.grain_bytes``, four per worker, and as many as the ``rows`` of a local batch's activations justify. The
+    work is estimated from sizes instead of times, because the number affects the result. A resumed run keeps its
+    number, even if its activations measure differently. Each time chunk counts as a micro-batch.
     """
     most = math.ceil(MICROBATCHES_PER_WORKER * layout.pipeline / chunks)
     if not config.grain_bytes:
@@ -168,7 +171,21 @@ def worthwhile_microbatches(facts: Facts, config: Config, layout: Layout, chunks
     if recorded := re.fullmatch(rf"{layout}, .* (\d+) micro-batches by size, .* chunks={chunks}", key):
         return int(recorded[1])
     nbytes = facts.activation_bytes + facts.param_bytes
-    return min(math.ceil(nbytes / (config.grain_bytes * chunks)), most)
+    pieces = min(nbytes / config.grain_bytes, fastest_microbatches(rows, layout.pipeline))
+    return min(math.ceil(pieces / chunks), most)
+
+
+def fastest_microbatches(rows: float, workers: int) -> int:
+    """Return the number of micro-batches that balances the bubble against their fixed cost.
+
+    It is a multiple of ``workers``, which interleaved schedules need to fill their rounds.
+    """
+
+    def step_time(count: int) -> float:
+        return (count + workers - 1) * (rows / count + FIXED_ROWS)
+
+    # A tie, as for unknown rows, goes to the largest count.
+    return min(range(MICROBATCHES_PER_WORKER * workers, 0, -workers), key=step_time)
 
 
 def num_microbatches(asked: PipelineOptions, default: int, share: int, least: int = 1) -> int:
