@@ -191,6 +191,14 @@ def background_transport(transport: str, asked: str) -> str:
     return "tcp" if transport in ("shm", "gloo", HIERARCHICAL) and asked == AUTO else transport
 
 
+def pipelined_transport(transport: str, asked: str) -> str:
+    """Return the transport to use for several collectives that are in flight at once.
+
+    If the user left the choice to Weft, TCP replaces Gloo, where each collective takes several round trips.
+    """
+    return "tcp" if transport == "gloo" and asked == AUTO else transport
+
+
 def endpoint_transport(transport: str) -> str:
     """Return the transport to use between processes that may leave during a run.
 
@@ -228,6 +236,8 @@ def reduce_scatter_bytes(transport: str, nbytes: int, world: int, all_reduce: By
     """
     if transport == "shm" or transport in MESSAGE_TRANSPORTS:
         return round((world - 1) / world * nbytes)
+    if transport == "gloo":
+        return _after_slots(nbytes, round((world - 1) / world * nbytes), world)
     return all_reduce(nbytes, world)
 
 

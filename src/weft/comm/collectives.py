@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from itertools import groupby
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -18,7 +18,7 @@ from weft.comm.all_reduce_algorithms import ALIGN, NO_RANK, SCHEDULES, ScheduleS
 from weft.comm.call_site import call_site
 from weft.comm.endpoint import Endpoint, Place, Receiving, Sending
 from weft.comm.framing import Head, Meta, decode_meta
-from weft.comm.link import DEADLINE_S, Op, RoutingLink, Traffic, check_op
+from weft.comm.link import DEADLINE_S, Op, RoutingLink, Traffic, check_op, piece_slices
 from weft.cost import AUTO, COLLECTIVES, LinkSpeed, choose, choose_broadcast
 from weft.errors import CommError, Mismatch
 
@@ -244,7 +244,7 @@ class RingLink(RoutingLink):
             super().reduce_scatter(mine, given)
             return
         with self._call("reduce_scatter", [given]) as call:
-            for part in self._pieces(mine):
+            for part in piece_slices(mine, self.world):
                 total = mine.detach()[part]
                 rows = given.detach()[:, part]
                 stride = math.ceil(total.nbytes / ALIGN) * ALIGN
@@ -255,9 +255,18 @@ class RingLink(RoutingLink):
                 received = [
                     rows[k] if k == self.rank else scratch[places[k]].view(total.dtype) for k in range(self.world)
                 ]
-                reduce_into("sum", received[0], received[1], total)
-                for each in received[2:]:
-                    reduce_into("sum", total, each, total)
+                sum_in_order(received, total)
+
+    def start_exchange(self, name: str, rows: Sequence[Tensor]) -> Callable[[Tensor], None]:
+        call = self._next_call(name, rows[:1])
+        sending = self._send(call, {k: [as_bytes(rows[k])] for k in self._peer_ranks})
+
+        def finish(received: Tensor) -> None:
+            with self._running(call):
+                receiving = [self._receive(k, call.expect([as_bytes(received[k])])) for k in self._peer_ranks]
+                self._wait(call, receiving, sending, time.monotonic())
+
+        return finish
 
     def route(self, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor], longest: Tensor) -> None:
         with self._call("all_to_all", [longest]) as call:
@@ -311,27 +320,35 @@ class RingLink(RoutingLink):
 
     # Helpers
 
-    @contextmanager
-    def _call(self, op: str, tensors: Sequence[Tensor], ragged: bool = False) -> Iterator[_CollectiveCall]:
-        """Track one collective call. If the call fails, close the link and notify the other ranks."""
+    def _call(
+        self, op: str, tensors: Sequence[Tensor], ragged: bool = False
+    ) -> AbstractContextManager[_CollectiveCall]:
+        return self._running(self._next_call(op, tensors, ragged))
+
+    def _next_call(self, op: str, tensors: Sequence[Tensor], ragged: bool = False) -> _CollectiveCall:
         if self._error is not None:
             raise self._error
         self._seq += 1
-        begin = time.monotonic()
-        waited = self.traffic.wait_s
-        op = self.purpose or op
         shapes = tuple(tuple(t.shape) for t in tensors)
         dtypes = tuple(str(t.dtype)[6:] for t in tensors)
-        meta = Meta(op, shapes, dtypes, tag=call_site())
-        self._current = _CollectiveCall(self._ids[self.rank], self._seq, meta, begin + self.deadline_s, ragged)
-        self.traffic.call(self._seq, meta)
+        meta = Meta(self.purpose or op, shapes, dtypes, tag=call_site())
+        return _CollectiveCall(self._ids[self.rank], self._seq, meta, ragged)
+
+    @contextmanager
+    def _running(self, call: _CollectiveCall) -> Iterator[_CollectiveCall]:
+        """Track one collective call. If the call fails, close the link and notify the other ranks."""
+        begin = time.monotonic()
+        waited = self.traffic.wait_s
+        call.until = begin + self.deadline_s
+        self._current = call
+        self.traffic.call(call.seq, call.meta)
         try:
-            yield self._current
-            self.traffic.call(self._seq, None)
+            yield call
+            self.traffic.call(call.seq, None)
         except BaseException as error:
             # Any exception may leave frames half sent, so the link cannot be used again.
             self.fail(
-                error if isinstance(error, CommError) else CommError(f"{op} failed: {error!r}.", (self._current.rank,))
+                error if isinstance(error, CommError) else CommError(f"{call.meta.op} failed: {error!r}.", (call.rank,))
             )
             raise
         finally:
@@ -376,11 +393,11 @@ class RingLink(RoutingLink):
 class _CollectiveCall:
     """One collective call on this rank, with its sequence number, metadata and expiry time."""
 
-    def __init__(self, rank: int, seq: int, meta: Meta, until: float, ragged: bool) -> None:
+    def __init__(self, rank: int, seq: int, meta: Meta, ragged: bool) -> None:
         self.rank = rank
         self.seq = seq
         self.meta = meta
-        self.until = until
+        self.until = 0.0  # set when the call begins to wait
         self.ragged = ragged
         self.encoded = meta.encode()
 
@@ -536,6 +553,13 @@ def reduce_into(op: Op, first: Tensor, second: Tensor, out: Tensor) -> None:
 
     reduce = torch.add if op == "sum" else torch.maximum
     reduce(first, second, out=out)
+
+
+def sum_in_order(rows: Sequence[Tensor], out: Tensor) -> None:
+    """Add two or more ``rows`` one after the other."""
+    reduce_into("sum", rows[0], rows[1], out)
+    for row in rows[2:]:
+        reduce_into("sum", out, row, out)
 
 
 def _combine_bytes(op: Op, segments: Sequence[Segment], start: int, block: Tensor, theirs_first: bool = False) -> None:

@@ -54,6 +54,16 @@ def check_op(op: str) -> None:
         raise ValueError(f"Unknown op {op!r}. Use one of: sum, max.")
 
 
+def piece_slices(mine: Tensor, world: int) -> Iterator[slice]:
+    """Yield slices that split the flat tensor ``mine`` into chunks.
+
+    The chunks are small enough that all-gathering one of them needs at most ``PIECE_BYTES`` of memory.
+    """
+    chunk_numel = max(1, PIECE_BYTES // (world * mine.element_size()))
+    for start in range(0, max(1, mine.numel()), chunk_numel):
+        yield slice(start, start + chunk_numel)
+
+
 @dataclass
 class Traffic:
     """Cumulative communication statistics of this process."""
@@ -217,7 +227,7 @@ class Link(ABC):
             whole: Output of shape (world, n), with one row per rank.
             mine: This rank's input of shape (n,). It may be a view of this rank's row of the output.
         """
-        for part in self._pieces(mine):
+        for part in piece_slices(mine, self.world):
             pieces = self.all_gather(mine[part][None])  # the added dim makes all_gather check the lengths
             for row, piece in zip(whole, pieces, strict=True):
                 row[part].copy_(piece[0])
@@ -229,7 +239,7 @@ class Link(ABC):
             mine: Output of shape (n,), which receives this rank's row.
             given: Input of shape (world, n). It is not modified.
         """
-        for part in self._pieces(mine):
+        for part in piece_slices(mine, self.world):
             total = given[:, part].clone()
             self.all_reduce([total])
             mine[part].copy_(total[self.rank])
@@ -247,6 +257,18 @@ class Link(ABC):
             for row, theirs in zip(received, self.all_gather(rows[:, part].contiguous()), strict=True):
                 row[part] = theirs[self.rank]
         return received
+
+    def start_exchange(self, name: str, rows: Sequence[Tensor]) -> Callable[[Tensor], None]:
+        """Start to send ``rows[r]`` to each other rank r, and return a function that completes the exchange.
+
+        That function receives the row of each other rank r into row r of its argument. Several exchanges may be in
+        flight. Complete them in order, and before any other call.
+
+        Args:
+            name: The collective that this exchange implements.
+            rows: Contiguous CPU tensors, all of one shape.
+        """
+        raise Incompatible(f"The {self.transport!r} transport runs only one collective at a time. Use --link tcp.")
 
     # Point-to-point messages
 
@@ -296,15 +318,6 @@ class Link(ABC):
     def _check_two(self) -> None:
         if self.world != 2:
             raise CommError(f"send() and receive() require a link of two ranks, but this link has {self.world}.")
-
-    def _pieces(self, mine: Tensor) -> Iterator[slice]:
-        """Yield slices that split the flat tensor ``mine`` into chunks.
-
-        The chunks are small enough that all-gathering one of them needs at most ``PIECE_BYTES`` of memory.
-        """
-        chunk_numel = max(1, PIECE_BYTES // (self.world * mine.element_size()))
-        for start in range(0, max(1, mine.numel()), chunk_numel):
-            yield slice(start, start + chunk_numel)
 
     # Synchronization and control
 
@@ -430,6 +443,10 @@ class WrappedLink(Link):
     def all_to_all(self, rows: Tensor) -> Tensor:
         received = self._intercept("all_to_all", self._link.all_to_all, rows)
         return rows.new_zeros(rows.shape) if received is None else received
+
+    def start_exchange(self, name: str, rows: Sequence[Tensor]) -> Callable[[Tensor], None]:
+        finish = self._link.start_exchange(name, rows)
+        return lambda received: self._intercept(name, partial(finish, received), output=received)
 
     def barrier(self) -> None:
         self._intercept("barrier", self._link.barrier)

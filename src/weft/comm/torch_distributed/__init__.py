@@ -22,11 +22,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from weft.comm.call_site import call_site
-from weft.comm.collectives import byte_view, reduce_into
+from weft.comm.collectives import byte_view
 from weft.comm.framing import Meta
-from weft.comm.link import DEADLINE_S, Link, Op, Traffic, check_op
+from weft.comm.link import DEADLINE_S, Link, Op, Traffic, check_op, piece_slices
 from weft.comm.torch_distributed.process_groups import ProcessGroups, Started
 from weft.comm.torch_distributed.stream_queue import QUEUED, StreamQueue, bounded_groups, flattened, torch_reduces
+from weft.comm.torch_distributed.sums import reduce_rows, sum_like_gloo
 from weft.cost import SLOT_BYTES, all_reduce_bytes, ring_all_reduce_bytes, slot_bytes
 from weft.errors import CommError, ConfigError, DeadlineExceeded, Mismatch
 from weft.machine.descriptors import require_open_files
@@ -36,8 +37,6 @@ if TYPE_CHECKING:
     from torch._C._distributed_c10d import Store
 
 _SLOT_HEAD = struct.Struct("=16sq")  # digest of the call, and this rank's number of rows
-MAX_SEQUENTIAL = 16  # the most ranks whose values are reduced one by one
-
 MAX_BROADCASTS = 4  # in an all-gather of uneven lengths
 
 
@@ -110,7 +109,7 @@ class TorchDistLink(Link):
                 start = 0
                 for flat in flats:
                     parts = slots.data[:, start : start + flat.nbytes].contiguous().view(flat.dtype)
-                    flat.copy_(_reduced(parts, op))
+                    flat.copy_(reduce_rows(parts, op))
                     start += flat.nbytes
                 return
             self._exchange_slots(call)
@@ -123,7 +122,7 @@ class TorchDistLink(Link):
             for flat in flats:
                 if not torch_reduces(flat):
                     parts = self._gather_bytes(flat.view(torch.uint8))
-                    flat.copy_(_reduced(parts.view(flat.dtype), op))
+                    flat.copy_(reduce_rows(parts.view(flat.dtype), op))
             self._wait(works)
 
     def all_gather(self, tensor: torch.Tensor) -> list[torch.Tensor]:
@@ -175,6 +174,15 @@ class TorchDistLink(Link):
                 works.append(self._groups.broadcast(parts[root], root))
         self._wait(works)
         return parts
+
+    def reduce_scatter(self, mine: torch.Tensor, given: torch.Tensor) -> None:
+        """Send each row only to the rank that sums it. Gloo's own reduce-scatter sends as much as an all-reduce."""
+        if self.transport == "nccl" or self.world == 1 or given.nbytes <= self._inline_bytes:
+            super().reduce_scatter(mine, given)
+            return
+        for part in piece_slices(mine, self.world):
+            received = self.all_to_all(given[:, part].contiguous())
+            sum_like_gloo(received, self.rank, mine.detach()[part])
 
     def all_to_all(self, rows: torch.Tensor) -> torch.Tensor:
         if self.world == 1:
@@ -391,18 +399,6 @@ def _concatenated(flats: Sequence[torch.Tensor]) -> torch.Tensor:
     if not flats:
         return torch.empty(0, dtype=torch.uint8)
     return torch.cat([flat.view(torch.uint8).cpu() for flat in flats])
-
-
-def _reduced(parts: torch.Tensor, op: Op) -> torch.Tensor:
-    """Reduce the rows of ``parts`` into the first one, and return it. The order is the same on every processor."""
-    while len(parts) > MAX_SEQUENTIAL:
-        half = len(parts) // 2
-        reduce_into(op, parts[:half], parts[-half:], out=parts[:half])
-        parts = parts[:-half]
-    total, *rest = parts.unbind()
-    for part in rest:
-        reduce_into(op, total, part, out=total)
-    return total
 
 
 def _from_bytes(data: bytes) -> torch.Tensor:
