@@ -157,6 +157,9 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     counts_rows: bool = False
     casts_under_autocast: bool = False
     reduces_chunks: bool = False
+    # The order in which the gradients become ready, as ranges of parameter indices, such as "9-2 0 1". It is None until
+    # a preflight of ``allreduce`` has recorded it.
+    gradient_order: str | None = ""
 
     @property
     def pattern_name(self) -> str:
@@ -194,7 +197,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         return max(1, round((self.epochs or 1) * self.steps_per_epoch(num_examples)))
 
 
-#: Flags for the changes to Weft that affect a run's results, with their values for a new run. A flag is False if the
+#: Flags for the changes to Weft that affect a run's results, with their values for a new run. A flag is off if the
 #: stored config.json lacks it, so a resumed run keeps the behavior that it started with.
 COMPATIBILITY_FLAGS: dict[str, Any] = {
     # Under autocast, sharded parameters are gathered in bfloat16 instead of float32.
@@ -213,6 +216,8 @@ COMPATIBILITY_FLAGS: dict[str, Any] = {
     "casts_under_autocast": True,
     # Under int8, qsgd and sign, each rank reduces one chunk instead of all-gathering everything.
     "reduces_chunks": True,
+    # Buckets follow the recorded order of the gradients, instead of the reverse order of the parameters.
+    "gradient_order": None,
 }
 _NOT_SETTINGS = {
     "task",

@@ -139,6 +139,16 @@ class Wide(Plain):
         return Net(WideBlock)
 
 
+class Disordered(Plain):
+    """Fills several buckets, registers its embedding last, and then a layer that it never uses."""
+
+    def build(self) -> nn.Module:
+        model = Net(type("BucketBlock", (Block,), {"hidden": 2048}))
+        model._modules["embedding"] = model._modules.pop("embedding")
+        model.pooler = nn.Linear(WIDTH, WIDTH)
+        return model
+
+
 class Settling(Wide):
     """Ends near the same weights if parts of its gradients arrive late, as they do with error feedback.
 
@@ -703,6 +713,7 @@ OTHER_LAYOUTS = ("resize", "to_allreduce", "to_sharded", "to_pipeline")
 MODELS = [
     Model("plain", Plain),
     Model("wide", Wide),
+    Model("disordered", Disordered, only={"pattern": ("overlap",)}),
     Model("settling", Settling, only={"pattern": ("allreduce",)}),
     Model("float32", SinglePrecision, error=0.05),
     Model(

@@ -48,6 +48,7 @@ FULL = [
     "gather_own_rows,sharded,clip",
     "sync_batch_norm,recompute",
     "unfrozen,overlap,adam,stop",
+    "disordered,overlap,workers3,kill",
     "reads_optimizer,sharded,adam,clip,kill",
     "stochastic_depth,gossip_complete,accumulate3,out_of_memory",
     "plain,ps,adam,out_of_memory",

@@ -67,6 +67,7 @@ NOT_SETTINGS = {
     "gathers_bf16",
     "casts_under_autocast",
     "reduces_chunks",
+    "gradient_order",
     "keys_examples",
     "computes_order",
     "task_hooks",

@@ -9,7 +9,8 @@ from __future__ import annotations
 import queue
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from weft.comm.link import Link
@@ -30,10 +31,16 @@ class AsyncAllReduce:
     """A queue that runs one rank's collectives in a background thread.
 
     All ranks must queue the same buffers in the same order. The thread owns the buffers until ``join``.
+
+    Args:
+        is_pipelined: Whether an all-reduce starts before the earlier ones have finished. All ranks must then also call
+            ``join`` at the same points, and each buffer must be a flat CPU tensor. ``submit`` cannot be used.
     """
 
-    def __init__(self, link: Link) -> None:
+    def __init__(self, link: Link, is_pipelined: bool = False) -> None:
         self.link = link
+        self.is_pipelined = is_pipelined
+        self._in_flight: list[Iterator[None]] = []  # the newest first
         self._queue: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._thread: threading.Thread | None = None
         self._error: BaseException | None = None
@@ -42,7 +49,19 @@ class AsyncAllReduce:
 
     def all_reduce(self, buffers: Sequence[torch.Tensor]) -> None:
         """Queue a sum over all ranks. Any error is raised by ``join``."""
-        self._put(lambda: self.link.all_reduce(buffers))
+        if not self.is_pipelined:
+            self._put(lambda: self.link.all_reduce(buffers))
+            return
+        for buffer in buffers:
+            self._put(partial(self._advance, self.link.all_reduce_in_stages(buffer)))
+
+    def _advance(self, *new: Iterator[None]) -> None:
+        """Run one stage of the ``new`` all-reduce, and then one of each that is in flight."""
+        self._in_flight = [stages for stages in (*new, *self._in_flight) if next(stages, "done") is None]
+
+    def _drain(self) -> None:
+        while self._in_flight:
+            self._advance()
 
     def submit(self, call: Callable[[], Sequence[torch.Tensor]]) -> list[torch.Tensor]:
         """Queue a function that uses the link, and return a list that holds its result after ``join``."""
@@ -83,9 +102,11 @@ class AsyncAllReduce:
         """Stop the thread. Return False if it was not running."""
         if self._thread is None:
             return False
+        self._queue.put(self._drain)
         self._queue.put(None)
         self._thread.join()  # bounded, because every call has a timeout and none starts after a failure
         self._thread = None
+        self._in_flight = []
         return True
 
     def _run_queue(self) -> None:

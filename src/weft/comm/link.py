@@ -270,6 +270,36 @@ class Link(ABC):
         """
         raise Incompatible(f"The {self.transport!r} transport runs only one collective at a time. Use --link tcp.")
 
+    def all_reduce_in_stages(self, flat: Tensor) -> Iterator[None]:
+        """Sum a flat CPU tensor over all ranks, and yield whenever it would otherwise wait for the network.
+
+        Several of these can run in turns, which hides their latency. All ranks must advance them in the same order,
+        from the newest to the oldest, and finish them before any other call.
+
+        Over TCP, each rank sums one chunk in rank order, and sends it to all others.
+        """
+        if self.transport != "tcp":
+            self.all_reduce([flat])
+            return
+        # The last chunks overlap so that all have one length. Their common elements get identical sums.
+        length = -(-len(flat) // self.world)
+        chunks = [flat.narrow(0, min(k * length, len(flat) - length), length) for k in range(self.world)]
+        mine = chunks[self.rank]
+        receive = self.start_exchange("all_reduce", chunks)
+        yield
+
+        rows = [mine.clone() if k == self.rank else mine.new_empty(length) for k in range(self.world)]
+        receive(rows)
+        total = rows[0]
+        for row in rows[1:]:
+            total += row
+        receive = self.start_exchange("all_reduce", [total] * self.world)
+        del rows
+        yield
+
+        receive(chunks)
+        mine.copy_(total)
+
     # Point-to-point messages
 
     def send(self, tensor: Tensor) -> None:

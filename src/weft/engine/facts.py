@@ -248,6 +248,7 @@ class SideEffects(msgspec.Struct, frozen=True, kw_only=True):
 class AllReduceFacts(msgspec.Struct, frozen=True, kw_only=True):
     #: Why the workers of a host cannot share one optimizer step. It is empty if they can.
     why_not_shared_step: str = "not checked"
+    gradient_order: str = ""  # of the trial step, in the format of ``Config.gradient_order``
 
 
 class NoisePlan(NamedTuple):

@@ -6,7 +6,7 @@ PROCESS_GROUPS = Feature(
     "A link over Gloo or NCCL",
     {
         "torch.distributed:ProcessGroupGloo": "_allgather_base",
-        "torch.distributed:ProcessGroupGloo._Options": "_devices",
+        "torch.distributed:ProcessGroupGloo._Options": "_devices _threads",
         "torch._C._distributed_c10d": "PrefixStore Store",
         "torch._C._distributed_c10d:Backend.Options": "_timeout",
     },

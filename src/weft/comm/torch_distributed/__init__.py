@@ -25,7 +25,7 @@ from weft.comm.call_site import call_site
 from weft.comm.collectives import byte_view
 from weft.comm.framing import Meta
 from weft.comm.link import DEADLINE_S, Link, Op, Traffic, check_op, piece_slices
-from weft.comm.torch_distributed.process_groups import ProcessGroups, Started
+from weft.comm.torch_distributed.process_groups import GLOO_THREADS, ProcessGroups, Started
 from weft.comm.torch_distributed.stream_queue import QUEUED, StreamQueue, bounded_groups, flattened, torch_reduces
 from weft.comm.torch_distributed.sums import reduce_rows, sum_like_gloo
 from weft.cost import SLOT_BYTES, all_reduce_bytes, ring_all_reduce_bytes, slot_bytes
@@ -123,6 +123,19 @@ class TorchDistLink(Link):
                 if not torch_reduces(flat):
                     parts = self._gather_bytes(flat.view(torch.uint8))
                     flat.copy_(reduce_rows(parts.view(flat.dtype), op))
+            self._wait(works)
+
+    def all_reduce_in_stages(self, flat: torch.Tensor) -> Iterator[None]:
+        """Leave the sum to one of Gloo's threads. This exchanges no slots, so only a later call detects a mismatch."""
+        if not torch_reduces(flat):
+            self.all_reduce([flat])
+            return
+        self._check_open("all_reduce")
+        self.traffic.sent(ring_all_reduce_bytes(flat.nbytes, self.world))
+        works = [self._groups.all_reduce(flat, "sum")]
+        for _ in range(GLOO_THREADS):
+            yield
+        with self._call("all_reduce sum", [flat]):
             self._wait(works)
 
     def all_gather(self, tensor: torch.Tensor) -> list[torch.Tensor]:

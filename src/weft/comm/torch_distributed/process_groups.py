@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 SPIN_S = 1e-3  # how long to busy-poll GPU work
 MAX_PAUSE_S = 1e-3  # the longest sleep after that
 POLL_S = 0.03  # interval between checks for lost ranks
+GLOO_THREADS = 4  # the collectives that a group can run at once
 #: Groups with a call that never finished. Destroying one would block on that call, so they are kept until exit.
 _ABANDONED: list[Any] = []
 
@@ -95,6 +96,7 @@ class ProcessGroups:
         options = dist.ProcessGroupGloo._Options()
         options._devices = [dist.ProcessGroupGloo.create_device(hostname=host)]
         options._timeout = timeout
+        options._threads = GLOO_THREADS
         return dist.ProcessGroupGloo(self._store, rank, world, options)
 
     def _start(self, tensor: torch.Tensor, method: str, *args: Any) -> Started:

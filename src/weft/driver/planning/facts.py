@@ -50,6 +50,8 @@ def learn_facts(
         completed = msgspec.convert(reply["config"], Config, strict=False)
         completed = msgspec.structs.replace(completed, task=config.task, key=config.key)  # not another host's paths
         facts = msgspec.convert(reply["facts"], Facts, strict=False)
+        if completed.gradient_order is None:
+            completed = msgspec.structs.replace(completed, gradient_order=facts.allreduce.gradient_order or None)
         facts = msgspec.structs.replace(
             facts,
             between_hosts=session.spans_hosts or session.is_virtual_network,

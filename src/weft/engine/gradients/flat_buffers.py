@@ -34,7 +34,7 @@ class FlatBuffers:
     """One flat buffer per dtype, with a view for each parameter, so that an exchange needs only one call.
 
     The parameters named in ``first`` get separate buffers, which come before the others. ``buckets`` divides the
-    parameters into consecutive groups. The caller may then start the exchange of all but the last one early.
+    parameters into groups, which are stored in reverse order. The caller may then start the exchange of all but the last one early.
     """
 
     #: The parameters whose values are added in float16.
@@ -52,8 +52,9 @@ class FlatBuffers:
         self.places: dict[str, tuple[int, int]] = {}  # (buffer index, offset) of each parameter
         self.first = frozenset(first)
         kinds = {n: (n not in self.first, str(p.dtype)) for n, p in params.items()}
+        self.buckets = buckets or [list(params)]
         for kind in sorted(set(kinds.values())):
-            members = {n: p for n, p in params.items() if kinds[n] == kind}
+            members = {n: params[n] for names in reversed(self.buckets) for n in names if kinds[n] == kind}
             like = next(iter(members.values()))
             flat = flat_buffer(link, sum(p.numel() for p in members.values()), like.dtype, like.device)
             self.buffers.append(flat)
@@ -65,11 +66,10 @@ class FlatBuffers:
         self.views = {name: self.views[name] for name in params}  # restore the parameter order
         self.sums = self.buffers  # the tensors that hold the result of an exchange
         self.in_float16 = frozenset(name for name, p in params.items() if p.dtype == torch.float16)
-        self.buckets = buckets or [list(params)]
         self.bucket_slices = [self._slices(names) for names in self.buckets]
 
     def _slices(self, names: Sequence[str]) -> dict[int, Tensor]:
-        """Return the part of each buffer that the consecutive parameters ``names`` cover, by buffer index."""
+        """Return the part of each buffer that the bucket ``names`` covers, by buffer index."""
         slices = {}
         for k, buffer in enumerate(self.buffers):
             members = [name for name in names if self.places[name][0] == k]

@@ -1,9 +1,11 @@
-"""Runs a task's first backward pass, and traces a failure to the line of the task that caused it."""
+"""Runs a task's first backward pass, records its order, and traces a failure to the line of the task that caused it."""
 
 from __future__ import annotations
 
 import warnings
-from contextlib import suppress
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from typing import Any
 
 import torch
@@ -16,6 +18,24 @@ from weft.task import Task
 from weft.utils.tracebacks import frames_of_task
 
 ANOMALY_MARKER = "Traceback of forward call that caused the error:\n"
+
+
+@contextmanager
+def recording_gradient_order(params: Mapping[str, Tensor]) -> Iterator[list[str]]:
+    """Yield a list that, after the block, names the parameters in the order of their gradients' last accumulation."""
+    arrived: dict[str, None] = {}
+
+    def record(name: str, _: Tensor) -> None:
+        arrived.pop(name, None)  # reentrant checkpointing can accumulate a gradient several times
+        arrived[name] = None
+
+    order: list[str] = []
+    with ExitStack() as hooks:
+        for name, p in params.items():
+            if p.requires_grad:
+                hooks.enter_context(p.register_post_accumulate_grad_hook(partial(record, name)))
+        yield order
+    order += arrived
 
 
 def first_backward(task: Task, model: nn.Module, batch: Any, loss: Tensor) -> None:

@@ -29,7 +29,7 @@ from weft.engine.optimizers.elementwise_optimizers import ELEMENTWISE, has_hooks
 from weft.engine.optimizers.optimizer_state import check_state, options_of
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.abridgement import Abridgement
-from weft.engine.preflight.backward import first_backward
+from weft.engine.preflight.backward import first_backward, recording_gradient_order
 from weft.engine.preflight.optimizer import (
     StepSideEffects,
     check_between_steps,
@@ -52,6 +52,7 @@ class StepFindings(NamedTuple):
     activation_bytes: int
     backward_dtypes: set[torch.dtype]
     sparse: set[str]  # parameters with sparse gradients
+    gradient_order: list[str]  # the parameters, in the order in which their gradients were complete
     side_effects: SideEffects
     changed_attributes: list[Location]  # plain attributes of the task and the model that the step changed
     loss_writes: list[str]  # the attributes that the first call of the loss changed
@@ -122,7 +123,9 @@ class TrialStep:
         check_no_outside_parameters(self.task, self.model, loss)
         changed_option = next(differing_options(self.options, self.optimizer), "")
 
-        used = self._backward(batch, loss)
+        watched = {} if self.pattern.capabilities.splits_model else self.params
+        with recording_gradient_order(watched) as gradient_order:
+            used = self._backward(batch, loss)
         sparse = {n for n, p in used.items() if cast(Tensor, p.grad).is_sparse}
         loss_effects = self._loss_side_effects(used, changed_option)
 
@@ -145,6 +148,7 @@ class TrialStep:
             activation_bytes=saved.total,
             backward_dtypes=saved.dtypes,
             sparse=sparse,
+            gradient_order=gradient_order,
             side_effects=replace(
                 loss_effects,
                 writes_large_attribute=describe_large_write(update.changed_attributes),

@@ -1,10 +1,10 @@
 """Gradient all-reduce that overlaps with the backward pass.
 
 The backward pass reaches the last layers first, so their gradients can be sent while earlier layers are still computing
-(Sergeev & Del Balso 2018; Li et al. 2020). All ranks send the same buckets in a fixed order. A bucket is sent once all
-its gradients are ready and all earlier buckets have been sent. Gradients that this rank's examples did not produce are
-sent as zeros after the backward pass. The last bucket is never overlapped, and it carries the losses, weights and stop
-flags.
+(Sergeev & Del Balso 2018; Li et al. 2020). All ranks send the same buckets, in the order of the preflight's backward pass.
+A bucket is sent once all its gradients are ready and all earlier buckets have been sent. Gradients that this rank's
+examples did not produce are sent as zeros after the backward pass. The last bucket is never overlapped, and the losses,
+weights and stop flags go with it.
 
 On CPUs, a thread sends the buckets. On GPUs, NCCL's stream does, and the host never waits for it. A codec encodes a
 bucket within the backward pass and decodes it afterward. If each rank reduces a chunk, the thread also does that. On
@@ -32,7 +32,7 @@ from weft.engine.training.gradient_all_reduce import NO_CHECKS, GradientAllReduc
 from weft.engine.training.replica import Replica
 from weft.engine.update import Update
 from weft.errors import TaskError
-from weft.patterns.allreduce.buckets import assign_buckets
+from weft.patterns.allreduce.buckets import assign_buckets, is_pipelined
 
 
 class BucketSender:
@@ -41,11 +41,11 @@ class BucketSender:
     Call ``watch`` before the last backward pass of a step, and ``finish`` after it.
     """
 
-    def __init__(self, flat: FlatBuffers, replica: WorkerModel, link: Link) -> None:
+    def __init__(self, flat: FlatBuffers, replica: WorkerModel, link: Link, is_pipelined: bool = False) -> None:
         self.flat = flat
         self.replica = replica
         self.link = link
-        self.background = link.queue or AsyncAllReduce(link)
+        self.background = link.queue or AsyncAllReduce(link, is_pipelined)
         self.hidden = OverlappedTime(0.0, 0.0)  # time that the latest exchange spent in the background
         self.arrived: set[str] = set()  # gradients already copied during this backward pass
         self.watching = False
@@ -144,11 +144,15 @@ class BucketSender:
         self.watching = False
         while self.num_sent < len(self.flat.buckets) - 1:
             self._send_next_bucket()
-        if isinstance(self.background, AsyncAllReduce):
+        compresses = isinstance(self.flat, CompressedBuffers)
+        if isinstance(self.background, AsyncAllReduce) and self.background.is_pipelined:
+            self.send_rest()
+            self.hidden = self.background.join()
+            self.link.all_reduce(beside)
+        elif isinstance(self.background, AsyncAllReduce):
             self.hidden = self.background.join()
             self.flat.finish(self.link, beside, self.replica.step, self.started)
         else:
-            compresses = isinstance(self.flat, CompressedBuffers)
             if not compresses:
                 self.send_rest()
             self.background.all_reduce([t for t in beside if not t.is_cpu])
@@ -172,9 +176,10 @@ class OverlappedAllReduce(GradientAllReduce):
 
     def __init__(self, replica: WorkerModel, link: Link, compress: str = NONE, checks: StepChecks = NO_CHECKS) -> None:
         dense = {n: p for n, p in replica.params.items() if n not in replica.sparse}
-        self.buckets = assign_buckets(dense, replica.ctx.facts, replica.ctx.config, compress)
+        facts, config = replica.ctx.facts, replica.ctx.config
+        self.buckets = assign_buckets(dense, facts, config, compress)
         super().__init__(replica, link, compress=compress, checks=checks)
-        self.sender = BucketSender(self.flat, replica, link)
+        self.sender = BucketSender(self.flat, replica, link, is_pipelined(facts, config, compress))
         self.sender.measures_buckets = self.is_on_stream and not replica.scaler.enabled
         replica.before_last_backward = self.sender.watch
         replica.before_overflow_check = self._send_rest

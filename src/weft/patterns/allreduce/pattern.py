@@ -35,7 +35,7 @@ from weft.engine.option_checks import (
 from weft.engine.pattern import CommGroup, Pattern, Role
 from weft.engine.step_options import AUTOCAST, BLOCK_OPTIONS, MICRO_TOKENS
 from weft.errors import ConfigError, Incompatible
-from weft.patterns.allreduce.buckets import assign_buckets
+from weft.patterns.allreduce.buckets import assign_buckets, is_pipelined
 from weft.plan import LinkPlan
 from weft.utils.fields import option_field
 from weft.utils.manual_pages import with_page
@@ -268,12 +268,14 @@ class AllReduce(Pattern):
         transport: str,
         steps: int = 0,
         buckets: Sequence[Sequence[str]] = (),
+        pipelines: bool = False,
     ) -> LinkPlan | None:
         """Predict the all-reduce traffic per step in a group of ``workers`` workers, or return None for one worker.
 
         Args:
             steps: The length of the run, over which a codec's warm-up is averaged.
             buckets: The parameter names of each bucket. It is empty without overlap.
+            pipelines: Whether several buckets are in flight at once.
         """
         if workers == 1:
             return None
@@ -289,6 +291,9 @@ class AllReduce(Pattern):
             nbytes = ring_all_reduce_bytes(sum(gradients.values()) + running - integers, workers) + bytes_for(
                 tail, workers
             )
+        elif buckets and pipelines:
+            nbytes = ring_all_reduce_bytes(sum(gradients.values()), workers)
+            nbytes += bytes_for(running - integers + tail, workers)
         elif self.compress == NONE:
             sizes = {p.name: p.nbytes for p in facts.params}
             early = [sum(sizes[name] for name in names) for names in buckets[:-1]]
@@ -390,7 +395,8 @@ class AllReduceCosts(CostModel[AllReduce]):
             return [pattern.shared_link(facts, config.workers, bytes_for, transport)]
         buckets = self.buckets(facts, config, transport)
         steps = config.total_steps(facts.train_examples)
-        plan = pattern.group_traffic(facts, config.workers, bytes_for, transport, steps, buckets)
+        pipelines = is_pipelined(facts, config, pattern.compress)
+        plan = pattern.group_traffic(facts, config.workers, bytes_for, transport, steps, buckets, pipelines)
         return [plan] if plan else []
 
     def buckets(self, facts: Facts, config: Config, transport: str) -> list[list[str]]:
@@ -491,7 +497,8 @@ class AllReduceResolver(OptionResolver[AllReduce]):
         if why_not_overlapped and pattern.overlap == "on" and facts.global_batch.batch_norm != "global":
             raise unsupported_option_error("overlap", why_not_overlapped, config, transport, OVERLAP_TRANSPORTS)
         shared = "parameters are in shared memory, and each worker updates one slice"
-        overlapped = f"{len(pattern.buckets(facts, config))} buckets, last layers first"
+        order = "in the order in which the gradients become ready" if config.gradient_order else "last layers first"
+        overlapped = f"{len(pattern.buckets(facts, config))} buckets, {order}"
         return {
             "shared_step": _describe_choice(pattern.shared_step, why_not_shared, shared),
             "overlap": _describe_choice(pattern.overlap, why_not_overlapped, overlapped),

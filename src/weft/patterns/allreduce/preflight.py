@@ -1,4 +1,4 @@
-"""Preflight check of whether the workers on a host can share the optimizer step."""
+"""The preflight's findings for ``allreduce``: whether workers can share the optimizer step, and the gradients' order."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from weft.engine.facts import AllReduceFacts, Facts
 from weft.engine.preflight.tried_task import TriedTask
+from weft.patterns.allreduce.buckets import encode_order
 from weft.patterns.allreduce.pattern import AllReduce
 from weft.patterns.allreduce.shared_optimizer import why_not_shared_step
 
@@ -16,4 +17,5 @@ def learn(pattern: AllReduce, tried: TriedTask, facts: Facts) -> Facts:
     )
     if "after_update" in facts.hooks:
         reason = "after_update may write to the parameters"
-    return replace(facts, allreduce=AllReduceFacts(why_not_shared_step=reason))
+    order = encode_order(tried.step.gradient_order, facts)
+    return replace(facts, allreduce=AllReduceFacts(why_not_shared_step=reason, gradient_order=order))
