@@ -62,6 +62,7 @@ class LinkSpec:
     is_local: bool = False
     group: str = WORLD
     aside: bool = False  # messages are sent in the background during compute, so calls have no timeout
+    pipelined: bool = False  # several collectives are in flight at once
     nccl_s: float | None = None  # the timeout of torch's NCCL watchdog, unless it follows from ``deadline_s``
     members: tuple[int, ...] = ()  # process IDs in rank order; if empty, IDs equal ranks
     speed: LinkSpeed | None = None  # speed of the slowest connection, if measured

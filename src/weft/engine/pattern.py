@@ -40,6 +40,7 @@ class CommGroup:
         members: The process numbers, in rank order.
         nbytes: The bytes that each process exchanges, so that the transport can reserve its buffers.
         is_background: Whether messages arrive while the processes compute.
+        is_pipelined: Whether several collectives are in flight at once.
         uses_endpoint: Whether the group uses an Endpoint, which lets some processes leave while others continue.
     """
 
@@ -48,6 +49,7 @@ class CommGroup:
     nbytes: int
     is_background: bool = False
     uses_endpoint: bool = False
+    is_pipelined: bool = False
 
 
 @dataclass(frozen=True)

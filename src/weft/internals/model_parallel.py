@@ -47,9 +47,10 @@ SHARDING = Feature(
         "init_dtype_attrs init_unsharded_param param_dtype sharded_param unsharded_param",
         f"{FSDP}._fsdp_param:ParamModuleInfo": "module param_name",
         f"{FSDP}._fsdp_param_group:FSDPCommContext": "post_forward_order",
-        f"{FSDP}._fsdp_param_group:FSDPParamGroup": "_post_forward_indices _register_post_backward_hook "
-        "_reshard_after_forward comm_ctx fsdp_params is_unsharded post_backward pre_forward reshard unshard "
-        "wait_for_unshard",
+        f"{FSDP}._fsdp_param_group:FSDPParamGroup": "_all_gather_result _orig_dtype _post_forward_indices "
+        "_register_post_backward_hook _reshard_after_forward comm_ctx fsdp_params is_unsharded post_backward "
+        "post_forward pre_forward reshard unshard wait_for_unshard",
+        f"{FSDP}._fsdp_collectives:AllGatherResult": "all_gather_output",
         f"{FSDP}._fsdp_state:FSDPState": "_fsdp_param_groups _lazy_init _post_forward _pre_forward "
         "_register_root_post_backward_final_callback _training_state",
         f"{FSDP}._fsdp_common": "TrainingState",

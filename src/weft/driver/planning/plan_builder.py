@@ -150,7 +150,7 @@ def describe_collectives(specs: Sequence[LinkSpec]) -> dict[str, str]:
     """
     descriptions: dict[str, str] = {}
     for spec in specs:
-        if spec.aside or spec.frames:  # these links carry no all-reduce
+        if spec.aside or spec.frames or spec.pipelined:  # these links carry no all-reduce of their own
             continue
         between = len(spec.hosts) if spec.transport == cost.HIERARCHICAL else spec.world
         if spec.transport in (cost.HIERARCHICAL, *cost.MESSAGE_TRANSPORTS) and between > 1:

@@ -30,18 +30,21 @@ class TransportChoice:
     def links(self, pattern: Pattern, facts: Facts, speed: cost.LinkSpeed | None = None) -> list[LinkSpec]:
         """Return a ``LinkSpec`` for each of the pattern's process groups.
 
-        ``speed`` is the measured speed of the first link, which connects all workers.
+        ``speed`` is the measured speed of the first link, which connects all workers. A pipelined link among all
+        workers gets it too, so that both sum in the same order.
         """
         config = self.config
         # NCCL carries a pipeline's tensors itself, and leaves only their shapes to the background link.
         aside = "tcp" if self.name == "nccl" else cost.background_transport(self.name, config.link)
+        pipelined = cost.pipelined_transport(self.name, config.link)
         return [
             LinkSpec(
-                aside if group.is_background else self.name,
+                aside if group.is_background else pipelined if group.is_pipelined else self.name,
                 len(group.members),
                 config.deadline_s,
                 nbytes=group.nbytes + HEAP_SLACK,
                 aside=group.is_background,
+                pipelined=group.is_pipelined,
                 frames=group.uses_endpoint,
                 host=validation.join_address(config.join_at)[0],
                 insecure=config.insecure,
@@ -53,7 +56,7 @@ class TransportChoice:
                 members=group.members,
                 collective=config.collective,
                 hosts=hosts_of(group.members, self.hosts) if self.name == cost.HIERARCHICAL else (),
-                speed=speed if k == 0 else None,
+                speed=speed if k == 0 or (group.is_pipelined and len(group.members) == config.workers) else None,
             )
             for k, group in enumerate(pattern.groups(facts, config.workers))
         ]

@@ -35,7 +35,8 @@ class LocalSGDCosts(CostModel[LocalSGDOptions]):
                 facts, replace(config, workers=pattern.island), bytes_for, transport
             )
             per_step = tail.bytes_per_step + shards.bytes_per_step
-            result.append(replace(shards, group=SHARDED, bytes_per_step=per_step))
+            inside_group = SHARDED if shards.group == WORLD else shards.group
+            result.append(replace(shards, group=inside_group, bytes_per_step=per_step))
             facts, workers = pattern.averaged_part(facts, workers)
             members = f"{workers} workers that hold the same shard"
             group = DATA

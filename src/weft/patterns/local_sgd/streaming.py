@@ -49,7 +49,7 @@ class StreamingAveraging(PeriodicAveraging):
         self.offsets = [(p + 1) * self.period // pattern.fragments % self.period for p in range(pattern.fragments)]
         self.alpha = pattern.alpha if pattern.delay_steps else 0.0
         self.has_late_buffers = False
-        replica.background_groups = [ROUNDS]
+        replica.background_groups = [*replica.background_groups, ROUNDS]
         self.thread = ThreadPoolExecutor(1, SECOND_THREAD)
         self.transfers: dict[int, Future[float]] = {}  # by fragment
         self.in_flight: dict[int, int] = {}  # the step at which each sent fragment is applied

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from weft.codecs.spec import NONE
 from weft.engine.facts import ParamFact
-from weft.patterns.model_parallel.forecast.model_split import ModelSplit, trainable
+from weft.patterns.model_parallel.forecast.model_split import IN_FLIGHT_BYTES, ModelSplit, trainable
 from weft.patterns.model_parallel.forecast.replica_compression import compression
 from weft.patterns.model_parallel.scaled_facts import activation_bytes
 
@@ -63,7 +63,8 @@ def _gathered_bytes(split: ModelSplit) -> int:
 
     The estimate covers the largest block, the parameters outside any block, and the communication buffer. Without
     resharding, it includes the parameters of all blocks, because they stay gathered. On GPUs, the next block's
-    all-gather and the previous block's reduce-scatter are in flight at the same time.
+    all-gather and the previous block's reduce-scatter are in flight at the same time. Between hosts, CPUs have the next
+    all-gather in flight, and several small blocks in each direction.
     """
     facts = split.facts
 
@@ -73,9 +74,13 @@ def _gathered_bytes(split: ModelSplit) -> int:
         return sum(blocks), max(blocks, default=0), sum(p.nbytes for p in params) - sum(blocks)
 
     in_blocks, largest, rest = sizes(facts.gathered_params)
-    _, block_gradients, rest_gradients = sizes(trainable(facts.params))
+    all_gradients, block_gradients, rest_gradients = sizes(trainable(facts.params))
     gathered = largest if split.reshard_after_forward else in_blocks
     if facts.device != "cpu":
         gathered += largest + block_gradients
     buffer = max(rest, largest, rest_gradients, block_gradients)
-    return (rest + gathered + rest_gradients + block_gradients + buffer) // split.layout.tensor
+    nbytes = (rest + gathered + rest_gradients + block_gradients + buffer) // split.layout.tensor
+    if split.overlaps_on_cpu:
+        nbytes += max(largest // split.layout.tensor, min(IN_FLIGHT_BYTES, in_blocks))
+        nbytes += min(IN_FLIGHT_BYTES, all_gradients + rest_gradients)
+    return nbytes

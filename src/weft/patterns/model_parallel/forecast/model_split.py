@@ -12,10 +12,12 @@ import msgspec
 
 from weft.codecs.spec import NONE
 from weft.engine.facts import Facts, ParamFact
-from weft.patterns.model_parallel.device_mesh import DATA, Layout
+from weft.patterns.model_parallel.device_mesh import DATA, SHARDED, Layout
 from weft.patterns.model_parallel.pipeline.schedule_choice import ChosenPipeline, PipelineOptions, choose
 
 DEFAULT_PIPELINE_OPTIONS = PipelineOptions()
+#: The most bytes of blocks whose all-gathers are in flight together, and likewise for their reduce-scatters.
+IN_FLIGHT_BYTES = 8 << 20
 
 
 @dataclass(frozen=True)
@@ -83,6 +85,13 @@ class ModelSplit:
     def spans_hosts(self, axis: str) -> bool:
         """Return True if some workers along ``axis`` communicate over the network."""
         return bool(self.layout.crossing(axis, self.facts.local_groups))
+
+    @property
+    def overlaps_on_cpu(self) -> bool:
+        """Whether FSDP's collectives run on a thread. Within a host, it would take its time from the computing."""
+        facts = self.facts
+        is_remote = facts.between_hosts and bool(self.layout.crossing(SHARDED, facts.local_groups))
+        return facts.device == "cpu" and is_remote
 
     def sums_in_place(self, transport: str) -> bool:
         """Return True if there are several replicas, and they sum their gradients without a second copy."""

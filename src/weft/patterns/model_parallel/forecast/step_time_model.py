@@ -1,8 +1,9 @@
 """Predicts the step time of a model-parallel run and of alternative layouts. This module does not import torch.
 
 The prediction starts from the compute time that the preflight measured, and assumes that workers share cores evenly.
-Each collective costs its latency plus its size divided by the bandwidth, and does not overlap with computation.
-Pipelines are simulated. Expect errors of about 25%, because other programs and cache contention are ignored.
+Each collective costs its latency plus its size divided by the bandwidth, and only those of blocks that are sharded
+across hosts overlap with computation. Pipelines are simulated. Expect errors of about 25%, because other programs and
+cache contention are ignored.
 """
 
 from __future__ import annotations
@@ -64,6 +65,9 @@ def step_seconds(split: ModelSplit, bytes_for: BytesFor, transport: str) -> dict
         )
         if layout.sharded > 1:
             parts["exchanging"] += sent[SHARDED].exchanges * SHARDING_S * slowdown
+        if split.overlaps_on_cpu and facts.sharding.block_bytes:
+            sharding_s = speed_on(facts, layout, SHARDED).seconds(*sent[SHARDED])
+            parts["exchanging"] -= min(sharding_s, parts["computing"])
     return parts
 
 

@@ -6,6 +6,8 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from weft.codecs.spec import NONE
 from weft.comm.link import WORLD
 from weft.config import Config
@@ -14,6 +16,7 @@ from weft.cost import (
     BytesFor,
     all_gather_bytes,
     background_transport,
+    pipelined_transport,
     reduce_scatter_bytes,
     ring_all_reduce_bytes,
 )
@@ -22,6 +25,7 @@ from weft.engine.facts import ParamFact
 from weft.patterns.model_parallel.device_mesh import AXES, DATA, PIPELINE, SHARDED, TENSOR
 from weft.patterns.model_parallel.forecast.model_split import ModelSplit, trainable
 from weft.patterns.model_parallel.forecast.replica_compression import compression
+from weft.patterns.model_parallel.forecast.worker_groups import BLOCKS
 from weft.patterns.model_parallel.pipeline.schedule_choice import sent_bytes
 from weft.plan import LinkPlan
 
@@ -138,7 +142,12 @@ def link_plans(split: ModelSplit, config: Config, bytes_for: BytesFor, transport
         when = "before forward and again before backward" if twice else "once"
         members = f"{layout.sharded} workers that shard one replica"
         kinds = ", ".join(sorted({p.dtype for p in facts.gathered_params}))
-        plans.append(plan(SHARDED, members, f"parameters ({kinds}), gathered {when}; gradients", sent[SHARDED].nbytes))
+        shards = plan(SHARDED, members, f"parameters ({kinds}), gathered {when}; gradients", sent[SHARDED].nbytes)
+        if split.overlaps_on_cpu:
+            pipelined = pipelined_transport(transport, config.link)
+            nbytes = sent_by_axis(split, bytes_for, pipelined)[SHARDED].nbytes
+            shards = replace(shards, group=BLOCKS, transport=pipelined, bytes_per_step=nbytes)
+        plans.append(shards)
     plans += _between_stages(split, background_transport(transport, config.link))
     if PIPELINE in sent:
         members = f"{layout.pipeline} pipeline workers"

@@ -7,10 +7,12 @@ from collections.abc import Iterator
 from weft.comm.link import WORLD
 from weft.engine.aspects import tail_numel
 from weft.engine.pattern import CommGroup
-from weft.patterns.model_parallel.device_mesh import AXES, DATA, PIPELINE
+from weft.patterns.model_parallel.device_mesh import AXES, DATA, PIPELINE, SHARDED
 from weft.patterns.model_parallel.forecast.model_split import ModelSplit, trainable
 from weft.patterns.model_parallel.pipeline.schedule.channels import channel_order
 from weft.patterns.model_parallel.pipeline.schedule_choice import channel_name
+
+BLOCKS = "blocks"  # the group on which FSDP's collectives overlap with computing
 
 
 def groups(split: ModelSplit) -> list[CommGroup]:
@@ -25,6 +27,8 @@ def groups(split: ModelSplit) -> list[CommGroup]:
         if 1 < getattr(layout, axis) < workers
         for ranks in layout.groups(axis)
     ]
+    if split.overlaps_on_cpu:
+        along_axes += [CommGroup(BLOCKS, ranks, tail, is_pipelined=True) for ranks in layout.groups(SHARDED)]
     of_all = tail + (gradients if layout.data == workers else 0)
     return [CommGroup(WORLD, tuple(range(workers)), of_all), *along_axes, *_between_stages(split)]
 

@@ -1,4 +1,4 @@
-"""Extensions to ``fully_shard``: a log of gathered blocks and, on CPUs, a scratch buffer shared by all blocks."""
+"""Extensions to ``fully_shard``: a log of gathered blocks and, on CPUs, overlap or a shared scratch buffer."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from weft.errors import Mismatch
 from weft.patterns.model_parallel.device_mesh import Layout
 from weft.patterns.model_parallel.replica.collective_order import CollectiveOrder
 from weft.patterns.model_parallel.replica.fsdp_layout import fsdp_groups
+from weft.patterns.model_parallel.replica.fsdp_overlap import Overlap, OverlappedScatter
 
 SAME_BLOCKS = (
     "Workers gather a block's parameters collectively, so all of them must run the same blocks in each step, in "
@@ -61,6 +62,7 @@ class GatherLog:
     def __init__(self) -> None:
         self.counting = True  # False during a placeholder batch, which has no real examples
         self.collectives: CollectiveOrder | None = None  # only with NCCL, because a link compares its calls itself
+        self.overlap: Overlap | None = None  # only on CPUs between hosts
         #: Called with the output and the parameters of an all-gather, which is skipped if this returns True.
         self.substitute: Callable[[Tensor, Sequence[Any]], bool] | None = None
         self.begin()
@@ -109,19 +111,26 @@ class GatherLog:
 
 def install_hooks(model: nn.Module, log: GatherLog) -> None:
     """Make all sharded blocks of ``model`` report to ``log``. On GPUs, FSDP keeps its own buffers and streams."""
-    scratch = ScratchBuffer() if all(p.is_cpu for p in model.parameters()) else None
+    is_cpu = all(p.is_cpu for p in model.parameters())
+    scratch = ScratchBuffer() if is_cpu and log.overlap is None else None
     for k, module in enumerate(model.modules()):
         if isinstance(module, FSDPModule):
             log.watch(module, k)
-            params = [param for group in module._get_fsdp_state()._fsdp_param_groups for param in group.fsdp_params]
+            groups = module._get_fsdp_state()._fsdp_param_groups
+            params = [param for group in groups for param in group.fsdp_params]
             module.set_custom_all_gather(cast(Any, LoggedGather(scratch, log, k, params)))
             # Each worker's gradient is already weighted by its examples, so the sum is the mean.
             module.set_gradient_divide_factor(1.0)
             module.set_force_sum_reduction_for_comms(True)
             if scratch is not None:
                 module.set_custom_reduce_scatter(cast(Any, ScatterThroughScratch(scratch)))
-                # Collectives are synchronous, so prefetching would hide no latency and would hold one more block.
-                # Telling a block to prefetch itself disables prefetching.
+            if log.overlap is not None and groups:
+                (group,) = groups  # there are several only if parameters have different meshes
+                log.overlap.watch(group, partial(log.note, k))
+                module.set_custom_reduce_scatter(cast(Any, OverlappedScatter(log.overlap, group)))
+            if is_cpu:
+                # FSDP's own prefetching would hide nothing behind a synchronous collective, and Overlap looks further
+                # ahead. Telling a block to prefetch itself disables it.
                 module.set_modules_to_backward_prefetch([module])
 
 
@@ -189,6 +198,8 @@ class LoggedGather:
         self.log.note(self.block)
         if self.log.substitute is not None and self.log.substitute(output_tensor, self.params):
             return None
+        if self.log.overlap is not None and self.log.overlap.is_active:
+            return self.log.overlap.all_gather(output_tensor, input_tensor)
         return dist.all_gather_single(output_tensor, input_tensor, group=group, async_op=async_op)
 
 

@@ -55,10 +55,17 @@ class SplitPasses(ForwardBackward):
         self._complete_partial_gradients()
         return loss
 
+    def _forward(self, batch: Any, weight: float, has_rows: bool) -> Tensor:
+        if self.gather_log.overlap is not None:
+            self.gather_log.overlap.begin()
+        return super()._forward(batch, weight, has_rows)
+
     def backward(self, loss: Tensor, scale: float, is_final: bool) -> None:
         if self.position.is_hybrid:
             cast(FSDPModule, self.worker.model).set_requires_all_reduce(is_final)
         super().backward(loss, scale, is_final)
+        if self.gather_log.overlap is not None:
+            self.gather_log.overlap.end()
         if self.gather_log.collectives is not None:
             self.gather_log.collectives.end_microbatch()
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor, nn
 
+from weft.comm.background_collectives import BackgroundCollectives
 from weft.comm.link import Link, all_gather_object
 from weft.engine.attributes.lost_state import DIGESTS
 from weft.engine.evaluation.validation import Validation
@@ -30,12 +31,14 @@ from weft.machine.resource_usage import release_large_blocks, retain_freed_memor
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.device_mesh import DATA, PIPELINE, SHARDED, TENSOR
 from weft.patterns.model_parallel.dtensors import local, placed_like
+from weft.patterns.model_parallel.forecast.worker_groups import BLOCKS
 from weft.patterns.model_parallel.pipeline.executor import PipelineExecutor
 from weft.patterns.model_parallel.pipeline.schedule.schedules import find
 from weft.patterns.model_parallel.pipeline.schedule_choice import AUTO, CHANNEL, ChosenPipeline
 from weft.patterns.model_parallel.replica.collective_order import CollectiveOrder
 from weft.patterns.model_parallel.replica.fsdp_hooks import GatherLog, explain_mismatch
 from weft.patterns.model_parallel.replica.fsdp_layout import gather_in
+from weft.patterns.model_parallel.replica.fsdp_overlap import Overlap
 from weft.patterns.model_parallel.replica.initial_weights import InitialWeights
 from weft.patterns.model_parallel.replica.local_gather import LocalGather
 from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
@@ -151,6 +154,10 @@ class SplitReplica(Replica):
             shards = position.link_on(SHARDED)
             order = CollectiveOrder(shards, self.link if position.is_hybrid else shards)
             self.gather_log.collectives = self.cleanup.enter_context(closing(order))
+        if BLOCKS in ctx.groups:
+            collectives = BackgroundCollectives(ctx.groups[BLOCKS], sums_like=self.link.transport)
+            self.gather_log.overlap = Overlap(self.cleanup.enter_context(closing(collectives)))
+            self.background_groups = [BLOCKS]
         partitioner = ModelPartitioner(
             position,
             mesh,
@@ -291,15 +298,16 @@ class SplitReplica(Replica):
     def gradients(self) -> Update:
         """Compute this step's gradients, and subtract the time spent communicating from the reported compute time."""
         link_before = self._seconds_in_links()
-        wait_before = self.pipeline.waited_s if self.pipeline else 0.0
+        background = self.pipeline or self.gather_log.overlap
+        wait_before = background.waited_s if background else 0.0
         self.optimizer_shards.clear_gradients()
         self.gather_log.begin()
         with explain_mismatch(self.layout), self.passes.step_context():
             update = super().gradients()
 
         communication_s = self._seconds_in_links() - link_before
-        if self.pipeline:
-            wait_s = self.pipeline.waited_s - wait_before
+        if background:
+            wait_s = background.waited_s - wait_before
             self.report.wait_s += wait_s
             communication_s += wait_s
         # On a GPU, the host may wait while the device computes.
