@@ -1,4 +1,4 @@
-"""A pool of equally sized send buffers, each of which is reused once no peer is reading it."""
+"""A pool of send buffers, each of which is reused once no peer is reading it."""
 
 from __future__ import annotations
 
@@ -23,12 +23,16 @@ class SendBufferPool:
         self._left: list[Bytes] = []
         self._sendings: dict[int, list[Sending]] = {}  # keyed by the buffer's ID; the buffer outlives its sends
 
-    def take(self) -> Bytes:
-        """Return a writable buffer. A new buffer is zeroed, and a reused one keeps its contents."""
+    def take(self, extra_bytes: int = 0) -> Bytes:
+        """Return a writable buffer with room for at least ``extra_bytes`` beyond the pool's size.
+
+        A new buffer is zeroed, and a reused one keeps its contents.
+        """
         for k, buffer in enumerate(self._left):
-            if not self.is_read(buffer):
+            if len(buffer) >= self._nbytes + extra_bytes and not self.is_read(buffer):
                 return self._left.pop(k)
-        return np.frombuffer(self._endpoint.memory(self._nbytes), np.uint8)
+        room = 1 << extra_bytes.bit_length() if extra_bytes else 0  # few sizes, because no buffer is ever freed
+        return np.frombuffer(self._endpoint.memory(self._nbytes + room), np.uint8)
 
     def leave(self, buffer: Bytes) -> None:
         """Return ``buffer`` to the pool, for reuse once its pending sends are done."""

@@ -55,6 +55,7 @@ SYNC_FRACTION = 1 / 3  # the initial fraction of the run that is synchronous, wh
 PATIENCE = 1.0
 AHEAD = 0.75
 MAX_SHM_PUSHES = 8  # the most pending pushes per worker in shared memory; further ones use sockets
+SHM_ROW_BYTES = 256 << 20  # per process, of which only the used pages take memory; further rows use sockets
 MAX_ADVISED_SERVERS = 10_000
 ROWWISE = ("SparseAdam",)  # optimizers that are elementwise on sparse gradients, in addition to ELEMENTWISE
 
@@ -249,10 +250,12 @@ class ParameterServer(ParameterServerOptions):
         """Return the size of each process's send buffer, in bytes.
 
         The buffer must fit either a worker's pending gradients or all the parameter versions that a server is sending.
+        The rows of sparse tables come on top, and their number is not known in advance.
         """
         dense = dense_bytes(facts)
         versions = 2 + workers + (3 if self.predicts else 0)
-        return max(self.push_slots * dense, versions * -(-dense // self.servers))
+        rows = SHM_ROW_BYTES if any(p.sparse for p in facts.params) else 0
+        return max(self.push_slots * dense, versions * -(-dense // self.servers)) + rows
 
     @property
     def push_slots(self) -> int:

@@ -42,7 +42,7 @@ class ServerConnection:
         self.reads = shard_compressors(ctx, pattern.compress_values, layouts)
         self.rank = ctx.rank
         self.buffers = [SendBufferPool(self.endpoint, layout.nbytes) for layout in layouts]
-        self.grads: list[Bytes] = []
+        self.outgoing: list[OutgoingGradient] = []  # by shard
         self.gone_since: float | None = None
         self.reasons: dict[int, str] = {}
         self.seq = self.bytes_sent = self.messages = 0
@@ -295,10 +295,21 @@ class ServerConnection:
             self.versions[0] = included_version
         return sorted(self.values)
 
-    def gradient_buffers(self) -> list[Bytes]:
-        """Return a free gradient buffer for each shard. The previous buffers may still be in use by the servers."""
-        self.grads = [buffers.take() for buffers in self.buffers]
-        return self.grads
+    def begin_push(self, rows: Sequence[Sequence[IndexedRows]]) -> list[Bytes]:
+        """Write each shard's sparse gradients to a free buffer, and return the room for the dense ones before them.
+
+        The previous buffers may still be in use by the servers.
+        """
+        self.outgoing = []
+        for layout, pool, tables in zip(self.layouts, self.buffers, rows, strict=True):
+            counts, parts = pack_rows(tables)
+            buffer = pool.take(sum(map(len, parts)))
+            end = layout.nbytes
+            for part in parts:
+                buffer[end : end + len(part)] = part
+                end += len(part)
+            self.outgoing.append(OutgoingGradient(buffer, buffer[: layout.nbytes], end, counts))
+        return [each.dense for each in self.outgoing]
 
     def pull_rows(self, requests: Iterable[tuple[int, int, IndexedRows]], version: int) -> None:
         """Fetch rows of a sparse table from all its servers at once.
@@ -314,14 +325,13 @@ class ServerConnection:
         while self._row_buffers:
             self._row_buffers.pop(self.expect(m.RowValues).shard, None)
 
-    def push(self, done: m.Done, absent: Sequence[list[int]], rows: Sequence[Sequence[IndexedRows]]) -> None:
-        """Send the dense gradients in ``self.grads`` and the sparse gradients in ``rows`` to the servers.
+    def push(self, done: m.Done, absent: Sequence[list[int]]) -> None:
+        """Send the buffers of ``begin_push`` to the servers.
 
         With a single server, the push also serves as the request for more work.
         """
         is_single_server = len(self.layouts) == 1
-        for shard, memory in enumerate(self.grads):
-            counts, sparse = pack_rows(rows[shard])
+        for shard, (buffer, dense, nbytes, counts) in enumerate(self.outgoing):
             report = done if is_single_server else None
             push = m.Push(
                 self.epoch,
@@ -334,20 +344,29 @@ class ServerConnection:
                 counts,
                 report,
             )
-            sent = memory
+            payload = [buffer[:nbytes].data]
             if self.pushes:
-                check_finite(self.layouts[shard], PushedGradient(memory, 0, done.weight, self.rank), done.batch)
-                sent = self.pushes[shard].pack(memory, done.batch, done.share, feedback=True)
-            sending = self.send(self.view.chains[shard][0], push, [sent.data, *sparse])
-            if sending is not None and sent is memory:
-                self.buffers[shard].sent(memory, sending)
-            self.buffers[shard].leave(memory)
+                check_finite(self.layouts[shard], PushedGradient(dense, 0, done.weight, self.rank), done.batch)
+                packed = self.pushes[shard].pack(dense, done.batch, done.share, feedback=True)
+                payload = [packed.data, buffer[len(dense) : nbytes].data]
+            if sending := self.send(self.view.chains[shard][0], push, payload):
+                self.buffers[shard].sent(buffer, sending)
+            self.buffers[shard].leave(buffer)
         for shard in self.lent:
             self.versions[shard] = -1
         self.lent.clear()
         if not is_single_server:
             for _ in self.layouts:
                 self.expect(m.Ack)
+
+
+class OutgoingGradient(NamedTuple):
+    """A send buffer whose first ``nbytes`` hold a shard's ``dense`` gradients, and ``counts`` rows of its tables."""
+
+    buffer: Bytes
+    dense: Bytes
+    nbytes: int
+    counts: list[int]
 
 
 class EvaluationResult(NamedTuple):

@@ -145,11 +145,11 @@ def rows_in(memory: Bytes, tables: Sequence[SparseTable], counts: Sequence[int])
 def tensor_view(memory: Bytes, begin: int, numel: int, dtype: torch.dtype) -> Tensor:
     """Return a tensor that views ``numel`` elements of ``memory``, starting at byte ``begin``.
 
-    The data is copied if the offset is not aligned for ``dtype``.
+    The data is copied if its address is not aligned for ``dtype``.
     """
     if not numel:
         return torch.empty(0, dtype=dtype)
-    if begin % dtype.itemsize:
+    if (memory.ctypes.data + begin) % dtype.itemsize:
         memory = memory[begin : begin + numel * dtype.itemsize].copy()
         begin = 0
     return torch.frombuffer(memory, dtype=dtype, count=numel, offset=begin)

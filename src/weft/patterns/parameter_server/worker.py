@@ -112,12 +112,12 @@ class ParameterTransfer:
 
     @torch.no_grad()
     def write_gradients(self, update: Update) -> list[list[int]]:
-        """Copy the dense gradients and the running buffers into the send buffers.
+        """Copy the gradients and the running buffers into the send buffers.
 
         Return, for each shard, the indices of the parameter slices that have no gradient.
         """
         missing = []
-        send_buffers = self.connection.gradient_buffers()
+        send_buffers = self.connection.begin_push(self.replica.sparse_gradients(update))
         for layout, memory in zip(self.connection.layouts, send_buffers, strict=True):
             pieces, running = layout.views(memory)
             absent = []
@@ -229,7 +229,6 @@ class OrderHandler:
 
         # Push them to the servers.
         absent = self.transfer.write_gradients(update)
-        sparse = replica.sparse_gradients(update)
         result = m.Done(
             batch=order.batch,
             share=order.share,
@@ -242,7 +241,7 @@ class OrderHandler:
         )
         del update  # it is as large as the model, so free it before the next step
         self.transfer.release()
-        connection.push(result, absent, sparse)
+        connection.push(result, absent)
         for compressor in connection.pushes:
             compressor.previous_residuals.clear()
 

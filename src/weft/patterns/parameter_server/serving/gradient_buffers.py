@@ -30,10 +30,10 @@ class GradientBuffers:
         placed = self.placed.setdefault(head.sender, deque())
         if self.compressors and isinstance(message, m.Push):
             memory = np.empty(self.compressors[message.shard].packed_bytes(message.batch), np.uint8)
-        elif isinstance(message, m.Push) and head.lent is not None and layout.holds(head.lent):
-            rows = np.empty(head.payload_bytes - layout.nbytes, np.uint8)
-            placed.append((np.frombuffer(head.lent, np.uint8), rows))
-            return [head.lent, rows.data]  # read in place from the worker's shared memory
+        elif isinstance(message, m.Push) and head.lent is not None and len(head.lent) == head.payload_bytes:
+            lent = np.frombuffer(head.lent, np.uint8)
+            placed.append((lent[: layout.nbytes], lent[layout.nbytes :]))
+            return [head.lent]  # read in place from the worker's shared memory
         else:
             memory = self.take(message.shard)
         rows = np.empty(head.payload_bytes - len(memory), np.uint8)

@@ -8,13 +8,13 @@ from typing import Any
 import numpy as np
 import torch
 
-from weft.comm.send_buffers import Bytes
+from weft.comm.send_buffers import Bytes, SendBufferPool
 from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.compression import ShardCompressor
 from weft.patterns.parameter_server.membership import Voter
 from weft.patterns.parameter_server.serving.outbox import Outbox
 from weft.patterns.parameter_server.serving.served_shard import ServedShard
-from weft.patterns.parameter_server.tensor_layout import are_valid_indices, bytes_of
+from weft.patterns.parameter_server.tensor_layout import are_valid_indices, tensor_view
 
 
 class ParameterReads:
@@ -30,6 +30,7 @@ class ParameterReads:
         self.voter = voter
         self.compressors = compressors
         self.predicts = predicts
+        self.row_buffers = SendBufferPool(outbox.endpoint, 0)
 
     def answer(
         self, peer: int, request: m.Pull | m.PullRows, payload: Sequence[memoryview], shard: ServedShard
@@ -86,8 +87,14 @@ class ParameterReads:
                 peer, f"worker {peer} requested a row outside the {len(table)} rows of table {request.table}"
             )
             return
-        self.outbox.send(
-            peer,
-            m.RowValues(self.voter.view.epoch, request.shard, request.table),
-            [bytes_of(table.index_select(0, indices))],
-        )
+
+        # Gather the rows in a send buffer, which a worker on this host reads through shared memory.
+        held = shard.layout.tables[request.table]
+        nbytes = len(indices) * held.row_bytes
+        buffer = self.row_buffers.take(nbytes)
+        rows = tensor_view(buffer, 0, len(indices) * held.width, held.dtype)
+        torch.index_select(table, 0, indices, out=rows.view(len(indices), *table.shape[1:]))
+        reply = m.RowValues(self.voter.view.epoch, request.shard, request.table)
+        if sending := self.outbox.send(peer, reply, [buffer[:nbytes].data]):
+            self.row_buffers.sent(buffer, sending)
+        self.row_buffers.leave(buffer)
