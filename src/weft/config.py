@@ -160,6 +160,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     # The order in which the gradients become ready, as ranges of parameter indices, such as "9-2 0 1". It is None until
     # a preflight of ``allreduce`` has recorded it.
     gradient_order: str | None = ""
+    spreads_tables: bool = False
 
     @property
     def pattern_name(self) -> str:
@@ -218,6 +219,8 @@ COMPATIBILITY_FLAGS: dict[str, Any] = {
     "reduces_chunks": True,
     # Buckets follow the recorded order of the gradients, instead of the reverse order of the parameters.
     "gradient_order": None,
+    # Under ps, every server holds a part of each large table, and the gradients of a row are summed in their order.
+    "spreads_tables": True,
 }
 _NOT_SETTINGS = {
     "task",

@@ -7,11 +7,13 @@ import resource
 import shutil
 import subprocess
 import sys
+from unittest import mock
 
 import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
+from msgspec.structs import replace
 from safetensors import safe_open
 from safetensors.torch import load, save
 from tests.support import recommender
@@ -21,9 +23,10 @@ from tests.support.reference import distance, seed
 
 import weft
 from weft import ParameterServer
+from weft.config import Config
 from weft.data.sampler import Sampler
 from weft.data.seeding import key_int
-from weft.engine.gradients.collected_gradients import summed_rows
+from weft.engine.gradients.collected_gradients import sort_ids, summed_rows
 from weft.finished_run.difference import final_parameters
 from weft.patterns.parameter_server.tables import preflight
 from weft.testing import kill
@@ -94,6 +97,51 @@ def test_summing_rows_gives_the_bits_of_coalesce(count, width):
     indices, values = summed_rows(gradient)
     assert torch.equal(indices, gradient.coalesce().indices()[0])
     assert torch.equal(values, gradient.coalesce().values())
+
+
+@pytest.mark.parametrize(("count", "rows"), [(0, 5), (1, 1), (4096, 300), (5000, 1 << 50), (5000, 1 << 51)])
+def test_sorting_ids_is_stable(count, rows):
+    ids = rows - 1 - np.random.default_rng(0).integers(min(rows, 300), size=count)
+    ascending, order = sort_ids(ids, rows)
+    assert list(zip(ascending.tolist(), order.tolist())) == sorted(zip(ids.tolist(), range(count)))
+
+
+class Crowded(Clicks):
+    """Looks up enough rows for shared memory, in a number that differs from step to step."""
+
+    def loss(self, model, batch):
+        losses = []
+        for user in batch["user"].tolist():
+            others = torch.arange(0, self.users, 200 + user % 400) + user
+            losses.append(model.users(others % self.users).sum(0).cos().mean())
+        return super().loss(model, batch) + torch.stack(losses).mean()
+
+
+class Lending(Crowded):
+    """Fails if a worker does not both receive and send rows through shared memory."""
+
+    def loss(self, model, batch):
+        pulled = getattr(model.users.weight, "pulled", None)
+        if pulled is None or self.progress.step < 2 or not model.training:
+            return super().loss(model, batch)
+        endpoint = pulled.connection.endpoint
+        with mock.patch.object(endpoint, "_borrow", wraps=endpoint._borrow) as borrow:
+            loss = super().loss(model, batch)
+        assert borrow.called
+        assert next(endpoint._numbers) > self.progress.step  # the dense parameters are too small for a loan
+        return loss
+
+
+@pytest.mark.parametrize(
+    ("task", "pattern", "faults"),
+    [
+        (Lending("sgd"), ParameterServer(servers=2), []),
+        (Crowded("sgd"), ParameterServer(servers=3, replicas=2), [kill(rank=3, step=6)]),
+    ],
+)
+def test_rows_in_shared_memory_equal_a_plain_loop(task, pattern, faults, tmp_path):
+    weft.run(task, pattern, faults=faults, link="shm", run_dir=tmp_path, **JOB)
+    assert_equals(tmp_path, plain_loop(task))
 
 
 class Ranking(Clicks):

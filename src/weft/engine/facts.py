@@ -376,6 +376,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     evaluates_with_gradients: bool = False  # the task computes gradients during evaluation
 
     reduces_chunks: bool = False  # a copy of Config.reduces_chunks, for the forecasts
+    spreads_tables: bool = False  # a copy of Config.spreads_tables
     between_hosts: bool = False  # workers communicate over a network
     hosts: list[list[int]] = []  # the ranks on each host; empty if unknown
     worker_gpus: tuple[int, ...] = ()  # the GPU of each worker on its host; empty if it equals the rank

@@ -64,5 +64,13 @@ def test_a_large_tensor_is_split_across_all_servers() -> None:
     assert cut({"a": Size(1024, 4)}, 2) == [[Piece("a", 0, 512)], [Piece("a", 512, 1024)]]
 
 
+def test_each_large_table_is_spread_over_all_servers() -> None:
+    sizes = {"small": Size(4, 64), "users": Size(10_000, 256), "dense": Size(64, 4), "items": Size(20_000, 256)}
+    assert cut(sizes, 2, tables=["small", "users", "items"]) == [
+        [Piece("small", 0, 4), Piece("users", 0, 5000), Piece("items", 0, 10_000)],
+        [Piece("users", 5000, 10_000), Piece("dense", 0, 64), Piece("items", 10_000, 20_000)],
+    ]
+
+
 def nbytes(pieces: list[Piece], sizes: dict[str, Size]) -> int:
     return sum(piece.size * sizes[piece.name].itemsize for piece in pieces)

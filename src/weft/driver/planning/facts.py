@@ -57,6 +57,7 @@ def learn_facts(
             between_hosts=session.spans_hosts or session.is_virtual_network,
             hosts=hosts,
             reduces_chunks=config.reduces_chunks,
+            spreads_tables=config.spreads_tables,
             worker_gpus=session.gpus,
         )
         for purpose, seconds in facts.pass_seconds.items():

@@ -84,6 +84,8 @@ class Replica(WorkerModel):
     computes_jointly = False
     #: Why buffers that are first written after step 1 cannot be synchronized. It is empty if they can.
     why_buffers_fixed = ""
+    #: Whether the gradients of a repeated sparse row may be summed in another order than that of ``coalesce``.
+    sums_rows_in_order = False
     #: Why training must end before the last step. All ranks must set it in the same step.
     why_ended = ""
 
@@ -262,7 +264,7 @@ class Replica(WorkerModel):
             loss = self.passes.run(self.data, draw.indices)
         self.check_task_writes()
         update = Update({}, loss.weight, self.step, self.ctx.rank)
-        self._local_update = collect_gradients(self.params, self.sparse, update)
+        self._local_update = collect_gradients(self.params, self.sparse, update, self.sums_rows_in_order)
 
         self.local_weight = loss.weight
         self.report.losses = [loss.total]

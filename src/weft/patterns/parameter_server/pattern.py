@@ -239,7 +239,10 @@ class ParameterServer(ParameterServerOptions):
         Raise ConfigError if there are too many servers for the model.
         """
         sizes = self.sizes(facts)
-        return sharding.cut(sizes, self.servers) if self.cuts(facts) else sharding.whole(sizes, self.servers)
+        if not self.cuts(facts):
+            return sharding.whole(sizes, self.servers)
+        tables = [p.name for p in facts.params if p.sparse and p.trainable] if facts.spreads_tables else []
+        return sharding.cut(sizes, self.servers, tables)
 
     def groups(self, facts: Facts, workers: int) -> list[CommGroup]:
         return [

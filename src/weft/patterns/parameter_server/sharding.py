@@ -2,17 +2,21 @@
 
 The concatenated parameters are split into ranges of equal size in bytes (Li et al., OSDI'14), so a large tensor can
 span several servers. For an optimizer that is not elementwise, whole tensors are assigned and balanced by size.
+
+A large sparse table is split across all servers by itself. Workers look up the tables one after another, so they would
+otherwise all wait for the same server while the others are idle.
 """
 
 from __future__ import annotations
 
 import itertools
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from weft.errors import ConfigError
 
 LINE = 64  # shard boundaries are aligned to a cache line of this many bytes
+MIN_SPREAD_BYTES = 1 << 20  # a lookup in a smaller table is not worth a message to every server
 
 
 class Size(NamedTuple):
@@ -38,12 +42,26 @@ class Piece(NamedTuple):
         return self.stop - self.start
 
 
-def cut(sizes: Mapping[str, Size], servers: int) -> list[list[Piece]]:
+def cut(sizes: Mapping[str, Size], servers: int, tables: Collection[str] = ()) -> list[list[Piece]]:
     """Split the tensors into shards of about equal size in bytes, and return the pieces of each server.
+
+    Each server gets an equal part of every large one of ``tables``. Its pieces are in the order of ``sizes``.
 
     Raises:
         ConfigError: If a server would get no parameters.
     """
+    spread = [name for name in tables if sizes[name].nbytes >= MIN_SPREAD_BYTES]
+    groups = [{name: sizes[name]} for name in spread]
+    groups.append({name: size for name, size in sizes.items() if name not in spread})
+    position = {name: k for k, name in enumerate(sizes)}
+    result = []
+    for parts in zip(*(_equal_ranges(group, servers) for group in groups), strict=True):
+        result.append(sorted(itertools.chain(*parts), key=lambda piece: position[piece.name]))
+    total = sum(size.nbytes for size in sizes.values())
+    return _checked(result, f"{total} bytes of parameters in shards of at least {LINE} bytes")
+
+
+def _equal_ranges(sizes: Mapping[str, Size], servers: int) -> list[list[Piece]]:
     total = sum(size.nbytes for size in sizes.values())
     bounds = [total * k // servers // LINE * LINE for k in range(servers)] + [total]
     result: list[list[Piece]] = [[] for _ in range(servers)]
@@ -56,7 +74,7 @@ def cut(sizes: Mapping[str, Size], servers: int) -> list[list[Piece]]:
             if start < stop:
                 result[server].append(Piece(name, start, stop))
         begin += size.nbytes
-    return _checked(result, f"{total} bytes of parameters in shards of at least {LINE} bytes")
+    return result
 
 
 def whole(sizes: Mapping[str, Size], servers: int) -> list[list[Piece]]:

@@ -138,6 +138,7 @@ class WorkerReplica(Replica):
     def __init__(self, ctx: Context, connection: ServerConnection) -> None:
         self.connection = connection
         self.tables: list[PulledRows] = []
+        self.sums_rows_in_order = ctx.facts.spreads_tables
         pattern = cast(ParameterServer, ctx.pattern)
         # Start with any valid local batch index. Each order sets the actual one.
         index = ctx.rank % pattern.workload.num_local_batches(ctx.world)

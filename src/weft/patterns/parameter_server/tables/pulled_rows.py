@@ -13,6 +13,7 @@ from torch import Tensor
 
 from weft.codecs.selection import format_size
 from weft.engine.context import Context
+from weft.engine.gradients.collected_gradients import is_first, sort_ids
 from weft.engine.inspection.fingerprints import checksum
 from weft.engine.model.deferred_init import current_line
 from weft.engine.update import SparseEntry
@@ -85,9 +86,10 @@ class PulledRows:
             return self._whole, ids
         if ids.dtype not in (torch.int64, torch.int32):
             raise TypeError(f"The IDs for {self.name!r} must be int64 or int32, but are {ids.dtype}.")
-        merged, positions = np.unique(np.concatenate([self._ids, ids.numpy()]), return_inverse=True)
-        if len(merged):
-            check_ids(self.name, int(merged[0]), int(merged[-1]), self.shape[0])
+        given = np.concatenate([self._ids, ids.numpy()])
+        if len(given):
+            check_ids(self.name, int(given.min()), int(given.max()), self.shape[0])
+        merged, positions = unique_ids(given, self.shape[0])
         known, wanted = torch.from_numpy(positions).split([len(self._ids), len(ids)])
 
         rows = self._rows
@@ -141,6 +143,15 @@ class PulledRows:
         for shard, number, piece in self.places:
             start, stop = ids.searchsorted((piece.start, piece.stop)).tolist()
             yield shard, number, IndexedRows(torch.from_numpy(ids[start:stop] - piece.start), rows[start:stop])
+
+
+def unique_ids(ids: NDArray[Any], rows: int) -> tuple[NDArray[Any], NDArray[Any]]:
+    """Return ``np.unique(ids, return_inverse=True)`` for IDs in ``range(rows)``, in less time."""
+    ids, order = sort_ids(ids, rows)
+    first = is_first(ids)
+    positions = np.empty_like(order)
+    positions[order] = first.cumsum() - 1
+    return ids[first], positions
 
 
 def check_ids(name: str, lowest: int, highest: int, rows: int) -> None:
