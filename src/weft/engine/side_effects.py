@@ -22,7 +22,7 @@ from torch.utils.data import Dataset
 from weft.engine.attributes.attribute_state import Location
 from weft.engine.inspection.fingerprints import LARGE, fingerprint
 from weft.engine.inspection.object_parts import assign, children_of, hooks_of, refill, remove_child, set_child
-from weft.engine.inspection.references import references_of
+from weft.engine.inspection.references import reference_identity, references_of
 from weft.engine.inspection.rng_state import GENERATORS, generator_state, preserve_host_rng, set_generator_state
 from weft.engine.inspection.traversal import ATOMS, MAX_ITEMS, Limits, Node, Traversal, is_opaque
 from weft.engine.model.config_changes import is_config
@@ -118,7 +118,7 @@ def plan_undos(task: Task, model: nn.Module, has_written_parameters: bool) -> It
     hooks = [hook for module in modules for hook in hooks_of(module)]
     params = list(model.parameters())
     skipped = set() if has_written_parameters else set(map(id, params))
-    traversal = Traversal(dict(enumerate([task, *modules, *hooks, *params])), LIMITS)
+    traversal = Traversal(dict(enumerate([task, *modules, *hooks, *params])), LIMITS, identity=reference_identity)
     copied_bytes = Counter[bool]()  # a teacher's parameters must not use up the room for other tensors
     for parameter in params:
         yield partial(setattr, parameter, "requires_grad", parameter.requires_grad)

@@ -6,15 +6,18 @@ import logging
 import random
 import weakref
 from functools import partial
+from itertools import islice
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import torch
+from tests.support.reference import Regression
 from torch.utils.data import TensorDataset
 
 from weft.engine.attributes.snapshots import UNSEEN, take_snapshots
 from weft.engine.inspection.traversal import Limits, Traversal, children, is_opaque
+from weft.engine.side_effects import plan_undos
 
 SHARED = {"x": 1}
 DIAMOND = {"a": [SHARED], "b": SHARED}
@@ -70,3 +73,20 @@ def test_an_object_that_cannot_be_inspected_does_not_hide_its_siblings() -> None
     assert parts is not None
     assert parts["dead"].kind == UNSEEN
     assert parts["count"].content == 3
+
+
+class NamesItself(Regression):
+    """Has a hook that leads to a method whose code contains the method's own name."""
+
+    def blocks(self, model):
+        return list(model.blocks)
+
+    def model(self):
+        model = torch.nn.Linear(1, 1)
+        model.register_forward_hook(lambda *_: self.blocks)
+        return model
+
+
+def test_a_method_that_names_itself_is_entered_once():
+    task = NamesItself()
+    assert len(list(islice(plan_undos(task, task.model(), False), 1000))) < 1000

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 import threading
-from collections.abc import Iterator
+from collections.abc import Hashable, Iterator
 from functools import cache
 from types import BuiltinMethodType, FunctionType, MethodType, NoneType
 from typing import Any, cast
@@ -15,7 +15,7 @@ from torch.utils.data import Dataset
 from weft.data.shards import Reader, Shards
 from weft.engine.inspection.reach import named_globals, names_in
 from weft.engine.inspection.rng_state import GENERATORS
-from weft.engine.inspection.traversal import Child, children, is_opaque
+from weft.engine.inspection.traversal import Child, Node, children, is_opaque
 from weft.task import Task
 from weft.task_support.progress import Progress
 from weft.utils.tracebacks import is_library
@@ -51,6 +51,14 @@ def references_of(thing: Any) -> Iterator[Child]:
     else:
         yield from children(thing)
         yield None, "class", type(thing)
+
+
+def reference_identity(node: Node) -> Hashable:
+    """Identify a bound method by its function and object, because each access creates a new method."""
+    value = node.value
+    if isinstance(value, MethodType):
+        return value.__func__, id(value.__self__)
+    return id(value)
 
 
 def function_variables(function: FunctionType) -> Iterator[Child]:

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import copy
 import inspect
-from collections.abc import Container, Hashable, Iterable, Iterator, Mapping, Sized
+from collections.abc import Container, Iterable, Iterator, Mapping, Sized
 from contextlib import contextmanager, suppress
-from types import MethodType, NoneType
+from types import NoneType
 from typing import Any
 
 import numpy as np
@@ -21,7 +21,7 @@ from weft.engine.feed.batches import BatchCollator
 from weft.engine.feed.loading.rewrites import Rewrites
 from weft.engine.inspection.fingerprints import shallow_fingerprint
 from weft.engine.inspection.object_parts import assign, has_state_dict
-from weft.engine.inspection.references import references_of
+from weft.engine.inspection.references import reference_identity, references_of
 from weft.engine.inspection.rng_state import GENERATORS, generator_state, preserve_cpu_rng, set_generator_state
 from weft.engine.inspection.traversal import ATOMS, DATASET_LIMITS, Node, Traversal
 from weft.task import Task
@@ -54,7 +54,7 @@ class DatasetState:
     def references(self) -> dict[str, Node]:
         """Search breadth first, so that the limit leaves out the internals of libraries."""
         nodes: dict[str, Node] = {}
-        traversal = Traversal(self.sources, DATASET_LIMITS, identity=_identity)
+        traversal = Traversal(self.sources, DATASET_LIMITS, identity=reference_identity)
         for node in traversal:
             # Several keys may give the same path. The last value keeps it, as in older checkpoints.
             path = node.path
@@ -173,11 +173,3 @@ def _is_stateful(value: Any) -> bool:
 
 def _is_from_library(value: Any) -> bool:
     return is_library(getattr(inspect.getmodule(type(value)), "__file__", None) or "")
-
-
-def _identity(node: Node) -> Hashable:
-    """Identify a bound method by its function and object, because each access creates a new method."""
-    value = node.value
-    if isinstance(value, MethodType):
-        return value.__func__, id(value.__self__)
-    return id(value)
