@@ -44,6 +44,7 @@ class Pattern(Entry):
         error: How far a codec may move each tensor from that result, relative to the tensor's change in training.
         needs_plain_sgd: Whether it is exact only without momentum.
         has_rounds: Whether each step is a round over all examples, and an option sets their number.
+        is_between_hosts: Whether the workers behave as if each had its own host.
         settings: Further arguments of ``weft.run``.
     """
 
@@ -56,6 +57,7 @@ class Pattern(Entry):
     error: float = 0.0
     needs_plain_sgd: bool = False
     has_rounds: bool = False
+    is_between_hosts: bool = False
     settings: Mapping[str, Any] = field(default_factory=dict)
 
     def options_for(self, workers: int, microbatches: int, step_options: Mapping[str, Any]) -> dict[str, Any]:
@@ -106,6 +108,7 @@ PATTERNS = [
     codec("randomk:0.5", error=0.02, is_coarse=True),
     codec("powersgd:4:0", error=0.02, is_coarse=True),
     Pattern("sharded", "sharded", **SEVERAL),
+    Pattern("sharded_hosts", "sharded", is_between_hosts=True, **SEVERAL),
     Pattern("tensor", "tensor", **SPLIT),
     Pattern("pipeline", "pipeline", **STAGES),
     Pattern("zero_bubble", "pipeline", {"schedule": "interleaved-zb"}, **STAGES),
@@ -121,6 +124,7 @@ PATTERNS = [
         **HALVES | {"only": {"workers": ("workers4",)}},  # with one replica, both orders are the same
     ),
     Pattern("ps", "ps", flagged={"kill": r"Worker \d is gone"}),  # docs/parameter_server.md#failures
+    Pattern("ps_servers", "ps", {"servers": 2}, flagged={"kill": r"Worker \d is gone"}),
     Pattern("localsgd_1", "localsgd", {"every": 1}, needs_plain_sgd=True),
     Pattern(
         "diloco",

@@ -148,6 +148,9 @@ class Disordered(Plain):
         model.pooler = nn.Linear(WIDTH, WIDTH)
         return model
 
+    def loss(self, model, batch):
+        return 1e-3 * super().loss(model, batch)  # or such wide blocks would amplify rounding errors
+
 
 class Settling(Wide):
     """Ends near the same weights if parts of its gradients arrive late, as they do with error feedback.

@@ -28,6 +28,8 @@ FULL = [
     "float32,sharded,adam,clip,autocast_fp16,kill",
     "summed_loss,augmented",
     "large_table,ps,accumulate3,recompute,to_allreduce",
+    "large_table,ps_servers,stop",
+    "layerdrop,sharded_hosts,workers3,accumulate3,adam,clip,kill",
     "frozen,every_auto,workers3,adam,kill",
     "per_epoch,weighted_sampler,adam,kill,step8",
     "plain,mesh_pipeline,workers4,per_example",

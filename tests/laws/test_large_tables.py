@@ -13,7 +13,6 @@ import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
-from msgspec.structs import replace
 from safetensors import safe_open
 from safetensors.torch import load, save
 from tests.support import recommender
@@ -23,7 +22,6 @@ from tests.support.reference import distance, seed
 
 import weft
 from weft import ParameterServer
-from weft.config import Config
 from weft.data.sampler import Sampler
 from weft.data.seeding import key_int
 from weft.engine.gradients.collected_gradients import sort_ids, summed_rows

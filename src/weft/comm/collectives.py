@@ -18,7 +18,7 @@ from weft.comm.all_reduce_algorithms import ALIGN, NO_RANK, SCHEDULES, ScheduleS
 from weft.comm.call_site import call_site
 from weft.comm.endpoint import Endpoint, Place, Receiving, Sending
 from weft.comm.framing import Head, Meta, decode_meta
-from weft.comm.link import DEADLINE_S, Op, RoutingLink, Traffic, check_op, piece_slices
+from weft.comm.link import DEADLINE_S, FinishExchange, Op, RoutingLink, Traffic, check_op, piece_slices
 from weft.cost import AUTO, COLLECTIVES, LinkSpeed, choose, choose_broadcast
 from weft.errors import CommError, Mismatch
 
@@ -257,11 +257,11 @@ class RingLink(RoutingLink):
                 ]
                 sum_in_order(received, total)
 
-    def start_exchange(self, name: str, rows: Sequence[Tensor]) -> Callable[[Tensor], None]:
+    def start_exchange(self, name: str, rows: Sequence[Tensor]) -> FinishExchange:
         call = self._next_call(name, rows[:1])
         sending = self._send(call, {k: [as_bytes(rows[k])] for k in self._peer_ranks})
 
-        def finish(received: Tensor) -> None:
+        def finish(received: Tensor | Sequence[Tensor]) -> None:
             with self._running(call):
                 receiving = [self._receive(k, call.expect([as_bytes(received[k])])) for k in self._peer_ranks]
                 self._wait(call, receiving, sending, time.monotonic())

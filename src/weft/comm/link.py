@@ -49,6 +49,10 @@ def timeout_error(
     )
 
 
+#: Completes an exchange, by receiving into the rows of a tensor or into a list of tensors.
+FinishExchange = Callable[["Tensor | Sequence[Tensor]"], None]
+
+
 def check_op(op: str) -> None:
     if op not in ("sum", "max"):
         raise ValueError(f"Unknown op {op!r}. Use one of: sum, max.")
@@ -258,7 +262,7 @@ class Link(ABC):
                 row[part] = theirs[self.rank]
         return received
 
-    def start_exchange(self, name: str, rows: Sequence[Tensor]) -> Callable[[Tensor], None]:
+    def start_exchange(self, name: str, rows: Sequence[Tensor]) -> FinishExchange:
         """Start to send ``rows[r]`` to each other rank r, and return a function that completes the exchange.
 
         That function receives the row of each other rank r into row r of its argument. Several exchanges may be in
@@ -474,7 +478,7 @@ class WrappedLink(Link):
         received = self._intercept("all_to_all", self._link.all_to_all, rows)
         return rows.new_zeros(rows.shape) if received is None else received
 
-    def start_exchange(self, name: str, rows: Sequence[Tensor]) -> Callable[[Tensor], None]:
+    def start_exchange(self, name: str, rows: Sequence[Tensor]) -> FinishExchange:
         finish = self._link.start_exchange(name, rows)
         return lambda received: self._intercept(name, partial(finish, received), output=received)
 

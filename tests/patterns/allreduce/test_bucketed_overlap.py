@@ -210,7 +210,7 @@ def test_overlap_sends_the_planned_bytes_partly_during_backward(tmp_path: Path) 
     run_dir = tmp_path / "on" / "run"
     plan = json.loads((run_dir / "plan.json").read_text())
     ticks = [e.values for e in read_events(run_dir / "events.jsonl") if e.kind == "ticks" and e.member == 0]
-    assert plan["choices"]["overlap"] == "on (requested; 5 buckets, last layers first)"
+    assert plan["choices"]["overlap"] == "on (requested; 5 buckets, in the order in which the gradients become ready)"
     assert (ticks[0]["first"], ticks[0]["last"]) == (1, 1)
     assert ticks[0]["bytes_sent"] == pytest.approx(plan["links"][0]["bytes_per_step"], abs=64), (
         "a chunk may be a line longer"
@@ -218,9 +218,9 @@ def test_overlap_sends_the_planned_bytes_partly_during_backward(tmp_path: Path) 
     assert sum(t["hidden_s"] for t in ticks) > 0
     spans = json.loads((run_dir / "trace.json").read_text())["traceEvents"]
     reduced = [s for s in spans if s["name"] == "all_reduce" and s["args"]["step"] == STEPS - 1]  # no save
-    assert sorted(s["tid"] for s in reduced) == [1, 1, 2, 2, 2, 2, 2, 2, 2, 2], (
-        "two workers, the last bucket of each on its own"
-    )
+    threads = [s["tid"] for s in reduced]
+    assert threads.count(1) == 2, "each worker sends the losses itself"
+    assert threads.count(2) == 2 * 5 * 2, "each worker's thread sends five buckets in two stages"
 
 
 @pytest.mark.multiprocess

@@ -16,7 +16,9 @@ from weft.engine.update import Dense, Entry, SparseEntry, Update
 from weft.errors import TaskError
 
 
-def collect_gradients(params: Mapping[str, nn.Parameter], sparse: Collection[str], into: Update, in_order: bool = False) -> Update:
+def collect_gradients(
+    params: Mapping[str, nn.Parameter], sparse: Collection[str], into: Update, in_order: bool = False
+) -> Update:
     """Add the parameters' gradients to the update ``into``, and return that update.
 
     Dense gradients are not copied. The parameters named in ``sparse`` get ``SparseEntry`` entries. A dense parameter

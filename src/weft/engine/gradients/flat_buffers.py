@@ -34,7 +34,8 @@ class FlatBuffers:
     """One flat buffer per dtype, with a view for each parameter, so that an exchange needs only one call.
 
     The parameters named in ``first`` get separate buffers, which come before the others. ``buckets`` divides the
-    parameters into groups, which are stored in reverse order. The caller may then start the exchange of all but the last one early.
+    parameters into groups, which are stored in reverse order. The caller may then start the exchange of all but the
+    last one early.
     """
 
     #: The parameters whose values are added in float16.

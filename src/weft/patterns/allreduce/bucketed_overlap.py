@@ -1,10 +1,10 @@
 """Gradient all-reduce that overlaps with the backward pass.
 
 The backward pass reaches the last layers first, so their gradients can be sent while earlier layers are still computing
-(Sergeev & Del Balso 2018; Li et al. 2020). All ranks send the same buckets, in the order of the preflight's backward pass.
-A bucket is sent once all its gradients are ready and all earlier buckets have been sent. Gradients that this rank's
-examples did not produce are sent as zeros after the backward pass. The last bucket is never overlapped, and the losses,
-weights and stop flags go with it.
+(Sergeev & Del Balso 2018; Li et al. 2020). All ranks send the same buckets, in the order of the preflight's backward
+pass. A bucket is sent once all its gradients are ready and all earlier buckets have been sent. Gradients that this
+rank's examples did not produce are sent as zeros after the backward pass. The last bucket is never overlapped, and the
+losses, weights and stop flags go with it.
 
 On CPUs, a thread sends the buckets. On GPUs, NCCL's stream does, and the host never waits for it. A codec encodes a
 bucket within the backward pass and decodes it afterward. If each rank reduces a chunk, the thread also does that. On

@@ -1,4 +1,4 @@
-"""The preflight's findings for ``allreduce``: whether workers can share the optimizer step, and the gradients' order."""
+"""The preflight for ``allreduce``: whether workers can share the optimizer step, and the gradients' order."""
 
 from __future__ import annotations
 

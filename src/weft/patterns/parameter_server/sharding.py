@@ -54,9 +54,8 @@ def cut(sizes: Mapping[str, Size], servers: int, tables: Collection[str] = ()) -
     groups = [{name: sizes[name]} for name in spread]
     groups.append({name: size for name, size in sizes.items() if name not in spread})
     position = {name: k for k, name in enumerate(sizes)}
-    result = []
-    for parts in zip(*(_equal_ranges(group, servers) for group in groups), strict=True):
-        result.append(sorted(itertools.chain(*parts), key=lambda piece: position[piece.name]))
+    by_server = zip(*(_equal_ranges(group, servers) for group in groups), strict=True)
+    result = [sorted(itertools.chain(*parts), key=lambda piece: position[piece.name]) for parts in by_server]
     total = sum(size.nbytes for size in sizes.values())
     return _checked(result, f"{total} bytes of parameters in shards of at least {LINE} bytes")
 

@@ -100,7 +100,8 @@ class SplitValidation(Validation):
         """Evaluate ``batches`` through the pipeline. Only the worker with the last stage yields their results."""
         task = self.ctx.task
         facts = self.ctx.facts.pipeline
-        assert facts is not None and self.pipeline is not None
+        assert facts is not None
+        assert self.pipeline is not None
 
         def call(method: Callable[..., Any], batch: Any) -> Any:
             with self.precision():
