@@ -90,6 +90,9 @@ class Paced(weft.Task):
     def model(self) -> nn.Module:
         return nn.Sequential(*(Block() for _ in range(BLOCKS)))
 
+    def tensor_plan(self, model: nn.Module) -> dict[str, str]:
+        return {"*.up": "column", "*.down": "row"}  # Weft cannot pair layers across a custom autograd function
+
     def data(self) -> tuple[TensorDataset, TensorDataset]:
         x = torch.randn(17 * BATCH, TOKENS, WIDTH, generator=torch.Generator().manual_seed(0))
         y = x.roll(1, dims=1)

@@ -78,6 +78,11 @@ def test_latency_and_bandwidth_are_measured(latency_s: float, bytes_per_s: float
         assert found.bytes_per_s == pytest.approx(bytes_per_s, rel=0.01)
 
 
+def test_a_long_latency_does_not_end_the_quick_benchmark_at_its_first_size() -> None:
+    found = measured(Clocked(0.02, 12.5e6, 4), QUICK)
+    assert found.bytes_per_s == pytest.approx(12.5e6, rel=0.05)
+
+
 @pytest.mark.parametrize("burst", [64e3, 128e3])
 def test_initial_burst_does_not_inflate_the_bandwidth(burst: float) -> None:
     """With a token bucket, as on the virtual hosts, the first bytes of each transfer take no time."""

@@ -268,6 +268,27 @@ class RingLink(RoutingLink):
 
         return finish
 
+    def all_reduce_in_stages(self, flat: Tensor) -> Iterator[None]:
+        """Let each rank sum one chunk in rank order, and send it to all others. This takes three stages."""
+        # The last chunks overlap so that all have one length. Their common elements get identical sums.
+        length = -(-len(flat) // self.world)
+        chunks = [flat.narrow(0, min(k * length, len(flat) - length), length) for k in range(self.world)]
+        mine = chunks[self.rank]
+        receive = self.start_exchange("all_reduce", chunks)
+        yield
+
+        rows = [mine.clone() if k == self.rank else mine.new_empty(length) for k in range(self.world)]
+        receive(rows)
+        total = rows[0]
+        for row in rows[1:]:
+            total += row
+        receive = self.start_exchange("all_reduce", [total] * self.world)
+        del rows
+        yield
+
+        receive(chunks)
+        mine.copy_(total)
+
     def route(self, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor], longest: Tensor) -> None:
         with self._call("all_to_all", [longest]) as call:
             places = {k: call.expect([as_bytes(tensor)]) for k, tensor in receives.items()}

@@ -86,6 +86,26 @@ class HierarchicalLink(Link):
                 leaders.all_reduce(buffers, op)
             self._broadcast_in_host(buffers)
 
+    def all_reduce_in_stages(self, flat: torch.Tensor) -> Iterator[None]:
+        """Follow the three stages of the leaders' link. Whenever a leader waits for the network, its host waits too."""
+        stages = self._outer.all_reduce_in_stages(flat) if self._outer else iter(())
+        with self._call("all_reduce sum"):
+            self._inner.all_reduce([flat])
+            next(stages, None)
+        yield
+
+        with self._call("all_reduce sum"):
+            self._leaders()
+            next(stages, None)
+            self._set_broadcast_timeout()
+            self._inner.barrier()
+        yield
+
+        with self._call("all_reduce sum"):
+            self._leaders()
+            next(stages, None)
+            self._broadcast_in_host([flat])
+
     def broadcast(self, buffers: Sequence[torch.Tensor], root: int = 0) -> None:
         self._check_root(root)
         home = next(k for k, ranks in enumerate(self.hosts) if root in ranks)

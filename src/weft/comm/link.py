@@ -279,30 +279,9 @@ class Link(ABC):
 
         Several of these can run in turns, which hides their latency. All ranks must advance them in the same order,
         from the newest to the oldest, and finish them before any other call.
-
-        Over TCP, each rank sums one chunk in rank order, and sends it to all others.
         """
-        if self.transport != "tcp":
-            self.all_reduce([flat])
-            return
-        # The last chunks overlap so that all have one length. Their common elements get identical sums.
-        length = -(-len(flat) // self.world)
-        chunks = [flat.narrow(0, min(k * length, len(flat) - length), length) for k in range(self.world)]
-        mine = chunks[self.rank]
-        receive = self.start_exchange("all_reduce", chunks)
-        yield
-
-        rows = [mine.clone() if k == self.rank else mine.new_empty(length) for k in range(self.world)]
-        receive(rows)
-        total = rows[0]
-        for row in rows[1:]:
-            total += row
-        receive = self.start_exchange("all_reduce", [total] * self.world)
-        del rows
-        yield
-
-        receive(chunks)
-        mine.copy_(total)
+        self.all_reduce([flat])
+        yield from ()
 
     # Point-to-point messages
 
@@ -454,6 +433,11 @@ class WrappedLink(Link):
     def all_reduce(self, buffers: Sequence[Tensor], op: Op = "sum") -> None:
         self._intercept("all_reduce", lambda *inputs: self._link.all_reduce(inputs, op), *buffers)
 
+    def all_reduce_in_stages(self, flat: Tensor) -> Iterator[None]:
+        stages = self._link.all_reduce_in_stages(flat)
+        while self._intercept("all_reduce", lambda _: next(stages, "done") is None, flat):
+            yield
+
     def broadcast(self, buffers: Sequence[Tensor], root: int = 0) -> None:
         self._intercept("broadcast", lambda *inputs: self._link.broadcast(inputs, root), *buffers)
 
@@ -480,7 +464,7 @@ class WrappedLink(Link):
 
     def start_exchange(self, name: str, rows: Sequence[Tensor]) -> FinishExchange:
         finish = self._link.start_exchange(name, rows)
-        return lambda received: self._intercept(name, partial(finish, received), output=received)
+        return lambda received: self._intercept(name, partial(finish, received))
 
     def barrier(self) -> None:
         self._intercept("barrier", self._link.barrier)

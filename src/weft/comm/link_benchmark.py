@@ -37,6 +37,7 @@ QUICK = Effort(latency_s=0.005, transfer_s=0.05, max_bytes=4 << 20)  # used befo
 THOROUGH = Effort(latency_s=0.1, transfer_s=0.25, max_bytes=32 << 20)
 FIRST_BYTES = 256 << 10
 HEAP_BYTES = THOROUGH.max_bytes + (1 << 16)  # shared memory that the benchmark needs
+LATENCIES_PER_HOP = 8  # a ring needs two, so a transfer that takes this many is limited by the bandwidth
 MAX_SAMPLES = 7
 MIN_CALLS = 10
 MAX_CALLS = 300
@@ -57,7 +58,8 @@ def measure(link: Link, effort: Effort, device: torch.device) -> LinkSpeed:
 
     nbytes = FIRST_BYTES
     transfer(nbytes)  # warms up the memory and the TCP congestion window
-    while (slow := transfer(nbytes)) < effort.transfer_s and 2 * nbytes <= effort.max_bytes:
+    target_s = max(effort.transfer_s, LATENCIES_PER_HOP * (link.world - 1) * alpha)
+    while (slow := transfer(nbytes)) < target_s and 2 * nbytes <= effort.max_bytes:
         nbytes *= 2
     samples = max(1, min(MAX_SAMPLES, round(4 * effort.transfer_s / slow)))
     pairs = [(transfer(nbytes), transfer(nbytes // 2)) for _ in range(samples)]

@@ -210,7 +210,7 @@ class PipelineFacts(msgspec.Struct, frozen=True, kw_only=True):
 
 def summarize_names(names: Iterable[str]) -> str:
     """Join module names and collapse their indices, as in "blocks.*.up, blocks.*.down"."""
-    return ", ".join(dict.fromkeys(re.sub(r"(?<=\.)\d+(?=\.|$)", "*", name) for name in names))
+    return ", ".join(dict.fromkeys(re.sub(r"^\d+(?=\.)|(?<=\.)\d+(?=\.|$)", "*", name) for name in names))
 
 
 class OptimizerFacts(msgspec.Struct, frozen=True, kw_only=True):

@@ -220,7 +220,7 @@ def test_overlap_sends_the_planned_bytes_partly_during_backward(tmp_path: Path) 
     reduced = [s for s in spans if s["name"] == "all_reduce" and s["args"]["step"] == STEPS - 1]  # no save
     threads = [s["tid"] for s in reduced]
     assert threads.count(1) == 2, "each worker sends the losses itself"
-    assert threads.count(2) == 2 * 5 * 2, "each worker's thread sends five buckets in two stages"
+    assert threads.count(2) == 2 * 5 * 3, "each worker's thread sends five buckets in three stages"
 
 
 @pytest.mark.multiprocess

@@ -74,7 +74,7 @@ def terms(length, rank):
 
 
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("transport", ["tcp", "gloo"])
+@pytest.mark.parametrize("transport", ["tcp", "gloo", "hierarchical"])
 def test_all_reduces_in_flight_give_the_sums(transport):
     for outcome in TRANSPORTS[transport](3)(sum_in_flight):
         for flat in outcome.get():

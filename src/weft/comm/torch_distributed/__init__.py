@@ -164,7 +164,11 @@ class TorchDistLink(Link):
         """All-gather a flat uint8 tensor that has the same length on every rank, into one row per rank."""
         gathered = mine.new_empty(self.world, len(mine))
         self.traffic.sent((self.world - 1) * len(mine))
-        self._wait([self._groups.all_gather(gathered.view(-1), mine)])
+        if self.world > 2 and mine.is_cpu and len(mine) <= SLOT_BYTES:
+            # Gloo's all-gather takes a round trip per rank, and its all-to-all takes only one.
+            self._wait([self._groups.all_to_all(gathered.view(-1), mine.repeat(self.world))])
+        else:
+            self._wait([self._groups.all_gather(gathered.view(-1), mine)])
         return gathered
 
     def _gather_uneven(self, mine: torch.Tensor, lengths: Sequence[int]) -> list[torch.Tensor]:

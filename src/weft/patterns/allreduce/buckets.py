@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 
 DDP_BUCKET_BYTES = 25 << 20  # the default of DistributedDataParallel
 DDP_FIRST_BUCKET_BYTES = 1 << 20  # so that sending starts early
+PIPELINED_BUCKET_BYTES = 4 << 20
 TAPER = 8  # the size of a full bucket, over that of the first and last ones
 
 
@@ -104,6 +105,8 @@ def assign_buckets(
         first = cost.split_buckets(sizes, DDP_FIRST_BUCKET_BYTES)[0]
         parts = [first, *cost.split_buckets(sizes[: min(first)], nbytes)]
     elif facts.device == "cpu" and config.gradient_order:
+        if is_pipelined(facts, config, compress):  # the buckets in flight hide each other's latency
+            nbytes = min(nbytes, max(PIPELINED_BUCKET_BYTES, round(cost.LATENCY_FRACTION * nbytes)))
         parts = tapered_buckets(sizes, nbytes)
     *early, last = [[names[k] for k in part] for part in parts] or [[]]
     return [*early, last + skipped]

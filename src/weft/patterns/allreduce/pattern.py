@@ -13,7 +13,7 @@ from typing import ClassVar, Literal
 from weft.aggregate.combine import Combine
 from weft.codecs.spec import AUTO, NONE, parse, usages
 from weft.config import Config
-from weft.cost import BytesFor, all_gather_bytes, ring_all_reduce_bytes
+from weft.cost import HIERARCHICAL, BytesFor, all_gather_bytes, ring_all_reduce_bytes
 from weft.engine.aspects import (
     EXCHANGE_STATE,
     Capabilities,
@@ -44,7 +44,7 @@ CACHE_LINE_BYTES = 64  # bytes per cache line; parameters in shared memory are a
 
 
 SHARED_MEMORY_TRANSPORTS = ("shm",)  # transports that provide shared memory
-OVERLAP_TRANSPORTS = ("gloo", "tcp", "nccl")  # transports that can send during the backward pass
+OVERLAP_TRANSPORTS = ("gloo", "tcp", "nccl", HIERARCHICAL)  # transports that can send during the backward pass
 BACKWARD_SHARE = 2 / 3  # the backward pass takes about twice as long as the forward pass
 #: The flag to suggest, by option and cluster, when the transport does not support the option. No flag helps on GPUs.
 SUGGESTED_FLAGS: dict[str, dict[str, str]] = {
@@ -249,6 +249,8 @@ class AllReduce(Pattern):
             return ""
         if not facts.between_hosts:
             return "all workers run on one host, where it gains nothing"
+        if transport == HIERARCHICAL and not config.gradient_order:
+            return "no order of the gradients was recorded"
         return "" if len(self.buckets(facts, config)) > 1 else "all gradients fit into one bucket"
 
     def alone(self) -> AllReduce:
@@ -291,7 +293,7 @@ class AllReduce(Pattern):
             nbytes = ring_all_reduce_bytes(sum(gradients.values()) + running - integers, workers) + bytes_for(
                 tail, workers
             )
-        elif buckets and pipelines:
+        elif buckets and pipelines and transport != HIERARCHICAL:
             nbytes = ring_all_reduce_bytes(sum(gradients.values()), workers)
             nbytes += bytes_for(running - integers + tail, workers)
         elif self.compress == NONE:

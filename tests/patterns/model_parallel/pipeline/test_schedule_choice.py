@@ -215,6 +215,13 @@ def test_few_rows_get_fewer_microbatches(rows: float, workers: int, expected: in
     assert worthwhile_microbatches(facts_of(), config, Pipeline().layout(workers), 1, rows) == expected
 
 
+def test_microbatches_fill_their_rounds_unless_their_number_may_change_the_loss() -> None:
+    facts = facts_of()
+    config = msgspec.structs.replace(config_of(4), grain_bytes=(facts.activation_bytes + facts.param_bytes) // 5 + 1)
+    assert worthwhile_microbatches(facts, config, Pipeline().layout(4), 1, rows=8192) == 8
+    assert worthwhile_microbatches(facts, config, Pipeline().layout(4), 1) == 5
+
+
 def test_another_transport_triggers_a_new_choice(monkeypatch: pytest.MonkeyPatch) -> None:
     facts = facts_of(microbatches=8)
     was = resolved(monkeypatch, config_of(2), facts, Measuring(QUICK))

@@ -172,13 +172,15 @@ def worthwhile_microbatches(facts: Facts, config: Config, layout: Layout, chunks
         return int(recorded[1])
     nbytes = facts.activation_bytes + facts.param_bytes
     pieces = min(nbytes / config.grain_bytes, fastest_microbatches(rows, layout.pipeline))
+    if rows < math.inf and pieces > layout.pipeline:  # interleaved schedules need full rounds
+        pieces = layout.pipeline * math.ceil(pieces / layout.pipeline)
     return min(math.ceil(pieces / chunks), most)
 
 
 def fastest_microbatches(rows: float, workers: int) -> int:
     """Return the number of micro-batches that balances the bubble against their fixed cost.
 
-    It is a multiple of ``workers``, which interleaved schedules need to fill their rounds.
+    It is a multiple of ``workers``.
     """
 
     def step_time(count: int) -> float:
