@@ -90,8 +90,9 @@ def overlapped(path, task, pattern, workers, **settings):
     ],
 )
 def test_overlap_equals_a_plain_loop_and_keeps_the_bits_of_blocking_collectives(tmp_path, pattern, workers, fault):
-    disturbed = {"save_every": 4, "restarts": 1, "deadline_s": 15, "faults": [fault(rank=1, step=7)]}
+    disturbed = {"save_every": 2, "restarts": 1, "deadline_s": 15, "faults": [fault(rank=1, step=4)]}
     got = overlapped(tmp_path / "overlapped", Stacked(), pattern, workers, **disturbed)
+    assert any(event.kind == "restarted" for event in read_events(tmp_path / "overlapped/events.jsonl"))
     assert distance(got, train_reference(Stacked(), steps=STEPS, batch=24, run_seed=3)) <= 1e-9
     assert distance(got, train(tmp_path / "blocking", Stacked(), pattern, workers, link="gloo")) == 0
 
