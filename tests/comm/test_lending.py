@@ -8,6 +8,7 @@ import signal
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
+from types import SimpleNamespace
 from typing import cast
 
 import numpy as np
@@ -363,3 +364,11 @@ def test_region_is_unmapped_with_its_last_reference() -> None:
     assert came.payload[0][0] == 1
     del came, mesh, lender, reader, member
     assert mapped() == before
+
+
+def test_a_send_buffer_with_spare_room_is_reused_while_its_rows_grow():
+    pool = SendBufferPool(SimpleNamespace(memory=bytearray), 8000, spare_bytes=1000)
+    first = pool.take(0)
+    pool.leave(first)
+    assert pool.take(1000) is first
+    assert len(pool.take(1001)) == 12_000

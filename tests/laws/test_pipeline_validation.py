@@ -98,3 +98,23 @@ def test_a_worker_with_the_first_and_the_last_stage_does_not_wait_for_each_batch
     settings = SETTINGS | {"eval_every": 0}
     result = weft.run(Ordered(), weft.Pipeline(schedule="zbv"), workers=2, run_dir=tmp_path, **settings)
     assert result.metrics["begun"] == 4
+
+
+class LoadsLate(Ordered):
+    """Reports how many batches its worker had loaded, but not begun, when each batch left the last stage."""
+
+    loaded: set[float] = set()  # in this process
+
+    def collate(self, examples: list[Any]) -> Any:
+        if self.progress.step == self.progress.total_steps:
+            self.loaded.add(examples[0][0][0].item())
+        return torch.utils.data.default_collate(examples)
+
+    def evaluate(self, model: nn.Module, batch: Any) -> dict[str, Any]:
+        return super().evaluate(model, batch) | {"waiting": (len(self.loaded - self.begun), 1)}
+
+
+def test_a_batch_is_loaded_only_when_it_is_due(tmp_path: Path) -> None:
+    settings = SETTINGS | {"eval_every": 0, "loaders": 0}
+    result = weft.run(LoadsLate(), weft.Pipeline(schedule="1f1b"), workers=2, run_dir=tmp_path, **settings)
+    assert (result.metrics["begun"], result.metrics["waiting"]) == (2.5, 0)

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
-from weft.comm.link import Link
+from weft.comm.link import PIECE_BYTES, Link
 from weft.comm.trace_spans import SECOND_THREAD
 
 if TYPE_CHECKING:
@@ -53,7 +53,8 @@ class AsyncAllReduce:
             self._put(lambda: self.link.all_reduce(buffers))
             return
         for buffer in buffers:
-            self._put(partial(self._advance, self.link.all_reduce_in_stages(buffer)))
+            for piece in buffer.split(PIECE_BYTES // buffer.element_size()):  # each needs as much temporary memory
+                self._put(partial(self._advance, self.link.all_reduce_in_stages(piece)))
 
     def _advance(self, *new: Iterator[None]) -> None:
         """Run one stage of the ``new`` all-reduce, and then one of each that is in flight."""

@@ -9,17 +9,22 @@ import numpy as np
 from weft.comm.endpoint import Endpoint, Sending
 
 Bytes = np.ndarray[Any, np.dtype[np.uint8]]
+GROWTH = 4
 
 
 class SendBufferPool:
     """A pool of send buffers that grows on demand.
 
     A buffer that was being sent to a lost peer is not reused, because that peer may still be reading it.
+
+    Args:
+        spare_bytes: The least room that a buffer has beyond ``nbytes``.
     """
 
-    def __init__(self, endpoint: Endpoint, nbytes: int) -> None:
+    def __init__(self, endpoint: Endpoint, nbytes: int, spare_bytes: int = 0) -> None:
         self._endpoint = endpoint
         self._nbytes = nbytes
+        self._spare_bytes = spare_bytes
         self._left: list[Bytes] = []
         self._sendings: dict[int, list[Sending]] = {}  # keyed by the buffer's ID; the buffer outlives its sends
 
@@ -31,7 +36,9 @@ class SendBufferPool:
         for k, buffer in enumerate(self._left):
             if len(buffer) >= self._nbytes + extra_bytes and not self.is_read(buffer):
                 return self._left.pop(k)
-        room = 1 << extra_bytes.bit_length() if extra_bytes else 0  # few sizes, because no buffer is ever freed
+        room = self._spare_bytes
+        while room < extra_bytes:  # in large steps, because no buffer is ever freed
+            room = GROWTH * room or 1
         return np.frombuffer(self._endpoint.memory(self._nbytes + room), np.uint8)
 
     def leave(self, buffer: Bytes) -> None:

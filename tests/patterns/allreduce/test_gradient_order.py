@@ -60,7 +60,7 @@ def test_a_run_without_a_recorded_order_keeps_equal_buckets_with_the_last_layers
 
 def sum_in_flight(link):
     """Return the sums of tensors whose lengths do not divide by the number of ranks."""
-    flats = [terms(length, link.rank) for length in (0, 1, 2, 4099, 300_001, 7, 64)]
+    flats = [terms(length, link.rank) for length in (0, 1, 2, 4099, 1_100_001, 7, 64)]
     background = AsyncAllReduce(link, is_pipelined=True)
     for flat in flats:
         background.all_reduce([flat])

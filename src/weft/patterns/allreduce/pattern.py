@@ -147,7 +147,7 @@ class AllReduce(Pattern):
     overlap: Literal["auto", "on", "off"] = option_field(
         "auto",
         "Send gradients in buckets during the backward pass. With auto, this is on when workers run on "
-        "several hosts or on GPUs.",
+        "several hosts or on GPUs, except for a script over the hierarchical link.",
     )
     recompute: bool = option_field(False, BLOCK_OPTIONS["recompute"])
     compile: bool = option_field(False, BLOCK_OPTIONS["compile"])

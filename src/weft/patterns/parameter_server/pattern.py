@@ -56,6 +56,8 @@ PATIENCE = 1.0
 AHEAD = 0.75
 MAX_SHM_PUSHES = 8  # the most pending pushes per worker in shared memory; further ones use sockets
 SHM_ROW_BYTES = 256 << 20  # per process, of which only the used pages take memory; further rows use sockets
+#: A push has room for rows of at least 1/ROW_ROOM of its dense size, because more room takes another dense copy.
+ROW_ROOM = 8
 MAX_ADVISED_SERVERS = 10_000
 ROWWISE = ("SparseAdam",)  # optimizers that are elementwise on sparse gradients, in addition to ELEMENTWISE
 
@@ -257,7 +259,7 @@ class ParameterServer(ParameterServerOptions):
         """
         dense = dense_bytes(facts)
         versions = 2 + workers + (3 if self.predicts else 0)
-        rows = SHM_ROW_BYTES if any(p.sparse for p in facts.params) else 0
+        rows = SHM_ROW_BYTES + self.push_slots * dense // ROW_ROOM if any(p.sparse for p in facts.params) else 0
         return max(self.push_slots * dense, versions * -(-dense // self.servers)) + rows
 
     @property

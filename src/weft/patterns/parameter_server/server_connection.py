@@ -16,7 +16,7 @@ from weft.errors import CommError, DeadlineExceeded, PeerLost
 from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.compression import shard_compressors
 from weft.patterns.parameter_server.membership import View, Voter, first_view
-from weft.patterns.parameter_server.pattern import ParameterServer
+from weft.patterns.parameter_server.pattern import ROW_ROOM, ParameterServer
 from weft.patterns.parameter_server.pushed_gradient import PushedGradient, check_finite
 from weft.patterns.parameter_server.tensor_layout import IndexedRows, ShardLayout, bytes_of, pack_rows
 
@@ -41,7 +41,10 @@ class ServerConnection:
         self.pushes = shard_compressors(ctx, pattern.compress, layouts)
         self.reads = shard_compressors(ctx, pattern.compress_values, layouts)
         self.rank = ctx.rank
-        self.buffers = [SendBufferPool(self.endpoint, layout.nbytes) for layout in layouts]
+        self.buffers = [
+            SendBufferPool(self.endpoint, layout.nbytes, layout.nbytes // ROW_ROOM if layout.tables else 0)
+            for layout in layouts
+        ]
         self.outgoing: list[OutgoingGradient] = []  # by shard
         self.gone_since: float | None = None
         self.reasons: dict[int, str] = {}

@@ -164,13 +164,13 @@ class PipelineExecutor:
         finally:
             self.staged.on_item = ignore
 
-    def evaluate(self, calls: Sequence[SeededCall]) -> Iterator[Any]:
-        """Run ``calls`` through the pipeline without gradients, so that the stages work on several of them at once.
+    def evaluate(self, calls: Iterator[SeededCall], count: int) -> Iterator[Any]:
+        """Run ``count`` calls through the pipeline without gradients, so that the stages work on several at once.
 
         The worker with the last stage yields the result of each call, in order. The other workers yield nothing. All of
-        them must exhaust the iterator.
+        them must exhaust the iterator. Each call is taken from ``calls`` only when it is due, which may load its batch.
         """
-        program = forward_only(self.program, len(calls))
+        program = forward_only(self.program, count)
         remaining = Counter({way: len(actions) for way, actions in channel_order(program).items()})
 
         def receive_ahead(sender: int) -> None:
@@ -181,6 +181,7 @@ class PipelineExecutor:
         for sender in self.incoming:
             receive_ahead(sender)
         mailbox = Mailbox(self)
+        taken: list[SeededCall] = []
         for each in issue_order(program, self.pipeline_rank):
             if isinstance(each, Transfer):
                 # No stage gets far ahead of the next, or it would time out while slow metrics catch up.
@@ -190,9 +191,11 @@ class PipelineExecutor:
                     receive_ahead(each.sender)
                 mailbox.transfer(each)
                 continue
+            if each.microbatch == len(taken):
+                taken.append(next(calls))
             needs = program.needs(each)
             inputs = Boundary.from_message(mailbox.take(needs), self.staged.device) if needs else None
-            result = self._evaluate_stage(each.stage, calls[each.microbatch], inputs)
+            result = self._evaluate_stage(each.stage, taken[each.microbatch], inputs)
             if (gives := program.produces(each)) is not None:
                 mailbox.kept[gives] = result.to_message()
             else:

@@ -156,7 +156,7 @@ class PipelinePasses(SplitPasses):
         def loss() -> Tensor:
             return self.task.loss(self.worker.model, batch)
 
-        results = [full_tensor(result) for result in self.pipeline.evaluate([SeededCall(loss, seed)])]
+        results = [full_tensor(result) for result in self.pipeline.evaluate(iter([SeededCall(loss, seed)]), 1)]
         return results[0] if results and self.position.reports else None
 
     def _check_frozen(self) -> None:

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from functools import partial
-from itertools import islice
 from typing import Any
 
 import torch
@@ -73,8 +72,10 @@ class SplitValidation(Validation):
         if not self.is_staged or self.worker.batch_group.gathers:
             yield from super().evaluate_batches(batches, part)
             return
-        while window := list(islice(batches, BATCHES_PER_WORKER * self.position.layout.pipeline)):
-            yield from map(self._reported, self._evaluate_in_stages(window))
+        window = BATCHES_PER_WORKER * self.position.layout.pipeline
+        for first in range(0, part.num_batches, window):
+            yield from map(self._reported, self._evaluate_in_stages(batches, min(window, part.num_batches - first)))
+        next(batches, None)  # lets the loaders finish
 
     def evaluate_batch(self, batch: Any) -> MetricSums:
         if self.position.layout.sharded > 1:
@@ -84,7 +85,7 @@ class SplitValidation(Validation):
         elif self.pipeline is None:
             parts = super().evaluate_batch(batch)
         elif self.is_staged:
-            (parts,) = list(self._evaluate_in_stages([batch])) or [{}]
+            (parts,) = list(self._evaluate_in_stages(iter([batch]), 1)) or [{}]
         else:
             with BorrowedParameters(self.worker.model, self.position):
                 parts = super().evaluate_batch(batch)
@@ -96,8 +97,8 @@ class SplitValidation(Validation):
         }
         return gathered if self.position.reports else {}  # count each local batch only once
 
-    def _evaluate_in_stages(self, batches: Sequence[Any]) -> Iterator[MetricSums]:
-        """Evaluate ``batches`` through the pipeline. Only the worker with the last stage yields their results."""
+    def _evaluate_in_stages(self, batches: Iterator[Any], count: int) -> Iterator[MetricSums]:
+        """Evaluate the next ``count`` batches through the pipeline. Only the last stage yields their results."""
         task = self.ctx.task
         facts = self.ctx.facts.pipeline
         assert facts is not None
@@ -108,12 +109,15 @@ class SplitValidation(Validation):
                 return method(self.worker.model, batch)
 
         methods = [task.evaluate, task.loss] if facts.loss_aside else [task.evaluate]
-        calls = []
-        for batch in batches:
-            seed = int(torch.randint(1 << 62, ()))
-            calls += [SeededCall(partial(call, method, batch), seed) for method in methods]
+        loaded = []
 
-        results = self.pipeline.evaluate(calls)
+        def calls() -> Iterator[SeededCall]:
+            for batch in batches:
+                loaded.append(batch)
+                seed = int(torch.randint(1 << 62, ()))
+                yield from (SeededCall(partial(call, method, batch), seed) for method in methods)
+
+        results = self.pipeline.evaluate(calls(), count * len(methods))
         for number, parts in enumerate(results):
             loss = next(results) if facts.loss_aside else None
-            yield validate_sums(task, batches[number], parts, lambda loss=loss: loss)
+            yield validate_sums(task, loaded[number], parts, lambda loss=loss: loss)
