@@ -110,7 +110,7 @@ class Crowded(Clicks):
     def loss(self, model, batch):
         losses = []
         for user in batch["user"].tolist():
-            others = torch.arange(0, self.users, 200 + user % 400) + user
+            others = torch.arange(0, self.users, 50 + user % 100) + user
             losses.append(model.users(others % self.users).sum(0).cos().mean())
         return super().loss(model, batch) + torch.stack(losses).mean()
 
@@ -125,8 +125,8 @@ class Lending(Crowded):
         endpoint = pulled.connection.endpoint
         with mock.patch.object(endpoint, "_borrow", wraps=endpoint._borrow) as borrow:
             loss = super().loss(model, batch)
-        assert borrow.called
-        assert next(endpoint._numbers) > self.progress.step  # the dense parameters are too small for a loan
+        assert borrow.called, "no rows were received in place"
+        assert next(endpoint._numbers) > self.progress.step, "no rows were sent in place"
         return loss
 
 
