@@ -120,4 +120,4 @@ class SplitValidation(Validation):
         results = self.pipeline.evaluate(calls(), count * len(methods))
         for number, parts in enumerate(results):
             loss = next(results) if facts.loss_aside else None
-            yield validate_sums(task, loaded[number], parts, lambda loss=loss: loss)
+            yield validate_sums(task, loaded[number], parts, lambda: loss)  # noqa: B023
