@@ -357,7 +357,8 @@ OPERATIONS = [
     hf("filter", lambda stream: stream.filter(lambda row: row["id"] % 5 > 0)),
     hf("select_columns", lambda stream: stream.select_columns("id")),
     hf("shard", lambda stream: stream.shard(min(2, stream.num_shards), 0)),
-    hf("concatenate", concatenate),
+    # With `divided` and `map`, its state_dict can be inexact. Weft then replays the stream (docs/streams.md).
+    hf("concatenate", concatenate, flagged={"divided": "replayed it from its start"}),
     hf("interleave", interleave, **READ_WHOLE),
     hf("skip", lambda stream: stream.skip(100), **INDIVISIBLE),
     hf("take", lambda stream: stream.take(1050), **INDIVISIBLE),

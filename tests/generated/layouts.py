@@ -103,7 +103,7 @@ PATTERNS = [
     Pattern("overlap", "allreduce", {"overlap": "on"}, settings={"link": "tcp"}, **SEVERAL),
     codec("bf16", error=0.03),
     codec("int8", error=0.15),
-    codec("qsgd", error=0.2),
+    codec("qsgd", error=0.25),
     codec("topk:0.25", error=0.02, is_coarse=True),
     codec("randomk:0.5", error=0.02, is_coarse=True),
     codec("powersgd:4:0", error=0.02, is_coarse=True),

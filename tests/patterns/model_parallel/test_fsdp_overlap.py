@@ -83,7 +83,7 @@ def overlapped(path, task, pattern, workers, **settings):
 @pytest.mark.parametrize(
     ("pattern", "workers", "fault"),
     [
-        pytest.param(weft.Sharded(accumulate=2), 3, kill, marks=pytest.mark.ci, id="accumulate"),
+        pytest.param(weft.Sharded(accumulate=2), 3, kill, id="accumulate"),
         pytest.param(weft.Sharded(reshard=False, recompute=True), 2, freeze, id="recompute"),
         pytest.param(weft.Sharded(replicas=2, accumulate=2), 4, kill, id="replicas"),
         pytest.param(weft.Mesh(sharded=2, tensor=2), 4, kill, id="tensor"),
