@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 #: The number of slices of the full tier, of which CI runs one. The Makefile and .ci/run read this line.
-SLICES = 20
+SLICES = 22
 #: The most that the recorded durations of each tier may add up to.
 BUDGETS_S = {"unit": 200, "smoke": 280, "ci": 1800, "full": 800 * SLICES}
 TIERS = (*BUDGETS_S, "soak")
