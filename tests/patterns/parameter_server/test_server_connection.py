@@ -55,7 +55,7 @@ def connection_of(endpoint: Scripted, joins: bool) -> ServerConnection:
         config,
         lambda: False,
     )
-    layout: Any = SimpleNamespace(nbytes=8)
+    layout: Any = SimpleNamespace(nbytes=8, tables=[])
     return ServerConnection(ctx, [layout, layout])
 
 
