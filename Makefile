@@ -4,7 +4,7 @@ PYTHON ?= python3
 BIN := .venv/bin
 PYTEST := $(BIN)/pytest -n auto --dist worksteal
 MKDOCS := NO_MKDOCS_2_WARNING=1 .venv-docs/bin/mkdocs
-BENCHES ?= time_to_accuracy quality jobs allreduce step balance reporting verification local_sgd codecs compression scaling slowlink split large scale ps late recovery bucket loading federated privacy dp_sgd gossip liars forecast tune
+BENCHES ?= time_to_accuracy auto quality jobs allreduce step balance reporting verification local_sgd codecs compression scaling slowlink split large scale ps late recovery bucket loading federated privacy dp_sgd gossip liars forecast tune
 
 # Tests start many processes, and each would compile every module again.
 unexport PYTHONDONTWRITEBYTECODE

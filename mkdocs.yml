@@ -47,6 +47,7 @@ nav:
       - Tutorial: tutorial.md
       - Concepts: concepts.md
       - Choosing a pattern: choosing.md
+      - Letting Weft choose: auto.md
       - Features by pattern: features.md
       - From Lightning or Trainer: migrating.md
       - Weft and its alternatives: alternatives.md

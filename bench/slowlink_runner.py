@@ -77,21 +77,26 @@ class Timed:
 
 
 def start_torchrun(
-    python: str, command: Sequence[str], members: Sequence[Host], folder: Path, per_host: int = 1
+    python: str, command: Sequence[str], members: Sequence[Host], folder: Path, per_host: int = 1, memory_limit: int = 0
 ) -> Iterator[subprocess.Popen[bytes]]:
     """Start ``per_host`` workers on each host. Nothing starts until the result is iterated."""
+    limit = ["prlimit", f"--data={memory_limit}"] if memory_limit else []
     for rank, host in enumerate(members):
         launcher = [python, "-m", "torch.distributed.run", "--nnodes", str(len(members)), "--node-rank", str(rank)]
         launcher += ["--master-addr", members[0].address, "--master-port", str(PORT)]
         launcher += ["--nproc-per-node", str(per_host), "--rdzv-id", "slowlink"]
         with (folder / f"out-{rank}").open("wb") as out, (folder / f"err-{rank}").open("wb") as err:
-            yield host.popen([*launcher, *command], env=environment(), stdin=subprocess.DEVNULL, stdout=out, stderr=err)
+            yield host.popen(
+                [*limit, *launcher, *command], env=environment(), stdin=subprocess.DEVNULL, stdout=out, stderr=err
+            )
 
 
-def start_weft(arguments: Sequence[str], members: Sequence[Host], folder: Path) -> Iterator[subprocess.Popen[bytes]]:
+def start_weft(
+    arguments: Sequence[str], members: Sequence[Host], folder: Path, memory_limit: int = 0
+) -> Iterator[subprocess.Popen[bytes]]:
     security = [] if "--key" in arguments else ["--insecure"]
     command = ["-m", "weft", *arguments, *security, "--run-dir", str(folder / "run")]
-    return start_torchrun(sys.executable, command, members, folder)
+    return start_torchrun(sys.executable, command, members, folder, memory_limit=memory_limit)
 
 
 def follow(

@@ -108,7 +108,7 @@ def test_every_documented_command_parses() -> None:
                 parse_assignments(params.get("t") or (), "task")
                 options = parse_assignments(params.get("o") or (), "pattern")
                 if command.name in ("run", "explain"):
-                    name = params["pattern"] or "allreduce"
+                    name = "allreduce" if params["pattern"] in (None, "auto") else params["pattern"]
                     pattern = registry.class_of(name.replace("examples/", f"{ROOT}/examples/"))
                     known = {option.name for option in describe(pattern)}
                     assert options.keys() <= known

@@ -1,4 +1,4 @@
-"""The Fashion-MNIST jobs of quality.py and time_to_accuracy.py."""
+"""The Fashion-MNIST jobs of quality.py, auto.py and time_to_accuracy.py."""
 
 from __future__ import annotations
 
@@ -56,6 +56,24 @@ class Mlp(Classifier):
         return torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, total_steps)
 
 
+class Cnn(Mlp):
+    """Trains a small VGG from scratch. Most of its 1.7M parameters are in one linear layer."""
+
+    def model(self) -> nn.Module:
+        def stage(inputs: int, width: int) -> nn.Module:
+            first, second = nn.Conv2d(inputs, width, 3, padding=1), nn.Conv2d(width, width, 3, padding=1)
+            return nn.Sequential(first, nn.ReLU(), second, nn.GroupNorm(4, width), nn.ReLU(), nn.MaxPool2d(2))
+
+        head = nn.Sequential(nn.Flatten(), nn.Linear(64 * 7 * 7, 512), nn.ReLU(), nn.Linear(512, 10))
+        return nn.Sequential(stage(1, 32), stage(32, 64), head)
+
+    def logits(self, model: nn.Module, images: Tensor) -> Tensor:
+        return model((images[:, None] - MEAN) / STD)
+
+    def optimizer(self, params: Any) -> torch.optim.Optimizer:
+        return torch.optim.SGD(params, lr=0.02, momentum=0.9, fused=True)
+
+
 class FineTune(Classifier):
     """Fine-tunes all 22M parameters of a pretrained vision transformer, on images of 56 by 56 pixels."""
 
@@ -85,3 +103,8 @@ class FineTune(Classifier):
             return min(warmup, 1 - step / total_steps)
 
         return torch.optim.lr_scheduler.LambdaLR(optimizer, factor)
+
+
+class LongFineTune(FineTune):
+    def __init__(self) -> None:
+        super().__init__(validation_examples=2000)

@@ -59,6 +59,17 @@ class Measurements(
     pipeline: PipelineChoice | None = None
 
 
+class AutoLayout(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The state of ``--pattern auto``. The config's pattern, options and workers are those of the chosen layout."""
+
+    options: dict[str, Any]  # the pattern options that the user has set
+    workers: int  # that all hosts offer
+    name: str = ""  # of the layout
+    hosts: list[int] = []  # the workers on each of the hosts for which it was chosen; empty until it is
+    step_s: float = 0.0  # its predicted step time
+    failed: dict[str, str] = {}  # the layouts that have failed before their first step, with the reason
+
+
 class Sampling(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """What the preflight has measured of the sampler that ``Task.train_sampler`` returns."""
 
@@ -139,6 +150,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     cluster: str = "local"
     faults: list[dict[str, Any]] = []
     measured: Measurements | None = None  # filled in by Weft, not by the user
+    auto: AutoLayout | None = None  # set with --pattern auto
     sampling: Sampling | None = None  # filled in by Weft if the task has a sampler
     # The smallest size for which model parallelism makes another micro-batch, or gathers a model block by block. It is
     # stored because it changes the order of summation. 0 splits regardless of size.
@@ -165,6 +177,16 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     @property
     def pattern_name(self) -> str:
         return short_name(self.pattern)
+
+    @property
+    def available_workers(self) -> int:
+        """The number of workers that the machines offer. ``--pattern auto`` may use fewer."""
+        return self.auto.workers if self.auto else self.workers
+
+    @property
+    def is_on_one_host(self) -> bool:
+        """Whether ``--pattern auto`` leaves the other hosts idle."""
+        return self.workers < self.available_workers
 
     @property
     def copy_folder(self) -> str:
@@ -229,6 +251,7 @@ _NOT_SETTINGS = {
     "cluster",
     "faults",
     "measured",
+    "auto",
     "sampling",
     "skipped_steps",
     "pinned_options",

@@ -94,6 +94,12 @@ class MeasuredPayload(TypedDict):
     ways: NotRequired[list[Any]]  # with ``compress=auto``: each candidate's traffic and compute per exchange
 
 
+class AdvicePayload(TypedDict):
+    """A way to finish sooner, such as another pattern."""
+
+    text: str
+
+
 class TryingPayload(TypedDict):
     """A progress message."""
 

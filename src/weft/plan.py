@@ -49,6 +49,27 @@ class StepPlan(msgspec.Struct, frozen=True, kw_only=True):
         return sum(self.seconds.values())
 
 
+class LayoutPlan(msgspec.Struct, frozen=True, kw_only=True):
+    """A candidate of ``--pattern auto``."""
+
+    name: str
+    reason: str  # why it was dropped, if it was
+    step_s: float
+    job_s: float  # the time of all remaining steps, validations and saves
+    memory_bytes: int  # of one worker; 0 if it has had no preflight, so that the times are lower bounds
+    fits: bool
+    is_timed: bool  # step_s was measured in a trial
+
+
+class Decision(msgspec.Struct, frozen=True, kw_only=True):
+    """The outcome of ``--pattern auto``."""
+
+    flags: str  # that repeat the choice
+    layouts: list[LayoutPlan]  # the chosen one comes first
+    idle_hosts: int
+    is_untested: bool  # the predictions are for GPUs
+
+
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
     task: str
     pattern: str
@@ -69,6 +90,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     host_memory: dict[str, int] = {}  # predicted bytes of main memory on the first host, by purpose
     links: list[LinkPlan]
     step: StepPlan | None = None  # None if the pattern does not predict its step time
+    decision: Decision | None = None  # if --pattern auto has chosen the layout for this launch
     checkpoints: str  # the checkpoint policy, as text
     learning_rate: str = ""  # its values at the start, the peak and the end, as text; empty if unknown
     advice: str = ""  # shown first if fewer workers are predicted to be faster

@@ -3,12 +3,14 @@
 Tests that use them need the ``multiprocess`` mark. Inside ``weft.warm([LIBRARY])``, their runs share one import.
 """
 
+import json
 import math
 from collections.abc import Mapping
 from pathlib import Path
 
 import pytest
 import torch
+from tests.support.pretended_machines import pretended_machines
 from tests.support.reference import distance, max_abs_difference, seed
 
 import weft
@@ -43,6 +45,15 @@ def run_example(task, run_dir, options=None, *, warning=None, **settings):
     assert len(warnings) == (warning is not None), warnings
     assert all(warning in text for text in warnings), warnings
     return result
+
+
+def check_auto(task, folder, options=None, **settings):
+    """Train with ``--pattern auto`` on two pretended slow hosts, where the optimizer is worth dividing."""
+    with pretended_machines(bytes_per_s=100, optimizer_s=1e6):
+        result = run_example(task, folder, options, pattern="auto", steps=6, **settings)
+    print(*json.loads((folder / "plan.json").read_text())["decision"]["layouts"], sep="\n")
+    assert result.metrics
+    assert all(map(math.isfinite, result.metrics.values()))
 
 
 def check_kill(task, folder, options=None, *, truth=None, **settings):

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
-from tests.gallery.harness import EXAMPLES, check_kill, check_plain_loop, plain_loop, run_example
+from tests.gallery.harness import EXAMPLES, check_auto, check_kill, check_plain_loop, plain_loop, run_example
 from tests.support.gallery_files import OPTIONS, write_files, write_lines
 
 import weft
@@ -80,6 +80,12 @@ def test_example_runs_under_its_second_pattern(name, pattern, tmp_path):
     result = run_example(name, tmp_path, OPTIONS[name], pattern=pattern)
     assert result.metrics
     assert all(map(math.isfinite, result.metrics.values()))
+
+
+@pytest.mark.multiprocess
+@pytest.mark.parametrize("name", OPTIONS)
+def test_example_trains_under_auto(name, tmp_path):
+    check_auto(name, tmp_path, OPTIONS[name])
 
 
 @pytest.mark.parametrize("name", OPTIONS)

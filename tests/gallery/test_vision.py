@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 import torch
 from PIL import Image
-from tests.gallery.harness import EXAMPLES, check_kill, check_plain_loop, run_example
+from tests.gallery.harness import EXAMPLES, check_auto, check_kill, check_plain_loop, run_example
 from tests.support.reference import distance, max_abs_difference
 from tests.support.script_workers import fork_workers, from_source, on_workers, warnings_in
 
@@ -111,6 +111,11 @@ def options(tmp_path_factory):
 @pytest.mark.parametrize("field", TASKS)
 def test_task_ends_bit_equal_after_a_kill(tmp_path, options, field):
     check_kill(TASKS[field], tmp_path, options[field], warning=WARNINGS.get(field))
+
+
+@pytest.mark.parametrize("field", TASKS)
+def test_task_trains_under_auto(tmp_path, options, field):
+    check_auto(TASKS[field], tmp_path, options[field], warning=WARNINGS.get(field))
 
 
 @pytest.mark.parametrize("field", TASKS)

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 import torch
 from tests.generated.entries import Entry, Setting
+from tests.support.between_hosts import as_between_hosts
+from tests.support.pretended_machines import pretended_machines
 
 import weft
 
@@ -44,7 +48,7 @@ class Pattern(Entry):
         error: How far a codec may move each tensor from that result, relative to the tensor's change in training.
         needs_plain_sgd: Whether it is exact only without momentum.
         has_rounds: Whether each step is a round over all examples, and an option sets their number.
-        is_between_hosts: Whether the workers behave as if each had its own host.
+        machines: Returns the context in which the launcher sees other machines than this one.
         settings: Further arguments of ``weft.run``.
     """
 
@@ -57,7 +61,7 @@ class Pattern(Entry):
     error: float = 0.0
     needs_plain_sgd: bool = False
     has_rounds: bool = False
-    is_between_hosts: bool = False
+    machines: Callable[[], AbstractContextManager[Any]] = nullcontext
     settings: Mapping[str, Any] = field(default_factory=dict)
 
     def options_for(self, workers: int, microbatches: int, step_options: Mapping[str, Any]) -> dict[str, Any]:
@@ -108,7 +112,7 @@ PATTERNS = [
     codec("randomk:0.5", error=0.02, is_coarse=True),
     codec("powersgd:4:0", error=0.02, is_coarse=True),
     Pattern("sharded", "sharded", **SEVERAL),
-    Pattern("sharded_hosts", "sharded", is_between_hosts=True, **SEVERAL),
+    Pattern("sharded_hosts", "sharded", machines=as_between_hosts, **SEVERAL),
     Pattern("tensor", "tensor", **SPLIT),
     Pattern("pipeline", "pipeline", **STAGES),
     Pattern("zero_bubble", "pipeline", {"schedule": "interleaved-zb"}, **STAGES),
@@ -122,6 +126,15 @@ PATTERNS = [
         accumulate="microbatches",
         tags=("mesh_pipeline",),
         **HALVES | {"only": {"workers": ("workers4",)}},  # with one replica, both orders are the same
+    ),
+    # On these machines, the model is split wherever the task allows it, or else one host may train alone.
+    Pattern("auto", "auto", machines=partial(pretended_machines, optimizer_s=1e4), **SEVERAL),
+    Pattern(
+        "auto_slow_link",
+        "auto",
+        machines=partial(pretended_machines, bytes_per_s=2),
+        never=("kill", "out_of_memory"),  # their worker may not exist
+        **SEVERAL,
     ),
     Pattern("ps", "ps", flagged={"kill": r"Worker \d is gone"}),  # docs/parameter_server.md#failures
     Pattern("ps_servers", "ps", {"servers": 2}, flagged={"kill": r"Worker \d is gone"}),

@@ -17,7 +17,6 @@ from tests.generated.entries import Setting
 from tests.generated.layouts import Pattern
 from tests.generated.models import IDS, STEPS, Model, Plain
 from tests.generated.task import task_class
-from tests.support.between_hosts import as_between_hosts
 from tests.support.reference import max_abs_difference
 from torch import Tensor
 
@@ -117,7 +116,7 @@ class Run(weft.Observer):
             settings.setdefault("save_every", stop_at)
         with (
             self._stopping(stop_at) as interrupts,
-            as_between_hosts(setup.pattern.is_between_hosts),
+            setup.pattern.machines(),
             mock.patch("weft.driver.api.start", partial(launch.start, interrupts=interrupts)),
         ):
             self.result = weft.run(
@@ -158,7 +157,7 @@ class Run(weft.Observer):
             changes |= self.later.length(STEPS)
         if stop_at:
             changes["save_every"] = stop_at
-        with self._stopping(stop_at) as interrupts, as_between_hosts(self.later.pattern.is_between_hosts):
+        with self._stopping(stop_at) as interrupts, self.later.pattern.machines():
             self.result = weft.resume(self.folder, observer=self, quiet=True, interrupts=interrupts, **changes)
         return self._finished()
 

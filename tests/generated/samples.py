@@ -5,8 +5,6 @@ CI = [
     "reference,hf_generator,hf.map_batched,hf.shuffle,hf.skip,gossip_complete,workers3,loaders_auto,stop,step10",
     "uninspectable,hf_table,hf.select_columns,hf.map,hf.concatenate,divided,mesh_tensor,loaders2,clip,resize,step8",
     "layerdrop,wds_resampled,wds.map_dict,wds.repeat,wds.slice,workers1,micro_tokens,loaders2,adam,extend",
-    "hooks,wds_ordered,wds.select,wds.shuffle,wds.detshuffle,divided,mesh_pipeline,workers4,micro_tokens",
-    "random_layerdrop,custom,workers1,to_sharded,no_validation",
     "derived,batch_sampler,ps,loaders_auto,adam,clip,branch,named_sets",
     "tied,wds_shuffled,wds.repeat,wds.map_dict,wds.shuffle,pipeline,workers3,accumulate3,no_validation",
     "float32,augmented,adam,clip,autocast_bf16,recompute",
@@ -17,6 +15,8 @@ CI = [
 ]
 
 FULL = [
+    "hooks,wds_ordered,wds.select,wds.shuffle,wds.detshuffle,divided,mesh_pipeline,workers4,micro_tokens",
+    "random_layerdrop,custom,workers1,to_sharded,no_validation",
     "plain,set_epoch,federated,workers3,accumulate3,recompute,kill,named_sets",
     "plain,lazy_connection,gossip_complete,workers3,loaders2,join",
     "wide,wds_shuffled,wds.listed,wds.select_randomly,wds.select,divided,diloco,workers1,lengths,change_options,step8",
@@ -26,6 +26,8 @@ FULL = [
     "settling,randomk,workers3,kill",
     "settling,powersgd,workers3,autocast_fp16,stop",
     "float32,sharded,adam,clip,autocast_fp16,kill",
+    "tied,auto,workers3,adam,clip,kill",
+    "frozen,auto_slow_link,resize",
     "summed_loss,augmented",
     "large_table,ps,accumulate3,recompute,to_allreduce",
     "large_table,ps_servers,stop",

@@ -68,6 +68,7 @@ NOT_SETTINGS = {
     "casts_under_autocast",
     "reduces_chunks",
     "gradient_order",
+    "auto",
     "spreads_tables",
     "keys_examples",
     "computes_order",

@@ -5,7 +5,7 @@ from unittest import mock
 from weft.clusters.agents.session import LocalSession
 
 
-def as_between_hosts(is_enabled=True):
+def as_between_hosts():
     """Return a context in which local runs plan and communicate as if each worker had its own host."""
-    constant = property(lambda session: is_enabled, lambda session, value: None)
+    constant = property(lambda session: True, lambda session, value: None)
     return mock.patch.object(LocalSession, "is_virtual_network", constant)

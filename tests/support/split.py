@@ -189,3 +189,31 @@ class SequenceNet(nn.Module):
         for layer in self.layers:
             x = layer(x)
         return self.end(x[:, 0] + x.mean(1))
+
+
+STACK_WIDTH = 96
+
+
+class Stack(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.first = nn.Linear(6, STACK_WIDTH)
+        self.blocks = nn.ModuleList(nn.Linear(STACK_WIDTH, STACK_WIDTH) for _ in range(5))
+        self.last = nn.Linear(STACK_WIDTH, 1)
+
+    def forward(self, x, order=range(5)):
+        x = self.first(x)
+        for k in order:
+            x = x + torch.tanh(self.blocks[k](x))
+        return self.last(x)
+
+
+class Stacked(Regression):
+    def model(self):
+        return Stack()
+
+    def blocks(self, model):
+        return list(model.blocks)
+
+    def optimizer(self, params):
+        return torch.optim.SGD(params, lr=1e-3, momentum=0.9, weight_decay=0.1)

@@ -27,10 +27,13 @@ TaskArgument = Annotated[
     ),
 ]
 PATTERN_HELP = "The training pattern (see `weft patterns`), or your own as FILE.py:CLASS."
+AUTO_HELP = "auto chooses the fastest layout that gives the same model."
 PatternOption = Annotated[str, typer.Option("--pattern", "-p", help=PATTERN_HELP)]
 RunPattern = Annotated[
     str | None,
-    typer.Option("--pattern", "-p", help=f"{PATTERN_HELP} [default: allreduce, or sharded if the model needs it]"),
+    typer.Option(
+        "--pattern", "-p", help=f"{PATTERN_HELP} {AUTO_HELP} [default: allreduce, or sharded if the model needs it]"
+    ),
 ]
 TaskSettings = Annotated[
     list[str],

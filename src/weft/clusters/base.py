@@ -307,8 +307,13 @@ class Session(ABC):
     takes_faults: bool = False  # its processes handle the signals of `weft chaos`
     hash_seed: int | None = None  # PYTHONHASHSEED of the processes; None means random
 
-    def place(self, workers: int, servers: int = 0, replicas: int = 1) -> tuple[list[str], list[str]]:
-        """Assign a run's processes to hosts. Return each one's host name, unless all are here, and any warnings."""
+    def place(
+        self, workers: int, servers: int = 0, replicas: int = 1, one_host: bool = False
+    ) -> tuple[list[str], list[str]]:
+        """Assign a run's processes to hosts. Return each one's host name, unless all are here, and any warnings.
+
+        The workers are spread over all hosts, unless ``one_host`` is set.
+        """
         self.hosts = (tuple(range(workers)),)
         return [], []
 

@@ -149,7 +149,7 @@ class Leader(AgentSession):
         place = self.launched.place
         address = self.launched.address
         self._request = request
-        self._slots = config.workers // place.world
+        self._slots = config.available_workers // place.world
         self.launched.check_network(config)
         self.add_own_agent(self._node(0, place.group, address), address, config.key and os.path.abspath(config.key))
         if place.world > 1:

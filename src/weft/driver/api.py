@@ -103,6 +103,7 @@ def run(
     Args:
         task: A ``weft.Task`` instance, the name of a built-in task, or "path/to/file.py:Class".
         pattern: A pattern instance or name. Without one, a model that is too large for "allreduce" gets "sharded".
+            "auto" chooses the fastest layout that gives the same model.
         cluster: Where the workers run. "auto" means torchrun if it started this program, and local processes otherwise.
         task_options: Options for a task that is given by name.
         pattern_options: Options for a pattern that is given by name.
@@ -249,7 +250,7 @@ def resume(
         task_options: New values for options of a task that was given by name.
         steps: The new total number of steps. This also extends a finished run.
         epochs: The new total number of epochs.
-        pattern: A pattern to switch to.
+        pattern: A pattern to switch to, or "auto".
         pattern_options: Options for ``pattern``. If the pattern stays the same, options not listed keep their values.
         workers: The new number of workers. Under torchrun, it is the number that torchrun started.
         track: The trackers to log to. Existing tracker runs are continued, and "none" turns tracking off.

@@ -19,7 +19,6 @@ from typing import TypeVar
 
 import msgspec
 
-from weft import cost
 from weft.clusters.base import Session
 from weft.clusters.fork_server_client import here
 from weft.clusters.interrupts import Interrupts
@@ -41,6 +40,7 @@ from weft.driver.restarted_jobs import (
     find_bucket_run,
     new_name,
 )
+from weft.driver.resume_request import SINGLE_WORKER
 from weft.driver.run_changes import review_changes
 from weft.driver.run_content import content_of
 from weft.driver.run_finder import RunFinder
@@ -48,6 +48,7 @@ from weft.driver.supervision.folder_copy import check_copy
 from weft.driver.supervision.supervisor import supervise
 from weft.errors import to_wire
 from weft.job import validation
+from weft.job.layouts import with_available_workers
 from weft.job.pattern_references import earlier_pattern
 from weft.job.result import RunResult
 from weft.job.spec import LOST_PARENT
@@ -126,11 +127,13 @@ def continue_restarted_job(
 ) -> RunResult:
     """Resume the unfinished run that this job started before it was restarted."""
     before = folder.config()
+    workers = config.available_workers
     machines = {name: getattr(config, name) for name in MACHINES} if folder.claims else {}
     task_ref = config.task.with_options_of(before.task)  # `weft resume` may have changed them
-    config = msgspec.structs.replace(before, task=task_ref, workers=config.workers, faults=[], **machines)
-    if config.workers == 1 and before.workers > 1:  # a single worker cannot use the communication settings
-        config = msgspec.structs.replace(config, link="auto", port=0, collective=cost.AUTO, balance="none")
+    config = msgspec.structs.replace(before, task=task_ref, faults=[], **machines)
+    if workers == 1 and before.workers > 1:
+        config = msgspec.structs.replace(config, **SINGLE_WORKER)
+    config = with_available_workers(config, workers)
     validation.check(config)
     if config.max_workers and session.is_local:
         task = pickle.loads(config.task.pickled) if config.task.pickled else None  # this process created the pickle
@@ -322,7 +325,7 @@ def plan_and_supervise(
 
         # Store the settings. Until here, an error leaves a resumed run as it was.
         reopen(folder, config, checkpoint.step if checkpoint else 0)
-        _store_settings(folder, prepared, origin, config.pattern)
+        _store_settings(folder, prepared, origin, prepared.config.pattern if config.auto else config.pattern)
 
         return supervise(
             prepared, folder, session, observers, interrupts, checkpoint, previous, init_from, after_trackers

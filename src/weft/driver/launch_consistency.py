@@ -17,6 +17,7 @@ def fingerprint(command: str, config: Config, run_dir: str = "") -> dict[str, st
     """
     fields = msgspec.to_builtins(config, enc_hook=str)
     settings = {name: repr(value) for name, value in fields.items() if name not in ("task", "defaulted", "fitted")}
+    settings["auto"] = repr(config.auto is not None)  # its number of workers may change
     files = [main_file(config.task)]
     if is_reference(config.pattern):
         files.append(file_of(config.pattern))

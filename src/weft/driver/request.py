@@ -18,6 +18,7 @@ from weft.engine.pattern import Pattern
 from weft.errors import ConfigError
 from weft.job import validation
 from weft.job.fitted_settings import defaulted_settings
+from weft.job.layouts import ALLREDUCE, undecided
 from weft.job.pattern_references import name_pattern
 from weft.job.references import make_task_ref
 from weft.patterns import registry
@@ -52,7 +53,8 @@ def make_config(
     forget_edited_files()
 
     # Convert the arguments to the form in which Config stores them.
-    name, options = name_pattern(pattern, pattern_options)
+    is_auto = pattern == registry.AUTO
+    name, options = (ALLREDUCE, {}) if is_auto else name_pattern(pattern, pattern_options)
     parse_partitioner(settings["partition"])
     if batch is not None and batch < 1:
         raise ConfigError(f"batch={batch} is invalid. Use an integer of 1 or more.")
@@ -73,6 +75,8 @@ def make_config(
     )
 
     # Fill in the pattern options that follow from other settings, and validate the result.
+    if is_auto:
+        config = undecided(config, pattern_options, config.workers)
     config = with_elastic_defaults(with_server_hosts(config))
     validation.check(config)
     check_trackers(config)

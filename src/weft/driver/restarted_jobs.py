@@ -51,7 +51,11 @@ def new_name(config: Config, launch: str) -> str:
     ends in a timestamp and a random suffix.
     """
     launch = launch or f"{datetime.datetime.now():%Y%m%d-%H%M%S}-{secrets.token_hex(2)}"
-    return f"{config.task.name}-{config.pattern_name}-{launch}"
+    return f"{name_prefix(config)}{launch}"
+
+
+def name_prefix(config: Config) -> str:
+    return f"{config.task.name}-{registry.AUTO if config.auto else config.pattern_name}-"
 
 
 def command_of(request: Mapping[str, str], config: Config) -> dict[str, str]:
@@ -169,7 +173,7 @@ class RepeatedCommand:
 
     @property
     def _prefix(self) -> str:
-        return f"{self.config.task.name}-{self.config.pattern_name}-"
+        return name_prefix(self.config)
 
     @property
     def _may_have_other_name(self) -> bool:

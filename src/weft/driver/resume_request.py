@@ -17,6 +17,7 @@ from weft.engine.pattern import Pattern
 from weft.errors import ConfigError, Incompatible
 from weft.job import validation
 from weft.job.fitted_settings import after_resume, step_options_in
+from weft.job.layouts import ALLREDUCE, check_exact, undecided
 from weft.job.pattern_references import name_pattern
 from weft.job.references import make_task_ref
 from weft.patterns import registry
@@ -26,6 +27,9 @@ from weft.settings.options import CommandLineOptions, defaults_of
 
 if TYPE_CHECKING:
     from weft.task import Task
+
+#: The values of the settings that require several workers.
+SINGLE_WORKER: dict[str, Any] = {"link": "auto", "port": 0, "balance": "none", "collective": cost.AUTO}
 
 
 def cluster_to_resume_on(config: Config, cluster: str | None, hosts: object = None) -> Cluster:
@@ -61,6 +65,12 @@ def resumed_config(
 
     ``settings`` holds the config fields that the user has changed. ``earlier`` stands in for the saved pattern.
     """
+    if pattern == registry.AUTO or (pattern is None and config.auto):
+        config, pattern_options = _with_auto(config, pattern_options, settings.get("workers"), earlier)
+        settings = {**settings, "workers": config.workers}
+        pattern = None
+    else:
+        config = msgspec.structs.replace(config, auto=None)
     if pattern is None and not pattern_options and settings.get("workers", config.workers) != config.workers:
         pattern_options = registry.build(config.pattern, config.pattern_options).options_for(settings["workers"])
     config, notes = with_pattern(config, pattern, pattern_options, earlier)
@@ -87,6 +97,27 @@ def resumed_config(
     return config, notes
 
 
+def _with_auto(
+    config: Config, options: Mapping[str, Any], workers: int | None, earlier: Pattern | None
+) -> tuple[Config, Mapping[str, Any]]:
+    """Return the config for resuming with ``--pattern auto``, and the ``options`` that have yet to be applied to it."""
+    workers = workers or config.available_workers
+    auto = config.auto
+    if auto is None:
+        earlier = earlier or registry.build(config.pattern, config.pattern_options)
+        own, _ = with_carried_options(earlier, ALLREDUCE, options)
+    else:
+        own = changed(auto.options, options)
+        with contextlib.suppress(ConfigError):  # the layout rejects a new option
+            if workers == auto.workers:
+                check_exact(own)
+                registry.build(config.pattern, changed(config.pattern_options, options))
+                return msgspec.structs.replace(config, auto=msgspec.structs.replace(auto, options=own)), options
+    if workers == 1:
+        config = msgspec.structs.replace(config, **SINGLE_WORKER)
+    return undecided(config, own, workers), {}
+
+
 def _reset_inapplicable(changed: Mapping[str, Any], config: Config, cluster: str) -> dict[str, Any]:
     """Return ``changed`` with defaults for the saved settings that no longer suit the cluster, device or size."""
     changed = dict(changed)
@@ -97,7 +128,7 @@ def _reset_inapplicable(changed: Mapping[str, Any], config: Config, cluster: str
     if changed.get("device") == "cpu" and config.link == "nccl":
         changed.setdefault("link", "auto")
     if changed.get("workers") == 1:  # reset the settings that require several workers
-        changed = {"link": "auto", "balance": "none", "collective": cost.AUTO} | changed
+        changed = SINGLE_WORKER | changed
     if changed.get("link", "tcp") != "tcp":
         changed.setdefault("port", 0)
     if "link" in changed and changed["link"] not in cost.MESSAGE_TRANSPORTS:
@@ -123,7 +154,7 @@ def resized_config(config: Config, workers: int, **settings: Any) -> Config:
 
 def largest_config(config: Config, most: int) -> Config | None:
     """Return the config with the most workers that the layout and --min-workers allow, up to ``most``."""
-    for workers in range(min(most, config.workers), config.min_workers - 1, -1):
+    for workers in range(min(most, config.available_workers), config.min_workers - 1, -1):
         with contextlib.suppress(ConfigError):
             return resized_config(config, workers)
     return None

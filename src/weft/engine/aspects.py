@@ -158,6 +158,10 @@ class CostModel(Aspect[P_co], ABC):
         """Return the fewest servers of which each needs at most ``room`` bytes, or 0 if no number is enough."""
         return 0
 
+    def least_network_bytes(self, facts: Facts, workers: int) -> int:
+        """Return a lower bound on what a worker sends between hosts per step, from the facts of any pattern."""
+        return 0
+
     def exchanges_per_step(self, facts: Facts, config: Config) -> float:
         return 1.0
 

@@ -294,6 +294,7 @@ Seeding = Literal["batch", "example", "when needed"]
 
 class LoadingFacts(msgspec.Struct, frozen=True, kw_only=True):
     seeding: Seeding = "when needed"
+    is_stream: bool = False
     is_batch_random: bool = False  # building a batch from its examples samples random numbers
     why_in_worker: str = ""  # why loader processes cannot be used, if they cannot. A remedy is a second sentence.
     saves_state: bool = False  # checkpoints hold each worker's ``DatasetState``
@@ -390,6 +391,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     gpu_memory_left: int = 0  # free bytes on the first worker's GPU; 0 if unknown or the run is on CPUs
     step_s: float = 0.0  # the time of a step on one local batch, without communication; 0 if not measured
     optimizer_s: float = 0.0  # the optimizer's part of step_s
+    loading_s: float = 0.0  # the time to load that local batch, which step_s excludes
     step_cost: StepCost | None = None  # step time as a function of batch size; None if not measured
     pass_seconds: dict[str, list[float]] = {}  # the duration of each pass of the preflight, by its check or purpose
     speed: LinkSpeed | None = None  # the slowest link between two workers, if measured
@@ -461,6 +463,15 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     def per_host(self) -> int:
         """The largest number of workers on one host, or 0 if it is unknown."""
         return max(map(len, self.hosts), default=0)
+
+    def crowding(self, workers: int) -> float:
+        """Return the factor by which ``workers`` compute more slowly because they share the cores of their hosts."""
+        return max(1.0, min(workers, self.per_host or workers) / self.cores) if self.device == "cpu" else 1.0
+
+    @property
+    def exposed_loading_s(self) -> float:
+        """The part of ``loading_s`` that delays a step, because no core is free for a loader."""
+        return self.loading_s if self.loading.why_in_worker or self.cores <= max(1, self.per_host) else 0.0
 
     def room_for(self, workers: int) -> int:
         """Return the bytes that ``workers`` workers on one host have for their tensors in total, or 0 if unknown."""

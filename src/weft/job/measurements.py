@@ -23,7 +23,7 @@ class ScheduleRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
 
     config: Config
     facts: Facts
-    contenders: list[PipelineChoice]
+    contenders: list[PipelineChoice | None]  # None stands for the run as ``facts`` describes it
     total_steps: int
     steps: int
     turns: int
@@ -70,7 +70,9 @@ def remaining_candidates(timings: Sequence[Sequence[float]], turns: int) -> list
     return left if len(left) > 1 else []
 
 
-def with_settled(facts: Facts, settled: PipelineChoice) -> Facts:
+def with_settled(facts: Facts, settled: PipelineChoice | None) -> Facts:
+    if settled is None:
+        return facts
     assert facts.pipeline is not None
     return msgspec.structs.replace(facts, pipeline=msgspec.structs.replace(facts.pipeline, settled=settled))
 

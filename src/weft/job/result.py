@@ -54,6 +54,8 @@ class RunResult:
             ``"not_restored"`` is present if a restore has lost attributes that may be caches or timers.
             It is empty for scripts and for runs that an earlier version finished.
         fitted: The arguments of ``weft.run`` that Weft has changed to fit the run in memory. Pass them next time.
+        layout: With ``pattern="auto"``, the ``name`` of the chosen layout, the ``flags`` that repeat it, and its
+            ``predicted_step_s`` and measured ``step_s``.
         start_timeline: The phases of the latest launch up to the end of its first step, in the order in which they
             began. Each has a ``"process"``, a ``"phase"``, and ``"begin_s"`` and ``"end_s"`` since the launch.
 
@@ -85,6 +87,7 @@ class RunResult:
     verified: dict[str, Any] = field(default_factory=dict)
     fitted: dict[str, Any] = field(default_factory=dict)
     start_timeline: list[StartPhase] = field(default_factory=list)
+    layout: dict[str, Any] = field(default_factory=dict)
 
     def model(self, best: bool = False, *, task: Task | None = None) -> torch.nn.Module:
         """Load the trained model into this process.
@@ -155,6 +158,8 @@ class RunResult:
         result = losses | self.metrics | {k: getattr(self, k) for k in RESULT_KEYS if k not in losses} | private | sites
         if self.fitted:
             result.setdefault("fitted", self.fitted)
+        if self.layout:
+            result.setdefault("layout", self.layout)
         if self.start_timeline:
             result.setdefault("start_timeline", self.start_timeline)
         if self.verified:
@@ -170,7 +175,7 @@ class RunResult:
         values: dict[str, Any] = none_to_nan(saved)
         private = ("epsilon", "privacy") if isinstance(values.get("privacy"), str) else ()  # or else they are metrics
         attributes = {name: values.pop(name) for name in (*RESULT_KEYS, *private) if name in values}
-        for name in ("participation", "fitted", "start_timeline"):
+        for name in ("participation", "fitted", "start_timeline", "layout"):
             if isinstance(values.get(name), dict | list):
                 attributes[name] = values.pop(name)
         if key := verified_key(values):

@@ -9,7 +9,7 @@ from typing import Any
 from weft.config import is_reference
 from weft.engine.pattern import Pattern
 from weft.engine.step_options import STEP_OPTION_NAMES, StepOptions
-from weft.errors import ConfigError, UnknownName
+from weft.errors import ConfigError, Incompatible, UnknownName
 from weft.patterns.allreduce.pattern import AllReduce
 from weft.patterns.custom.pattern import CustomPattern, EarlierCustomPattern
 from weft.patterns.federated.deployed import DeployedFederated
@@ -24,9 +24,15 @@ from weft.patterns.parameter_server.pattern import ParameterServer
 from weft.patterns.user_patterns import load_class
 from weft.settings.options import construct
 
+AUTO = "auto"  # in place of a pattern's name, it lets the planner choose one (see job/layouts.py)
 PATTERNS: dict[str, type[Pattern]] = {
     p.name: p for p in (AllReduce, LocalSGD, Sharded, Tensor, Pipeline, Mesh, ParameterServer, Federated, Gossip)
 }
+
+AUTO_NEEDS_A_TASK = (
+    "Pattern 'auto' is supported only for a task under `weft run`, `weft resume`, `weft explain` and `weft compare`. "
+    "Name a pattern. `weft compare` finds the fastest one, also for a script."
+)
 
 
 def is_built_in(cls: type) -> bool:
@@ -39,6 +45,8 @@ def class_of(name: str) -> type[Pattern]:
 
 
 def _built_in_class(name: str) -> type[Pattern]:
+    if name == AUTO:
+        raise Incompatible(AUTO_NEEDS_A_TASK)
     if name not in PATTERNS:
         raise UnknownName.of("pattern", name, PATTERNS)
     return PATTERNS[name]

@@ -20,6 +20,7 @@ MIN_OVERHEAD = 0.2  # an overhead below this fraction of the time is not reporte
 COMPUTE = 0.6  # compute counts as the bottleneck from this fraction of the time
 STRAGGLER_FACTOR = 1.2  # a worker is a straggler if it takes this multiple of the others' median time
 NO_DIAGNOSIS = "nothing to report"
+USE_AUTO = "--pattern auto finds the fastest layout that gives the same model."
 PER_MESSAGE_S = 200e-6  # fixed cost of a message: system calls, headers and Python overhead
 
 
@@ -38,6 +39,7 @@ class RunSetup:
     balance: str = "none"
     can_balance: bool = False  # both the pattern and the partition support balancing
     can_use_loaders: bool = False
+    can_use_auto: bool = False  # --pattern auto
     saving_s: float = 0.0  # time that worker 0 spent writing checkpoints while the others waited
     is_script: bool = False  # a script controls its own batch size and data loading
 
@@ -182,7 +184,8 @@ def _latency(profiles: Sequence[_StepProfile], setup: RunSetup, share: float) ->
     return Diagnosis(
         "latency",
         f"latency: message latency takes {share:.0%} of the time, {_ms(each)} per step over "
-        f"{setup.transport}. To exchange less often, use {setup.larger_batch}{_or(_fewer_exchanges(setup))}.",
+        f"{setup.transport}.{_auto(setup)} To exchange less often, use "
+        f"{setup.larger_batch}{_or(_fewer_exchanges(setup))}.",
     )
 
 
@@ -229,7 +232,7 @@ def _bandwidth(profiles: Sequence[_StepProfile], setup: RunSetup, share: float) 
     return Diagnosis(
         "bandwidth",
         f"bandwidth: sending {_megabytes(num_bytes / len(profiles))} per step takes {share:.0%} of the time, at "
-        f"{_megabytes(num_bytes / seconds)}/s over {setup.transport}. To send less per example, use "
+        f"{_megabytes(num_bytes / seconds)}/s over {setup.transport}.{_auto(setup)} To send less per example, use "
         f"{setup.larger_batch}{accumulate}{_or(_fewer_exchanges(setup))}.",
     )
 
@@ -281,6 +284,10 @@ def _balance_remedy(setup: RunSetup, slowest: int) -> str:
     if setup.balance == "auto":
         return f" --balance auto is already on, so worker {slowest} may be too slow to be useful."
     return " Use --balance auto to give it a smaller local batch." if setup.can_balance else ""
+
+
+def _auto(setup: RunSetup) -> str:
+    return f" {USE_AUTO}" if setup.can_use_auto else ""
 
 
 def _fewer_exchanges(setup: RunSetup) -> str:

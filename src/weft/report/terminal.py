@@ -35,6 +35,7 @@ from weft.events import (
 )
 from weft.plan import MemberPlan, Plan
 from weft.report.bottleneck import NO_DIAGNOSIS
+from weft.report.decision import decision_lines, describe_layout
 from weft.report.formatting import (
     count_members,
     describe_mean,
@@ -95,7 +96,8 @@ def render_plan(plan: Plan, brief: bool = False) -> RenderableType:
     head = [_title(plan), Text(f"{plan_size(plan)} · {plan.dtype} · {plan_examples(plan)}"), Text()]
     if plan.advice:
         head = [Text(plan.advice, style="yellow"), Text(), *head]
-    notes: Rows = [("note", note) for note in plan.notes]
+    notes: Rows = [("layout", line) for line in decision_lines(plan.decision)] if plan.decision else []
+    notes += [("note", note) for note in plan.notes]
     if brief:
         return Group(*head, LabeledRows([*_brief_facts(plan), *notes]))
     resources: Rows = [*_member_facts(plan), *_link_facts(plan), *_memory_facts(plan), *_step_facts(plan)]
@@ -354,7 +356,7 @@ class LiveView:
                 known = values.get("lost_steps", 0)  # a killed worker may not have reported its last steps
                 lost = f"; repeating at least {counted(known, 'step')}" if known else ""
                 return Text(f"restart {values['attempt']}, from step {values['from_step']}{lost}", "bold yellow")
-            case "replaying":
+            case "replaying" | "advice":
                 return Text(values["text"])
             case "recovered":
                 return Text(f"step {step}: recovered in {format_seconds(values['seconds'])}")
@@ -646,6 +648,8 @@ def _worker_rows(result: Mapping[str, Any], summary: Summary, plan: Plan, brief:
 def _finding_rows(result: Mapping[str, Any], brief: bool) -> Rows:
     """Return the summary rows for the run-time checks and the bottleneck."""
     rows: Rows = []
+    if isinstance(result.get("layout"), dict):
+        rows.append(("layout", describe_layout(result["layout"])))
     if isinstance(result.get("fitted"), dict):
         rows.append(("fitted", Text.assemble("next time, start with ", (format_arguments(result["fitted"]), "bold"))))
     if result.get("equivalence") and not brief:  # it was announced before the first step

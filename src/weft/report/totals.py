@@ -134,6 +134,11 @@ class RunTotals(RunState):
         return [self.spent[rank] for rank in sorted(self.spent)]
 
     @property
+    def step_s(self) -> float:
+        """The mean seconds of the steps after the first, without validations and saves, or 0 if there was none."""
+        return max((sum(each.seconds.values()) / each.steps for each in self.workers if each.steps), default=0.0)
+
+    @property
     def train_loss(self) -> float:
         recent = [loss for _, loss in self.losses][-TRAIN_LOSS_STEPS:]
         return sum(recent) / len(recent) if recent else math.nan

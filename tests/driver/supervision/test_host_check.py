@@ -57,7 +57,9 @@ def test_only_a_difference_that_repeats_rejects_the_run(first, second, is_reject
         start_check=start_check,
         kill_check=lambda node: node.check_events.append(Exited(-2, 1, 9)),
     )
-    prepared = Mock(facts=facts_with(1), config=Config(task=None, pattern="allreduce", deadline_s=0.001))
+    prepared = Mock(
+        early_facts=None, facts=facts_with(1), config=Config(task=None, pattern="allreduce", deadline_s=0.001)
+    )
     log = Mock()
     with pytest.raises(TaskError, match="Host b") if is_rejected else contextlib.nullcontext():
         host_check.HostCheck(session, prepared, log).check_all(Mock(count=0))
@@ -78,7 +80,7 @@ def test_an_early_check_is_repeated_unless_it_has_reproduced_the_preflight(chang
     reply(nodes[1], msgspec.structs.replace(facts_with(1), loss_rounding=0, **changes))
     session = Mock(hosts=[[0], [1]], node_of=nodes.__getitem__, is_task_checked=False, setup_s=0, poll=lambda _: [])
     session.start_check.side_effect = lambda node, job: reply(node, facts_with(1))
-    prepared = Mock(facts=facts_with(1), config=Config(task=None, pattern="allreduce"))
+    prepared = Mock(early_facts=None, facts=facts_with(1), config=Config(task=None, pattern="allreduce"))
     check = host_check.HostCheck(session, prepared, Mock())
     check.check_all(Mock(count=0))
     assert session.start_check.call_count == repeats

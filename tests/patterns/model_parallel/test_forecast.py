@@ -150,10 +150,10 @@ def test_the_plan_notes_tensor_parallelism_across_hosts(pattern: SplitPattern) -
     assert not any("spans hosts" in note for note in pattern.notes(inside, config))
 
 
-def test_no_prediction_without_a_measured_step_or_a_cost_model() -> None:
+def test_no_prediction_without_a_measured_step() -> None:
     facts = facts_of(step_s=0.0)
     assert Sharded().costs.step_time(facts, config_of(Sharded(), 2), ring, "shm") is None
-    assert AllReduce().costs.step_time(facts_of(), config_of(AllReduce(), 2), ring, "shm") is None
+    assert AllReduce().costs.step_time(facts, config_of(AllReduce(), 2), ring, "shm") is None
 
 
 # -- fewer workers

@@ -5,9 +5,8 @@ import json
 import pytest
 import torch
 from tests.support.between_hosts import as_between_hosts
-from tests.support.reference import Regression, distance, train_reference
-from tests.support.split import STEPS, train
-from torch import nn
+from tests.support.reference import distance, train_reference
+from tests.support.split import STACK_WIDTH, STEPS, Stack, Stacked, train
 
 import weft
 from weft.errors import MemberFailed
@@ -15,33 +14,6 @@ from weft.events import read_events
 from weft.testing import freeze, kill
 
 pytestmark = pytest.mark.multiprocess
-
-WIDTH = 96
-
-
-class Stack(nn.Module):
-    def __init__(self):
-        super().__init__()
-        self.first = nn.Linear(6, WIDTH)
-        self.blocks = nn.ModuleList(nn.Linear(WIDTH, WIDTH) for _ in range(5))
-        self.last = nn.Linear(WIDTH, 1)
-
-    def forward(self, x, order=range(5)):
-        x = self.first(x)
-        for k in order:
-            x = x + torch.tanh(self.blocks[k](x))
-        return self.last(x)
-
-
-class Stacked(Regression):
-    def model(self):
-        return Stack()
-
-    def blocks(self, model):
-        return list(model.blocks)
-
-    def optimizer(self, params):
-        return torch.optim.SGD(params, lr=1e-3, momentum=0.9, weight_decay=0.1)
 
 
 class Reordered(Stacked):
@@ -107,7 +79,7 @@ def test_blocks_are_prefetched_and_the_bytes_are_those_of_the_plan(tmp_path):
     (planned,) = [
         link for link in json.loads((tmp_path / "plan.json").read_text())["links"] if link["group"] == "blocks"
     ]
-    block_bytes = 5 * 8 * (WIDTH + 1) * WIDTH
+    block_bytes = 5 * 8 * (STACK_WIDTH + 1) * STACK_WIDTH
     assert planned["bytes_per_step"] == pytest.approx(3 * 2 / 3 * block_bytes, rel=0.05)
     ticks = [e.values for e in read_events(tmp_path / "events.jsonl") if e.kind == "ticks" and e.member == 0]
     assert (ticks[0]["first"], ticks[0]["last"]) == (1, 1)

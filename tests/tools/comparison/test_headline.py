@@ -37,7 +37,7 @@ def test_labels_are_short_and_distinct(expected):
 
 
 def test_every_pattern_has_a_name():
-    assert PATTERN_NAMES.keys() == PATTERNS.keys()
+    assert PATTERN_NAMES.keys() == {*PATTERNS, "auto"}
 
 
 @pytest.mark.parametrize(

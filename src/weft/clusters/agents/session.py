@@ -137,8 +137,8 @@ class AgentSession(Session):
             if decision == "fail":
                 raise DeadlineExceeded(
                     f"The run cannot start, because {missing} did not join within {startup.timeout_s:g} s, and "
-                    f"{self.capacity} of {startup.config.workers} workers are too few. Check that the hosts are up and "
-                    "have the same --key, or change --start-timeout or --min-workers."
+                    f"{self.capacity} of {startup.config.available_workers} workers are too few. Check that the hosts "
+                    "are up and have the same --key, or change --start-timeout or --min-workers."
                 )
             if decision == "start":
                 self.started_without = missing
@@ -242,16 +242,18 @@ class AgentSession(Session):
         launcher_hosts = {node.host for node in nodes if node.channel is None}
         return min((node for node in nodes if node.host not in launcher_hosts), key=lambda n: n.host == 0, default=None)
 
-    def place(self, workers: int, servers: int = 0, replicas: int = 1) -> tuple[list[str], list[str]]:
+    def place(
+        self, workers: int, servers: int = 0, replicas: int = 1, one_host: bool = False
+    ) -> tuple[list[str], list[str]]:
         if workers > self.capacity:
             raise MemberFailed(f"The hosts have room for {self.capacity} of {workers} workers, because {self.change}.")
         self.change = ""
         nodes = [node for node in self.nodes if node.state == "ready"]
 
         # Place the workers, and give each a GPU.
-        self._placement = [
-            nodes[agent] for agent in placement.place_workers([node.capacity for node in nodes], workers)
-        ]
+        first = next(node.host for node in nodes if node.capacity)
+        slots = [0 if one_host and node.host != first else node.capacity for node in nodes]
+        self._placement = [nodes[agent] for agent in placement.place_workers(slots, workers)]
         by_host = itertools.groupby(range(workers), key=lambda member: self._placement[member].host)
         self.hosts = tuple(tuple(members) for _, members in by_host)
         free = {node: self._gpus_of(node) for node in nodes}

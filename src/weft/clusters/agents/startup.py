@@ -38,7 +38,7 @@ class Startup:
             self._most = present
             self._arrived_at = time.monotonic()
         if not expects_late_hosts(self.config):  # if most hosts are missing, the key or the network is probably wrong
-            needed = max(needed, self.config.workers // 2 + 1)
+            needed = max(needed, self.config.available_workers // 2 + 1)
         if self.left_s <= 0:
             return "start" if present >= needed else "fail"
         is_quiet = time.monotonic() - self._arrived_at >= self.config.deadline_s

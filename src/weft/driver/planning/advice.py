@@ -24,9 +24,9 @@ def advise(pattern: Pattern, facts: Facts, config: Config, transport: str, steps
 
     ``step`` is the plan's prediction of the step time, if it shows one.
     """
-    if config.workers == 1 or needs_its_workers(pattern, config):
+    if config.workers == 1 or config.auto or needs_its_workers(pattern, config):
         return ""
-    if step is not None:
+    if step is not None and pattern.capabilities.splits_model:
         step_s = step.tried_s or step.whole_s
         others = step.alternatives
     elif facts.step_cost is not None:

@@ -69,7 +69,11 @@ class MeasureResults:
 def pairs_of(world: int, transport: str) -> list[tuple[int, int]]:
     if world <= 3 or (world <= ALL_PAIRS and transport not in SAME_MEMORY):
         return list(itertools.combinations(range(world), 2))
-    return sorted([(k, k + 1) for k in range(world - 1)] + [(0, world - 1)])
+    return sorted(ring_of(world))
+
+
+def ring_of(world: int) -> list[tuple[int, int]]:
+    return [(0, world - 1), *itertools.pairwise(range(world))]
 
 
 def keys_of(links: Sequence[LinkSpec]) -> set[tuple[object, ...]]:
@@ -131,6 +135,7 @@ class Resolved:
     new_measurements: dict[str, Any] | None = None
     is_new: bool = False  # the pipeline schedule was chosen now rather than restored
     tried_s: float = 0.0  # step time measured in a trial, or 0 if there was none
+    speeds: MeasureResults | None = None  # if the links were measured now
 
 
 def resolve(
@@ -173,14 +178,14 @@ def resolve(
         return _apply_measured(config, facts, link, benchmark.skip())
 
     # Measure, and record everything for a later resume.
-    measured, codec_timings = benchmark.run(session, observer, early)
+    measured, results = benchmark.run(session, observer, early)
     how = ""
     if config.measured:
         how = f"measured again for {link.world} workers over {link.transport}"
     resolved = _apply_measured(config, facts, link, measured, how)
     new_measurements = msgspec.to_builtins(resolved.config.measured)
-    new_measurements["ways"] = msgspec.to_builtins(codec_timings)
-    return dataclasses.replace(resolved, new_measurements=new_measurements)
+    new_measurements["ways"] = msgspec.to_builtins(results.ways)
+    return dataclasses.replace(resolved, new_measurements=new_measurements, speeds=results)
 
 
 @dataclass(frozen=True)
@@ -212,6 +217,7 @@ class Benchmark:
             return False
         return (
             self.is_codec_auto
+            or self.config.auto is not None
             or self.pattern.resolver.needs_speed
             or (len(self.link.hosts) > 1 and self.config.collective == AUTO)  # to choose the all-reduce algorithm
             or (self.pattern.capabilities.splits_model and self.facts.between_hosts)  # to predict the step time
@@ -242,15 +248,18 @@ class Benchmark:
         pair_transport = background_transport(link.transport, self.config.link)
         pairs = set(self.leader_pairs)
         if link.world > 2 or pair_transport != link.transport:
-            pairs.update(representative_pairs(self.neighbours, session.hosts).values())
+            neighbours = self.neighbours
+            if self.config.auto and self.facts.between_hosts:  # for the other layouts too
+                neighbours = {**neighbours, "ring": ring_of(link.world)}
+            pairs.update(representative_pairs(neighbours, session.hosts).values())
         if self.pattern.resolver.needs_speed and link.transport == "gloo":  # the background link has less latency
             link = dataclasses.replace(link, transport=pair_transport)
         return self._request(candidates, sorted(pairs)), links_to_time(link, sorted(pairs), pair_transport)
 
     def run(
         self, session: Session, observer: Observer, early: MeasureResults | None
-    ) -> tuple[Measurements, list[ExchangeOption]]:
-        """Measure in temporary workers. Return the link speeds with the chosen codec, and the codecs' timings."""
+    ) -> tuple[Measurements, MeasureResults]:
+        """Measure in temporary workers. Return the link speeds with the chosen codec, and all results."""
         link = self.link
         candidates, exclusions = candidates_of(self.pattern, self.facts) if self.is_codec_auto else ([], [])
         request, links = self.plan(session, candidates)
@@ -272,7 +281,7 @@ class Benchmark:
                 name: neighbour_speed(pairs, proxies, results, session.hosts) for name, pairs in self.neighbours.items()
             },
         )
-        return measured, results.ways
+        return measured, results
 
     def _request(self, candidates: Sequence[str], pairs: list[tuple[int, int]]) -> MeasureRequest:
         return MeasureRequest(

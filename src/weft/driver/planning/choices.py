@@ -21,6 +21,7 @@ from weft.errors import ConfigError
 from weft.job import validation
 from weft.job.equivalence_plan import describe_check
 from weft.patterns import registry
+from weft.plan import Decision
 from weft.report.exporters import Observer
 from weft.utils.start_timeline import mark_start
 
@@ -37,6 +38,8 @@ class Choices:
     descriptions: dict[str, str]
     notes: list[str]
     warnings: Sequence[str] = ()
+    decision: Decision | None = None  # if --pattern auto has chosen the layout now
+    early_facts: Facts | None = None  # those of the preflight that the other hosts have repeated, if it was another one
 
 
 def choose(
@@ -47,6 +50,7 @@ def choose(
     checkpoint: NewestCheckpoint | None,
     only_plan: bool,
     early: MeasureResults | None = None,
+    times_schedules: bool = True,
 ) -> Choices:
     """Resolve all "auto" settings, benchmarking links and pipeline schedules where needed.
 
@@ -56,6 +60,7 @@ def choose(
         checkpoint: The checkpoint to resume from, if any.
         only_plan: Whether no training follows. Schedules are then timed only with ``trial=always``.
         early: The link speeds that were measured during the preflight, if any.
+        times_schedules: False if the caller may call ``with_timed_schedules`` later.
     """
     validation.check(config)
     pattern = registry.build(config.pattern, config.pattern_options)
@@ -71,27 +76,36 @@ def choose(
     resolved = dataclasses.replace(resolved, config=config)
     descriptions = describe_check(config, resolved.facts, resolved.pattern, total)
 
-    shortage = shortage_of(resolved.pattern, resolved.facts, resolved.config, transport.name, session)
-
-    # Time the best pipeline schedules, if the run is long enough to benefit.
-    if resolved.is_new and not shortage and pays(resolved, transport.links, total - done):
-        if only_plan and resolved.pattern.placement.trial_mode != "always":
-            notes.append(
-                "The run will time the most promising schedules before training. To time them now, add -o trial=always."
-            )
-        else:
-            mark_start("timing the schedules")
-            resolved = decide(resolved, transport.links, total, total - done, session, observer)
-            shortage = shortage_of(resolved.pattern, resolved.facts, resolved.config, transport.name, session)
-    descriptions = resolved.choices | descriptions
-    return Choices(
+    choices = Choices(
         resolved=resolved,
         transport=transport,
         total_steps=total,
         host_memory=host_memory_of(resolved.pattern, resolved.facts, resolved.config, transport.name, session),
-        shortage=shortage,
-        descriptions=descriptions,
+        shortage=shortage_of(resolved.pattern, resolved.facts, resolved.config, transport.name, session),
+        descriptions=resolved.choices | descriptions,
         notes=notes,
+    )
+    return with_timed_schedules(choices, done, only_plan, session, observer) if times_schedules else choices
+
+
+def with_timed_schedules(choices: Choices, done: int, only_plan: bool, session: Session, observer: Observer) -> Choices:
+    """Time the best pipeline schedules, if the run is long enough to benefit after ``done`` steps."""
+    resolved = choices.resolved
+    transport = choices.transport
+    total = choices.total_steps
+    if not resolved.is_new or choices.shortage or not pays(resolved, transport.links, total - done):
+        return choices
+    if only_plan and resolved.pattern.placement.trial_mode != "always":
+        note = "The run will time the most promising schedules before training. To time them now, add -o trial=always."
+        return dataclasses.replace(choices, notes=[*choices.notes, note])
+
+    mark_start("timing the schedules")
+    resolved = decide(resolved, transport.links, total, total - done, session, observer)
+    return dataclasses.replace(
+        choices,
+        resolved=resolved,
+        host_memory=host_memory_of(resolved.pattern, resolved.facts, resolved.config, transport.name, session),
+        shortage=shortage_of(resolved.pattern, resolved.facts, resolved.config, transport.name, session),
     )
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 from contextlib import suppress
 
 import msgspec
@@ -11,7 +10,7 @@ from weft.clusters.agents.session import AgentSession
 from weft.clusters.base import Exited, LinkSpec, MemberSpec, Message, SessionEvent, hosts_of
 from weft.config import Config, Measurements
 from weft.cost import HIERARCHICAL
-from weft.driver.planning.auto_choices import MEASURE, Benchmark, MeasureResults, keys_of
+from weft.driver.planning.auto_choices import MEASURE, Benchmark, MeasureResults, keys_of, ring_of
 from weft.driver.planning.transport import pick_transport
 from weft.engine.facts import Facts
 from weft.errors import Incompatible
@@ -90,6 +89,5 @@ def expected_benchmark(config: Config, session: AgentSession) -> Benchmark:
         device="cpu",
         between_hosts=True,
     )
-    ring = [(0, workers - 1), *itertools.pairwise(range(workers))]
-    neighbours = {"ring": ring} if pattern.workload.num_stages(workers) > 1 else {}
+    neighbours = {"ring": ring_of(workers)} if pattern.workload.num_stages(workers) > 1 else {}
     return Benchmark(config, facts, pattern, link, Measurements(world=workers, transport=transport), neighbours)

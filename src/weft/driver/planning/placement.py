@@ -21,8 +21,9 @@ def without_late_hosts(config: Config, session: Session) -> tuple[Config, list[s
         smaller = largest_config(config, session.capacity)
         if smaller is not None:
             text = (
-                f"Starting with {smaller.workers} of {config.workers} workers, because {session.started_without} did "
-                "not join. The run grows when more hosts arrive. If they are up, check their --key and the network."
+                f"Starting with {smaller.workers} of {config.available_workers} workers, because "
+                f"{session.started_without} did not join. The run grows when more hosts arrive. If they are up, check "
+                "their --key and the network."
             )
             return smaller, [with_page(text, "cluster")]
         session.wait_for_hosts(needed=session.capacity + 1)
@@ -33,7 +34,8 @@ def place_processes(config: Config, session: Session) -> tuple[list[str], list[s
     """Tell ``session`` which processes the run has. Return notes and warnings for the plan."""
     pattern = registry.build(config.pattern, config.pattern_options)
     workers, *others = roles = pattern.roles(config.workers)
-    names, warnings = session.place(workers.count, sum(role.count for role in others), max(r.replicas for r in roles))
+    servers = sum(role.count for role in others)
+    names, warnings = session.place(workers.count, servers, max(r.replicas for r in roles), config.is_on_one_host)
     session.host_names = names
     needs_folder = "--check-equivalence" if config.check_equivalence else "Differential privacy"
     if (config.check_equivalence or pattern.common_options.privacy) and not session.is_first_worker_here:

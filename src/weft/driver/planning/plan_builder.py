@@ -44,9 +44,13 @@ def make_plan(
     transport = specs[0].transport
     bytes_for = all_reduce_bytes_fn(specs)
     step = None
-    if pattern.capabilities.splits_model:  # other predictions are too optimistic to show, except as advice
+    knows_link = facts.speed is not None or not facts.between_hosts
+    # Other predictions are too optimistic to show, except as advice.
+    if pattern.capabilities.splits_model or (pattern.name == "allreduce" and knows_link):
         step = pattern.costs.step_time(facts, config, bytes_for, transport, tried_s)
     choices = {"link": f"{transport} ({why})", "device": f"{facts.device} ({facts.why_device})"}
+    if config.auto:
+        choices["pattern"] = f"{config.auto.name} (auto, chosen for these machines)"
     choices |= describe_collectives(specs)
     if config.balance == "auto":
         choices["balance"] = BALANCE_AUTO

@@ -14,7 +14,8 @@ from weft.clusters.base import LinkSpec, Session
 from weft.config import Config
 from weft.driver.newest_checkpoint import NewestCheckpoint, changed_data_warning, resume_notes
 from weft.driver.parent_run import ParentCheckpoint
-from weft.driver.planning.auto_choices import Resolved
+from weft.driver.planning.auto.search import choose_layout, needs_layout
+from weft.driver.planning.auto_choices import MeasureResults, Resolved
 from weft.driver.planning.choices import Choices, choose
 from weft.driver.planning.codec_warnings import codec_warnings
 from weft.driver.planning.early_checks import EarlyChecks
@@ -58,6 +59,7 @@ class Prepared:
     equal: Equivalence | None = None  # the result of the equivalence check, if requested
     changes: Changes | None = None  # the result of ``review``
     fit: Fit | None = None  # set if other settings have run out of memory
+    early_facts: Facts | None = None  # see ``Choices``
 
 
 def prepare(
@@ -98,8 +100,12 @@ def prepare(
         resume_step=checkpoint.step if checkpoint and review else 0,
         probes=msgspec.to_builtins(probes),
     )
-    fitter = Fitter(session)
-    choices = fitter.plan(config, choose_for, checkpoint, only_plan=folder is None)
+    if needs_layout(config, session):
+        choices, fit = choose_layout(config, choose_for, session, observer, checkpoint, only_plan=folder is None)
+    else:
+        fitter = Fitter(session)
+        choices = fitter.plan(config, choose_for, checkpoint, only_plan=folder is None)
+        fit = fitter.latest
 
     # Build the plan and report it.
     warnings: list[str] = []
@@ -119,7 +125,7 @@ def prepare(
     if folder is not None:
         prepared = dataclasses.replace(prepared, warnings=[*prepared.warnings, *_disk_warnings(prepared, folder)])
     _report_plan(prepared, observer, only_plan=folder is None)
-    return dataclasses.replace(prepared, changes=changes, fit=fitter.latest)
+    return dataclasses.replace(prepared, changes=changes, fit=fit)
 
 
 def inspect_and_choose(
@@ -130,11 +136,13 @@ def inspect_and_choose(
     checkpoint: NewestCheckpoint | None,
     parent: ParentCheckpoint | None = None,
     checks_hosts: bool = False,
+    speeds: MeasureResults | None = None,
+    times_schedules: bool = True,
     **job: Any,
 ) -> Choices:
     """Run one step of the task in a temporary worker, and resolve the settings. That worker also receives ``job``.
 
-    With ``checks_hosts``, the other hosts run their checks in the meantime.
+    With ``checks_hosts``, the other hosts run their checks in the meantime. ``speeds`` are earlier measurements.
     """
     limit = RestartLimit(config)
     weights = checkpoint or parent
@@ -162,7 +170,8 @@ def inspect_and_choose(
     if folder is not None:
         check_writable(folder.checkpoints, _checkpoint_bytes(facts))
 
-    choices = choose(config, facts, session, observer, checkpoint, only_plan=folder is None, early=early.speeds)
+    only_plan = folder is None
+    choices = choose(config, facts, session, observer, checkpoint, only_plan, early.speeds or speeds, times_schedules)
     return dataclasses.replace(choices, notes=[*choices.notes, *notes], warnings=warnings)
 
 
@@ -258,6 +267,7 @@ def plan(choices: Choices, shown: Mapping[str, str], notes: Sequence[str], warni
     if choices.shortage:
         plan.notes.insert(0, choices.shortage.text)
     plan.choices.update(choices.descriptions, **shown)
+    plan = msgspec.structs.replace(plan, decision=choices.decision)
 
     # Collect the warnings.
     warnings = [*warnings, *choices.warnings]
@@ -282,4 +292,5 @@ def plan(choices: Choices, shown: Mapping[str, str], notes: Sequence[str], warni
         saving=saving,
         new_measurements=resolved.new_measurements,
         warnings=warnings,
+        early_facts=choices.early_facts,
     )

@@ -47,7 +47,8 @@ def alternative(pattern: Pattern, facts: Facts, config: Config, workers: int, tr
     activation_bytes = facts.activation_bytes * config.workers // workers
     if len(facts.hosts) > 1:
         facts = replace(facts, between_hosts=False, speed=None)
-    facts = replace(facts, activation_bytes=activation_bytes, hosts=[list(range(workers))])
+    loading_s = facts.loading_s * config.workers / workers
+    facts = replace(facts, activation_bytes=activation_bytes, loading_s=loading_s, hosts=[list(range(workers))])
     config = replace(config, workers=workers)
     return Alternative(
         pattern=pattern.name,

@@ -35,7 +35,7 @@ from weft.job.measurements import (
     trial_group_name,
     with_settled,
 )
-from weft.report.exporters import Observer
+from weft.report.exporters import Observer, SilentObserver
 from weft.utils.manual_pages import with_page
 
 MAX_TURNS = 16  # the maximum number of turns
@@ -71,10 +71,28 @@ def pays(resolved: Resolved, links_of: LinksOf, steps: int) -> bool:
     if pattern.placement.trial_mode == "always":
         return bool(contenders)
     step_s = predicted_s(resolved, links_of)
-    trial_s = START_S + len(contenders) * (
-        2 * step_s + MIN_TURNS * max(step_s, TURN_S)
-    )  # the first step takes twice as long
-    return len(contenders) > 1 and trial_s <= TRIAL_FRACTION * steps * step_s
+    return len(contenders) > 1 and trial_seconds([step_s] * len(contenders)) <= TRIAL_FRACTION * steps * step_s
+
+
+def trial_seconds(step_times: Sequence[float]) -> float:
+    """Return the shortest duration of a trial of candidates with these step times. A first step takes twice as long."""
+    return START_S + sum(2 * step_s + MIN_TURNS * max(step_s, TURN_S) for step_s in step_times)
+
+
+def time_alone(resolved: Resolved, links_of: LinksOf, total_steps: int, step_s: float, session: Session) -> list[float]:
+    """Time the steps of a run as it is planned, and return the step time of each turn."""
+    each = math.ceil(TURN_S / step_s)
+    request = ScheduleRequest(
+        config=resolved.config,
+        facts=resolved.facts,
+        contenders=[None],
+        total_steps=max(total_steps, 2 + each * MIN_TURNS),
+        steps=each,
+        turns=MIN_TURNS,
+        seconds=NO_END_S,
+    )
+    (turns,) = try_out(resolved, request, links_of, session, SilentObserver())
+    return turns
 
 
 def decide(
@@ -143,10 +161,10 @@ def try_out(
     timings: list[list[float]] = []
     last_shown: tuple[list[int], float] = [], 0.0  # the candidates in the last progress message, and its time
 
+    names = [resolved.pattern.placement.describe(one) if one else "the layout" for one in request.contenders]
+
     def say(remaining: Sequence[int], what: str) -> None:
-        text = (
-            f"trying {', '.join(resolved.pattern.placement.describe(request.contenders[k]) for k in remaining)}: {what}"
-        )
+        text = f"trying {', '.join(names[k] for k in remaining)}: {what}"
         observer.on_event(Event(kind="trying", role="driver", values={"text": text}))
 
     def on_message(message: dict[str, Any]) -> None:
@@ -167,10 +185,7 @@ def try_out(
         msgspec.to_builtins(request),
         trial_links(resolved, request, links_of),
         on_message,
-        doing=(
-            f"in a trial of {', '.join(map(resolved.pattern.placement.describe, request.contenders))} (-o trial=never "
-            "disables trials)"
-        ),
+        doing=f"in a trial of {', '.join(names)}" + " (-o trial=never disables trials)" * any(request.contenders),
         silence_s=math.inf,  # no timeout: the model may be slow, and the user can interrupt
     )
     return timings

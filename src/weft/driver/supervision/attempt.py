@@ -34,6 +34,7 @@ from weft.driver.supervision.distinct_batches import DistinctBatches
 from weft.driver.supervision.failures import FailedAttempt, failed_attempt, report_hang
 from weft.driver.supervision.join_listener import JoinRequest
 from weft.driver.supervision.join_server import JoinedWorker, JoinServer, Swarm, offer_of
+from weft.driver.supervision.network_advice import NetworkAdvice
 from weft.driver.supervision.process_restarts import ProcessRestarts
 from weft.driver.supervision.refitting import Refitter, step_on_trial
 from weft.driver.supervision.replays import Replays
@@ -71,6 +72,7 @@ class SupervisedRun:
     limit: RestartLimit
     replays: Replays
     refitter: Refitter
+    advice: NetworkAdvice
     join_server: JoinServer | None  # None unless workers may join
     saver: BackgroundSaver
     resizer: Resizer | None  # None if the pattern or the cluster cannot change size this way
@@ -255,6 +257,8 @@ class Attempt:
         if event.kind == "stopped" and self.is_restarting and not self.run.interrupts.count:
             return  # the run itself does not stop
         self.log.on_event(event)
+        if event.kind == "ticks":
+            self.run.advice.on_steps(self.run.prepared)
         if event.kind == "ticks" and self.failed_s is not None:
             self.log.emit("recovered", seconds=time.monotonic() - self.failed_s)
             self.failed_s = None
@@ -347,7 +351,7 @@ class Attempt:
                 monitor.add(respawned.member, respawned.role)
             elif not self.restarts.is_pending and monitor.alive.keys().isdisjoint(monitor.roles):
                 self.fail_alone()
-        if run.resizer is not None and run.resizer.is_due(self.job.config.workers):
+        if run.resizer is not None and run.resizer.is_due(self.job.config.available_workers):
             self.stop_to_restart("the available workers have changed")
 
         # After training, wait only briefly for processes that the result does not depend on.

@@ -41,6 +41,7 @@ class HostCheck:
     def expect(self, prepared: Prepared) -> None:
         """Check hosts with the settings of ``prepared``, against the findings of its preflight."""
         self.expected = prepared.facts
+        self.expected_early = prepared.early_facts or prepared.facts
         config = msgspec.structs.replace(prepared.config, device=prepared.facts.device)  # "auto" may hide a lost GPU
         self.job = Job(
             config=config, run_dir=str(self.log.folder.path), is_checked=True, is_timed=False, measures_rounding=True
@@ -61,7 +62,7 @@ class HostCheck:
 
     def _admit_early(self, nodes: list[Node]) -> bool:
         """Admit the hosts if all have reproduced the preflight while it ran, which also shows that it is not random."""
-        expected = self.expected
+        expected = self.expected_early
         noise = Noise(rounding=expected.loss_rounding)
         verdicts = []
         for node in nodes:

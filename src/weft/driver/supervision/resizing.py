@@ -23,6 +23,7 @@ from weft.driver.supervision.join_server import EndNotice, Reservation, send_not
 from weft.errors import ConfigError, DataError, Interrupted, MemberFailed, TaskError
 from weft.job.fitted_settings import fitted_values, without_fitted
 from weft.job.validation import MAX_PROCESSES, join_address
+from weft.report.decision import decision_lines
 from weft.report.exporters import SilentObserver
 from weft.report.run_log import RunLog
 from weft.storage.run_folder import PLAN, RunFolder
@@ -51,11 +52,11 @@ class Resizer:
         self.session = session
         self.log = log
         self.listener = listener
-        self.own = config.workers  # the workers that the run has without any that joined
+        self.own = config.available_workers  # the workers that the run has without any that joined
         if session.startup is not None and session.started_without:
             requested = session.startup.config
-            self.own = requested.workers
-            if config.workers == 1:  # for which these settings were reset
+            self.own = requested.available_workers
+            if config.available_workers == 1:  # for which these settings were reset
                 settings = {name: getattr(requested, name) for name in ("link", "port", "collective", "balance")}
                 self.config = msgspec.structs.replace(config, **settings)
         self.reservations: list[Pipe] = []
@@ -86,7 +87,10 @@ class Resizer:
 
     def adopt(self, prepared: Prepared) -> None:
         """Keep the settings with which the run has fitted itself in memory, for any later size and host."""
-        self.config = with_values(without_fitted(self.config), fitted_values(prepared.config))
+        if self.config.auto is None:
+            self.config = with_values(without_fitted(self.config), fitted_values(prepared.config))
+        elif prepared.config.available_workers == self.config.available_workers:  # other sizes choose again
+            self.config = prepared.config
         self._configs.clear()
         self.hosts.expect(prepared)
 
@@ -117,7 +121,8 @@ class Resizer:
 
     def resized(self, prepared: Prepared, checkpoint: NewestCheckpoint | None, interrupts: Interrupts) -> Prepared:
         """Return the run, planned for the current size. If there are too few workers, wait for others to join."""
-        before = prepared.config.workers
+        before = prepared.config.available_workers
+        workers = prepared.config.workers
         warned = prepared.warnings
         while (size := self._wait_for_workers(before, interrupts)) and self.is_due(before):
             config = self._config_for(size)
@@ -134,16 +139,19 @@ class Resizer:
                 if not self.session.change:
                     raise
                 continue  # another host was lost in the meantime
-            size = prepared.config.workers  # the preflight may have set a GPU or a host aside
+            size = prepared.config.available_workers  # the preflight may have set a GPU or a host aside
             if fitted_values(prepared.config) != fitted_values(config):
                 self.adopt(prepared)
             self.folder.write_config(prepared.config)
             self.folder.write(PLAN, prepared.plan)
-            notes = resume_notes(checkpoint, config) if checkpoint else []
-            self.log.emit("resized", workers=size, before=before, reason=self._why, notes=notes)
+            notes = resume_notes(checkpoint, prepared.config) if checkpoint else []
+            if prepared.plan.decision:
+                notes.append(decision_lines(prepared.plan.decision)[0])
+            self.log.emit("resized", workers=prepared.config.workers, before=workers, reason=self._why, notes=notes)
             for text in [text for text in prepared.warnings if text not in warned]:
                 self.log.emit("warning", text=text)
             before = size
+            workers = prepared.config.workers
             warned = prepared.warnings
         return prepared
 

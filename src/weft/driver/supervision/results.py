@@ -3,15 +3,21 @@
 from __future__ import annotations
 
 import math
+from typing import Any
 
+from msgspec.structs import replace
+
+from weft.config import Config
 from weft.data.partition import parse as parse_partitioner
+from weft.driver.planning.advice import needs_its_workers
 from weft.driver.planning.prepare import Prepared
 from weft.engine.pattern import why_no_loaders
 from weft.job.fitted_settings import as_arguments, fitted_values
+from weft.job.layouts import layout_flags
 from weft.job.result import RunResult
 from weft.machine.resource_limits import usable_cores
 from weft.patterns import registry
-from weft.report.bottleneck import RunSetup, diagnose
+from weft.report.bottleneck import Diagnosis, RunSetup, diagnose
 from weft.report.totals import RunTotals
 from weft.resilience.scoreboard import none_to_nan
 from weft.storage.run_folder import RunFolder
@@ -31,7 +37,7 @@ def result_of(prepared: Prepared, totals: RunTotals, folder: RunFolder, seconds:
         bytes_sent=int(totals.total.bytes_sent),
         world=prepared.config.workers,
         run_dir=str(folder.location),
-        bottleneck=bottleneck_of(prepared, totals),
+        bottleneck=bottleneck_of(prepared, totals).text,
         notes=prepared.facts.notes,
         equivalence=totals.latest_values.get("equivalence", {}).get("text", ""),
         resumed_at=resumed_at,
@@ -45,13 +51,25 @@ def result_of(prepared: Prepared, totals: RunTotals, folder: RunFolder, seconds:
         verified=totals.findings.as_json(),
         fitted=as_arguments(prepared.config.pattern, fitted_values(prepared.config)),
         start_timeline=finish_timeline(),
+        layout=layout_of(prepared.config, totals),
     )
 
 
-def bottleneck_of(prepared: Prepared, totals: RunTotals) -> str:
+def layout_of(config: Config, totals: RunTotals) -> dict[str, Any]:
+    if config.auto is None:
+        return {}
+    return {
+        "name": config.auto.name,
+        "flags": layout_flags(config),
+        "predicted_step_s": config.auto.step_s,
+        "step_s": totals.step_s,
+    }
+
+
+def bottleneck_of(prepared: Prepared, totals: RunTotals) -> Diagnosis:
     config = prepared.config
     if prepared.pattern.workload.has_remote_data:  # the server does not see how the sites spend their time
-        return ""
+        return Diagnosis("nothing", "")
     setting = RunSetup(
         transport=prepared.links[0].transport,
         cores=max(1, int(usable_cores())),
@@ -65,5 +83,13 @@ def bottleneck_of(prepared: Prepared, totals: RunTotals) -> str:
         can_balance=prepared.pattern.capabilities.supports_balancing and not parse_partitioner(config.partition).fixed,
         can_use_loaders=not (prepared.facts.loading.why_in_worker or why_no_loaders(config, prepared.pattern)),
         saving_s=totals.saving_s,
+        can_use_auto=can_use_auto(prepared),
     )
-    return diagnose(totals.workers, setting).text
+    return diagnose(totals.workers, setting)
+
+
+def can_use_auto(prepared: Prepared) -> bool:
+    """Return True if ``--pattern auto`` could replace the pattern of a run between hosts."""
+    config, facts = prepared.config, prepared.facts
+    is_bound = needs_its_workers(prepared.pattern, replace(config, faults=[])) or facts.sliced_bytes
+    return facts.between_hosts and not (config.auto or is_bound or prepared.pattern.common_options.protection)

@@ -20,6 +20,8 @@ from weft.driver.supervision.attempt import Attempt, SupervisedRun
 from weft.driver.supervision.background_saver import BackgroundSaver
 from weft.driver.supervision.failures import FailedAttempt, error_of, log_failure
 from weft.driver.supervision.join_server import EndNotice, open_join_server
+from weft.driver.supervision.network_advice import NetworkAdvice
+from weft.driver.supervision.next_layout import blame_layout, in_next_layout, may_be_layouts_fault
 from weft.driver.supervision.refitting import Refitter, is_caused_by_fit
 from weft.driver.supervision.replays import Replays
 from weft.driver.supervision.resizing import open_resizer
@@ -87,6 +89,7 @@ def supervise(
                 limit=limit,
                 replays=Replays(log, session, previous),
                 refitter=Refitter(prepared, session, log, limit),
+                advice=NetworkAdvice(log),
                 join_server=join_server,
                 saver=saver,
                 resizer=resizer,
@@ -203,14 +206,49 @@ def run_attempts(run: SupervisedRun, checkpoint: NewestCheckpoint | None) -> Sup
             if checkpoint is not None:
                 adopt_older_checkpoint(run, checkpoint)
         elif failed is not None:
-            log_failure(failed, run.log)
-            run, checkpoint = restart_fitted(run, failed) or (run, prepare_restart(run, failed))
+            run, checkpoint = restart_after(run, failed, checkpoint)
         elif attempt.is_restarting and not run.is_over:
             run.saver.begin_restart()
             checkpoint = run.saver.newest()
         else:
             break
     return run
+
+
+def restart_after(
+    run: SupervisedRun, failed: FailedAttempt, checkpoint: NewestCheckpoint | None
+) -> tuple[SupervisedRun, NewestCheckpoint | None]:
+    """Return the run and the checkpoint for another attempt, after one that began at ``checkpoint`` has failed."""
+    failure = failed.culprit
+    may_give_way = is_new_layout(run, checkpoint)
+    if may_give_way and may_be_layouts_fault(run.prepared.config, failure):
+        return restart_in_next_layout(run, failure)
+    log_failure(failed, run.log)
+    if fitted := restart_fitted(run, failed):
+        return fitted
+    if may_give_way and failure.is_out_of_memory:
+        return restart_in_next_layout(run, failure)
+    return run, prepare_restart(run, failed)
+
+
+def is_new_layout(run: SupervisedRun, checkpoint: NewestCheckpoint | None) -> bool:
+    """Return True if the run has chosen its layout in this launch, and has not completed a step in it."""
+    has_trained = run.log.totals.step > (checkpoint.step if checkpoint else 0)
+    is_saved = checkpoint is not None and checkpoint.pattern == run.prepared.config.pattern
+    may_restart = not (run.interrupts.count or run.session.change)
+    return run.prepared.plan.decision is not None and may_restart and not (has_trained or is_saved)
+
+
+def restart_in_next_layout(run: SupervisedRun, failure: Failure) -> tuple[SupervisedRun, NewestCheckpoint | None]:
+    run.saver.begin_restart()
+    run = dataclasses.replace(run, prepared=in_next_layout(run, failure, run.saver.newest()))
+    run.broken_checks.clear()
+    if run.resizer is not None:
+        run.resizer.adopt(run.prepared)
+    run.saver.begin_restart()  # again, because planning can take long
+    checkpoint = roll_back(run, "the chosen layout failed before its first step")
+    log_preflight_checks(run.prepared, run.log)
+    return run, checkpoint
 
 
 def abandon_check(run: SupervisedRun, failure: Failure, first_step: int) -> bool:
@@ -278,7 +316,7 @@ def prepare_restart(run: SupervisedRun, failed: FailedAttempt) -> NewestCheckpoi
     """
     totals = run.log.totals
     resizer = run.resizer
-    workers = run.prepared.config.workers
+    workers = run.prepared.config.available_workers
     run.saver.begin_restart()
 
     # Replay or skip a non-finite step.
@@ -309,6 +347,7 @@ def prepare_restart(run: SupervisedRun, failed: FailedAttempt) -> NewestCheckpoi
         with contextlib.suppress(CheckpointError):
             run.saver.flush()  # before the error, which names the latest checkpoint
         diagnosis = "" if run.replays.bad_step else run.refitter.give_up(run.prepared, first)
+        diagnosis = "\n".join(filter(None, [diagnosis, blame_layout(run.prepared.config, first)]))
         raise error_of(failed, decision.reason, run.folder, totals.step, diagnosis)
     if resizer is not None and decision.action == "shrink" and decision.unit == "worker":
         resizer.lose_worker(workers, decision.reason)

@@ -48,10 +48,10 @@ from weft.engine.side_effects import own_generators, undoing_side_effects, writa
 from weft.engine.step.forward_backward import ForwardBackward, Precision
 from weft.engine.step.training_data import MIN_BATCH_WITH_STATISTICS
 from weft.engine.tolerances import NOISE_MARGIN, NOISE_TRIALS, TOLERANCES, base_tolerance
-from weft.errors import CommError
+from weft.errors import CommError, Incompatible
 from weft.utils.start_timeline import mark_start
 from weft.utils.tracebacks import one_line
-from weft.verification import Check
+from weft.verification import Check, short_reason
 
 DTYPES = list(TOLERANCES["split"])  # from the most to the least precise
 PERTURBATION_EPS = 2
@@ -84,6 +84,7 @@ class SplitCheck:
 
     Attributes:
         is_due: Whether ``verify`` will compare the losses.
+        must_pass: Whether Weft has chosen to split the model, and takes another layout unless the check passes.
         keeps_kernels: Whether the workers run the reference's operations, with the same rounding and random numbers.
     """
 
@@ -95,6 +96,7 @@ class SplitCheck:
         self.options = ctx.pattern.step_options.block_options
         self.is_split = ctx.world > 1 and ctx.pattern.capabilities.splits_model
         self.is_due = bool(self.is_split or self.options) and is_new_layout(ctx)
+        self.must_pass = self.is_split and ctx.config.auto is not None
         self.link: Link = ctx.link if self.is_split else SoloLink()
         self.seed = key_int(ctx.config.seed, "split") >> 1
         has_gpu_stages = ctx.facts.pipeline is not None and ctx.device.type == "cuda"  # the GPUs may differ
@@ -134,7 +136,12 @@ class SplitCheck:
         mark_start("splitting or wrapping the model")
         self.is_due = math.isfinite(self._expected)
         if not self.is_due and self.link.rank == 0:
-            self.ctx.verifier.skipped(Check.SPLIT_LOSS, why_not or "The loss of the initial weights is not finite.")
+            self._skip(why_not or "The loss of the initial weights is not finite.")
+
+    def _skip(self, why: str) -> None:
+        if self.must_pass:
+            raise Incompatible(f"The check of the split model could not decide, because {short_reason(why)}.")
+        self.ctx.verifier.skipped(Check.SPLIT_LOSS, why)
 
     def _share(self, *values: float) -> list[float]:
         """Return the sum of each value over the ranks."""
@@ -235,15 +242,15 @@ class SplitCheck:
         # The loss of an untrained model hardly depends on its function, so half precision would excuse almost anything.
         expected_error = min(tolerance, base_tolerance("split", "float32") * scale) if self.keeps_kernels else tolerance
         if loss == self._expected == 0:
-            self.ctx.verifier.skipped(Check.SPLIT_LOSS, "The loss of the initial weights is zero.")
+            self._skip("The loss of the initial weights is zero.")
         elif difference <= expected_error:
             self.ctx.verifier.passed(Check.SPLIT_LOSS)
         elif why_unfair := self._why_unfair(passes, loss, difference):
             text = f"The losses may differ because {why_unfair}. They are {loss:.6g} and {self._expected:.6g}."
-            self.ctx.verifier.skipped(Check.SPLIT_LOSS, text)
+            self._skip(text)
         else:
             self.ctx.verifier.mismatch(
-                Check.SPLIT_LOSS, self._describe_mismatch(loss), is_certain=difference > tolerance
+                Check.SPLIT_LOSS, self._describe_mismatch(loss), is_certain=difference > tolerance or self.must_pass
             )
 
     def _loss(self, passes: ForwardBackward, seed: int) -> float:

@@ -65,7 +65,7 @@ def probe_loading(task: Task, data: Data, pattern: Pattern, config: Config, limi
         facts.pop("why_in_worker", None)
         return LoadingFacts(**facts)
     if data.first is not None:
-        facts |= probe_stream(task, name_of(data.train), config)
+        facts |= probe_stream(task, name_of(data.train), config) | {"is_stream": True}
     if LOADERS.missing:
         facts["why_in_worker"] = f"torch {installed_version('torch')} does not have {LOADERS.missing[0]}"
     return LoadingFacts(**facts)

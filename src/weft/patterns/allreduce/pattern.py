@@ -36,7 +36,8 @@ from weft.engine.pattern import CommGroup, Pattern, Role
 from weft.engine.step_options import AUTOCAST, BLOCK_OPTIONS, MICRO_TOKENS
 from weft.errors import ConfigError, Incompatible
 from weft.patterns.allreduce.buckets import assign_buckets, is_pipelined
-from weft.plan import LinkPlan
+from weft.patterns.allreduce.step_time import step_plan
+from weft.plan import LinkPlan, StepPlan
 from weft.utils.fields import option_field
 from weft.utils.manual_pages import with_page
 
@@ -416,6 +417,11 @@ class AllReduceCosts(CostModel[AllReduce]):
             if CompressionPlan(self.pattern.compress, facts).collectives(config.workers).scattered:
                 share /= 2  # the all-gathers follow the backward pass
         return share, early * BACKWARD_SHARE * (facts.step_s - facts.optimizer_s) / passes
+
+    def step_time(
+        self, facts: Facts, config: Config, bytes_for: BytesFor, transport: str, tried_s: float = 0.0
+    ) -> StepPlan | None:
+        return step_plan(self, facts, config, bytes_for, transport, tried_s)
 
     def optimizer_shards(self, facts: Facts, workers: int, transport: str) -> int:
         return 1 if self.pattern.why_not_shared(facts, workers, transport) else workers

@@ -42,7 +42,7 @@ from weft.patterns.model_parallel.forecast import compatibility, plan_notes
 from weft.patterns.model_parallel.forecast.memory_forecast import worker_memory
 from weft.patterns.model_parallel.forecast.model_split import ModelSplit
 from weft.patterns.model_parallel.forecast.step_time_model import step_plan
-from weft.patterns.model_parallel.forecast.step_traffic import link_plans
+from weft.patterns.model_parallel.forecast.step_traffic import link_plans, network_bytes
 from weft.patterns.model_parallel.forecast.worker_groups import groups
 from weft.patterns.model_parallel.pipeline.schedule.choose import describe_schedule
 from weft.patterns.model_parallel.pipeline.schedule.schedules import find
@@ -214,11 +214,15 @@ class SplitCosts(CostModel[SplitPattern]):
     def worker_memory(self, facts: Facts, workers: int, transport: str) -> dict[str, int]:
         return worker_memory(self.pattern.split(facts, workers), transport)
 
+    def least_network_bytes(self, facts: Facts, workers: int) -> int:
+        layout = self.pattern.layout(workers)
+        return 0 if layout.pipeline * layout.tensor > 1 else network_bytes(self.pattern.split(facts, workers))
+
     def step_time(
         self, facts: Facts, config: Config, bytes_for: BytesFor, transport: str, tried_s: float = 0.0
     ) -> StepPlan | None:
         pattern = self.pattern
-        if not facts.step_s or facts.device != "cpu":  # the time model covers only CPU cores and links
+        if not facts.step_s or (facts.device != "cpu" and not config.auto):  # the model is untested on GPUs
             return None
         halves = (
             (half.split(facts, config.workers // 2), pattern.name, use) for half, use in pattern._halves(config.workers)
@@ -297,7 +301,7 @@ class SplitPlacement(Placement[SplitPattern]):
         layout = self.pattern.layout(config.workers)
         asked = self.pattern.pipelined
         far = facts.between_hosts or any(fault.get("step") is None for fault in config.faults)
-        if layout.pipeline == 1 or not goes_by_link(facts, asked, layout.pipeline, far):
+        if layout.pipeline == 1 or not ((config.auto and far) or goes_by_link(facts, asked, layout.pipeline, far)):
             return {}
         rows = layout.groups(PIPELINE)
         return {pair_name(a, b): [(row[a], row[b]) for row in rows] for a, b in pairs_of(layout.pipeline)}

@@ -52,6 +52,7 @@ def scaled(facts: Facts, examples: float) -> Facts:
     return replace(
         facts,
         step_s=fixed_s + examples * (compute_s - fixed_s) + facts.optimizer_s,
+        loading_s=examples * facts.loading_s,
         activation_bytes=round(examples * facts.activation_bytes),
         tensor=tensor,
         pipeline=pipeline,

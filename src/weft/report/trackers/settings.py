@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from weft.clusters import SCRIPT
 from weft.config import SETTING_NAMES, Config
@@ -23,6 +24,8 @@ RECORDED = ("optimizer", "scheduler", "code", "parent")  # the fields of a run's
 def settings_of(config: Config, plan: Plan | None, record: RunRecord | None = None) -> dict[str, Any]:
     record = record or RunRecord()
     settled = plan.config if plan else {}
+    if config.auto and settled:
+        config = replace(config, pattern=settled["pattern"], pattern_options=settled["pattern_options"])
     pattern = registry.build_without_import(config.pattern, config.pattern_options, stand_in={})
     pattern_options = config.pattern_options if pattern is None else registry.options_of(pattern)
     settings = {

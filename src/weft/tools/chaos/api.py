@@ -22,7 +22,7 @@ from weft.driver.request import open_cluster
 from weft.driver.restarted_jobs import new_name
 from weft.driver.unknown_arguments import explains_unknown_arguments
 from weft.engine.pattern import Pattern
-from weft.errors import ConfigError, Interrupted, UnknownName, WeftError, reject_urls
+from weft.errors import ConfigError, Incompatible, Interrupted, UnknownName, WeftError, reject_urls
 from weft.job.pattern_references import as_built_in, name_pattern
 from weft.patterns import registry
 from weft.report.exporters import SilentObserver
@@ -113,6 +113,8 @@ def chaos(
         return disturb_script(spec, kinds, count, seed, new_folder(run_dir, name), on_progress)
     if "host" in kinds and not hosts:
         raise ConfigError("The fault 'host' kills the agent of another host, but this run has none. Add --hosts.")
+    if pattern == registry.AUTO:  # the twins could choose different layouts
+        raise Incompatible(registry.AUTO_NEEDS_A_TASK)
     if "reset" in kinds:
         settings["link"] = _link_for_resets(link)
     config = make_config(

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 from weft.config import is_reference, short_name
 from weft.engine.pattern import Pattern
 from weft.errors import ConfigError
+from weft.job.layouts import build_pattern
 from weft.job.pattern_references import changed_options, name_pattern
 from weft.patterns import registry
 from weft.patterns.user_patterns import forget_edited_files
@@ -58,11 +59,11 @@ def parse_entries(patterns: str | Pattern | Sequence[str | Pattern], workers: in
             entries.append(entry_of_instance(item))
         elif item == ALL:
             entries += [default_entry(name, workers) for name in registry.PATTERNS]
-        elif item in registry.PATTERNS:
+        elif item in (*registry.PATTERNS, registry.AUTO):
             entries.append(default_entry(item, workers))
         else:
             entries.append(parse_entry(item))
-    if ALL in items and sum(not is_reference(entry.pattern) for entry in entries) > len(registry.PATTERNS):
+    if ALL in items and sum(entry.pattern in registry.PATTERNS for entry in entries) > len(registry.PATTERNS):
         raise ConfigError(
             "--patterns cannot combine 'all' with other built-in patterns. Use 'all' alone, or list the patterns."
         )
@@ -76,7 +77,7 @@ def parse_entries(patterns: str | Pattern | Sequence[str | Pattern], workers: in
 
 def protection_of(*entries: Entry) -> str:
     listed = [each for each in entries if each.options or is_reference(each.pattern)]
-    return strongest_protection(*(registry.build(each.pattern, each.options) for each in listed))
+    return strongest_protection(*(build_pattern(each.pattern, each.options) for each in listed))
 
 
 def parse_entry(text: str) -> Entry:
@@ -85,7 +86,9 @@ def parse_entry(text: str) -> Entry:
     A colon starts a new option only if ``KEY=`` follows it. Otherwise it is part of the previous value.
     """
     name, *rest = text.split(":")
-    if name not in registry.PATTERNS and rest and rest[0].isidentifier():  # a file or module, and its class
+    if (
+        name not in (*registry.PATTERNS, registry.AUTO) and rest and rest[0].isidentifier()
+    ):  # a file or module, and its class
         name = f"{name}:{rest.pop(0)}"
     options = list[str]()
     for part in rest:
@@ -98,7 +101,9 @@ def parse_entry(text: str) -> Entry:
                 f"--patterns: {part!r} in {text!r} is not an option. Write {name}:KEY=VALUE. "
                 f"Run `weft patterns {name}` to list the options."
             )
-    name, given = name_pattern(name, parse_assignments(options, "pattern"))  # raises for unknown patterns and options
+    given = parse_assignments(options, "pattern")
+    if name != registry.AUTO:
+        name, given = name_pattern(name, given)  # raises for unknown patterns and options
     return Entry(text, name, given)
 
 

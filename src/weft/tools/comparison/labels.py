@@ -10,6 +10,7 @@ from weft.config import short_name
 from weft.tools.comparison.entries import BASELINE
 
 PATTERN_NAMES = {
+    "auto": "Auto",
     "allreduce": "All-reduce",
     "localsgd": "Local SGD",
     "sharded": "Sharded",

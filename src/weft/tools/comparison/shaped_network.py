@@ -15,7 +15,7 @@ from weft.clusters.agents.session import AgentSession
 from weft.clusters.virtual_hosts import UNITS, bits_per_s, hosts, why_not
 from weft.config import Config
 from weft.errors import ConfigError
-from weft.patterns import registry
+from weft.job.layouts import build_pattern
 from weft.tools.comparison.local import ThisMachine
 
 if TYPE_CHECKING:
@@ -115,6 +115,6 @@ class PacedSockets(ThisMachine):
     def _config(self, pattern: str, options: Mapping[str, Any], settings: Mapping[str, Any]) -> Config:
         if settings.get("workers") == 1:
             return super()._config(pattern, options, settings)
-        processes = sum(role.count for role in registry.build(pattern, options).roles(self.workers))
+        processes = sum(role.count for role in build_pattern(pattern, options).roles(self.workers))
         pace = [{"kind": "throttle", "rank": rank, "bytes_per_s": self.bytes_per_s} for rank in range(processes)]
         return super()._config(pattern, options, {**settings, "link": "tcp", "faults": pace})

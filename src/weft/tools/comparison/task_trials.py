@@ -14,7 +14,7 @@ from weft.engine.gradients.compression_plan import TOO_SMALL
 from weft.engine.metric_goals import NO_VALIDATION
 from weft.engine.pattern import describe_failure
 from weft.errors import ConfigError
-from weft.patterns import registry
+from weft.job.layouts import build_pattern
 from weft.plan import Plan
 from weft.report.formatting import format_seconds
 from weft.report.measurement import Goal, MeasuredRun, trial_of
@@ -182,7 +182,7 @@ class TaskTrials(Trials):
     def fate(self, entry: Entry) -> str:
         if entry.text not in self.prepared or entry.text == BASELINE:
             return ""
-        return describe_failure(registry.build(entry.pattern, entry.options), self.asked.workers)
+        return describe_failure(build_pattern(entry.pattern, entry.options), self.asked.workers)
 
     def predictions(self, rows: Sequence[Row], goal: Goal) -> list[Prediction]:
         return predict(rows, self.prepared, goal)

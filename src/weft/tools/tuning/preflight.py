@@ -16,7 +16,7 @@ from weft.engine.metric_goals import NO_VALIDATION
 from weft.errors import ConfigError, DataError, Incompatible, TaskError, UnknownName, WeftError
 from weft.job.references import make_task_ref
 from weft.job.task_loading import load_class, load_task
-from weft.patterns.registry import PATTERNS, build
+from weft.patterns.registry import PATTERNS, build, class_of
 from weft.report.exporters import SilentObserver
 from weft.settings.options import parse_assignments
 from weft.tools.protection import strongest_protection
@@ -85,8 +85,7 @@ def checked_patterns(request: StudyRequest, space: Sequence[Dimension]) -> Seque
     for name in patterns:
         if is_reference(name):
             raise Incompatible(ONLY_BUILT_IN)
-        if name not in PATTERNS:
-            raise UnknownName.of("pattern", name, PATTERNS)
+        class_of(name)  # raises for an unknown one
     known = {option for name in patterns for option in option_types(PATTERNS[name])}
     for option in request.pattern_options.keys() - known:
         raise UnknownName.of(f"option of {' or '.join(patterns)}:", option, sorted(known))

@@ -85,7 +85,9 @@ class Fitter:
 
         fitted = self.fit(shortfall_of(choices), choose, checkpoint)
         if fitted is None and not only_plan:
-            raise ConfigError(f"{choices.shortage.text}\n{self.explain()}")
+            shortage = ConfigError(f"{choices.shortage.text}\n{self.explain()}")
+            shortage.failure = CERTAIN_SHORTAGE
+            raise shortage
         return fitted or dataclasses.replace(choices, notes=[*choices.notes, *self.explain().splitlines()])
 
     def fit(

@@ -151,7 +151,8 @@ class DividedBatch(Check):
     def applies(self, trial: TriedTask, runner: CheckRunner) -> bool:
         if trial.loss_gathers:
             return runner.is_thorough and trial.num_local_batches > 1
-        return runner.is_split and (runner.is_thorough or runner.chooses_sizes or trial.is_grouped)
+        is_relied_on = runner.chooses_sizes or trial.is_grouped or trial.config.auto is not None
+        return runner.is_split and (runner.is_thorough or is_relied_on)
 
     def run(self, trial: TriedTask, runner: CheckRunner) -> Outcome:
         if trial.is_private and trial.loader.is_random():

@@ -30,6 +30,7 @@ def add_timings(trial: TriedTask, stepper: TrialOptimizer, facts: Facts) -> Fact
     needs_time = (
         pattern.capabilities.splits_model or pattern.resolver.needs_speed or pattern.common_options.compress == AUTO
     )
+    needs_time |= trial.config.auto is not None
     is_stream = trial.batches.data.first is not None  # the time to read it cannot be measured here
     needs_cost = not is_stream and needs_step_cost(facts, trial.config, trial.num_local_batches)
     if not (needs_time or needs_cost):
@@ -46,7 +47,9 @@ def add_timings(trial: TriedTask, stepper: TrialOptimizer, facts: Facts) -> Fact
         cost = timer.cost({size: seconds for size, seconds in timer.passes.items() if size <= trial.microbatch})
         gradient_s = cost.fixed_s + trial.microbatch * cost.example_s
         step_s = gradient_s * trial.local_batch / trial.microbatch + cost.optimizer_s
-        facts = replace(facts, step_s=step_s, optimizer_s=cost.optimizer_s)
+        facts = replace(
+            facts, step_s=step_s, optimizer_s=cost.optimizer_s, loading_s=timer.loading_s(trial.local_batch)
+        )
     if needs_cost and timer.rejected.isdisjoint(sizes):
         facts = replace(facts, step_cost=timer.cost(timer.with_loading))
     return facts
@@ -101,6 +104,11 @@ class StepTimer:
         """Fit the full model's cost to the two largest batch sizes. Noise only makes a step slower."""
         fastest = {size: self.abridgement.time_ratio * min(seconds[size]) for size in sorted(seconds)[-2:]}
         return fitted(fastest, self.abridgement.trainable_ratio * min(self.updates))
+
+    def loading_s(self, examples: int) -> float:
+        size = max(self.passes)
+        seconds = (whole - passes for whole, passes in zip(self.with_loading[size], self.passes[size], strict=True))
+        return min(seconds) * examples / size
 
     def _step(self, size: int) -> None:
         trial = self.trial

@@ -51,12 +51,14 @@ def step_seconds(split: ModelSplit, bytes_for: BytesFor, transport: str) -> dict
     facts = split.facts
     layout = split.layout
     chosen = split.chosen
-    slowdown = max(1.0, on_host(facts, layout.world) / facts.cores)
+    slowdown = facts.crowding(layout.world)
     if chosen is None:
         parts = {"computing": compute_s(facts, layout.tensor) * slowdown}
     else:
         flow = predicted(facts, split.pipelined, chosen)
         parts = {"computing": max(flow.busy_s), "waiting for stages": flow.step_s - max(flow.busy_s)}
+    if facts.exposed_loading_s:
+        parts["loading"] = facts.exposed_loading_s * slowdown
     parts["optimizer"] = facts.optimizer_s * optimized_fraction(split) * slowdown
     if layout.world > 1:
         sent = sent_by_axis(split, bytes_for, transport)
@@ -65,7 +67,7 @@ def step_seconds(split: ModelSplit, bytes_for: BytesFor, transport: str) -> dict
         )
         if layout.sharded > 1:
             parts["exchanging"] += sent[SHARDED].exchanges * SHARDING_S * slowdown
-        if split.overlaps_on_cpu and facts.sharding.block_bytes:
+        if (split.overlaps_on_cpu or facts.device != "cpu") and layout.sharded > 1 and facts.sharding.block_bytes:
             sharding_s = speed_on(facts, layout, SHARDED).seconds(*sent[SHARDED])
             parts["exchanging"] -= min(sharding_s, parts["computing"])
     return parts

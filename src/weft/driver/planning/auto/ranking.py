@@ -1,0 +1,84 @@
+"""The rules by which ``--pattern auto`` ranks layouts. They are pure functions of the forecasts and the facts."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from weft.config import Config
+from weft.data.partition import parse as parse_partitioner
+from weft.driver.planning.fitting.situation import why_coupled
+from weft.engine.facts import Facts
+from weft.job.layouts import ALLREDUCE
+from weft.utils.manual_pages import first_sentences
+from weft.verification import Check, short_reason
+
+MARGIN = 1.1  # the factor by which another layout must beat allreduce
+CLOSE = 1.25  # predictions that differ by less than this factor may be in the wrong order
+
+
+class Forecast(NamedTuple):
+    """The predicted cost of a job in one layout.
+
+    Attributes:
+        job_s: The time from now until the run ends.
+        memory_bytes: That of one worker, or 0 if the layout has had no preflight. Its times are then lower bounds.
+        fits: False if the memory may run out.
+        is_timed: Whether ``step_s`` was measured in a trial.
+    """
+
+    step_s: float
+    job_s: float
+    memory_bytes: int = 0
+    fits: bool = True
+    is_timed: bool = False
+
+    @property
+    def is_bound(self) -> bool:
+        return not self.memory_bytes
+
+
+def ranked(forecasts: Mapping[str, Forecast]) -> list[str]:
+    """Return the names of the layouts, the best first. A tie goes to the earlier one.
+
+    If the best one has only a lower bound, it deserves a preflight.
+    """
+
+    def score(name: str) -> tuple[bool, float]:
+        forecast = forecasts[name]
+        return not forecast.fits, forecast.job_s * (1 if name == ALLREDUCE else MARGIN)
+
+    return sorted(forecasts, key=score)
+
+
+def is_near_perfect(allreduce: Forecast, perfect_step_s: float) -> bool:
+    return allreduce.fits and allreduce.step_s <= MARGIN * perfect_step_s
+
+
+def close_ones(forecasts: Mapping[str, Forecast]) -> list[str]:
+    """Return the layouts with a preflight whose order a trial could change, the best first."""
+    known = {name: each for name, each in forecasts.items() if each.fits and not each.is_bound}
+    names = ranked(known)
+    return [name for name in names if known[name].job_s <= CLOSE * known[names[0]].job_s]
+
+
+def why_batches_matter(facts: Facts, config: Config) -> str:
+    """Return why other local batches than those of ``allreduce`` could change the model, or ""."""
+    if coupled := why_coupled(facts):
+        return first_sentences(coupled, 1).replace("each micro-batch", "other parts of a batch")
+    if facts.running:
+        return f"The buffer {facts.running[0].name} depends on how a batch is divided."
+    if facts.loading.is_stream or "training" in facts.indexes or parse_partitioner(config.partition).fixed:
+        return "The examples of a step depend on the number of workers that read the data."
+    if why := facts.unchecked.get(Check.DIVIDED_BATCH, "" if facts.is_divisible else "It did not run."):
+        return f"The check of a divided batch could not decide, because {short_reason(why)}."
+    return ""
+
+
+def why_worse(facts: Facts, reference: Facts) -> str:
+    """Return what a layout's preflight has found that ``allreduce`` does not have, or ""."""
+    if facts.unsaved and facts.unsaved != reference.unsaved:
+        return f"A resume would lose state. {first_sentences(facts.unsaved, 1)}"
+    if facts.pipeline and facts.pipeline.why_not_staged and facts.between_hosts:
+        return "Each forward pass of its validation would send the whole model over the network."
+    return next((first_sentences(text, 1) for text in facts.warnings if text not in reference.warnings), "")

@@ -1,0 +1,31 @@
+"""Tells the user early that a run is limited by its network, while starting again still saves time."""
+
+from __future__ import annotations
+
+from weft.driver.planning.prepare import Prepared
+from weft.driver.supervision.results import bottleneck_of, can_use_auto
+from weft.report.bottleneck import USE_AUTO
+from weft.report.run_log import RunLog
+from weft.utils.manual_pages import with_page
+
+MEASURED_S = 5.0  # of steps, which the diagnosis needs
+MIN_LEFT_S = 30.0  # a shorter run ends before another one could start
+
+
+class NetworkAdvice:
+    """Judges the first seconds of a launch, once."""
+
+    def __init__(self, log: RunLog) -> None:
+        self.log = log
+        self.has_judged = False
+
+    def on_steps(self, prepared: Prepared) -> None:
+        totals = self.log.totals
+        if self.has_judged or 0 not in totals.spent or sum(totals.spent[0].seconds.values()) < MEASURED_S:
+            return
+        self.has_judged = True
+        left_s = (prepared.total_steps - totals.step) * totals.step_s
+        if left_s < MIN_LEFT_S or not can_use_auto(prepared):
+            return
+        if bottleneck_of(prepared, totals).kind in ("latency", "bandwidth"):
+            self.log.emit("advice", text=with_page(f"The network limits this run. {USE_AUTO}", "auto"))

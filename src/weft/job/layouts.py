@@ -1,0 +1,125 @@
+"""The layouts among which ``--pattern auto`` chooses, and the ``Config`` of a run before and after that choice."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+from msgspec.structs import replace
+
+from weft.codecs.spec import NONE
+from weft.config import AutoLayout, Config
+from weft.engine.pattern import Pattern
+from weft.errors import ConfigError, Incompatible
+from weft.job import validation
+from weft.job.fitted_settings import without_fitted
+from weft.patterns import registry
+from weft.utils.shell_commands import format_arguments
+
+ALLREDUCE = "allreduce"
+ONE_HOST = "allreduce on one host"
+
+
+class Layout(NamedTuple):
+    """A pattern with the options and the number of workers that a candidate sets.
+
+    Attributes:
+        keeps_batches: Whether each call of the loss gets the same examples as under ``allreduce`` on all workers.
+        slower_than: A layout that is never slower, but needs more memory.
+    """
+
+    name: str
+    pattern: str
+    workers: int
+    options: Mapping[str, Any] = {}
+    keeps_batches: bool = True
+    slower_than: str = ""
+
+
+def layouts_for(hosts: Sequence[int]) -> list[Layout]:
+    """Return the candidates for hosts with these numbers of workers. ``allreduce`` on all of them comes first."""
+    workers = sum(hosts)
+    layouts = [Layout(ALLREDUCE, "allreduce", workers)]
+    if len(hosts) > 1:
+        layouts.append(Layout(ONE_HOST, "allreduce", hosts[0], keeps_batches=False))
+    layouts.append(Layout("pipeline", "pipeline", workers, keeps_batches=False))
+    layouts += _sharded("sharded", workers, {})
+    if len(hosts) > 1 and len(set(hosts)) == 1 and hosts[0] > 1:
+        mesh = {"pipeline": len(hosts), "data": hosts[0], "outermost": "pipeline"}
+        layouts.append(Layout("mesh", "mesh", workers, mesh, keeps_batches=False))
+        layouts += _sharded("sharded in each host", workers, {"replicas": len(hosts)})
+    return layouts
+
+
+def _sharded(name: str, workers: int, options: Mapping[str, Any]) -> list[Layout]:
+    gathered_once = Layout(f"{name}, reshard=false", "sharded", workers, {**options, "reshard": False})
+    return [gathered_once, Layout(name, "sharded", workers, options, slower_than=gathered_once.name)]
+
+
+def in_layout(config: Config, layout: Layout, hosts: Sequence[int]) -> Config:
+    """Return the config of a run in ``layout``. Raise ConfigError if that conflicts with one of the user's settings."""
+    assert config.auto is not None
+    own = config.auto.options
+    if conflicts := sorted(own.keys() & layout.options.keys()):
+        raise ConfigError(f"You have set {' and '.join(conflicts)}.")
+    config = replace(
+        without_fitted(config),
+        pattern=layout.pattern,
+        pattern_options={**own, **layout.options},
+        workers=layout.workers,
+        defaulted=["pattern"],
+        measured=None,
+        auto=replace(config.auto, name=layout.name, hosts=list(hosts), step_s=0.0),
+    )
+    validation.check(config)
+    return config
+
+
+def undecided(config: Config, options: Mapping[str, Any], workers: int) -> Config:
+    """Return the config of a run that has yet to choose a layout. Until then, it has the first one that is valid.
+
+    Args:
+        options: The pattern options that the user has set.
+        workers: The number of workers that all hosts offer.
+
+    Raises:
+        ConfigError: If no layout accepts the settings.
+    """
+    check_exact(options)
+    config = replace(config, auto=AutoLayout(options=dict(options), workers=workers))
+    errors = []
+    for layout in layouts_for([workers]):
+        try:
+            return in_layout(config, layout, hosts=[])
+        except ConfigError as error:
+            errors.append(error)
+    raise errors[0]
+
+
+def with_available_workers(config: Config, workers: int) -> Config:
+    """Return ``config`` for machines that offer ``workers``. A layout that was chosen for as many is kept."""
+    if config.auto is None:
+        return replace(config, workers=workers)
+    return config if workers == config.auto.workers else undecided(config, config.auto.options, workers)
+
+
+def check_exact(options: Mapping[str, Any]) -> None:
+    for name, exact in (("compress", NONE), ("combine", "mean")):
+        if options.get(name, exact) != exact:
+            raise Incompatible(
+                f"{name}={options[name]} is not supported with --pattern auto, because the result would then depend "
+                f"on the layout. Remove {name}, or use --pattern allreduce."
+            )
+
+
+def layout_flags(config: Config) -> str:
+    """Return the flags that give a run's layout without ``--pattern auto``, besides the user's own options."""
+    assert config.auto is not None
+    options = {name: value for name, value in config.pattern_options.items() if name not in config.auto.options}
+    workers = {"workers": config.workers} if config.is_on_one_host else {}
+    return format_arguments({"pattern": config.pattern, **workers, "pattern_options": options})
+
+
+def build_pattern(name: str, options: Mapping[str, Any]) -> Pattern:
+    """Like ``registry.build``, but "auto" gives ``allreduce``, whose guarantees all of its layouts have."""
+    return registry.build(ALLREDUCE, {}) if name == registry.AUTO else registry.build(name, options)

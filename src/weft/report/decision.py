@@ -1,0 +1,43 @@
+"""The lines that show which layout ``--pattern auto`` has chosen, and why."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from weft.plan import Decision, LayoutPlan
+from weft.report.formatting import format_bytes, format_seconds
+from weft.utils.name_lists import counted
+
+
+def decision_lines(decision: Decision) -> list[str]:
+    """Return a line about the choice, and one for each candidate. Candidates with the same reason share a line."""
+    head = f"Chose {decision.layouts[0].name}. To repeat this choice, use {decision.flags}"
+    if decision.idle_hosts:
+        head += f" on the first host. It leaves {counted(decision.idle_hosts, 'host')} idle"
+    lines = [f"{head}."]
+    by_outcome: dict[str, list[str]] = {}
+    for layout in decision.layouts:
+        by_outcome.setdefault(_outcome(layout), []).append(layout.name)
+    lines += [f"{'; '.join(names)}: {outcome}" for outcome, names in by_outcome.items()]
+    if decision.is_untested:
+        lines.append("These predictions are untested on GPUs.")
+    return lines
+
+
+def _outcome(layout: LayoutPlan) -> str:
+    if layout.reason:
+        return layout.reason
+    job, step = format_seconds(layout.job_s), format_seconds(layout.step_s)
+    if not layout.memory_bytes:
+        return f"at least {job}, {step} per step"
+    text = f"{job}, {step} per step{' in a trial' * layout.is_timed}, {format_bytes(layout.memory_bytes)} per worker"
+    return text if layout.fits else f"{text}, which may not fit"
+
+
+def describe_layout(layout: Mapping[str, Any]) -> str:
+    """Compare the predicted step time in ``RunResult.layout`` with the measured one."""
+    times = f"{format_seconds(layout['predicted_step_s'])} predicted"
+    if layout["step_s"]:
+        times = f"{format_seconds(layout['step_s'])} measured, {times}"
+    return f"{layout['name']} · per step {times}"
