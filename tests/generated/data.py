@@ -358,7 +358,7 @@ OPERATIONS = [
     hf("select_columns", lambda stream: stream.select_columns("id")),
     hf("shard", lambda stream: stream.shard(min(2, stream.num_shards), 0)),
     # With `divided` and `map`, its state_dict can be inexact. Weft then replays the stream (docs/streams.md).
-    hf("concatenate", concatenate, flagged={"divided": "replayed it from its start"}),
+    hf("concatenate", concatenate, flagged={"divided": "replayed it from its start|continues without loaders"}),
     hf("interleave", interleave, **READ_WHOLE),
     hf("skip", lambda stream: stream.skip(100), **INDIVISIBLE),
     hf("take", lambda stream: stream.take(1050), **INDIVISIBLE),
