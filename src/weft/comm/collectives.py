@@ -280,8 +280,7 @@ class RingLink(RoutingLink):
         rows = [mine.clone() if k == self.rank else mine.new_empty(length) for k in range(self.world)]
         receive(rows)
         total = rows[0]
-        for row in rows[1:]:
-            total += row
+        sum_in_order(rows, total)
         receive = self.start_exchange("all_reduce", [total] * self.world)
         del rows
         yield

@@ -40,7 +40,7 @@ from weft.driver.restarted_jobs import (
     find_bucket_run,
     new_name,
 )
-from weft.driver.resume_request import SINGLE_WORKER
+from weft.driver.resume_request import MULTI_WORKER_DEFAULTS
 from weft.driver.run_changes import review_changes
 from weft.driver.run_content import content_of
 from weft.driver.run_finder import RunFinder
@@ -132,7 +132,7 @@ def continue_restarted_job(
     task_ref = config.task.with_options_of(before.task)  # `weft resume` may have changed them
     config = msgspec.structs.replace(before, task=task_ref, faults=[], **machines)
     if workers == 1 and before.workers > 1:
-        config = msgspec.structs.replace(config, **SINGLE_WORKER)
+        config = msgspec.structs.replace(config, **MULTI_WORKER_DEFAULTS)
     config = with_available_workers(config, workers)
     validation.check(config)
     if config.max_workers and session.is_local:

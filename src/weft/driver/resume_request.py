@@ -28,8 +28,8 @@ from weft.settings.options import CommandLineOptions, defaults_of
 if TYPE_CHECKING:
     from weft.task import Task
 
-#: The values of the settings that require several workers.
-SINGLE_WORKER: dict[str, Any] = {"link": "auto", "port": 0, "balance": "none", "collective": cost.AUTO}
+#: Settings that require several workers, with their defaults.
+MULTI_WORKER_DEFAULTS: dict[str, Any] = {"link": "auto", "port": 0, "collective": cost.AUTO, "balance": "none"}
 
 
 def cluster_to_resume_on(config: Config, cluster: str | None, hosts: object = None) -> Cluster:
@@ -114,7 +114,7 @@ def _with_auto(
                 registry.build(config.pattern, changed(config.pattern_options, options))
                 return msgspec.structs.replace(config, auto=msgspec.structs.replace(auto, options=own)), options
     if workers == 1:
-        config = msgspec.structs.replace(config, **SINGLE_WORKER)
+        config = msgspec.structs.replace(config, **MULTI_WORKER_DEFAULTS)
     return undecided(config, own, workers), {}
 
 
@@ -128,7 +128,7 @@ def _reset_inapplicable(changed: Mapping[str, Any], config: Config, cluster: str
     if changed.get("device") == "cpu" and config.link == "nccl":
         changed.setdefault("link", "auto")
     if changed.get("workers") == 1:  # reset the settings that require several workers
-        changed = SINGLE_WORKER | changed
+        changed = MULTI_WORKER_DEFAULTS | changed
     if changed.get("link", "tcp") != "tcp":
         changed.setdefault("port", 0)
     if "link" in changed and changed["link"] not in cost.MESSAGE_TRANSPORTS:

@@ -8,6 +8,7 @@ import math
 from weft.codecs.selection import format_time
 from weft.config import Config
 from weft.driver.planning import replica_forecast
+from weft.driver.resume_request import MULTI_WORKER_DEFAULTS
 from weft.engine.facts import Facts
 from weft.engine.pattern import Pattern
 from weft.engine.step_options import STEP_OPTION_NAMES
@@ -15,8 +16,6 @@ from weft.plan import Alternative, StepPlan
 
 MIN_SPEEDUP = 1.25  # the smallest speedup worth reporting, because predictions are accurate to about 25%
 MIN_SAVED_S = 0.5  # over the whole run
-#: Settings that require several workers, with their defaults.
-MULTI_WORKER_DEFAULTS = {"link": "auto", "port": 0, "collective": "auto", "balance": "none"}
 
 
 def advise(pattern: Pattern, facts: Facts, config: Config, transport: str, steps: int, step: StepPlan | None) -> str:

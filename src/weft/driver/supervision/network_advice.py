@@ -1,4 +1,4 @@
-"""Tells the user early that a run is limited by its network, while starting again still saves time."""
+"""Early advice for a run that is limited by its network, while a restart would still save time."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ MIN_LEFT_S = 30.0  # a shorter run ends before another one could start
 
 
 class NetworkAdvice:
-    """Judges the first seconds of a launch, once."""
+    """A one-time bottleneck diagnosis of the first seconds of a launch."""
 
     def __init__(self, log: RunLog) -> None:
         self.log = log

@@ -16,7 +16,7 @@ from weft.config import Config
 from weft.driver.newest_checkpoint import NewestCheckpoint, resume_notes
 from weft.driver.planning.fitting.situation import with_values
 from weft.driver.planning.prepare import Prepared, prepare
-from weft.driver.resume_request import resized_config
+from weft.driver.resume_request import MULTI_WORKER_DEFAULTS, resized_config
 from weft.driver.supervision.host_check import HostCheck
 from weft.driver.supervision.join_listener import JoinListener, Refusal, reply_and_close
 from weft.driver.supervision.join_server import EndNotice, Reservation, send_notice
@@ -57,7 +57,7 @@ class Resizer:
             requested = session.startup.config
             self.own = requested.available_workers
             if config.available_workers == 1:  # for which these settings were reset
-                settings = {name: getattr(requested, name) for name in ("link", "port", "collective", "balance")}
+                settings = {name: getattr(requested, name) for name in MULTI_WORKER_DEFAULTS}
                 self.config = msgspec.structs.replace(config, **settings)
         self.reservations: list[Pipe] = []
         self._rejected: dict[int, str] = {}  # the sizes that the pattern's layout does not allow, with the reason

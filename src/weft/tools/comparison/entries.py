@@ -86,9 +86,8 @@ def parse_entry(text: str) -> Entry:
     A colon starts a new option only if ``KEY=`` follows it. Otherwise it is part of the previous value.
     """
     name, *rest = text.split(":")
-    if (
-        name not in (*registry.PATTERNS, registry.AUTO) and rest and rest[0].isidentifier()
-    ):  # a file or module, and its class
+    is_built_in = name in (*registry.PATTERNS, registry.AUTO)
+    if not is_built_in and rest and rest[0].isidentifier():  # a file or module, and its class
         name = f"{name}:{rest.pop(0)}"
     options = list[str]()
     for part in rest:

@@ -22,7 +22,7 @@ class Forecast(NamedTuple):
 
     Attributes:
         job_s: The time from now until the run ends.
-        memory_bytes: That of one worker, or 0 if the layout has had no preflight. Its times are then lower bounds.
+        memory_bytes: The memory per worker, or 0 before the layout's preflight. The times are then lower bounds.
         fits: False if the memory may run out.
         is_timed: Whether ``step_s`` was measured in a trial.
     """

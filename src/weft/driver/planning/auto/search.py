@@ -48,7 +48,7 @@ class MachinesChanged(Exception):
 
 @dataclass
 class Candidate:
-    """What is known about a layout. It has a ``reason`` once it is dropped, and ``choices`` after its preflight."""
+    """The search state of one layout. It has a ``reason`` once it is dropped, and ``choices`` after its preflight."""
 
     layout: Layout
     config: Config
@@ -138,13 +138,17 @@ class Search:
         return {name: each.forecast for name, each in self.candidates.items() if not each.reason}
 
     def run(self) -> tuple[Choices, Fit | None]:
-        while (best := self._best()).choices is None:
-            self._check(best)
+        best = self._best_checked()
         if not self.only_plan:
             self._time_close_ones()
-            while (best := self._best()).choices is None:  # a trial may have dropped or slowed the others
-                self._check(best)
+            best = self._best_checked()  # a trial may have changed the order
         return self._settle(best), best.fit
+
+    def _best_checked(self) -> Candidate:
+        """Run preflights until the best layout has had one, and return that layout."""
+        while (best := self._best()).choices is None:
+            self._check(best)
+        return best
 
     def _best(self) -> Candidate:
         if names := ranking.ranked(self.forecasts):
