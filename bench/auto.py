@@ -3,9 +3,9 @@
     python bench/auto.py [--quick] [--only CASE ...] [--fresh] [--save]
 
 The eight cases were fixed beforehand, and nothing was tuned on them. Hosts are rate-limited network namespaces with one
-worker each, which needs Linux and root. Each run is planned for the case's number of steps, and is ended after its
-twelfth. "paced" simulates its computing (see scaling.py). "too large" limits the memory of each process with
-`ulimit -d`, so that a whole replica does not fit.
+worker each, which needs Linux and root. Each run is planned for the case's number of steps, and is timed for ten
+seconds after its fourth. "paced" simulates its computing (see scaling.py). "too large" limits the memory of each process
+with `ulimit -d`, so that a whole replica does not fit.
 
 Every layout runs once, by the flags that name it, even if `auto` has dropped it. One that fails has no time. The best
 is the one with the shortest step. All layouts give the same model in these cases.
@@ -32,6 +32,7 @@ from time_to_accuracy import fill_caches
 
 from weft.testing.hosts import hosts, why_not
 
+MIN_STEPS, MIN_S = 2, 10.0  # that are timed
 ONE_HOST = "allreduce on one host"
 LAYOUTS = {
     "allreduce": "-p allreduce",
@@ -69,7 +70,8 @@ def measure(case: Case, flags: str, count: int) -> dict[str, Any]:
     with tempfile.TemporaryDirectory(prefix="weft-bench-") as name, chdir(name), hosts(count, case.rate) as members:
         folder = Path(name)
         try:
-            result = time_steps(members, start_weft(arguments, members, folder, case.memory_limit), folder, read_weft)
+            launch = start_weft(arguments, members, folder, case.memory_limit)
+            result = time_steps(members, launch, folder, read_weft, MIN_STEPS, MIN_S)
         except SystemExit as failure:
             print(str(failure)[-500:], file=sys.stderr)
             return {}

@@ -120,7 +120,12 @@ def read_counters(step: int, worker_time: float, idle: Sequence[Popen[bytes]]) -
 
 
 def time_steps(
-    members: Sequence[Host], launch: Iterator[Popen[bytes]], folder: Path, read: Callable[[Path], list[Any]]
+    members: Sequence[Host],
+    launch: Iterator[Popen[bytes]],
+    folder: Path,
+    read: Callable[[Path], list[Any]],
+    min_steps: int = PERIOD,
+    min_s: float = 0.0,
 ) -> dict[str, Any]:
     """Start the processes of ``launch``, and return the seconds, bytes and load per timed step."""
     idle = [host.popen(["sleep", "infinity"]) for host in members]  # their interfaces are those of the hosts
@@ -137,7 +142,8 @@ def time_steps(
         raise SystemExit(f"The run did not reach step {wanted}:\n{output[-5000:]}")
 
     first = wait_for(FIRST_STEP)
-    last = wait_for(first.step + PERIOD)
+    time.sleep(min_s)
+    last = wait_for(first.step + min_steps)
     steps = last.step - first.step
     return {
         "step_s": (last.worker_time - first.worker_time) / steps,
