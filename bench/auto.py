@@ -3,12 +3,13 @@
     python bench/auto.py [--quick] [--only CASE ...] [--fresh] [--save]
 
 The eight cases were fixed beforehand, and nothing was tuned on them. Hosts are rate-limited network namespaces with one
-worker each, which needs Linux and root. Each run is planned for the case's number of steps, and is timed for ten
-seconds after its fourth. "paced" simulates its computing (see scaling.py). "too large" limits the memory of each process
-with `ulimit -d`, so that a whole replica does not fit.
+worker and one core each, which needs Linux and root. Each run is planned for the case's number of steps, and is timed
+for ten seconds after its fourth. "paced" simulates its computing (see scaling.py), and its hosts share the cores. "too
+large" limits the memory of each process with `ulimit -d`, so that a whole replica does not fit.
 
-Every layout runs once, by the flags that name it, even if `auto` has dropped it. One that fails has no time. The best
-is the one with the shortest step. All layouts give the same model in these cases.
+Each layout that `auto` has not chosen runs once, by the flags that name it, even if `auto` has dropped it. One that fails
+has no time. "sharded" runs only if reshard=false fails, because it sends more. The best layout is the one with the
+shortest step. All layouts give the same model in these cases.
 
 Finished measurements are cached in runs/auto. The last line is a JSON object by case.
 """
@@ -34,11 +35,12 @@ from weft.testing.hosts import hosts, why_not
 
 MIN_STEPS, MIN_S = 2, 10.0  # that are timed
 ONE_HOST = "allreduce on one host"
+GATHERED_ONCE = "sharded, reshard=false"
 LAYOUTS = {
     "allreduce": "-p allreduce",
     ONE_HOST: "-p allreduce",
     "pipeline": "-p pipeline",
-    "sharded, reshard=false": "-p sharded -o reshard=false",
+    GATHERED_ONCE: "-p sharded -o reshard=false",
     "sharded": "-p sharded",
 }
 
@@ -49,6 +51,7 @@ class Case(NamedTuple):
     rate: str
     hosts: int = 2
     memory_limit: int = 0
+    is_paced: bool = False
 
 
 FINE_TUNE = f"{PEERS}/fashion_tasks.py:FineTune --batch 32"
@@ -60,7 +63,7 @@ CASES = {
     "tiny": Case(f"{PEERS}/fashion_tasks.py:Mlp --batch 256", 20_000, "1gbit"),
     "llama": Case(f"{PEERS}/llama_task.py --batch 8", 1000, "1gbit"),
     "too large": Case(f"{PEERS}/llama_task.py -t width=1024 --batch 4", 600, "1gbit", memory_limit=2_000_000_000),
-    "paced": Case(f"{PEERS}/paced_task.py --batch 64", 600, "100mbit", hosts=4),
+    "paced": Case(f"{PEERS}/paced_task.py --batch 64", 600, "100mbit", hosts=4, is_paced=True),
 }
 
 
@@ -70,7 +73,7 @@ def measure(case: Case, flags: str, count: int) -> dict[str, Any]:
     with tempfile.TemporaryDirectory(prefix="weft-bench-") as name, chdir(name), hosts(count, case.rate) as members:
         folder = Path(name)
         try:
-            launch = start_weft(arguments, members, folder, case.memory_limit)
+            launch = start_weft(arguments, members, folder, case.memory_limit, is_pinned=not case.is_paced)
             result = time_steps(members, launch, folder, read_weft, MIN_STEPS, MIN_S)
         except SystemExit as failure:
             print(str(failure)[-500:], file=sys.stderr)
@@ -83,11 +86,13 @@ def judge(name: str, cache: Cache) -> dict[str, Any]:
     auto = cache(f"{name} auto", partial(measure, case, "-p auto", case.hosts))
     if not auto:
         raise SystemExit(f"--pattern auto failed in the case {name!r}.")
-    steps = {}
+    chosen = auto["decision"]["layouts"][0]
+    steps = {chosen["name"]: auto["step_s"]}
     for layout, flags in LAYOUTS.items():
+        if layout in steps or (layout == "sharded" and steps[GATHERED_ONCE]):
+            continue
         result = cache(f"{name} {layout}", partial(measure, case, flags, 1 if layout == ONE_HOST else case.hosts))
         steps[layout] = result.get("step_s")
-    chosen = auto["decision"]["layouts"][0]
     best = min((layout for layout in steps if steps[layout]), key=steps.__getitem__)
     return {
         "chosen": chosen["name"],

@@ -77,11 +77,22 @@ class Timed:
 
 
 def start_torchrun(
-    python: str, command: Sequence[str], members: Sequence[Host], folder: Path, per_host: int = 1, memory_limit: int = 0
+    python: str,
+    command: Sequence[str],
+    members: Sequence[Host],
+    folder: Path,
+    per_host: int = 1,
+    memory_limit: int = 0,
+    is_pinned: bool = False,
 ) -> Iterator[subprocess.Popen[bytes]]:
-    """Start ``per_host`` workers on each host. Nothing starts until the result is iterated."""
-    limit = ["prlimit", f"--data={memory_limit}"] if memory_limit else []
+    """Start ``per_host`` workers on each host. Nothing starts until the result is iterated.
+
+    With ``is_pinned``, each host has one core of its own, and cannot borrow those of the others.
+    """
+    cores = sorted(os.sched_getaffinity(0))
     for rank, host in enumerate(members):
+        limit = ["prlimit", f"--data={memory_limit}"] if memory_limit else []
+        limit += ["taskset", "--cpu-list", str(cores[rank])] if is_pinned else []
         launcher = [python, "-m", "torch.distributed.run", "--nnodes", str(len(members)), "--node-rank", str(rank)]
         launcher += ["--master-addr", members[0].address, "--master-port", str(PORT)]
         launcher += ["--nproc-per-node", str(per_host), "--rdzv-id", "slowlink"]
@@ -92,11 +103,11 @@ def start_torchrun(
 
 
 def start_weft(
-    arguments: Sequence[str], members: Sequence[Host], folder: Path, memory_limit: int = 0
+    arguments: Sequence[str], members: Sequence[Host], folder: Path, memory_limit: int = 0, is_pinned: bool = False
 ) -> Iterator[subprocess.Popen[bytes]]:
     security = [] if "--key" in arguments else ["--insecure"]
     command = ["-m", "weft", *arguments, *security, "--run-dir", str(folder / "run")]
-    return start_torchrun(sys.executable, command, members, folder, memory_limit=memory_limit)
+    return start_torchrun(sys.executable, command, members, folder, memory_limit=memory_limit, is_pinned=is_pinned)
 
 
 def follow(

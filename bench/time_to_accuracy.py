@@ -6,11 +6,11 @@ The job trains all 22M parameters of facebook/dinov2-small on Fashion-MNIST (pee
 peers/fashion_mnist.py has the data's source and credit). All arms have the same initial weights, batches of 32,
 optimizer and schedule. Both lengths were fixed beforehand:
 
-- The long job has 300 steps, and then classifies 2,000 test images. Its time lasts until the first host exits. At 100
-  Mbit/s, plain DDP runs only 20 steps and the evaluation, and its other steps are extrapolated.
+- The long job has 300 steps, and then classifies 2,000 test images. Its time lasts until the first host exits. Plain
+  DDP would take over ten minutes, so it runs only 20 steps and the evaluation, and its other steps are extrapolated.
 - The short job classifies 400 test images every 10 steps of a 120-step schedule. Its time lasts until 80% are correct.
 
-Each host is a rate-limited network namespace with one single-threaded worker, which needs Linux and root. The clock
+Each host is a rate-limited network namespace with one worker and a core of its own, which needs Linux and root. The clock
 starts with torchrun. Weft has its default options, and so takes snapshots and saves, while the peers save nothing. DDP's
 hooks skip the initial broadcast, because both ranks have the same seed. Each rate has the hook that was fastest in an
 earlier run of the short job. The one machine runs a plain loop on one thread.
@@ -68,7 +68,7 @@ SHORT = Job("FineTune", steps=120, eval_every=10, target_error=0.2)
 QUICK = Job("FineTune", steps=6, eval_every=6)
 CASES = {
     "100mbit": Case(LONG, "100mbit", (AUTO, ONE_MACHINE, "ddp powersgd:4", *LOSSY, "ddp"), extrapolated="ddp"),
-    "1gbit": Case(LONG, "1gbit", (AUTO, "ddp fp16", *LOSSY, "ddp")),
+    "1gbit": Case(LONG, "1gbit", (AUTO, "ddp fp16", *LOSSY, "ddp"), extrapolated="ddp"),
     "short": Case(SHORT, "100mbit", (AUTO, ONE_MACHINE, "ddp powersgd:4")),
 }
 
@@ -78,11 +78,11 @@ def start(arm: str, job: Job, members: Sequence[Host], folder: Path) -> Iterator
     sizes = [f"--batch={BATCH}", f"--steps={job.steps}", f"--eval-every={job.eval_every}"]
     if system == "weft":
         task = f"{PEERS / 'fashion_tasks.py'}:{job.task}"
-        return start_weft(["run", task, "--device=cpu", *sizes, *options], members, folder)
+        return start_weft(["run", task, "--device=cpu", *sizes, *options], members, folder, is_pinned=True)
     command = [str(PEERS / "slow_link.py"), f"fashion_tasks:{job.task}", *sizes, f"--until-step={job.steps}"]
     if system == "ddp" and options:
         command += ["--hook", *options, "--settings", json.dumps({"init_sync": False})]
-    return start_torchrun(sys.executable, command, members, folder)
+    return start_torchrun(sys.executable, command, members, folder, is_pinned=True)
 
 
 def measure(arm: str, case: Case) -> dict[str, Any]:

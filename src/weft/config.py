@@ -66,7 +66,7 @@ class AutoLayout(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     workers: int  # that all hosts offer
     name: str = ""  # of the layout
     hosts: list[int] = []  # the workers on each of the hosts for which it was chosen; empty until it is
-    step_s: float = 0.0  # its predicted step time
+    step_s: float = 0.0  # its predicted step time, or 0 if the options have changed since
     failed: dict[str, str] = {}  # the layouts that have failed before their first step, with the reason
 
 

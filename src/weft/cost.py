@@ -27,7 +27,7 @@ HIERARCHICAL = "hierarchical"  # shared memory within each host, and TCP between
 BETWEEN_HOSTS = "between hosts"  # in place of HIERARCHICAL, this counts only the bytes that cross the network
 MESSAGE_S = 50e-6  # A rank's overhead for each additional concurrent message (LogP's o; Culler et al. 1993).
 ADD_BYTES_PER_S = 8e9
-SOCKET_BYTES_PER_S = 5e8  # that one core can send over TCP, while it receives as much
+SOCKET_BYTES_PER_S = 1e8  # that one core sends over Gloo while it receives as much, as measured between namespaces
 # "direct" and "tree" buffer incoming data before adding it, so "auto" picks them only up to this size.
 MAX_COPIED_BYTES = 4 << 20
 

@@ -26,7 +26,7 @@ ALLOWED = [
     r"checkpoints/[^/]+/parts/worker-0/model/.*",  # covered by epsilon
     r"checkpoints/[^/]+/manifest.json/(crc32|parts/0/header_crc32)",
     r"result.json/loss|events.jsonl/eval/values/loss",  # validation metrics
-    r"result.json/(seconds|whole_seconds|examples_per_s|bottleneck)",  # timing and memory
+    r"result.json/(seconds|whole_seconds|examples_per_s|bottleneck|start_timeline/\d+/(begin|end)_s)",  # timing and memory
     r"events.jsonl/(\w+/(time|values/(seconds|\w+_s))|usage/.*|saved/values/bytes)",
     r"events.jsonl/privacy/(step|values/(round|epsilon))",  # timing decides which rounds report it
     r"origin.json/(id|begun_by/number)",

@@ -11,6 +11,7 @@ from weft.codecs.selection import LinkRow
 from weft.driver.planning.auto_choices import MeasureResults, keys_of
 from weft.driver.planning.facts import learn_facts
 from weft.driver.planning.fitting.situation import pattern_of
+from weft.patterns.model_parallel.forecast import step_time_model
 
 EXAMPLE_S = 100.0  # so long that the real time of a preflight does not matter
 FAST = 1e9
@@ -63,4 +64,5 @@ def pretended_machines(per_host=1, bytes_per_s=FAST, optimizer_s=0.0, **changes)
         patches.enter_context(mock.patch("weft.driver.planning.prepare.learn_facts", learn))
         patches.enter_context(mock.patch("weft.driver.planning.auto_choices.measure", measure))
         patches.enter_context(mock.patch("weft.driver.request.GRAIN_BYTES", 0))
+        patches.enter_context(mock.patch.object(step_time_model, "PIPELINE_SLOWDOWN", 1.0))
         yield preflights

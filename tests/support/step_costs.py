@@ -29,7 +29,7 @@ class Counters:
         self.peak_bytes = 0
         self.marks = []
         # A task is measured below Weft's own code, at torch's entry points.
-        for name in ("allreduce", "_allgather_base", "broadcast", "barrier"):
+        for name in ("allreduce", "_allgather_base", "alltoall_base", "broadcast", "barrier"):
             self.wrap(dist.ProcessGroupGloo, name, after=self.count_host_collective)
         for module in (torch.cuda, torch.accelerator):
             self.wrap(module, "reset_peak_memory_stats", before=self.read_peak)

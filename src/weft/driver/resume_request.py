@@ -66,7 +66,8 @@ def resumed_config(
     ``settings`` holds the config fields that the user has changed. ``earlier`` stands in for the saved pattern.
     """
     if pattern == registry.AUTO or (pattern is None and config.auto):
-        config, pattern_options = _with_auto(config, pattern_options, settings.get("workers"), earlier)
+        workers = settings.get("workers") or config.available_workers
+        config, pattern_options = _with_auto(config, pattern_options, workers, earlier, may_keep=pattern is None)
         settings = {**settings, "workers": config.workers}
         pattern = None
     else:
@@ -98,10 +99,9 @@ def resumed_config(
 
 
 def _with_auto(
-    config: Config, options: Mapping[str, Any], workers: int | None, earlier: Pattern | None
+    config: Config, options: Mapping[str, Any], workers: int, earlier: Pattern | None, may_keep: bool
 ) -> tuple[Config, Mapping[str, Any]]:
     """Return the config for resuming with ``--pattern auto``, and the ``options`` that have yet to be applied to it."""
-    workers = workers or config.available_workers
     auto = config.auto
     if auto is None:
         earlier = earlier or registry.build(config.pattern, config.pattern_options)
@@ -109,10 +109,11 @@ def _with_auto(
     else:
         own = changed(auto.options, options)
         with contextlib.suppress(ConfigError):  # the layout rejects a new option
-            if workers == auto.workers:
+            if may_keep and workers == auto.workers:
                 check_exact(own)
                 registry.build(config.pattern, changed(config.pattern_options, options))
-                return msgspec.structs.replace(config, auto=msgspec.structs.replace(auto, options=own)), options
+                auto = msgspec.structs.replace(auto, options=own, step_s=auto.step_s if own == auto.options else 0.0)
+                return msgspec.structs.replace(config, auto=auto), options
     if workers == 1:
         config = msgspec.structs.replace(config, **MULTI_WORKER_DEFAULTS)
     return undecided(config, own, workers), {}

@@ -9,7 +9,7 @@ from typing import Any, Literal, NamedTuple
 import msgspec
 
 from weft.config import PipelineChoice, Sampling
-from weft.cost import LinkSpeed, StepCost
+from weft.cost import SOCKET_BYTES_PER_S, LinkSpeed, StepCost
 from weft.data.length_groups import Limits
 from weft.data.shards import Index
 from weft.machine.resource_limits import MemoryLimits
@@ -472,6 +472,10 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     def exposed_loading_s(self) -> float:
         """The part of ``loading_s`` that delays a step, because no core is free for a loader."""
         return self.loading_s if self.loading.why_in_worker or self.cores <= max(1, self.per_host) else 0.0
+
+    def socket_s(self, nbytes: float) -> float:
+        """Return the computing time that a worker loses to sending ``nbytes``, because no core is free for that."""
+        return nbytes / SOCKET_BYTES_PER_S if self.device == "cpu" and self.cores <= max(1, self.per_host) else 0.0
 
     def room_for(self, workers: int) -> int:
         """Return the bytes that ``workers`` workers on one host have for their tensors in total, or 0 if unknown."""

@@ -62,6 +62,8 @@ def in_layout(config: Config, layout: Layout, hosts: Sequence[int]) -> Config:
     own = config.auto.options
     if conflicts := sorted(own.keys() & layout.options.keys()):
         raise ConfigError(f"You have set {' and '.join(conflicts)}.")
+    if layout.workers < min(config.min_workers, config.available_workers):
+        raise ConfigError(f"It has fewer workers than --min-workers {config.min_workers}.")
     config = replace(
         without_fitted(config),
         pattern=layout.pattern,

@@ -219,7 +219,7 @@ def _check_host_security(config: Config) -> None:
 
 
 def _check_link_has_peers(config: Config, pattern: Pattern) -> None:
-    if config.workers == 1 and config.link != "auto" and sum(role.count for role in pattern.roles(1)) == 1:
+    if config.available_workers == 1 and config.link != "auto" and sum(role.count for role in pattern.roles(1)) == 1:
         raise Incompatible(
             f"--link {config.link} selects how workers communicate, but the run has only one worker. Remove --link, "
             "or use more workers."

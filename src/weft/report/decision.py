@@ -14,7 +14,8 @@ def decision_lines(decision: Decision) -> list[str]:
     """Return a line about the choice, and one for each candidate. Candidates with the same reason share a line."""
     head = f"Chose {decision.layouts[0].name}. To repeat this choice, use {decision.flags}"
     if decision.idle_hosts:
-        head += f" on the first host. It leaves {counted(decision.idle_hosts, 'host')} idle"
+        idle = counted(decision.idle_hosts, "host")
+        head += f" on the first host, without --hosts or torchrun. It leaves {idle} idle"
     lines = [f"{head}."]
     by_outcome: dict[str, list[str]] = {}
     for layout in decision.layouts:
@@ -37,7 +38,6 @@ def _outcome(layout: LayoutPlan) -> str:
 
 def describe_layout(layout: Mapping[str, Any]) -> str:
     """Compare the predicted step time in ``RunResult.layout`` with the measured one."""
-    times = f"{format_seconds(layout['predicted_step_s'])} predicted"
-    if layout["step_s"]:
-        times = f"{format_seconds(layout['step_s'])} measured, {times}"
-    return f"{layout['name']} · per step {times}"
+    seconds = {"measured": layout["step_s"], "predicted": layout["predicted_step_s"]}
+    times = ", ".join(f"{format_seconds(value)} {kind}" for kind, value in seconds.items() if value)
+    return f"{layout['name']} · per step {times}" if times else layout["name"]

@@ -71,6 +71,7 @@ class MeasuredRun(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     evaluations: list[Evaluation]  # in order; the last one is the final evaluation
     stopped: bool = False  # whether max_slowdown stopped it early
     device: str = ""  # the workers' device type, or "" if unknown
+    layout: str = ""  # the one that --pattern auto has chosen
 
     def at_end(self, metric: str) -> float:
         return self.evaluations[-1].metrics.get(metric, math.nan) if self.evaluations else math.nan
@@ -138,7 +139,10 @@ def interpolate(reports: list[Cumulative], step: float) -> Cumulative:
 def trial_of(folder: RunFolder) -> MeasuredRun:
     """Return the measurements of a run that has finished or was stopped."""
     trial = read_trial(read_events(folder.events), str(folder.path))
-    return msgspec.structs.replace(trial, stopped=folder.result() is None, device=device_of(folder))
+    auto = folder.config().auto
+    return msgspec.structs.replace(
+        trial, stopped=folder.result() is None, device=device_of(folder), layout=auto.name if auto else ""
+    )
 
 
 def device_of(folder: RunFolder) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import itertools
+import json
 import os
 import shutil
 import signal
@@ -154,6 +155,7 @@ def crash_loop(tmp_path, **settings):
 @pytest.mark.ci
 def test_a_worker_that_cannot_be_replaced_is_dropped(tmp_path):
     assert [(each["before"], each["workers"]) for each in crash_loop(tmp_path).values("resized")] == [(3, 2)]
+    assert "have changed" not in json.dumps(json.loads((tmp_path / "run/result.json").read_text())["verified"])
     assert_equals_one_process(tmp_path / "run")
 
 

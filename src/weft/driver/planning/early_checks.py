@@ -50,6 +50,7 @@ class EarlyChecks:
         self._device = ""  # of the workers, once the preflight has built the task
         self._built: set[Node] = set()
         self._link: EarlyLink | None = None
+        self._has_spare_core = False  # next to the preflight, whose timings a measurement would otherwise falsify
         self._are_imports_safe = False
         self._has_forwarded = False
         self._variables: set[str] = set()  # that the preflight has set
@@ -83,6 +84,7 @@ class EarlyChecks:
         # The user's code runs on the other hosts only once its downloads and caches are complete.
         if "built" in message and not self._device:
             self._device = message["built"]["device"]
+            self._has_spare_core = message["built"]["cores"] > self.config.threads
             job = Job(config=self.config, run_dir="", is_checked=True, is_timed=False)
             for node in self.nodes:
                 self.session.start_check(node, msgspec.to_builtins(job))
@@ -95,7 +97,8 @@ class EarlyChecks:
         self._load_data(node, msgspec.convert(message["built"], DataCost))
 
         # No host downloads anything now. On GPUs, more processes would take memory that the checks may need.
-        if len(self._built) > len(self.nodes) and self._device == "cpu" and not self._pattern.capabilities.is_elastic:
+        may_measure = self._device == "cpu" and self._has_spare_core and not self._pattern.capabilities.is_elastic
+        if may_measure and len(self._built) > len(self.nodes):
             self._link = EarlyLink(self.session)
             self._link.start(self.config)
 

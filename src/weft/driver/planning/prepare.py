@@ -35,7 +35,7 @@ from weft.events import Event
 from weft.job.equivalence_result import Equivalence
 from weft.job.saving import Saving, choose_saving
 from weft.plan import Plan
-from weft.report.exporters import Observer, Observers
+from weft.report.exporters import Observer, Observers, SilentObserver
 from weft.report.formatting import format_bytes
 from weft.resilience.disk import check_writable, free_bytes
 from weft.resilience.inventory import current_checkpoints
@@ -126,6 +126,14 @@ def prepare(
         prepared = dataclasses.replace(prepared, warnings=[*prepared.warnings, *_disk_warnings(prepared, folder)])
     _report_plan(prepared, observer, only_plan=folder is None)
     return dataclasses.replace(prepared, changes=changes, fit=fit)
+
+
+def prepare_again(
+    earlier: Prepared, config: Config, session: Session, folder: RunFolder, checkpoint: NewestCheckpoint | None
+) -> Prepared:
+    """Silently plan a running job for another ``config``. Its task is the same, so its review still holds."""
+    prepared = prepare(config, session, SilentObserver(), folder, checkpoint)
+    return dataclasses.replace(prepared, changes=earlier.changes)
 
 
 def inspect_and_choose(

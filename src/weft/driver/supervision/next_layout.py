@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import dataclasses
-
 from msgspec.structs import replace
 
 from weft.config import Config
 from weft.driver.newest_checkpoint import NewestCheckpoint
-from weft.driver.planning.prepare import Prepared, prepare
+from weft.driver.planning.prepare import Prepared, prepare_again
 from weft.driver.supervision.attempt import SupervisedRun
 from weft.driver.supervision.refitting import is_task_error
 from weft.report.decision import decision_lines
-from weft.report.exporters import SilentObserver
 from weft.resilience.failure_policy import Failure
 from weft.storage.run_folder import PLAN
 from weft.utils.manual_pages import first_sentences
@@ -38,8 +35,7 @@ def in_next_layout(run: SupervisedRun, failure: Failure, checkpoint: NewestCheck
     failed = {**config.auto.failed, config.auto.name: f"It failed before its first step: {cause}"}
     config = replace(config, auto=replace(config.auto, hosts=[], failed=failed))
 
-    prepared = prepare(config, run.session, SilentObserver(), run.folder, checkpoint)
-    prepared = dataclasses.replace(prepared, changes=run.prepared.changes)
+    prepared = prepare_again(run.prepared, config, run.session, run.folder, checkpoint)
     run.folder.write_config(prepared.config)
     run.folder.write(PLAN, prepared.plan)
     assert prepared.plan.decision is not None

@@ -15,7 +15,7 @@ from weft.clusters.message_pipe import Closed, Pipe
 from weft.config import Config
 from weft.driver.newest_checkpoint import NewestCheckpoint, resume_notes
 from weft.driver.planning.fitting.situation import with_values
-from weft.driver.planning.prepare import Prepared, prepare
+from weft.driver.planning.prepare import Prepared, prepare_again
 from weft.driver.resume_request import MULTI_WORKER_DEFAULTS, resized_config
 from weft.driver.supervision.host_check import HostCheck
 from weft.driver.supervision.join_listener import JoinListener, Refusal, reply_and_close
@@ -24,7 +24,6 @@ from weft.errors import ConfigError, DataError, Interrupted, MemberFailed, TaskE
 from weft.job.fitted_settings import fitted_values, without_fitted
 from weft.job.validation import MAX_PROCESSES, join_address
 from weft.report.decision import decision_lines
-from weft.report.exporters import SilentObserver
 from weft.report.run_log import RunLog
 from weft.storage.run_folder import PLAN, RunFolder
 from weft.utils.manual_pages import with_page
@@ -129,7 +128,7 @@ class Resizer:
             self._why = self.session.change or self._why
             assert config is not None
             try:
-                prepared = prepare(config, self.session, SilentObserver(), self.folder, checkpoint)
+                prepared = prepare_again(prepared, config, self.session, self.folder, checkpoint)
             except (ConfigError, DataError, TaskError) as error:
                 self._rejected[size] = error.message
                 self._warn(size)

@@ -68,9 +68,7 @@ def network_seconds(
 
     sending_s = nbytes / speed.bytes_per_s
     share, window_s = costs.overlap(facts, config, transport)
-    hidden_s = min(share * sending_s, window_s)
-    if facts.device == "cpu" and facts.cores <= max(1, facts.per_host):  # the sockets take the cores of the workers
-        hidden_s = max(0.0, hidden_s - nbytes / cost.SOCKET_BYTES_PER_S)
+    hidden_s = max(0.0, min(share * sending_s, window_s) - facts.socket_s(nbytes))
 
     rings = len(costs.buckets(facts, config, transport)) or 1
     if is_pipelined(facts, config, costs.pattern.compress):

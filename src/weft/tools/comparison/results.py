@@ -195,9 +195,10 @@ class Comparison(PrintedResult, msgspec.Struct, frozen=True, kw_only=True, forbi
         return "; ".join(self.labels[entry] for entry in entries)
 
     def unlabeled_options(self, row: Row) -> list[str]:
-        """Return the row's options that its label does not show."""
+        """Return the row's options that its label does not show, and the layouts that ``auto`` has chosen."""
         periods = [option for option in split_entry(row.entry) if option.startswith("every=")]
-        return [option for option in periods if option not in self.labels[row.entry]] + row.hidden_options.split()
+        options = [option for option in periods if option not in self.labels[row.entry]] + row.hidden_options.split()
+        return [*options, *dict.fromkeys(trial.layout for trial in row.trials if trial.layout)]
 
     @property
     def mixes_devices(self) -> bool:

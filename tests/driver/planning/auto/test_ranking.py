@@ -36,9 +36,9 @@ def test_another_layout_must_fit_better_or_win_by_a_tenth(forecasts, best):
     assert ranked(forecasts)[0] == best
 
 
-def test_only_close_layouts_with_a_preflight_are_timed():
+def test_only_close_layouts_are_timed():
     forecasts = {"allreduce": known(100), "a": known(126), "b": known(95), "c": Forecast(1, 99), "d": known(120)}
-    assert close_ones(forecasts) == ["allreduce", "b", "d"]
+    assert close_ones(forecasts) == ["allreduce", "b", "c", "d"]
 
 
 @pytest.mark.parametrize(
@@ -84,13 +84,21 @@ def test_scripts_and_tools_that_need_one_pattern_reject_auto():
         weft.chaos("digits", pattern="auto", workers=2)
 
 
+def test_one_host_is_dropped_for_too_few_workers_but_not_for_a_link():
+    one_host = layout_named("allreduce on one host", [1, 1])
+    assert in_layout(replace(auto_config(workers=2), link="tcp"), one_host, [1, 1]).workers == 1
+    with pytest.raises(ConfigError, match="--min-workers 2"):
+        in_layout(replace(auto_config(workers=2), min_workers=2), one_host, [1, 1])
+
+
 def test_a_resume_keeps_the_layout_only_for_as_many_workers():
     chosen = in_layout(auto_config(), layout_named("allreduce on one host", [2, 2]), [2, 2])
 
     def resumed(pattern=None, options=None, **settings):
         return resumed_config(chosen, "local", None, pattern, options or {}, settings)[0]
 
-    assert resumed() == resumed("auto") == resized_config(chosen, 4) == chosen
+    assert resumed() == resized_config(chosen, 4) == chosen
+    assert resumed("auto").auto.hosts == []
     clipped = resumed(options={"clip_norm": 1.0})
     assert (clipped.workers, clipped.pattern_options, clipped.auto.hosts) == (2, {"clip_norm": 1.0}, [2, 2])
     assert (resized_config(clipped, 3).auto.hosts, resized_config(clipped, 3).workers) == ([], 3)

@@ -45,7 +45,7 @@ def case(name, machines, **arguments):
 TWO_BY_TWO = {"workers": 4, "link": "tcp"}
 CASES = [
     case("allreduce", {}),
-    case("allreduce on one host", {"bytes_per_s": 1}),
+    case("allreduce on one host", {"bytes_per_s": 1}, link="tcp"),
     case("pipeline", {"bytes_per_s": SLOW}),
     case("sharded, reshard=false", {"optimizer_s": HEAVY_S}, options={"accumulate": 2}),
     case("sharded", {"optimizer_s": HEAVY_S}, options={"reshard": True}),
@@ -61,7 +61,6 @@ CASES = [
 
 @pytest.mark.parametrize(("name", "machines", "arguments"), CASES)
 def test_the_winner_equals_a_plain_loop_across_a_kill(tmp_path, name, machines, arguments):
-
     with pretended_machines(**machines) as preflights:
         result = run(tmp_path, save_every=10, faults=[kill(rank=0, step=13)], restarts=1, **arguments)
     assert result.layout["name"] == name, candidates(tmp_path)
@@ -156,6 +155,11 @@ def test_a_resume_keeps_the_choice_on_the_same_machines(tmp_path):
     assert len(preflights) == 1
     assert_equals_plain_loop(tmp_path / "same")
 
+    fail(tmp_path / "again")
+    with pretended_machines():
+        assert weft.resume(tmp_path / "again", task=Stacked(), pattern="auto").layout["name"] == "allreduce"
+    assert_equals_plain_loop(tmp_path / "again")
+
     fail(tmp_path / "other")
     with pretended_machines():
         assert weft.resume(tmp_path / "other", task=Stacked(), workers=3).layout["name"] == "allreduce"
@@ -185,5 +189,5 @@ def test_a_comparison_has_a_row_for_auto(tmp_path):
         "digits-mlp", "auto:clip_norm=5", workers=2, steps=30, rounds=1, checks=False, run_dir=tmp_path
     )
     (row,) = [row for row in comparison.rows if row.pattern == "auto"]
-    assert row.trials
+    assert comparison.unlabeled_options(row) == ["allreduce"]
     assert row.is_exact

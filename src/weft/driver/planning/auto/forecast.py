@@ -53,7 +53,8 @@ def bound_of(config: Config, reference: Choices, done: int, preflight_s: float) 
     step_s = perfect_step_s(reference, config.workers, facts)
     if facts.speed:
         nbytes = pattern_of(config).costs.least_network_bytes(facts, config.workers)
-        step_s = max(step_s, nbytes / facts.speed.bytes_per_s)
+        sending_s = nbytes / facts.speed.bytes_per_s
+        step_s = max(step_s + min(sending_s, facts.socket_s(nbytes)), sending_s)
 
     steps = reference.total_steps - done
     return Forecast(step_s, preflight_s + job_seconds(facts, config, steps, step_s, step_s))

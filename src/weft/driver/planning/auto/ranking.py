@@ -56,10 +56,9 @@ def is_near_perfect(allreduce: Forecast, perfect_step_s: float) -> bool:
 
 
 def close_ones(forecasts: Mapping[str, Forecast]) -> list[str]:
-    """Return the layouts with a preflight whose order a trial could change, the best first."""
-    known = {name: each for name, each in forecasts.items() if each.fits and not each.is_bound}
-    names = ranked(known)
-    return [name for name in names if known[name].job_s <= CLOSE * known[names[0]].job_s]
+    """Return the layouts whose order a trial could change, the best first."""
+    names = [name for name in ranked(forecasts) if forecasts[name].fits]
+    return [name for name in names if forecasts[name].job_s <= CLOSE * forecasts[names[0]].job_s]
 
 
 def why_batches_matter(facts: Facts, config: Config) -> str:

@@ -120,6 +120,7 @@ class Search:
         self.reference: Choices | None = None
         self.speeds: MeasureResults | None = None
         self.num_preflights = 0
+        self.preflight_s = 0.0  # the duration of the reference's
 
     def _candidate(self, config: Config, layout: Layout) -> Candidate:
         assert config.auto is not None
@@ -177,7 +178,8 @@ class Search:
         candidate.forecast = forecast_of(choices, self.done)
         if self.reference is None:
             self.reference = choices
-            self._bound_others(preflight_s=time.monotonic() - begun)
+            self.preflight_s = time.monotonic() - begun
+            self._bound_others()
         for other in self.candidates.values():
             if other.layout.slower_than == name and candidate.forecast.fits and not candidate.reason:
                 other.reason = other.reason or f"It sends more than {name}, which fits in memory."
@@ -219,7 +221,7 @@ class Search:
             return why
         return ranking.why_worse(facts, reference.resolved.facts)
 
-    def _bound_others(self, preflight_s: float) -> None:
+    def _bound_others(self) -> None:
         """Use the first preflight to drop other layouts, or to bound their times."""
         reference = self.reference
         assert reference is not None
@@ -236,16 +238,16 @@ class Search:
                 candidate.reason = ranking.why_batches_matter(facts, config)
             if not candidate.reason:
                 candidate.config = with_defaults_of(config, candidate.config)
-                candidate.forecast = bound_of(candidate.config, reference, self.done, preflight_s)
+                candidate.forecast = bound_of(candidate.config, reference, self.done, self.preflight_s)
 
     # -- trials
 
     def _time_close_ones(self) -> None:
-        close = [self.candidates[name] for name in ranking.close_ones(self.forecasts)]
-        budget_s = schedule_trial.TRIAL_FRACTION * close[0].forecast.job_s if close else 0.0
-        while sum(schedule_trial.trial_seconds([each.forecast.step_s]) for each in close) > budget_s:
-            close.pop()
-        for candidate in close if len(close) > 1 else ():
+        for candidate in self._affordable_close_ones():
+            if candidate.choices is None and not candidate.reason:
+                self._check(candidate)
+        checked = [each for each in self._affordable_close_ones() if each.choices]
+        for candidate in checked if len(checked) > 1 else ():
             assert candidate.choices is not None
             place_processes(candidate.config, self.session)
             try:
@@ -254,6 +256,18 @@ class Search:
                 candidate.reason = self._reason_of(error, candidate.layout.name)
             else:
                 candidate.forecast = forecast_of(candidate.choices, self.done, step_s)
+
+    def _affordable_close_ones(self) -> list[Candidate]:
+        """Return the best of the close layouts, as far as their trials and missing preflights fit in the budget."""
+
+        def cost_s(candidate: Candidate) -> float:
+            trial_s = schedule_trial.trial_seconds([candidate.forecast.step_s])
+            return trial_s if candidate.choices else trial_s + self.preflight_s
+
+        close = [self.candidates[name] for name in ranking.close_ones(self.forecasts)]
+        while close and sum(map(cost_s, close)) > schedule_trial.TRIAL_FRACTION * close[0].forecast.job_s:
+            close.pop()
+        return close
 
     def _time(self, name: str, choices: Choices, step_s: float) -> float:
         report_status(f"Timing {name}")

@@ -23,6 +23,8 @@ from weft.patterns.model_parallel.scaled_facts import assumed_speed, compute_s, 
 from weft.plan import Alternative, StepPlan
 
 SHARDING_S = 0.5e-3  # CPU time of FSDP's hooks and copies per collective, regardless of its size
+#: Pipelines between hosts with CPUs took 1.1 to 1.5 times their simulated step, for an MLP and a small BERT.
+PIPELINE_SLOWDOWN = 1.3
 
 
 def step_plan(
@@ -56,7 +58,9 @@ def step_seconds(split: ModelSplit, bytes_for: BytesFor, transport: str) -> dict
         parts = {"computing": compute_s(facts, layout.tensor) * slowdown}
     else:
         flow = predicted(facts, split.pipelined, chosen)
-        parts = {"computing": max(flow.busy_s), "waiting for stages": flow.step_s - max(flow.busy_s)}
+        factor = PIPELINE_SLOWDOWN if facts.between_hosts and facts.device == "cpu" else 1.0
+        busy_s = max(flow.busy_s)
+        parts = {"computing": factor * busy_s, "waiting for stages": factor * (flow.step_s - busy_s)}
     if facts.exposed_loading_s:
         parts["loading"] = facts.exposed_loading_s * slowdown
     parts["optimizer"] = facts.optimizer_s * optimized_fraction(split) * slowdown
@@ -69,7 +73,8 @@ def step_seconds(split: ModelSplit, bytes_for: BytesFor, transport: str) -> dict
             parts["exchanging"] += sent[SHARDED].exchanges * SHARDING_S * slowdown
         if (split.overlaps_on_cpu or facts.device != "cpu") and layout.sharded > 1 and facts.sharding.block_bytes:
             sharding_s = speed_on(facts, layout, SHARDED).seconds(*sent[SHARDED])
-            parts["exchanging"] -= min(sharding_s, parts["computing"])
+            hidden_s = min(sharding_s, parts["computing"]) - facts.socket_s(sent[SHARDED].nbytes)
+            parts["exchanging"] -= max(0.0, hidden_s)
     return parts
 
 
