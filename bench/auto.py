@@ -4,8 +4,8 @@
 
 The eight cases were fixed beforehand, and nothing was tuned on them. Hosts are rate-limited network namespaces with one
 worker and one core each, which needs Linux and root. Each run is planned for the case's number of steps, and is timed
-for ten seconds after its fourth. "paced" simulates its computing (see scaling.py), and its hosts share the cores. "too
-large" limits the memory of each process with `ulimit -d`, so that a whole replica does not fit.
+for ten seconds after its fourth, without saves. "paced" simulates its computing (see scaling.py), and its hosts share
+the cores. "too large" limits the memory of each process with `ulimit -d`, so that a whole replica does not fit.
 
 Each layout that `auto` has not chosen runs once, by the flags that name it, even if `auto` has dropped it. One that fails
 has no time. "sharded" runs only if reshard=false fails, because it sends more. The best layout is the one with the
@@ -70,6 +70,7 @@ CASES = {
 def measure(case: Case, flags: str, count: int) -> dict[str, Any]:
     """Return the step time on ``count`` hosts, and the decision of `auto`. The result is empty if the run fails."""
     arguments = ["run", *case.task.split(), *flags.split(), f"--steps={case.steps}", "--device=cpu"]
+    arguments.append("--save-every=0")  # the timed steps would coincide with the copy of the first snapshot
     with tempfile.TemporaryDirectory(prefix="weft-bench-") as name, chdir(name), hosts(count, case.rate) as members:
         folder = Path(name)
         try:
