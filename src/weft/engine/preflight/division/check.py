@@ -57,7 +57,7 @@ CONCENTRATION = 5  # how many times larger a router's relative error must be tha
 REPEATS = 8  # of a comparison that uses random numbers, which may have an effect only now and then
 GROSS = 0.05  # the smallest relative error to look for in a random loss
 ZERO_LOSS = Inconclusive("the loss of a small batch is zero")
-NO_ROOM = "they need more memory than one micro-batch"
+NO_ROOM = "two examples need more memory than one micro-batch"
 #: The t-statistic that counts as an error, by the number of samples. Noise exceeds each with a probability of 2e-5.
 CRITICAL_T = {8: 10.0, 16: 6.2, 32: 5.0}
 
