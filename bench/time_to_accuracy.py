@@ -6,8 +6,8 @@ The job trains all 22M parameters of facebook/dinov2-small on Fashion-MNIST (pee
 peers/fashion_mnist.py has the data's source and credit). All arms have the same initial weights, batches of 32,
 optimizer and schedule. Both lengths were fixed beforehand:
 
-- The long job has 300 steps, and then classifies 2,000 test images. Its time lasts until the first host exits. Plain
-  DDP would take over ten minutes, so it runs only 20 steps and the evaluation, and its other steps are extrapolated.
+- The long job has 300 steps, and then classifies 2,000 test images. Its time lasts until the first host exits. At 100
+  Mbit/s, plain DDP would take over ten minutes, so it runs only 20 steps and the evaluation, and the rest is extrapolated.
 - The short job classifies 400 test images every 10 steps of a 120-step schedule. Its time lasts until 80% are correct.
 
 Each host is a rate-limited network namespace with one worker and a core of its own, which needs Linux and root. The clock
@@ -68,7 +68,7 @@ SHORT = Job("FineTune", steps=120, eval_every=10, target_error=0.2)
 QUICK = Job("FineTune", steps=6, eval_every=6)
 CASES = {
     "100mbit": Case(LONG, "100mbit", (AUTO, ONE_MACHINE, "ddp powersgd:4", *LOSSY, "ddp"), extrapolated="ddp"),
-    "1gbit": Case(LONG, "1gbit", (AUTO, "ddp fp16", *LOSSY, "ddp"), extrapolated="ddp"),
+    "1gbit": Case(LONG, "1gbit", (AUTO, "ddp fp16", *LOSSY, "ddp")),
     "short": Case(SHORT, "100mbit", (AUTO, ONE_MACHINE, "ddp powersgd:4")),
 }
 
