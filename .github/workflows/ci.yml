@@ -30,4 +30,12 @@ jobs:
           python-version: "3.11"
       - name: Allow the network namespaces that simulate hosts
         run: sudo sysctl --write kernel.apparmor_restrict_unprivileged_userns=0
+      - name: Install the CPU build of torch, without which the tests cannot simulate GPUs
+        if: matrix.target != 'docs'
+        run: |
+          python -m venv .venv
+          pipx run uv pip install --python .venv --torch-backend cpu --constraint constraints.txt torch
+      - name: Build the simulated GPUs, so that their tests cannot be skipped unnoticed
+        if: matrix.target == 'test-ci'
+        run: .venv/bin/python -m tests.support.gpus true
       - run: make ${{ matrix.target }}

@@ -55,7 +55,7 @@ class Measurements(
     bytes_per_s: float = 0.0  # 0 if no measurement was needed
     compress: str = ""  # the codec that `--compress auto` selected, or "" without that option
     why: str = ""
-    neighbours: dict[str, LinkSpeed] = {}  # what each pair of pipeline stages gets of its link, by channel name
+    neighbours: dict[str, LinkSpeed] = {}  # the speeds of ``Placement.links_to_measure``, by name
     pipeline: PipelineChoice | None = None
 
 

@@ -14,6 +14,7 @@ SLOT_BYTES = 4096  # on torch.distributed, each call first gathers a slot with i
 SLOT_HEAD_BYTES = 24
 LATENCY_FRACTION = 0.05  # the target ratio of a bucket's latency to its transfer time
 MIN_BUCKET_BYTES = 1 << 20
+GPU_ALIGNMENT = 16  # in bytes. NCCL and CUDA's kernels use their vectorized loads only at such addresses.
 
 #: Returns the bytes that one rank sends in an all-reduce, given its size in bytes and the number of ranks.
 BytesFor = Callable[[int, int], int]
@@ -188,8 +189,15 @@ def background_transport(transport: str, asked: str) -> str:
     ``transport`` is the run's main transport, and ``asked`` is the one that the user requested. If the user left the
     choice to Weft ("auto"), TCP replaces shared memory and Gloo. A shared-memory receiver polls, which competes with
     the computation for the CPU and the GIL. Gloo cannot receive a message whose size is not known in advance.
+    TCP always replaces NCCL, which can deadlock if two threads use it at once.
     """
-    return "tcp" if transport in ("shm", "gloo", HIERARCHICAL) and asked == AUTO else transport
+    is_replaced = transport == "nccl" or (transport in ("shm", "gloo", HIERARCHICAL) and asked == AUTO)
+    return "tcp" if is_replaced else transport
+
+
+def stage_transport(transport: str, asked: str) -> str:
+    """Return the transport of a pipeline's tensors. NCCL carries them itself, and leaves only their shapes to TCP."""
+    return transport if transport == "nccl" else background_transport(transport, asked)
 
 
 def pipelined_transport(transport: str, asked: str) -> str:

@@ -4,6 +4,7 @@ WeftError                     the base class; ``code`` is the exit status of the
 ├── ConfigError               invalid settings, found before any worker starts (also a ValueError)
 │   ├── UnknownName           an unknown task, pattern, option or value; suggests the closest match
 │   ├── UnknownArgument       an unexpected keyword argument (also a TypeError)
+│   ├── GpuSetupError         a worker's GPU or NCCL cannot start, which a restart would not change
 │   └── Incompatible          settings that cannot be combined
 │       └── OutdatedLibrary   a feature needs a newer version of torch or another library
 ├── TaskError                 the user's task misbehaved or returned an invalid value
@@ -101,6 +102,10 @@ class UnknownName(ConfigError):
 
 
 class UnknownArgument(ConfigError, TypeError):
+    pass
+
+
+class GpuSetupError(ConfigError):
     pass
 
 

@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.gpus(4), pytest.mark.multiprocess, pytest.mark.warm]
     "pattern",
     [
         pytest.param(AllReduce(compress="sign"), id="sign"),
-        pytest.param(AllReduce(compress="int8", overlap="on"), id="overlap", marks=pytest.mark.soak),
+        pytest.param(AllReduce(compress="int8"), id="int8"),
         pytest.param(LocalSGD(every=1, compress="int8"), id="localsgd", marks=pytest.mark.soak),
     ],
 )

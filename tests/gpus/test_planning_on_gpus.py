@@ -15,10 +15,14 @@ from tests.support.reference import Regression
 from torch import nn
 
 import weft
+from weft.comm.link import SoloLink
 from weft.driver.planning.memory import shortage_of
 from weft.driver.planning.prepare import prepare
 from weft.driver.request import make_config, open_cluster
+from weft.engine.facts import OptimizerFacts, StepTemporaries
+from weft.engine.gradients.flat_buffers import FlatBuffers
 from weft.engine.model.precision import SETTINGS, full_precision
+from weft.engine.optimizers.step_memory import step_temporaries
 from weft.engine.preflight.request import PreflightRequest
 from weft.engine.preflight.trial import preflight
 from weft.errors import ConfigError, NotEquivalent
@@ -72,6 +76,53 @@ def test_preflight_measures_free_gpu_memory_and_reports_oom(tmp_path, monkeypatc
         assert prepare(config, session, SilentObserver(), None).facts.gpu_memory_left == 8 * MB
     with pytest.raises(ConfigError, match="The preflight ran out of GPU memory"):
         weft.run(Wide(MB), steps=1, batch=2, run_dir=tmp_path / "run")
+
+
+def test_the_plan_counts_the_temporaries_of_a_foreach_step():
+    params = [nn.Parameter(torch.zeros(size)) for size in (3000, 1000)]
+
+    def temporaries(kind, device="cuda", **options):
+        found = step_temporaries(kind([{"params": [p]} for p in params], lr=1, **options), torch.device(device))
+        return found.copies, found.lean_option
+
+    assert temporaries(torch.optim.AdamW) == (0.75, "fused=True")  # the groups take turns
+    assert temporaries(torch.optim.Adam, weight_decay=0.1) == (1.5, "fused=True")
+    assert temporaries(torch.optim.RMSprop) == (0.75, "foreach=False")
+    assert temporaries(torch.optim.AdamW, fused=True) == temporaries(torch.optim.AdamW, "cpu") == (0, "")
+    assert temporaries(torch.optim.AdamW, foreach=False) == temporaries(torch.optim.SGD) == (0, "")
+
+    optimizer = OptimizerFacts(state_bytes=160 * MB, temporaries=StepTemporaries(1.0, "fused=True"))
+    facts = facts_of(device="cuda", gpu_memory_left=350 * MB, activation_bytes=10 * MB, optimizer=optimizer)
+    config = make_config("digits", "allreduce", "local", {}, {}, 8, 8, partition="shuffle")
+    shortage = shortage_of(weft.AllReduce(), facts, config, "nccl", None)
+    assert "may take 419 MB" in shortage.text
+    assert "Pass fused=True" in shortage.text
+
+
+# -- automatic settings
+
+
+@pytest.mark.gpus(2)
+@pytest.mark.multiprocess
+def test_overlapped_rounds_are_measured_and_shown_on_the_link_that_they_take():
+    options = {"every": "auto", "delay_steps": 1}
+    config = make_config(Regression(), "localsgd", "local", {}, options, 8, 2, partition="shuffle", steps=100)
+    with open_cluster(config) as session:
+        prepared = prepare(config, session, SilentObserver(), None)
+    assert {link.group: link.transport for link in prepared.links} == {"world": "nccl", "rounds": "tcp"}
+    assert [(link.group, link.transport) for link in prepared.plan.links] == [("rounds", "tcp")]
+    tcp = prepared.facts.link_speeds["rounds"]
+    assert tcp != prepared.facts.speed
+    assert f"at {8e-6 * tcp.bytes_per_s:.1f} Mbit/s" in prepared.plan.choices["every"]
+
+
+def test_buckets_on_a_gpu_start_on_16_byte_boundaries():
+    params = {name: torch.empty(size, device="meta") for name, size in zip("abcd", (5, 3, 6, 1))}
+    buckets = [["d"], ["c", "b"], ["a"]]
+    flat = FlatBuffers(params, SoloLink(), buckets=buckets)
+    assert [(part[0].storage_offset(), len(part[0])) for part in flat.bucket_slices] == [(20, 1), (8, 9), (0, 5)]
+    on_cpu = FlatBuffers({name: torch.empty(p.shape) for name, p in params.items()}, SoloLink(), buckets=buckets)
+    assert len(on_cpu.buffers[0]) == 15
 
 
 # -- reduced precision

@@ -155,6 +155,34 @@ def test_auto_starts_loaders_only_for_slow_data(tmp_path, dataset, has_loaders):
     assert bool(counts(tmp_path / "run")) == ("training" in datasets) == has_loaders
 
 
+class WithMappedFile(Augmenting):
+    """Has read a mapped file of 128 MB, on a machine with room for its private memory plus ``spare_mb``."""
+
+    def __init__(self, folder, spare_mb):
+        super().__init__(str(folder), "Slow")
+        self.spare_mb = spare_mb
+
+    def data(self):
+        from weft.engine.feed.loading import loaders
+
+        def memory_left():
+            memory = psutil.Process().memory_info()
+            return memory.rss - memory.shared + self.spare_mb * 2**20
+
+        loaders.mapped_file = np.memmap(Path(self.folder, "mapped"), mode="w+", shape=128 << 20)
+        loaders.mapped_file.sum()
+        loaders.memory_left = memory_left
+        return super().data()
+
+
+@pytest.mark.multiprocess
+@pytest.mark.parametrize("spare_mb", [32, -32])
+def test_auto_needs_room_only_for_private_memory_and_reports_a_lack_of_it(tmp_path, spare_mb):
+    train(tmp_path, WithMappedFile(tmp_path / "run", spare_mb), workers=1, batch=8)
+    assert bool(events_of(tmp_path / "run" / "run", "loaders")) == (spare_mb > 0)
+    assert any("too little free memory" in text for text in warnings_of(tmp_path / "run")) == (spare_mb < 0)
+
+
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("pattern", ["allreduce", "sharded"])
 def test_a_dataset_with_its_own_state_is_loaded_in_the_worker_and_restored(tmp_path, pattern):

@@ -12,12 +12,25 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
+from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.data import TensorDataset
 
 import weft
 
 BATCH = 16
 STEPS = 7  # the last one has no periodic check
+COUNTED_STEP = 11  # a run this long also counts its operations. That changes which kernels torch chooses.
+
+
+class Operations(TorchDispatchMode):
+    """Counts the operations on GPU tensors, other than views."""
+
+    count = 0
+
+    def __torch_dispatch__(self, func, types, args=(), kwargs=None):
+        tensors = args[0] if args and isinstance(args[0], list | tuple) else args
+        self.count += not func.is_view and any(getattr(each, "is_cuda", False) for each in tensors)
+        return func(*args, **(kwargs or {}))
 
 
 class Counters:
@@ -28,6 +41,7 @@ class Counters:
         self.backward_end = 0
         self.peak_bytes = 0
         self.marks = []
+        self.operations = Operations()
         # A task is measured below Weft's own code, at torch's entry points.
         for name in ("allreduce", "_allgather_base", "alltoall_base", "broadcast", "barrier"):
             self.wrap(dist.ProcessGroupGloo, name, after=self.count_host_collective)
@@ -58,12 +72,22 @@ class Counters:
     def end_step(self, path):
         sizes = [nbytes for _, _, nbytes in torch.cuda.simulated_collectives()]
         self.marks.append((torch.cuda.simulated_syncs(), self.host_collectives, len(sizes), sum(sizes)))
-        if len(self.marks) != STEPS:
-            return
+        if len(self.marks) == STEPS:
+            self.write_costs(path, sizes)
+        if len(self.marks) == COUNTED_STEP - 1:
+            self.operations.__enter__()
+        if len(self.marks) == COUNTED_STEP:
+            self.operations.__exit__(None, None, None)
+            Path(path).write_text(
+                json.dumps(json.loads(Path(path).read_text()) | {"operations": self.operations.count})
+            )
+
+    def write_costs(self, path, sizes):
         self.read_peak()
         names = ("syncs", "host_collectives", "collectives", "bytes")
         costs = {name: after - before for name, before, after in zip(names, *self.marks[-2:])}
         costs["bytes_after_backward"] = sum(sizes[self.backward_end :])
+        costs["checked_syncs"] = self.marks[4][0] - self.marks[3][0]  # includes the checks after step 4
         costs["peak_bytes"] = self.peak_bytes
         Path(path).write_text(json.dumps(costs))
 
@@ -93,10 +117,11 @@ class Block(nn.Module):
 class Counted(weft.Task):
     """Writes the costs of step ``STEPS`` to ``path``."""
 
-    def __init__(self, path, width, depth):
+    def __init__(self, path, width, depth, frozen=0):
         self.path = str(path)
         self.width = width
         self.depth = depth
+        self.frozen = frozen  # blocks
 
     def data(self):
         if torch.cuda.current_device() == 1 and not COUNTERS:
@@ -106,6 +131,7 @@ class Counted(weft.Task):
 
     def model(self):
         blocks = [Block(self.width) for _ in range(self.depth)]
+        nn.ModuleList(blocks[: self.frozen]).requires_grad_(False)
         return nn.Sequential(Embedding(50, self.width), *blocks, nn.Linear(self.width, 50))
 
     def blocks(self, model):

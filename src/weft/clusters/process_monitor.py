@@ -8,12 +8,13 @@ import signal
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from typing import Any
 
 from weft.clusters.base import Exited, Frozen, LinkSpec, MemberSpec, Message, ProcessSnapshot, Session, StopRequested
 from weft.clusters.debugger import OUTPUT_S, Prompts
 from weft.clusters.interrupts import Interrupts
 from weft.errors import Interrupted
-from weft.machine.out_of_memory import Phase
+from weft.machine.gpu_memory import GpuMemory
 from weft.resilience.failure_policy import Failure, FailureRecord, root_cause
 from weft.utils.start_timeline import record_phase
 
@@ -92,8 +93,7 @@ class ProcessMonitor:
 
         self._is_script = members[0].streams is not None
         self._frozen: set[int] = set()
-        self._phases: dict[int, Phase] = {}
-        self._held_bytes: dict[int, list[int]] = {}
+        self._memory: dict[int, dict[str, Any]] = {}  # what each process has reported about its memory
         self._has_requested_stacks = False
         self._last_message_at = time.monotonic()
         self._kill_at = math.inf
@@ -173,12 +173,10 @@ class ProcessMonitor:
                 self.handle(event)
             case Message(_, {"activity": "busy" | "waiting" | "idle"}):
                 self.handle(event)
-            case Message(member, {"memory_phase": phase}):
-                self._phases[member] = phase
+            case Message(member, {"memory_phase": _} | {"held_bytes": _} | {"gpu_memory": _} as data):
+                self._memory.setdefault(member, {}).update(data)
             case Message(member, {"start_phase": phase}):
                 record_phase(self._name_of(member), phase)
-            case Message(member, {"held_bytes": sizes}):
-                self._held_bytes[member] = sizes
             case Message(member, data):
                 self._last_message_at = time.monotonic()
                 if "event" in data:
@@ -215,11 +213,13 @@ class ProcessMonitor:
         # A script's process may die of the forwarded signal while the others are still saving.
         is_expected = self.killed or (self._is_script and self.is_stopping)
         _, step = self.last_events.get(exited.member, (0.0, 0))
+        memory = self._memory.pop(exited.member, {})
         failure = replace(
             failure_of(exited, role, is_frozen=exited.member in self._frozen),
-            phase=self._phases.pop(exited.member, "passes"),
+            phase=memory.get("memory_phase", "passes"),
             step=step,
-            held_bytes=tuple(self._held_bytes.pop(exited.member, ())),
+            held_bytes=tuple(memory.get("held_bytes", ())),
+            gpu_memory=GpuMemory(*memory["gpu_memory"]) if "gpu_memory" in memory else None,
         )
         if self.killed and self._explains_root_cause(failure):
             self.record.add(replace(failure, signal=0, signal_name=""), is_tolerated=False)

@@ -79,6 +79,8 @@ def _error_of(failure: Failure, raised: dict[str, Any] | None, doing: str, who: 
     if not hasattr(errors, failure.kind) and failure.is_out_of_memory:  # Weft's own frames would explain nothing
         text = f"The task does not fit in memory{failure.where} {doing}. {failure.cause}"
         return TaskError(f"{text}\n{frames_of_task(failure.traceback)}".rstrip())
+    if not hasattr(errors, failure.kind) and failure.is_setup_error:
+        return TaskError(f"The setup of the GPU{failure.where} failed {doing}. {failure.cause}")
     if not hasattr(errors, failure.kind):
         return TaskError(f"The task failed{failure.where} {doing}:\n{for_user(failure.traceback).rstrip()}")
     if failure.where:

@@ -18,6 +18,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
+CPU_PIECE = 1 << 17  # elements that stay in the cache together with their temporaries
+GPU_PIECE = 1 << 24  # more than a bucket, because each piece costs the host several kernel launches
+
 
 class CodecKeys(NamedTuple):
     """The values from which a codec derives its random numbers: the run's seed, the exchange number and the rank."""
@@ -202,6 +205,11 @@ def suits_numpy(x: Tensor) -> bool:
     return x.is_cpu and x.dtype != torch.bfloat16
 
 
+def piece_numel(x: Tensor) -> int:
+    """Return how many elements of ``x`` a codec should process at once."""
+    return CPU_PIECE if x.is_cpu else GPU_PIECE
+
+
 class Scratch:
     """A cache of named scratch buffers, which avoids allocating large tensors in every step."""
 
@@ -214,6 +222,10 @@ class Scratch:
             # Encoders do not write a payload's padding, which must not expose the process's memory.
             held = self._held[what] = torch.zeros(numel, dtype=dtype, device=device)
         return held[:numel]
+
+    def temporary(self, what: str, numel: int, like: Tensor) -> Tensor:
+        """Return a buffer for one call. On a GPU, torch's allocator shares its memory among all buckets."""
+        return self(what, numel, like.dtype, like.device) if like.is_cpu else like.new_empty(numel)
 
 
 def mean_bytes(codec: Codec, numel: int, itemsize: int, steps: int, warmup: int) -> list[int]:

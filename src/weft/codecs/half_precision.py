@@ -5,9 +5,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from weft.codecs.base import Codec, CodecKeys, Scratch
-
-PIECE = 1 << 17  # elements per chunk, sized to stay in the cache
+from weft.codecs.base import Codec, CodecKeys, Scratch, piece_numel
 
 
 class Cast(Codec):
@@ -29,10 +27,11 @@ class Cast(Codec):
         return self._scratch("payload", len(x), self.dtype, x.device).copy_(x)
 
     def add_to(self, out: Tensor, payload: Tensor, keys: CodecKeys, alpha: float = 1.0) -> None:
-        for start in range(0, len(out), PIECE):  # adding mixed dtypes would allocate a full-size temporary
-            part = out[start : start + PIECE]
-            work = self._scratch("work", len(part), out.dtype, out.device)
-            part.add_(work.copy_(payload[start : start + PIECE]), alpha=alpha)
+        step = piece_numel(out)  # adding mixed dtypes would allocate a full-size temporary
+        for start in range(0, len(out), step):
+            part = out[start : start + step]
+            work = self._scratch.temporary("work", len(part), out)
+            part.add_(work.copy_(payload[start : start + step]), alpha=alpha)
 
     def decode(self, payload: Tensor, out: Tensor, keys: CodecKeys) -> None:
         out.copy_(payload)

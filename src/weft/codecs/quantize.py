@@ -1,7 +1,7 @@
 """Quantization codecs, which send each element with fewer bits: int8, QSGD and sign.
 
 Int8 and QSGD use one scale per small block, so that an outlier affects few other elements. Sign uses scales per row and
-column. For speed, tensors are processed in chunks that fit in the CPU cache.
+column. On CPUs, tensors are processed in chunks that fit in the cache.
 """
 
 from __future__ import annotations
@@ -15,9 +15,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from weft.codecs.base import Codec, CodecKeys, GatheredCodec, Segments, suits_numpy
+from weft.codecs.base import Codec, CodecKeys, GatheredCodec, Segments, piece_numel, suits_numpy
 
-PIECE = 1 << 17  # elements per chunk, sized so that a chunk and its temporaries stay in the cache
 MIN_ELEMENTS_PER_SCALE = 32  # minimum number of elements per 16-bit scale, which then costs half a bit per element
 BITS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 
@@ -46,13 +45,14 @@ class Blocks(GatheredCodec):
         at = 4 * self.num_blocks(len(x))
         return payload[:at].view(torch.float32), payload[at:]
 
-    def pieces(self, numel: int) -> Iterator[tuple[slice, slice, int]]:
-        """Split a tensor into cache-sized chunks, and yield ``(element slice, block slice, block size)`` for each.
+    def pieces(self, x: Tensor) -> Iterator[tuple[slice, slice, int]]:
+        """Split a tensor into chunks, and yield ``(element slice, block slice, block size)`` for each.
 
         If the last block is incomplete, it forms a chunk of its own.
         """
+        numel = len(x)
         tail_start = numel - numel % self.block
-        step = PIECE - PIECE % self.block or self.block
+        step = max(1, piece_numel(x) // self.block) * self.block
         for start in range(0, tail_start, step):
             stop = min(start + step, tail_start)
             yield slice(start, stop), slice(start // self.block, stop // self.block), self.block
@@ -61,7 +61,7 @@ class Blocks(GatheredCodec):
             yield slice(tail_start, numel), slice(last_block, last_block + 1), numel - tail_start
 
     def work(self, x: Tensor) -> Tensor:
-        return self._scratch("work", min(len(x), max(PIECE, self.block)), x.dtype, x.device)
+        return self._scratch.temporary("work", min(len(x), max(piece_numel(x), self.block)), x)
 
     def codes_of(self, codes: Tensor, values: slice) -> Tensor:
         return codes[values.start * self.bits // 8 : -(-values.stop * self.bits // 8)]
@@ -71,7 +71,7 @@ class Blocks(GatheredCodec):
         work = self.work(x)
         scales, codes = self.parts(payload, x)
         noise = self._noise(keys, x.device)
-        for values, blocks, width in self.pieces(len(x)):
+        for values, blocks, width in self.pieces(x):
             chunk = x[values].view(-1, width)
             buffer = work[: values.stop - values.start].view(-1, width)
             if plus is not None:
@@ -85,7 +85,7 @@ class Blocks(GatheredCodec):
     def _decode(self, out: Tensor, payloads: Sequence[Tensor], alpha: float, clear: bool) -> None:
         work = self.work(out)
         parts = [self.parts(payload, out) for payload in payloads]
-        for values, blocks, width in self.pieces(len(out)):
+        for values, blocks, width in self.pieces(out):
             total = out[values].view(-1, width)
             buffer = work[: values.stop - values.start].view(-1, width)
             for k, (scales, codes) in enumerate(parts):
@@ -188,7 +188,7 @@ class Qsgd(Blocks):
         norm = torch.linalg.vector_norm(chunk, dim=1)
         torch.div(norm, self.levels, out=scales)
         torch.mul(chunk, (self.levels / norm).nan_to_num_(posinf=0.0)[:, None], out=buffer)
-        noise.add_to(buffer, self._scratch("noise", buffer.numel(), buffer.dtype, buffer.device).view(buffer.shape))
+        noise.add_to(buffer, self._scratch.temporary("noise", buffer.numel(), buffer).view(buffer.shape))
         buffer.round_().clamp_(-self.levels, self.levels)
         if self.bits == 8:
             codes.view(torch.int8).view(buffer.shape).copy_(buffer)
@@ -242,9 +242,9 @@ class SignedMatrix(NamedTuple):
     codes: Tensor  # uint8
 
     def pieces(self) -> Iterator[tuple[slice, Tensor, Tensor]]:
-        """Yield the row slice, values and codes of each cache-sized chunk. Chunks end on byte boundaries."""
+        """Yield the row slice, values and codes of each chunk. Chunks end on byte boundaries."""
         rows, columns = self.values.shape
-        step = max(8, PIECE // columns // 8 * 8)
+        step = max(8, piece_numel(self.values) // columns // 8 * 8)
         for start in range(0, rows, step):
             stop = min(start + step, rows)
             yield (
@@ -336,7 +336,7 @@ class Sign(GatheredCodec):
         return rows.dot(products) / torch.where(norm == 0, 1.0, norm)
 
     def _work(self, values: Tensor) -> Tensor:
-        return self._scratch("work", values.numel(), values.dtype, values.device).view(values.shape)
+        return self._scratch.temporary("work", values.numel(), values).view(values.shape)
 
     def _decode(self, out: Tensor, payloads: Sequence[Tensor], alpha: float, clear: bool) -> None:
         if clear:

@@ -7,7 +7,7 @@ values alone.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import numpy as np
@@ -136,7 +136,8 @@ class TopK(Sparsifier, GatheredCodec):
         chosen, large = self._select(residual, None)
         payload, errors = self._pack(residual, chosen, large)
         residual.scatter_(0, chosen, errors)
-        momentum.velocity.index_fill_(0, chosen[was_delayed.index_select(0, chosen) & (errors != large)], 0.0)
+        is_reset = was_delayed.index_select(0, chosen) & (errors != large)  # indexing with it would wait for a GPU
+        momentum.velocity.scatter_(0, chosen, momentum.velocity.index_select(0, chosen).masked_fill_(is_reset, 0.0))
         return payload
 
     def _select(self, x: Tensor, plus: Tensor | None) -> tuple[Tensor, Tensor]:
@@ -168,11 +169,21 @@ class TopK(Sparsifier, GatheredCodec):
     def _decode(self, out: Tensor, payloads: Sequence[Tensor], alpha: float, clear: bool) -> None:
         if clear:
             out.zero_()
-        for payload in payloads:
-            values, counts, scale, offsets = self._checked_parts(payload, out)
-            starts = torch.arange(len(counts), device=out.device) * BLOCK
-            chosen = torch.repeat_interleave(starts, counts.long(), output_size=len(offsets))
-            out.index_add_(0, chosen + (offsets.long() & (BLOCK - 1)), scaled(values, scale, out.dtype), alpha=alpha)
+        for values, counts, scales, offsets in self._stacked_parts(payloads, out):
+            starts = torch.arange(counts.shape[1], device=out.device).repeat(len(counts)) * BLOCK
+            chosen = torch.repeat_interleave(starts, counts.flatten().long(), output_size=offsets.numel())
+            chosen = chosen.view_as(offsets).add_(offsets.int() & (BLOCK - 1))
+            for indices, row in zip(chosen, scaled(values, scales, out.dtype), strict=True):
+                out.index_add_(0, indices, row, alpha=alpha)  # one rank at a time, so that the sum is deterministic
+
+    def _stacked_parts(self, payloads: Sequence[Tensor], out: Tensor) -> Iterator[Iterator[Tensor]]:
+        """Yield the parts of several payloads at a time, with one row per payload."""
+        is_checked = out.is_cpu or len(payloads) == 1  # a collective's ranks are trusted, and a GPU would have to wait
+        split = self._checked_parts if is_checked else self._parts
+        at_once = max(1, int(0.25 / self.ratio))  # limits the memory for stacking the dense payloads of the warm-up
+        for first in range(0, len(payloads), at_once):
+            parts = [split(payload, out) for payload in payloads[first : first + at_once]]
+            yield (torch.stack(each) for each in zip(*parts, strict=True))
 
 
 def wide(dtype: torch.dtype) -> torch.dtype:

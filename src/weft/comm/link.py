@@ -116,6 +116,10 @@ class GpuQueue(ABC):
     """
 
     @abstractmethod
+    def check(self) -> None:
+        """Complete a first all-reduce on the current GPU. Raise GpuSetupError if it fails on all ranks."""
+
+    @abstractmethod
     def all_reduce(self, buffers: Sequence[Tensor], op: Op = "sum") -> None:
         """Start an all-reduce after the work that is on the current stream. Do not use the buffers until ``join``."""
 

@@ -48,13 +48,16 @@ def measure(link: Link, effort: Effort, device: torch.device) -> LinkSpeed:
     import torch
 
     small = torch.zeros(8, device=device)
-    alpha = min(
-        _small(link, effort, call) for call in (lambda: link.all_reduce([small]), lambda: link.all_gather(small))
-    )
-    buffer = link.allocate(effort.max_bytes // 4, torch.float32).to(device)
+    alpha = _small(link, effort, lambda: _all_reduce(link, small))
+    if link.queue is None:
+        alpha = min(alpha, _small(link, effort, lambda: link.all_gather(small)))
+        buffer = link.allocate(effort.max_bytes // 4, torch.float32).to(device)
+    else:
+        effort = effort._replace(max_bytes=THOROUGH.max_bytes)  # NVLink is too fast to be timed with less
+        buffer = torch.zeros(effort.max_bytes // 4, device=device)
 
     def transfer(nbytes: int) -> float:
-        return _agreed(link, _timed(lambda: link.all_reduce([buffer[: nbytes // 4]]), device), device)
+        return _agreed(link, _timed(lambda: _all_reduce(link, buffer[: nbytes // 4]), device), device)
 
     nbytes = FIRST_BYTES
     transfer(nbytes)  # warms up the memory and the TCP congestion window
@@ -72,6 +75,15 @@ def measure(link: Link, effort: Effort, device: torch.device) -> LinkSpeed:
     gained = sent - link.all_reduce_bytes(nbytes // 2)
     rate = min(most, max(least, gained / (full_s - half_s))) if full_s > half_s else least
     return LinkSpeed(alpha, 1 / _agreed(link, 1 / rate, device))
+
+
+def _all_reduce(link: Link, tensor: torch.Tensor) -> None:
+    """Sum ``tensor`` as gradients are summed. On NCCL, an ordinary call would add a round trip over Gloo."""
+    import torch
+
+    link.all_reduce_on_stream([tensor])
+    if link.queue is not None:
+        link.wait_for_gpu(torch.accelerator.current_stream().record_event())
 
 
 def _small(link: Link, effort: Effort, call: Callable[[], object]) -> float:

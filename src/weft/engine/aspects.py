@@ -451,7 +451,7 @@ class Placement(Aspect[P_co]):
     """Chooses the pipeline schedule and stage boundaries. The choice is made once and stored with the run."""
 
     def links_to_measure(self, facts: Facts, config: Config) -> dict[str, list[tuple[int, int]]]:
-        """Return the pairs of workers whose link speed must be measured to choose the pipeline, by channel name."""
+        """Return the pairs of workers on whose speed the pattern's automatic settings depend, by link name."""
         return {}
 
     def key(self, facts: Facts, workers: int) -> str:

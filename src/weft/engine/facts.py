@@ -213,9 +213,17 @@ def summarize_names(names: Iterable[str]) -> str:
     return ", ".join(dict.fromkeys(re.sub(r"^\d+(?=\.)|(?<=\.)\d+(?=\.|$)", "*", name) for name in names))
 
 
+class StepTemporaries(msgspec.Struct, frozen=True):
+    """The memory that a ``foreach`` optimizer takes only during its step."""
+
+    copies: float = 0.0  # of the parameters that it steps
+    lean_option: str = ""  # the optimizer's argument that avoids them
+
+
 class OptimizerFacts(msgspec.Struct, frozen=True, kw_only=True):
     name: str = ""  # the class name
     state_bytes: int = 0
+    temporaries: StepTemporaries = StepTemporaries()
     is_elementwise: bool = False  # known to update each element independently
     is_random: bool = False  # its step samples random numbers
     has_momentum: bool = False  # it steps by a running sum or mean of gradients, like SGD with momentum and Adam
@@ -395,6 +403,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     step_cost: StepCost | None = None  # step time as a function of batch size; None if not measured
     pass_seconds: dict[str, list[float]] = {}  # the duration of each pass of the preflight, by its check or purpose
     speed: LinkSpeed | None = None  # the slowest link between two workers, if measured
+    link_speeds: dict[str, LinkSpeed] = {}  # of the pairs in ``Placement.links_to_measure``, by name
 
     hooks: list[str] = []  # the task's optional methods that the run calls
     initial_state: str = ""  # a digest of the task's state_dict before training

@@ -5,24 +5,22 @@ A process announces each phase when it begins, because it cannot report anything
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, Literal
 
+from weft.machine.library_errors import classify
+
 #: "state" covers building the model and stepping the optimizer, and "passes" the forward and backward passes.
 Phase = Literal["data", "state", "passes", "validation"]
-
-ON_GPU = re.compile(r"OutOfMemoryError|(CUDA|HIP)( error:)? out of memory|CU[A-Z]+_(STATUS_)?ALLOC_FAILED")
-ON_HOST = re.compile(r"MemoryError|can't allocate memory|Cannot allocate memory|std::bad_alloc")
 
 _send: ContextVar[Callable[[dict[str, Any]], None] | None] = ContextVar("memory_listener", default=None)
 
 
 def describes_out_of_memory(text: str) -> bool:
     """Return True if ``text``, which has an exception's class and message, reports a failed allocation."""
-    return bool(ON_GPU.search(text) or ON_HOST.search(text))
+    return classify(text) in ("gpu memory", "host memory")
 
 
 def is_out_of_memory(error: BaseException) -> bool:

@@ -20,6 +20,12 @@ if TYPE_CHECKING:
     import torch
 
 
+def private_bytes() -> int:
+    """Return the resident memory of this process, without mapped files and shared memory such as snapshots."""
+    memory = psutil.Process().memory_info()
+    return int(memory.rss - getattr(memory, "shared", 0))
+
+
 class Usage:
     """A sampler of this process's resource usage. Ranks that are threads of one process share its figures.
 
@@ -54,8 +60,7 @@ class Usage:
 
     def held_bytes(self) -> int:
         """Return the private main memory of this process, plus that of its tensors on the GPU."""
-        memory = self._process.memory_info()
-        held = int(memory.rss - getattr(memory, "shared", 0))
+        held = private_bytes()
         if self._device is None:
             return held
         import torch

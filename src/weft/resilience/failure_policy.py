@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
@@ -10,13 +9,10 @@ from typing import Literal
 
 from weft import errors
 from weft.errors import CommError, WeftError
-from weft.machine.out_of_memory import ON_GPU, Phase, describes_out_of_memory
+from weft.machine.gpu_memory import GpuMemory
+from weft.machine.library_errors import Cause, classify, look_up
+from weft.machine.out_of_memory import Phase, describes_out_of_memory
 
-#: The errors of CUDA and NCCL that hardware can cause. A device-side assert or a lack of memory is not among them.
-DEVICE_FAULT = re.compile(
-    r"CUDA (driver )?error: .*(ECC|NVLink|launch failure|timed out|unknown error|illegal|hardware|busy or unavailable)"
-    r"|nccl(System|Remote|UnhandledCuda|Internal)Error|NCCL communicator was aborted"
-)
 #: What a run can give up after a repeated fault.
 Unit = Literal["gpu", "host", "worker"]
 
@@ -65,25 +61,47 @@ class Failure:
     phase: Phase = "passes"  # the last one that it announced
     step: int = 0  # the last one that it reported
     held_bytes: tuple[int, ...] = ()  # its memory after 1, 2, 4, 8, ... steps
+    gpu_memory: GpuMemory | None = None  # at the moment when it ran out of that
 
     @property
     def process_name(self) -> str:
         return f"{self.role} {self.member}" if self.member >= 0 else self.role
 
     @property
+    def _text(self) -> str:
+        return f"{self.kind}: {self.message}"
+
+    @property
+    def _library_cause(self) -> Cause | None:
+        """The cause of an exception that another library has raised. Weft's own errors may only quote one."""
+        return None if hasattr(errors, self.kind) else classify(self._text)
+
+    @property
+    def is_setup_error(self) -> bool:
+        return classify(self._text) == "setup"
+
+    @property
     def is_deterministic(self) -> bool:
-        """Whether Weft raised an error that is unrelated to communication, so that a restart would raise it again."""
+        """Whether a restart would fail again, as after a setup error or one of Weft's that is not in communication."""
+        if self._library_cause == "setup":
+            return True
         kind = ChangedLoss if self.kind == ChangedLoss.__name__ else getattr(errors, self.kind, None)
         return isinstance(kind, type) and issubclass(kind, WeftError) and not issubclass(kind, CommError)
 
     @property
     def is_device_fault(self) -> bool:
-        return bool(DEVICE_FAULT.search(self.message)) and not hasattr(errors, self.kind)
+        return self._library_cause == "faulty device"
+
+    @property
+    def is_blameless(self) -> bool:
+        """Whether the failure says nothing against this process's hardware."""
+        return bool(self.lost) or self.is_shared or self._library_cause == "lost peer"
 
     @property
     def is_infrastructure(self) -> bool:
         """Whether the cause may lie outside the user's code, so that a restart can help."""
-        return bool(self.signal) or self.kind in ("PeerLost", "DeadlineExceeded") or self.is_device_fault
+        is_connection = self.kind in ("PeerLost", "DeadlineExceeded") or self._library_cause == "lost peer"
+        return bool(self.signal) or is_connection or self.is_device_fault
 
     @property
     def place(self) -> tuple[str, int | None]:
@@ -92,6 +110,8 @@ class Failure:
     @property
     def is_secondary(self) -> bool:
         """Whether this is a secondary failure: a communication error caused by another process."""
+        if self._library_cause == "lost peer":
+            return True
         kind = getattr(errors, self.kind, None)
         return isinstance(kind, type) and issubclass(kind, CommError) and not issubclass(kind, errors.Mismatch)
 
@@ -103,11 +123,11 @@ class Failure:
     @property
     def is_out_of_memory(self) -> bool:
         """Whether a memory allocation failed in Python, NumPy or torch, or the kernel killed it for its memory."""
-        return self.is_oom_kill or describes_out_of_memory(f"{self.kind}: {self.message}")
+        return self.is_oom_kill or describes_out_of_memory(self._text)
 
     @property
     def is_out_of_gpu_memory(self) -> bool:
-        return bool(ON_GPU.search(f"{self.kind}: {self.message}"))
+        return classify(self._text) == "gpu memory"
 
     def is_isolated(self, is_late: bool = False) -> bool:
         """Return True if the other processes are not expected to fail in the same way.
@@ -126,7 +146,9 @@ class Failure:
     def cause(self) -> str:
         if self.kind:
             fallback = "out of memory" if self.is_out_of_memory else ""
-            return f"{self.kind}: {self.message or fallback}"
+            known = look_up(self._text)
+            remedy = f"\n{known.remedy}" if known and known.remedy else ""
+            return f"{self.kind}: {self.message or fallback}{remedy}"
         if self.lost:
             return f"its host {self.host} was lost ({self.lost})"
         if self.is_frozen:
@@ -273,7 +295,7 @@ def decide(
         return end
     if len(stalled) >= GIVE_UP_AFTER:
         return Decision("end", f"the run failed {len(stalled)} times without making progress")
-    if failure.lost or failure.is_shared:
+    if failure.is_blameless:
         return restart
 
     # Look for faulty hardware.
@@ -291,7 +313,7 @@ def _decide_shrink(
     failure: Failure, stalled: Sequence[Failure], crashes: Sequence[Failure], can_spare: Collection[Unit]
 ) -> Decision | None:
     """Decide to set aside the smallest unit that explains the repeated failures, if there is one."""
-    on_host = [each for each in stalled if each.host == failure.host and not (each.lost or each.is_shared)]
+    on_host = [each for each in stalled if each.host == failure.host and not each.is_blameless]
     own_crashes = [each for each in crashes if each.place == failure.place]
     if len(own_crashes) >= SHRINK_AFTER:
         on_host = own_crashes

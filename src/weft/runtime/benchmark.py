@@ -43,6 +43,7 @@ from weft.runtime.first_steps import first_steps, groups_of_rank, open_links
 
 SMALL_BYTES = 64 << 10  # up to this size, all ranks send to each other at once
 MAX_NUMEL = {False: 1 << 20, True: 4 << 20}  # elements on which a codec is timed, by ``thorough``
+GPU_NUMEL = 6 << 20  # about a bucket, because a GPU's time for fewer is mostly that of launching the kernels
 MEMORY_HEADROOM = 2.0  # another candidate starts only if this multiple of one's memory is free
 BUDGET_S = {False: 0.01, True: 0.3}  # per codec, by ``thorough``
 
@@ -229,7 +230,7 @@ def measure_codec(
         count = max(1, len(buckets))
         return option(rounds=rounds(request, [sum(facts.gradient_bytes.values()) // count] * count))
     large = [(p.name, p.shape) for p in plan.large]
-    segments = benchmark.sample_segments(large, MAX_NUMEL[request.thorough])
+    segments = benchmark.sample_segments(large, MAX_NUMEL[request.thorough] if device.type == "cpu" else GPU_NUMEL)
     share = sum(math.prod(shape) for _, shape in large) / sum(shape.numel() for _, shape in segments)
 
     def agree(seconds: float) -> float:
@@ -263,12 +264,14 @@ def measure_codec(
 def rounds(request: MeasureRequest, sums: Sequence[int], gathers: int = 0) -> int:
     """Count the sequential message rounds in an exchange, which determine its latency.
 
-    A ring all-reduce over p workers takes 2(p-1) rounds, and a small all-reduce or an all-gather takes one. With gloo
-    and NCCL, each call takes one extra round.
+    A ring all-reduce over p workers takes 2(p-1) rounds, and a small all-reduce or an all-gather takes one. With Gloo,
+    each call takes one extra round. NCCL's latency is measured for a whole collective.
 
     Args:
         sums: The size of each all-reduce, in bytes.
         gathers: The number of all-gathers and all-to-alls.
     """
-    slots = len(sums) + gathers if request.transport in ("gloo", "nccl") else 0
+    if request.transport == "nccl":
+        return len(sums) + gathers
+    slots = len(sums) + gathers if request.transport == "gloo" else 0
     return slots + gathers + sum(1 if n <= SMALL_BYTES else 2 * (request.config.workers - 1) for n in sums)

@@ -1,4 +1,4 @@
-"""The selection of a process's GPU before the task is imported."""
+"""The selection of a process's GPU before the task is imported, and its check before the model is built."""
 
 from __future__ import annotations
 
@@ -7,7 +7,11 @@ from collections.abc import Callable
 
 import torch
 
+from weft.comm.link import Link
 from weft.errors import ConfigError
+from weft.machine.gpu_memory import GpuMemory
+from weft.report.formatting import format_bytes
+from weft.utils.manual_pages import with_page
 
 
 def when_cuda_starts(select_gpu: Callable[[], object]) -> None:
@@ -22,3 +26,17 @@ def when_cuda_starts(select_gpu: Callable[[], object]) -> None:
             select_gpu()
 
     torch.cuda._lazy_call(select)
+
+
+def check_gpu(link: Link, host: str, warn: Callable[[str], None]) -> None:
+    """Warn if another program uses the current GPU, and try NCCL. All ranks of ``link`` must call this together."""
+    memory = GpuMemory.read()
+    if memory.is_occupied:
+        text = (
+            f"Another program is using {memory.name}{host}, which leaves {format_bytes(memory.room)} of its "
+            f"{format_bytes(memory.total)}. The run may be slower or run out of memory. Select free GPUs with "
+            "CUDA_VISIBLE_DEVICES."
+        )
+        warn(with_page(text, "gpus"))
+    if link.queue is not None:
+        link.queue.check()

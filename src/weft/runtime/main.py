@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import platform
 import re
 import secrets
 import time
@@ -34,6 +35,7 @@ from weft.job import validation
 from weft.job.spec import Job
 from weft.job.task_loading import load_task, mark_private, task_options
 from weft.job.trained_model import check_model_complete, pick_checkpoint
+from weft.machine.gpu_memory import GpuMemory, reporting_gpu_memory
 from weft.machine.out_of_memory import phases_to
 from weft.machine.resource_usage import Usage
 from weft.patterns import registry
@@ -45,7 +47,7 @@ from weft.resilience.signaled_faults import install_fault_handlers
 from weft.resilience.task_faults import inject_task_faults
 from weft.runtime.checkpointing import Saver
 from weft.runtime.connections import Connections
-from weft.runtime.cuda_start import when_cuda_starts
+from weft.runtime.cuda_start import check_gpu, when_cuda_starts
 from weft.runtime.early_data import EarlyTask
 from weft.runtime.heartbeat import Heartbeat
 from weft.runtime.reporter import Reporter
@@ -72,6 +74,7 @@ def learn_facts(handle: ProcessHandle) -> None:
         handle.sharing_imports(),
         status_to(lambda text: handle.send({"status": text})),
         phases_to(handle.send),
+        reporting_gpu_memory(handle.send),
         sending_start(handle.send),
     ):
         mark_start("importing the task")
@@ -101,7 +104,7 @@ def with_gpu_memory(facts: Facts) -> Facts:
     """Add the GPU's free memory. What this process has reserved is free again before the workers start."""
     if facts.device != "cuda":
         return facts
-    return msgspec.structs.replace(facts, gpu_memory_left=torch.cuda.mem_get_info()[0] + torch.cuda.memory_reserved())
+    return msgspec.structs.replace(facts, gpu_memory_left=GpuMemory.read().room)
 
 
 def inspect_task(job: Job, on_built: Callable[[DataCost], None] = lambda cost: None) -> tuple[Config, Facts]:
@@ -239,7 +242,7 @@ def work(handle: ProcessHandle) -> None:
     if job.config.cluster != "inprocess" and job.joins is None:
         Heartbeat(handle, job.config.deadline_s, lambda: reporter.step if reporter else 0).start()
 
-    with phases_to(handle.send), contextlib.ExitStack() as cleanup:
+    with phases_to(handle.send), contextlib.ExitStack() as cleanup, reporting_gpu_memory(handle.send):
         if handle.spec.member == 0:
             cleanup.enter_context(sending_start(handle.send))
         early = None
@@ -338,6 +341,9 @@ class RoleProcess:
         self.saver.links = list(connections.links.values())
         world = connections.links.pop(WORLD, None)
         self.world_link: Link = world or SoloLink()
+        if self.device.type == "cuda" and not connections.is_late:
+            host = f" on {platform.node()}" if self.job.is_spread else ""
+            check_gpu(self.world_link, host, lambda text: self.reporter.send("warning", text=text, once=True))
         return connections
 
     def _is_snapshot_due(self) -> bool:

@@ -15,7 +15,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Protocol
 
 from weft.errors import CommError, ConfigError, DeadlineExceeded, Mismatch, PeerLost, WeftError, to_wire
-from weft.resilience.failure_policy import DEVICE_FAULT
+from weft.machine.library_errors import classify
 from weft.scripts.argument_files import ArgumentFiles
 from weft.scripts.hints import DECIDE_TOGETHER, hint_for, line_of_script
 from weft.scripts.spec import ScriptRequest, ScriptSpec, say
@@ -183,7 +183,7 @@ class Process:
         for each in chain:
             if isinstance(each, PeerLost | DeadlineExceeded) or self._as_secondary(each):
                 return each
-            if isinstance(each, RuntimeError) and DEVICE_FAULT.search(str(each)):
+            if isinstance(each, RuntimeError) and classify(each) in ("faulty device", "lost peer"):
                 return each
             earlier = (each.__cause__, each.__context__)  # `raise ... from None` keeps the context
             chain += [other for other in earlier if other is not None and other not in chain]

@@ -226,3 +226,36 @@ def test_the_plan_names_an_accelerator_that_is_unused(show: Any, monkeypatch: py
     assert (device.type, why) == ("cpu", "auto: the mps accelerator here is unused, because Weft supports only CUDA")
     with pytest.raises(ConfigError, match="the mps accelerator here is unused"):
         devices.choose_device(config_of(device="cuda"))
+
+
+def test_a_driver_that_torch_cannot_use_is_named(show: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    def init() -> None:
+        raise RuntimeError("The NVIDIA driver on your system is too old (found version 12040). Please update it.")
+
+    def warning(**settings: Any) -> str:
+        return devices.fallback_warning(config_of(**settings), choose_device(config_of(**settings)))
+
+    show(0)
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+    monkeypatch.setattr(torch.cuda, "init", init)
+    monkeypatch.setattr(devices, "DEVICE_FILES", f"{tmp_path}/nvidia[0-9]*")
+    assert warning() == devices.script_fallback_warning() == ""
+
+    (tmp_path / "nvidia0").touch()
+    reason = "torch cannot use the 1 GPU here (The NVIDIA driver on your system is too old (found version 12040))."
+    assert reason in warning()
+    assert reason in devices.script_fallback_warning()
+    assert warning(device="cpu") == ""
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    assert warning() == ""
+
+
+def test_a_gpu_without_room_for_a_context_is_a_setup_error(show: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    def set_device(device: torch.device) -> None:
+        raise torch.AcceleratorError("CUDA error: out of memory")
+
+    show(2)
+    monkeypatch.setattr(torch.cuda, "set_device", set_device)
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,6")
+    with pytest.raises(ConfigError, match="GPU 6 is too full.*CUDA_VISIBLE_DEVICES"):
+        worker_device(facts_of(device="cuda"), 1)

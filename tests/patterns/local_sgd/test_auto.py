@@ -104,3 +104,17 @@ def test_the_choice_is_recorded_and_a_resume_keeps_it(tmp_path):
     weft.resume(folder, task=Regression())
     explicit = train(tmp_path / "explicit", Regression(), 2, pattern="localsgd", pattern_options=options)
     assert distance(final_parameters(folder), explicit) == 0
+
+
+@pytest.mark.parametrize(
+    ("nccl_mbit", "given", "compress", "rate"),
+    [(100_000, {}, "none", "100000.0"), (100_000, {"delay_steps": 2}, "sign", "10.0")],
+)
+def test_overlapped_rounds_on_gpus_are_planned_with_the_speed_of_tcp(nccl_mbit, given, compress, rate):
+    speeds = {"speed": LinkSpeed(1e-5, nccl_mbit * 1e6 / 8), "link_speeds": {"rounds": LinkSpeed(1e-3, 10e6 / 8)}}
+    facts = facts_of(device="cuda", step_s=2.0, **speeds)
+    given = {"every": "auto"} | given
+    config = Config(task=TaskRef(name="task"), pattern="localsgd", pattern_options=given, workers=2, steps=1000)
+    options, why = registry.build("localsgd", given).resolver.options_for_speed(facts, config)
+    assert options["compress"] == compress
+    assert why.startswith(f"at {rate} Mbit/s")

@@ -187,9 +187,6 @@ class FusedTopK(TopK):
     def _decode(self, out: Tensor, payloads: Sequence[Tensor], alpha: float, clear: bool) -> None:
         if not (kernels := kernels_for(out)):
             return super()._decode(out, payloads, alpha, clear)
-        at_once = max(1, int(0.25 / self.ratio))  # limits the memory for stacking the dense payloads of the warm-up
-        for first in range(0, len(payloads), at_once):
-            parts = [self._checked_parts(payload, out) for payload in payloads[first : first + at_once]]
-            values, counts, scales, offsets = (torch.stack(each) for each in zip(*parts, strict=True))
+        for k, (values, counts, scales, offsets) in enumerate(self._stacked_parts(payloads, out)):
             arrays = map(array, (counts, offsets.view(torch.uint16), scaled(values, scales, out.dtype)))
-            kernels.decode_sparse(array(out), BLOCK, *arrays, alpha, clear and first == 0)
+            kernels.decode_sparse(array(out), BLOCK, *arrays, alpha, clear and k == 0)

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from torch._C._distributed_c10d import Store
 
 GRACE_S = 1.0  # how long a failing rank waits for the other ranks' reports
+START_GRACE_S = 10.0  # the same for NCCL's start, which takes seconds
 
 
 class Peers:
@@ -95,6 +96,19 @@ class Peers:
             )
         status = f"{ranks_are(missing)} missing" if missing else "no rank is missing"
         return PeerLost(f"{doing}: {status} ({error}).", missing)
+
+    def have_all_failed(self) -> bool:
+        """Report that NCCL has failed to start on this rank, and return True if all other ranks soon report that too.
+
+        A collective could not find this out, because the others may be blocked inside NCCL.
+        """
+        self._add_to("not started")
+        until = time.monotonic() + START_GRACE_S
+        while not self._others <= self._ranks_in("not started"):
+            if time.monotonic() >= until or self._read("error") or self._in_state("XZ"):
+                return self._others <= self._ranks_in("not started")
+            time.sleep(0.01)
+        return True
 
     def _in_state(self, letters: str) -> tuple[int, ...]:
         return tuple(k for k, pid in self._pids.items() if process_state(pid) in letters)

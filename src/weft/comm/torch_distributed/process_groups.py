@@ -18,8 +18,9 @@ from weft.comm.link import Op
 from weft.comm.nccl_progress import RECORDER
 from weft.comm.nccl_teardown import TEARDOWN
 from weft.comm.torch_distributed.peers import Peers
-from weft.errors import CommError, DeadlineExceeded
+from weft.errors import CommError, DeadlineExceeded, GpuSetupError
 from weft.internals.links import PROCESS_GROUPS
+from weft.machine.library_errors import FIX_NCCL, classify, look_up
 
 if TYPE_CHECKING:
     import torch
@@ -133,10 +134,28 @@ class ProcessGroups:
 
         try:
             yield
-        except (torch.OutOfMemoryError, torch.AcceleratorError):
-            raise
         except RuntimeError as error:
+            if isinstance(error, torch.AcceleratorError) or classify(error) not in (None, "lost peer"):
+                raise
             raise self._peers.blame(error, describe_call(), deadline_s) from error
+
+    def check_nccl(self, deadline_s: float, describe_call: Callable[[], str]) -> None:
+        """Run NCCL's first all-reduce, in which it connects the GPUs. Raise GpuSetupError if it fails on all ranks."""
+        import torch
+
+        ones = torch.ones(1, device="cuda")
+        with self.blaming(describe_call, deadline_s):
+            try:
+                started = self.all_reduce(ones, "sum")
+            except RuntimeError as error:
+                if not self._peers.have_all_failed():
+                    raise
+                known = look_up(str(error))
+                raise GpuSetupError(
+                    f"NCCL cannot start on any of the {self._gloo.size()} workers, so no single GPU is at fault.\n"
+                    f"{error}\n{known.remedy if known and known.remedy else FIX_NCCL}"
+                ) from error
+        self.wait([started], deadline_s, describe_call)
 
     def wait(self, works: list[Started], deadline_s: float, describe_call: Callable[[], str]) -> None:
         """Wait for all ``works`` to finish, and empty the list even if one fails.

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from weft.comm.link import GpuQueue, Op, Traffic
 from weft.comm.torch_distributed.process_groups import ProcessGroups, Started
-from weft.cost import ring_all_reduce_bytes
+from weft.cost import GPU_ALIGNMENT, ring_all_reduce_bytes
 
 if TYPE_CHECKING:
     import torch
@@ -39,6 +39,10 @@ class StreamQueue(GpuQueue):
         self._joined: list[Started] = []  # the latest works that the stream waits for; NCCL finishes them in order
         self._copy_back = ExitStack()
 
+    def check(self) -> None:
+        with self._guard():
+            self._groups.check_nccl(self._deadline_s, lambda: "the first all-reduce on the GPU")
+
     def all_reduce(self, buffers: Sequence[torch.Tensor], op: Op = "sum") -> None:
         import torch
 
@@ -57,8 +61,9 @@ class StreamQueue(GpuQueue):
         with self._guard():
             self._traffic.sent((self._world - 1) * tensor.nbytes)
             self._queued.append(self._groups.all_gather(gathered.view(-1), tensor))
-        # Copies are aligned, so their bytes can be viewed as any dtype.
-        self._copy_back.callback(lambda: parts.extend(part.clone() for part in gathered))
+        # The rows of the copy are aligned, so their bytes can be viewed as any dtype.
+        aligned = tensor.new_empty(self._world, len(tensor) + -len(tensor) % GPU_ALIGNMENT)[:, : len(tensor)]
+        self._copy_back.callback(lambda: parts.extend(aligned.copy_(gathered)))
         return parts
 
     def all_to_all(self, rows: torch.Tensor) -> torch.Tensor:

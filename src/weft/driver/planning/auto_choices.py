@@ -22,7 +22,7 @@ from weft.codecs.selection import CodecChoice, ExchangeOption, LinkRow, Probe, c
 from weft.codecs.spec import AUTO, NONE, is_compressed, parse
 from weft.comm.link_benchmark import HEAP_BYTES
 from weft.config import Config, Measurements
-from weft.cost import HIERARCHICAL, SAME_MEMORY, LinkSpeed, background_transport
+from weft.cost import HIERARCHICAL, SAME_MEMORY, LinkSpeed, background_transport, stage_transport
 from weft.driver.planning.facts import learn_facts
 from weft.driver.planning.placement import place_processes
 from weft.driver.planning.transport import pick_transport
@@ -245,7 +245,8 @@ class Benchmark:
     def plan(self, session: Session, candidates: Sequence[str] = ()) -> tuple[MeasureRequest, list[LinkSpec]]:
         """Select the links between hosts and between pipeline stages. ``candidates`` are the codecs to time."""
         link = self.link
-        pair_transport = background_transport(link.transport, self.config.link)
+        transport_of = background_transport if self.pattern.resolver.needs_speed else stage_transport
+        pair_transport = transport_of(link.transport, self.config.link)
         pairs = set(self.leader_pairs)
         if link.world > 2 or pair_transport != link.transport:
             neighbours = self.neighbours
@@ -354,7 +355,7 @@ def _apply_measured(
     speed = None
     if measured and measured.bytes_per_s:
         speed = LinkSpeed(measured.latency_s, measured.bytes_per_s)
-    facts = replace(facts, speed=speed)
+    facts = replace(facts, speed=speed, link_speeds=measured.neighbours if measured else {})
     if pattern.resolver.needs_speed:
         options, why = pattern.resolver.options_for_speed(facts, config)
         config = replace(config, pattern_options=config.pattern_options | options)

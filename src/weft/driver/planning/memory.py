@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 from weft.clusters.base import Session
@@ -12,6 +13,7 @@ from weft.report.formatting import format_bytes
 
 LIBRARY_BYTES = 300_000_000  # the launcher, and the Python and torch that forked processes share
 PROCESS_BYTES = 150_000_000  # what each forked process adds, if its task imports a library such as transformers
+STEP = "optimizer step"
 
 
 @dataclass(frozen=True)
@@ -24,9 +26,23 @@ class Shortage:
 def memory_of(pattern: Pattern, facts: Facts, config: Config, transport: str) -> dict[str, int]:
     """Return the predicted bytes that one worker needs, by category (parameters, gradients and so on)."""
     memory = pattern.costs.worker_memory(facts, config.workers, transport)
+    beyond_activations = step_bytes(memory, facts) - memory.get("activations", 0)  # which are freed before the step
+    if beyond_activations > 0:
+        memory = memory | {STEP: beyond_activations}
     if training := facts.indexes.get("training"):
         memory = memory | {"data": min(training.buffer_bytes, sum(file.size for file in training.files))}
     return memory
+
+
+def step_bytes(memory: Mapping[str, int], facts: Facts) -> int:
+    """Return the temporaries of the optimizer's step, in a worker that holds ``memory`` for other purposes."""
+    optimizer = facts.optimizer
+    stepped = memory.get("optimizer", 0) / optimizer.state_bytes if optimizer.state_bytes else 0.0
+    return round(optimizer.temporaries.copies * stepped * facts.trainable_bytes)
+
+
+def lean_step_advice(nbytes: int, option: str) -> str:
+    return f"Pass {option} to the optimizer, whose step otherwise takes {format_bytes(nbytes)} of temporary tensors."
 
 
 def host_memory_of(pattern: Pattern, facts: Facts, config: Config, transport: str, session: Session) -> dict[str, int]:
@@ -159,9 +175,9 @@ def shortage_of(pattern: Pattern, facts: Facts, config: Config, transport: str, 
                 certain=True,
             )
         if 0 < left < peak:
-            warning = warning or Shortage(
-                f"Memory may run out: {consumer} may take {format_bytes(peak)}, {problem} Use a smaller --batch, "
-                f"-o accumulate=, {sharded}or {remedy}.",
-                certain=False,
-            )
+            advice = f"Use a smaller --batch, -o accumulate=, {sharded}or {remedy}."
+            if peak == gpu_peak and peak - each.get(STEP, 0) <= left:
+                advice = lean_step_advice(step_bytes(each, facts), facts.optimizer.temporaries.lean_option)
+            text = f"Memory may run out: {consumer} may take {format_bytes(peak)}, {problem} {advice}"
+            warning = warning or Shortage(text, certain=False)
     return warning

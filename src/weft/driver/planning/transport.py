@@ -34,8 +34,7 @@ class TransportChoice:
         workers gets it too, so that both sum in the same order.
         """
         config = self.config
-        # NCCL carries a pipeline's tensors itself, and leaves only their shapes to the background link.
-        aside = "tcp" if self.name == "nccl" else cost.background_transport(self.name, config.link)
+        aside = cost.background_transport(self.name, config.link)
         pipelined = cost.pipelined_transport(self.name, config.link)
         return [
             LinkSpec(

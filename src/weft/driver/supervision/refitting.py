@@ -128,7 +128,8 @@ class Refitter:
 
 def is_task_error(failure: Failure) -> bool:
     """Return True for an exception that the settings can cause, other than a lack of memory."""
-    return bool(failure.kind) and not (failure.is_out_of_memory or failure.is_infrastructure or failure.is_secondary)
+    is_environment = failure.is_setup_error or failure.is_infrastructure or failure.is_secondary
+    return bool(failure.kind) and not (failure.is_out_of_memory or is_environment)
 
 
 def is_caused_by_fit(prepared: Prepared, failure: Failure) -> bool:

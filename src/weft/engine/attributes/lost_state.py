@@ -19,7 +19,7 @@ from weft.config import COMMON_PART
 from weft.engine.attributes.digests import UNKNOWN, Digests, class_attributes_of, enclosing_paths, layout_of
 from weft.engine.attributes.first_uses import FirstUses
 from weft.engine.attributes.state_warnings import OF_PATTERN, changed_keys_warning, lost_state_warning
-from weft.engine.attributes.write_marks import take_marks, written_paths
+from weft.engine.attributes.write_marks import Assignments, take_marks, written_paths
 from weft.engine.context import Context, Resume
 from weft.engine.inspection.object_parts import COLLECTIONS
 from weft.utils.manual_pages import with_page
@@ -61,6 +61,7 @@ class LostStateCheck:
         self._skipped: list[Any] = []
         self._ignored: set[str] = set()
         self._watched: dict[tuple[Any, ...], str] = {}
+        self._namespaces: tuple[list[str], list[dict[str, Any]]] = [], []  # of the modules, which need no marks
         self._by_hook: set[str] = set()
         self._calls = 0
         self._uses = FirstUses()
@@ -100,13 +101,29 @@ class LostStateCheck:
                 yield
             after = self._digests()
             self._by_hook.update(changes_between(before, after.by_path))
-            self._watched = {keys: path for keys, path in after.mutable.items() if not self._is_by_hook(path)}
+            self._choose_watched(after)
         else:
+            assignments = Assignments(*self._namespaces)
             marks = take_marks(self._roots, self._watched)
             with self._uses.counting_copies():
                 yield
+            self._by_hook.update(f"{name}.{key}" for name, key, _, _ in assignments)
             self._by_hook.update(written_paths(marks, take_marks(self._roots, self._watched)))
         self._report_lost(self._uses.take_read())
+
+    def _choose_watched(self, digests: Digests) -> None:
+        """Choose what to watch until the next digests."""
+        modules = {name: root for name, root in self._roots.items() if isinstance(root, nn.Module)}
+        named = [
+            (name, namespace)
+            for name, module in modules.items()
+            for namespace in (vars(module), module._modules, module._buffers)
+            if namespace
+        ]
+        self._namespaces = [name for name, _ in named], [namespace for _, namespace in named]
+        self._watched = {
+            keys: path for keys, path in digests.mutable.items() if path not in modules and not self._is_by_hook(path)
+        }
 
     def close(self) -> None:
         self._uses.close()

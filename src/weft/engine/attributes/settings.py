@@ -11,10 +11,15 @@ from typing import Any
 
 from torch import nn
 
+from weft.engine.attributes.write_marks import Assignments
 from weft.task import Task
 from weft.utils.run_record import OPTION
 
 SIMPLE = (bool, int, float, str)
+
+
+def is_setting(key: str, value: Any) -> bool:
+    return type(value) in SIMPLE and not key.startswith("_")
 
 
 class Settings:
@@ -29,16 +34,26 @@ class Settings:
         values: dict[str, Any] = {f"{name}.requires_grad": p.requires_grad for name, p in self.params.items()}
         for name, holder in self.holders.items():
             for key, value in vars(holder).items():
-                if type(value) in SIMPLE and not key.startswith("_"):
+                if is_setting(key, value):
                     values[f"{name}.{key}"] = value
         return values
 
     @contextmanager
     def watching(self) -> Iterator[None]:
         """Note what changes in this context. A number that a forward pass sets may describe a cache instead."""
-        before = self.values()
+        assignments = Assignments(list(self.holders), list(map(vars, self.holders.values())))
+        were_trained = self._are_trained()
         yield
-        self.changed.update(path for path, value in self.values().items() if before.get(path) != value)
+        for name, key, old, new in assignments:
+            if is_setting(key, new) and not (is_setting(key, old) and old == new):
+                self.changed.add(f"{name}.{key}")
+        are_trained = self._are_trained()
+        if are_trained != were_trained:
+            flags = zip(self.params, were_trained, are_trained, strict=True)
+            self.changed.update(f"{name}.requires_grad" for name, old, new in flags if old != new)
+
+    def _are_trained(self) -> list[bool]:
+        return [p.requires_grad for p in self.params.values()]
 
     def changes(self) -> dict[str, Any]:
         return {path: value for path, value in self.values().items() if path in self.changed}

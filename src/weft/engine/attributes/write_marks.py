@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from bisect import bisect
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import accumulate, chain, compress, count
+from operator import is_not, methodcaller
 from typing import Any, NamedTuple
 
 from torch import Tensor, nn
@@ -11,6 +14,42 @@ from torch import Tensor, nn
 from weft.engine.attributes.digests import MODULE_INTERNALS
 from weft.engine.inspection.fingerprints import shallow_fingerprint
 from weft.engine.inspection.traversal import MAX_ITEMS
+
+
+class Assignments:
+    """The contents of some named dicts, which reveal later assignments to them.
+
+    This covers all modules of a model in every step. So it uses flat lists, which need no loop in Python and do not
+    trigger the garbage collector.
+    """
+
+    def __init__(self, names: Sequence[str], dicts: Sequence[dict[str, Any]]) -> None:
+        self._names = names
+        self._dicts = dicts
+        self._bounds = self._current_bounds()
+        self._keys = list(chain.from_iterable(dicts))
+        self._values = list(self._current_values())
+
+    def __iter__(self) -> Iterator[tuple[str, str, Any, Any]]:
+        """Yield the dict's name, the key, the old value and the new value. A missing value is None."""
+        bounds = self._bounds
+        suspects: Iterable[int] = range(len(self._dicts))
+        if self._current_bounds() == bounds:
+            positions = compress(count(), map(is_not, self._values, self._current_values()))
+            suspects = {bisect(bounds, position) - 1 for position in positions}
+        for k in suspects:
+            part = slice(bounds[k], bounds[k + 1])
+            before = dict(zip(self._keys[part], self._values[part], strict=True))
+            now = self._dicts[k]
+            for key in now.keys() | before.keys():
+                if (key in now) != (key in before) or now[key] is not before[key]:
+                    yield self._names[k], key, before.get(key), now.get(key)
+
+    def _current_bounds(self) -> list[int]:
+        return list(accumulate(map(len, self._dicts), initial=0))
+
+    def _current_values(self) -> Iterator[Any]:
+        return chain.from_iterable(map(methodcaller("values"), self._dicts))
 
 
 class AttributeIds(NamedTuple):
@@ -27,7 +66,7 @@ def take_marks(roots: Mapping[str, Any], watched: Mapping[tuple[Any, ...], str])
     marks = {}
     for keys, path in watched.items():
         try:
-            value = values[keys] = _part_of(values[keys[:-1]], keys[-1])
+            value = values[keys] = _part_of(roots[keys[0]] if len(keys) == 2 else values[keys[:-1]], keys[-1])
             marks[path] = _mark_of(value)
         except Exception:  # it is gone, or only a traversal reaches it
             continue

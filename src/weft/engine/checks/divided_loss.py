@@ -139,8 +139,16 @@ def within_free_memory(config: Config, device: str, processes: int = 1) -> Abstr
 
 @contextmanager
 def in_eval_mode(modules: Collection[nn.Module]) -> Iterator[None]:
-    """Turn off the ``training`` flag of ``modules``, but not of their children."""
-    with undoing([partial(setattr, module, "training", module.training) for module in modules]):
-        for module in modules:
-            module.training = False
+    """Turn off the ``training`` flag of ``modules``, but not of their children.
+
+    An RNN on a GPU only loses its dropout, because cuDNN rejects a backward pass in eval mode.
+    """
+    changes = [(module, "dropout", 0.0) if uses_cudnn(module) else (module, "training", False) for module in modules]
+    with undoing([partial(setattr, module, name, getattr(module, name)) for module, name, _ in changes]):
+        for module, name, value in changes:
+            setattr(module, name, value)
         yield
+
+
+def uses_cudnn(module: nn.Module) -> bool:
+    return isinstance(module, nn.RNNBase) and any(p.is_cuda for p in module.parameters())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -67,32 +68,47 @@ class ReplicaComparison:
         tensors = dict((*model.named_parameters(), *model.named_buffers()))
         shape = (2, len(self.names), 2)  # (full or sharded, tensor, bound)
         bounds = torch.full(shape, -math.inf, dtype=torch.float64, device="cpu")
+        samples: dict[tuple[int, int], Sample] = {}
         for index, name in enumerate(self.names):
             tensor = tensors.get(name)
             is_shard = not all(each.is_replicate() for each in getattr(tensor, "placements", ()))
             if tensor is None or tensor.is_meta or (is_shard and self.shard_copies.world == 1):
                 continue
             try:
-                checksum, tolerance = self._checksum(getattr(tensor, "_local_tensor", tensor))
+                samples[int(is_shard), index] = sample_of(getattr(tensor, "_local_tensor", tensor))
             except Exception as error:  # a quantized tensor may support only a few operations
                 why = f"the values of {name!r} could not be read ({type(error).__name__})"
                 self.worker.ctx.verifier.skipped(Check.EQUAL_REPLICAS, why)
-            else:
-                bounds[int(is_shard), index] = bounds.new_tensor([checksum - tolerance, -checksum - tolerance])
+        if not samples:
+            return bounds
+
+        # Copy all samples at once, so that the host waits for a GPU only once.
+        device = self.worker.ctx.device
+        joined = torch.cat([sample.values.to(device, non_blocking=True) for sample in samples.values()]).cpu()
+        parts = joined.nan_to_num(0.0, 0.0, 0.0).split([len(sample.values) for sample in samples.values()])
+        for (place, sample), values in zip(samples.items(), parts, strict=True):
+            checksum = float(values @ self.weights[: len(values)])
+            tolerance = sample.tolerance * float(values.norm())
+            bounds[place] = bounds.new_tensor([checksum - tolerance, -checksum - tolerance])
         return bounds
 
-    def _checksum(self, tensor: Tensor) -> tuple[float, float]:
-        """Return a weighted sum of some elements, and by how much rounding may have changed it."""
-        values = tensor.detach()
-        if values.is_sparse:
-            values = values._values()
-        if values.is_complex():
-            values = torch.view_as_real(values)
-        stride = math.ceil(values.numel() / SAMPLES) | 1  # an even stride might stay in one column
-        sample = values.reshape(-1)[::stride].cpu().double().nan_to_num(0.0, 0.0, 0.0)
-        epsilon = torch.finfo(values.dtype if values.is_floating_point() else torch.float64).eps
-        tolerance = min(TOLERANCE_EPS * epsilon, MAX_TOLERANCE) * float(sample.norm())
-        return float(sample @ self.weights[: len(sample)]), tolerance
+
+class Sample(NamedTuple):
+    values: Tensor  # float64
+    tolerance: float  # by how much rounding may have changed them, relative to their norm
+
+
+def sample_of(tensor: Tensor) -> Sample:
+    values = tensor.detach()
+    if values.is_sparse:
+        values = values._values()
+    if values.is_complex():
+        values = torch.view_as_real(values)
+    stride = math.ceil(values.numel() / SAMPLES) | 1  # an even stride might stay in one column
+    epsilon = torch.finfo(values.dtype if values.is_floating_point() else torch.float64).eps
+    strided = values.reshape(-1)[::stride]
+    sample = torch.empty(len(strided), dtype=torch.float64, device=values.device).copy_(strided)  # a plain tensor
+    return Sample(sample, min(TOLERANCE_EPS * epsilon, MAX_TOLERANCE))
 
 
 def describe_mismatch(names: list[str], step: int) -> str:

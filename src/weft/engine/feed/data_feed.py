@@ -13,7 +13,6 @@ from functools import partial
 from typing import Any, Protocol, cast
 
 import numpy as np
-import psutil
 from torch.utils.data import IterableDataset
 
 from weft.config import COMMON_PART
@@ -35,6 +34,7 @@ from weft.engine.feed.loading.stream_libraries import indivisible_stage, name_of
 from weft.engine.feed.loading.streams import StreamReader
 from weft.engine.feed.stream_ties import tie_to_task
 from weft.errors import DataError
+from weft.machine.resource_usage import private_bytes
 from weft.task import Task
 from weft.utils.manual_pages import with_page
 
@@ -330,12 +330,11 @@ def read_validation_stream(dataset: Any, seed: int) -> Any:
     if not isinstance(dataset, IterableDataset):
         return dataset
     reader = StreamReader(dataset, seed, chunk_size=64, uses_state=False)
-    process = psutil.Process()
-    limit_bytes = process.memory_info().rss + MAX_VALIDATION_BYTES
+    limit_bytes = private_bytes() + MAX_VALIDATION_BYTES
     examples: list[Any] = []
     while reader.cursors:
         examples += reader.pull()
-        if len(examples) > MAX_VALIDATION_EXAMPLES or process.memory_info().rss > limit_bytes:
+        if len(examples) > MAX_VALIDATION_EXAMPLES or private_bytes() > limit_bytes:
             raise DataError(
                 f"The validation stream {name_of(dataset)} exceeds {MAX_VALIDATION_EXAMPLES:,} examples or "
                 f"{MAX_VALIDATION_BYTES >> 30} GiB, but each worker keeps it in memory. Shorten it, as with "

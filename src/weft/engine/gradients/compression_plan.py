@@ -124,8 +124,8 @@ class CompressionPlan:
             on_host: The additional bytes that are never on a GPU.
         """
         sums, gathered, scattered = self.collectives(workers, steps if self.of_gradients else 0, buckets)
-        if transport == "nccl" and self.reduces_chunks and self.of_gradients:  # the link's queue sends no headers
-            result = ring_all_reduce_bytes(sums[0] + beside, workers) + (workers - 1) * sum(gathered + scattered)
+        if transport == "nccl" and self.of_gradients:  # the link's queue sends no headers
+            result = ring_all_reduce_bytes(sum(sums) + beside, workers) + (workers - 1) * sum(gathered + scattered)
             return result + (bytes_for(on_host, workers) if on_host else 0)
         hosts = [len(ranks) for ranks in self.facts.hosts]
         if sum(hosts) != workers:  # a forecast for another number of workers

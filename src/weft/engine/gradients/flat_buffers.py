@@ -14,6 +14,7 @@ from torch.utils.hooks import RemovableHandle
 
 from weft.codecs.base import Exchanging, Sum
 from weft.comm.link import GpuQueue, Link
+from weft.cost import GPU_ALIGNMENT
 from weft.engine.context import Resume
 from weft.engine.update import multiply
 
@@ -55,16 +56,20 @@ class FlatBuffers:
         kinds = {n: (n not in self.first, str(p.dtype)) for n, p in params.items()}
         self.buckets = buckets or [list(params)]
         for kind in sorted(set(kinds.values())):
-            members = {n: params[n] for names in reversed(self.buckets) for n in names if kinds[n] == kind}
-            like = next(iter(members.values()))
-            flat = flat_buffer(link, sum(p.numel() for p in members.values()), like.dtype, like.device)
-            self.buffers.append(flat)
+            like = next(p for name, p in params.items() if kinds[name] == kind)
+            alignment = 1 if like.is_cpu else max(1, GPU_ALIGNMENT // like.element_size())
             offset = 0
-            for name, p in members.items():
-                self.views[name] = flat[offset : offset + p.numel()].view(p.shape)
-                self.places[name] = len(self.buffers) - 1, offset
-                offset += p.numel()
-        self.views = {name: self.views[name] for name in params}  # restore the parameter order
+            for names in reversed(self.buckets):
+                members = [name for name in names if kinds[name] == kind]
+                if members:
+                    offset += -offset % alignment
+                for name in members:
+                    self.places[name] = len(self.buffers), offset
+                    offset += params[name].numel()
+            self.buffers.append(flat_buffer(link, offset, like.dtype, like.device))
+        for name, p in params.items():
+            k, start = self.places[name]
+            self.views[name] = self.buffers[k][start : start + p.numel()].view(p.shape)
         self.sums = self.buffers  # the tensors that hold the result of an exchange
         self.in_float16 = frozenset(name for name, p in params.items() if p.dtype == torch.float16)
         self.bucket_slices = [self._slices(names) for names in self.buckets]

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import glob
+import os
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -12,9 +14,13 @@ from weft.config import Config
 from weft.cost import HIERARCHICAL
 from weft.engine.facts import Facts
 from weft.engine.pattern import Pattern
-from weft.errors import ConfigError
+from weft.errors import ConfigError, GpuSetupError
+from weft.machine.gpu_memory import gpu_name
+from weft.machine.library_errors import USE_FREE_GPUS, classify
+from weft.utils.manual_pages import first_sentences, with_page
 
 CPU_ONLY_LINKS = ("shm", "tcp", "inproc", HIERARCHICAL)  # transports that cannot send GPU tensors
+DEVICE_FILES = "/dev/nvidia[0-9]*"
 
 
 class DeviceChoice(NamedTuple):
@@ -87,9 +93,40 @@ def _unused_accelerator() -> str:
     accelerator = torch.accelerator.current_accelerator(check_available=True)
     if accelerator is not None and accelerator.type != "cuda":
         return f"the {accelerator.type} accelerator here is unused, because Weft supports only CUDA"
-    if num := torch.cuda.device_count():
-        return f"torch cannot initialize CUDA on the {_gpus(num)} here (run `weft doctor`)"
+    if num := _installed_gpus():
+        try:
+            torch.cuda.init()
+        except (RuntimeError, AssertionError) as error:  # a build without CUDA raises the latter
+            reason = first_sentences(str(error), 1).removesuffix(".")
+            return f"torch cannot use the {_gpus(num)} here ({reason})"
     return ""
+
+
+def _installed_gpus() -> int:
+    """Count the NVIDIA GPUs that this process may use, even if torch or the driver's library cannot."""
+    if os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1"):
+        return 0
+    return torch.cuda.device_count() or sum(os.access(path, os.R_OK | os.W_OK) for path in glob.glob(DEVICE_FILES))
+
+
+def fallback_warning(config: Config, choice: DeviceChoice) -> str:
+    """Return a warning if ``choice`` leaves this machine's GPUs unused although the user did not ask for that."""
+    if config.device != "auto" or choice.device.type != "cpu" or not _installed_gpus():
+        return ""
+    return with_page(
+        f"The run uses no GPU, because {choice.why.removeprefix('auto: ')}. Pass --device cpu to train on CPUs "
+        "without this warning, or --device cuda to make it an error.",
+        "gpus",
+    )
+
+
+def script_fallback_warning() -> str:
+    """Return a warning for a script that has been given the CPU, or "" if this machine has no GPUs."""
+    num = _installed_gpus()
+    if not num:
+        return ""
+    why = f"it has more workers than the {_gpus(num)} here" if torch.cuda.is_available() else _unused_accelerator()
+    return f"The run uses no GPU, because {why}. To choose the CPU, set CUDA_VISIBLE_DEVICES to an empty string."
 
 
 def _gpus(num: int) -> str:
@@ -107,8 +144,19 @@ def worker_device(facts: Facts, rank: int) -> torch.device:
             f"Worker {rank} needs GPU cuda:{place}, but torch sees {_gpus(num)} on its host. Start at most one worker "
             "per GPU on each host, or use --device cpu."
         )
-    device = torch.device("cuda", place % num)
-    torch.cuda.set_device(device)
+    return _select_gpu(place % num)
+
+
+def _select_gpu(index: int) -> torch.device:
+    """Make a GPU the current one, which creates this process's context on it."""
+    device = torch.device("cuda", index)
+    try:
+        torch.cuda.set_device(device)
+    except RuntimeError as error:
+        if classify(error) != "gpu memory":
+            raise
+        reason = str(error).splitlines()[0]
+        raise GpuSetupError(f"{gpu_name(index)} is too full even to start CUDA ({reason}). {USE_FREE_GPUS}") from error
     return device
 
 
@@ -123,10 +171,7 @@ def joiner_device(facts: Facts, config: Config, number: int) -> torch.device:
             "The run was started with --device cuda, but torch sees no GPU here. Join from a machine with a GPU, or "
             "start the run with --device auto."
         )
-    if not num:
-        return torch.device("cpu")
-    torch.cuda.set_device(device := torch.device("cuda", number % num))
-    return device
+    return _select_gpu(number % num) if num else torch.device("cpu")
 
 
 def gpu_uuid(rank: int, hosts: Sequence[Sequence[int]]) -> str:

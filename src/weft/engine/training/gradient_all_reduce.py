@@ -177,7 +177,7 @@ class GradientAllReduce(Exchange):
         self.flat = self._make_buffers()
         if self.is_on_stream:
             self._gradient_hooks = self.flat.hold_gradients(replica.params)
-        if isinstance(self.flat, CompressedBuffers) and self.flat.reduces_chunks and isinstance(replica, Replica):
+        if isinstance(self.flat, CompressedBuffers) and isinstance(replica, Replica):
             self.flat.queue = self.flat.link.queue
         if replica.has_local_means:  # their sum may overflow in float16, so divide first, as DDP does
             self.flat.float16_divisor = link.world

@@ -246,7 +246,7 @@ class AllReduce(Pattern):
             return ""
         if self.autocast == "fp16":
             return "autocast=fp16 must first check all gradients for an overflow"
-        if self.overlap == "on":
+        if self.overlap == "on" or transport == "nccl":
             return ""
         if not facts.between_hosts:
             return "all workers run on one host, where it gains nothing"

@@ -13,6 +13,7 @@ from weft.cost import LinkSpeed
 from weft.engine.facts import Facts, OptimizerFacts
 from weft.engine.gradients.compression_plan import CompressionPlan
 from weft.engine.optimizers.outer_optimizer import DAMPED, MIN_DAMPED_PERIOD, Outer
+from weft.patterns.local_sgd.costs import ROUNDS
 from weft.patterns.local_sgd.settings import LocalSGDOptions
 
 MIN_PERIOD = 5
@@ -48,6 +49,7 @@ class Schedule(NamedTuple):
     options: dict[str, Any]
     round_s: float  # the time to average one fragment
     overhead_s: float  # per step, for waiting and encoding
+    speed: LinkSpeed  # of the link that its rounds take
 
 
 def choose_options(
@@ -71,7 +73,7 @@ def choose_options(
         allowed_s = MAX_OVERHEAD * facts.step_s
         candidates = schedules(every, pause_every, given, facts, workers, speed)
         # Take the first candidate within the allowed overhead, or else the cheapest.
-        options, round_s, overhead_s = min(candidates, key=lambda each: max(each.overhead_s, allowed_s))
+        options, round_s, overhead_s, speed = min(candidates, key=lambda each: max(each.overhead_s, allowed_s))
         why = (
             f"at {8e-6 * speed.bytes_per_s:.1f} Mbit/s, a round takes {1e3 * round_s:.1f} ms and a step "
             f"{1e3 * facts.step_s:.1f} ms"
@@ -139,6 +141,8 @@ def rate_schedule(
         given: The options that override the codec, fragments and delay.
     """
     fragments = given.get("fragments", min(fragments, sum(p.trainable for p in facts.params)))
+    if fragments > 1 or given.get("delay_steps") != 0:
+        speed = facts.link_speeds.get(ROUNDS, speed)
     round_s = round_seconds(given.get("compress", codec), fragments, facts, workers, speed)
     needed = math.ceil(MARGIN * round_s / facts.step_s) + 1  # a spare step absorbs the workers' jitter
     delay = given.get("delay_steps", min(needed, math.ceil(CODECS[codec].max_delay * every)))
@@ -147,7 +151,7 @@ def rate_schedule(
     if facts.device == "cpu" and "compress" not in given:  # encoding competes with training for the cores
         period_overhead_s += CODECS[codec].s_per_byte * facts.trainable_bytes
     options = {"every": every, "fragments": fragments, "delay_steps": delay, "compress": codec}
-    return Schedule(options, round_s, period_overhead_s / every)
+    return Schedule(options, round_s, period_overhead_s / every, speed)
 
 
 def round_seconds(codec: str, fragments: int, facts: Facts, workers: int, speed: LinkSpeed) -> float:

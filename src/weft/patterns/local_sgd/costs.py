@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from weft.codecs.spec import NONE
 from weft.comm.link import WORLD
 from weft.config import Config
-from weft.cost import BytesFor
+from weft.cost import BytesFor, background_transport
 from weft.engine.aspects import CostModel, round_header_numel
 from weft.engine.facts import Facts
 from weft.engine.gradients.compression_plan import CompressionPlan
@@ -74,6 +74,10 @@ class LocalSGDCosts(CostModel[LocalSGDOptions]):
             else:
                 what += f"; in the first {start} steps {warmup.what} instead, {warmup.bytes_per_step:,} bytes per step"
                 sent += warmup.bytes_per_step * start
+        if pattern.is_streaming:
+            transport = background_transport(transport, config.link)
+            if facts.device == "cuda":
+                what += ", through main memory"
         return [
             *result,
             LinkPlan(members=members, transport=transport, bytes_per_step=round(sent / total), what=what, group=group),

@@ -15,6 +15,7 @@ Traffic drops by a factor of H. Each worker keeps and checkpoints the state of i
 from __future__ import annotations
 
 from dataclasses import dataclass, fields, replace
+from itertools import pairwise
 from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 from weft.codecs.spec import AUTO, NONE, parse
@@ -27,6 +28,7 @@ from weft.engine.aspects import (
     Capabilities,
     ExtraState,
     OptionResolver,
+    Placement,
     Recovery,
 )
 from weft.engine.facts import Facts
@@ -270,6 +272,10 @@ class LocalSGD(LocalSGDOptions):
         return LocalSGDRecovery(self)
 
     @property
+    def placement(self) -> LocalSGDPlacement:
+        return LocalSGDPlacement(self)
+
+    @property
     def resolver(self) -> LocalSGDResolver:
         return LocalSGDResolver(self)
 
@@ -383,6 +389,14 @@ class LocalSGDRecovery(Recovery[LocalSGD]):
                 )
             )
         return states
+
+
+class LocalSGDPlacement(Placement[LocalSGD]):
+    def links_to_measure(self, facts: Facts, config: Config) -> dict[str, list[tuple[int, int]]]:
+        """On GPUs, ``every=auto`` also needs the speed of overlapped rounds, which cannot use NCCL."""
+        if facts.device == "cpu" or config.workers == 1 or not self.pattern.resolver.needs_speed:
+            return {}
+        return {ROUNDS: list(pairwise(range(config.workers)))}
 
 
 class LocalSGDResolver(OptionResolver[LocalSGD]):

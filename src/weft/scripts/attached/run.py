@@ -14,6 +14,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader
 
+from weft.engine.model.devices import script_fallback_warning
 from weft.errors import (
     CheckpointError,
     ConfigError,
@@ -78,6 +79,8 @@ class AttachedRun:
         self._lockstep = lockstep
         self._recorder = recorder
         recorder.page = "attach"
+        if self.device.type == "cpu" and (text := script_fallback_warning()):
+            recorder.warn(text, page="gpus")
         self._on_prepared = on_prepared
         self._current: Training | None = None
         self._stateful: list[Any] = []

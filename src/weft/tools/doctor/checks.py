@@ -27,6 +27,7 @@ from weft.config import Config, TaskRef
 from weft.driver import make_config, start
 from weft.engine.tolerances import TOLERANCES
 from weft.errors import ConfigError, Incompatible, Interrupted, MemberFailed, OutdatedLibrary, WeftError
+from weft.machine.library_errors import FIX_NCCL
 from weft.patterns.registry import PATTERNS
 from weft.report.exporters import Observer
 from weft.tools.doctor.findings import (
@@ -76,10 +77,6 @@ VARIANTS: dict[str, tuple[dict[str, Any], str]] = {
 REPORT = "If the checks above passed, this is probably a bug in Weft, so please report it with this table."
 FIX_TORCH = 'Check that `python -c "import torch"` works there, and reinstall torch if it does not.'
 FIX_GPU = "Check nvidia-smi, and that this torch supports the GPU. To avoid it, leave it out of CUDA_VISIBLE_DEVICES."
-FIX_NCCL = (
-    "Run again with NCCL_DEBUG=WARN to see NCCL's reason. Common fixes are NCCL_P2P_DISABLE=1, a larger /dev/shm, and "
-    "NCCL_SOCKET_IFNAME=INTERFACE."
-)
 FIX_NETWORK = "Allow TCP connections between the hosts on all ports, at the addresses through which ssh reaches them."
 
 

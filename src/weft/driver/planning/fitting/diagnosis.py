@@ -5,6 +5,8 @@ from __future__ import annotations
 import math
 
 from weft.driver.planning.fitting.policy import MINOR, TEMPORARIES, MemoryPlan, growth_per_step
+from weft.driver.planning.memory import STEP
+from weft.machine.library_errors import USE_FREE_GPUS
 from weft.machine.out_of_memory import Phase
 from weft.report.formatting import format_bytes
 from weft.resilience.failure_policy import Failure
@@ -37,7 +39,8 @@ def describe_failure(failure: Failure) -> str:
 
 def describe_need(plan: MemoryPlan) -> str:
     """Describe what a worker needs and has, or return "" if that is unknown."""
-    parts = plan.state | {"activations": round(TEMPORARIES * plan.activations)}
+    activations = round(TEMPORARIES * plan.activations)
+    parts = plan.state | ({STEP: plan.step} if plan.step > activations else {"activations": activations})
     total = sum(parts.values())
     if not total:
         return ""
@@ -48,6 +51,17 @@ def describe_need(plan: MemoryPlan) -> str:
     if plan.predicts_fit:
         text += " The rest may have gone to an unusually large example, temporary tensors, the data or another program."
     return text
+
+
+def describe_gpu(failure: Failure, plan: MemoryPlan) -> str:
+    """Describe the GPU at the time of the failure, if another program may explain it."""
+    memory = failure.gpu_memory
+    if memory is None or not (memory.is_occupied or plan.predicts_fit):
+        return ""
+    return (
+        f"{memory.name}{failure.where} had {format_bytes(memory.free)} of {format_bytes(memory.total)} free, and this "
+        f"process held {format_bytes(memory.reserved)}. {USE_FREE_GPUS}"
+    )
 
 
 def describe_growth(failure: Failure) -> str:

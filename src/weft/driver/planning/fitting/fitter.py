@@ -22,6 +22,7 @@ from weft.driver.planning.fitting.policy import (
     next_change,
 )
 from weft.driver.planning.fitting.situation import Fit, Shortfall
+from weft.driver.planning.memory import lean_step_advice
 from weft.engine.pattern import dropped_state
 from weft.errors import ConfigError, DataError, MemberFailed, TaskError, WeftError
 from weft.job.fitted_settings import as_arguments, fitted_values
@@ -138,7 +139,7 @@ class Fitter:
         config, facts, _ = shortfall
         settings = situation.settings_of(config, facts)
         unavailable = self.rejected | situation.why_unavailable(config, facts, settings.divider)
-        return situation.plan_of(config, facts, settings), settings, unavailable
+        return situation.plan_of(shortfall, settings), settings, unavailable
 
     def _measure(self, config: Config, failure: Failure) -> Shortfall:
         """Measure a task whose preflight did not fit, with a few examples and without its repeated blocks."""
@@ -225,6 +226,9 @@ class Fitter:
         plan, settings, unavailable = self._assess(shortfall)
         is_training = failure.phase in ("state", "passes")
         lines = [diagnosis.describe_need(plan)] if is_training else []
+        lines.append(diagnosis.describe_gpu(failure, plan))
+        if failure.phase == "state" and plan.step and plan.state_bytes < plan.free and not plan.predicts_fit:
+            return [*lines, lean_step_advice(plan.step, plan.lean_option)]
 
         # Name each change that Weft may not make itself.
         named = {remedy for remedy, why in unavailable.items() if not why}
@@ -234,6 +238,8 @@ class Fitter:
             why = unavailable.get(change.remedy) or why_off(config)
             tried = self._tried.get(change.remedy, change) if change.remedy in self.rejected else change
             lines.append(f"Weft has not applied {flags_of(config, tried.values)} automatically. {why}".strip())
+        if failure.gpu_memory and failure.gpu_memory.is_occupied:
+            return lines
         if not is_training:
             return [*lines, diagnosis.LAST_RESORTS[failure.phase]]
 

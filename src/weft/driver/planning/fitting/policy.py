@@ -23,6 +23,7 @@ class MemoryPlan:
 
     Attributes:
         state: What does not depend on the batch, by purpose.
+        step: The temporaries of the optimizer's step, which ``lean_option`` would avoid. They follow the activations.
         model_state: The parameters, gradients and optimizer state of the whole model.
         largest_parameter: Sharding does not shrink it, because it is gathered.
         free: What the worker may use, according to ``limit``.
@@ -30,6 +31,8 @@ class MemoryPlan:
 
     state: dict[str, int] = field(default_factory=dict)
     activations: int = 0
+    step: int = 0
+    lean_option: str = ""
     model_state: int = 0
     largest_parameter: int = 0
     free: int = 0
@@ -42,7 +45,7 @@ class MemoryPlan:
 
     @property
     def predicts_fit(self) -> bool:
-        return self.state_bytes + TEMPORARIES * self.activations < self.free
+        return self.state_bytes + max(TEMPORARIES * self.activations, self.step) < self.free
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from weft.config import Config
 from weft.driver.planning.fitting.policy import MemoryPlan, Remedy, Settings
-from weft.driver.planning.memory import worker_room
+from weft.driver.planning.memory import step_bytes, worker_room
 from weft.driver.resume_request import changed
 from weft.engine.facts import Facts
 from weft.engine.pattern import Pattern
@@ -82,7 +82,8 @@ def settings_of(config: Config, facts: Facts | None) -> Settings:
     )
 
 
-def plan_of(config: Config, facts: Facts | None, settings: Settings) -> MemoryPlan:
+def plan_of(shortfall: Shortfall, settings: Settings) -> MemoryPlan:
+    config, facts, failure = shortfall
     if facts is None:
         return MemoryPlan()
     transport = "nccl" if facts.device == "cuda" else "tcp"
@@ -95,9 +96,13 @@ def plan_of(config: Config, facts: Facts | None, settings: Settings) -> MemoryPl
         state.pop("gathered", 0)
     activations = facts.tensor.activation_bytes if facts.tensor else facts.activation_bytes
     free, limit = worker_room(facts, config)
+    if failure.gpu_memory:
+        free, limit = failure.gpu_memory.room, f"on {failure.gpu_memory.name}"
     return MemoryPlan(
         state=state,
         activations=(activations + facts.recomputed_bytes) // settings.microbatches,
+        step=step_bytes(state, facts),
+        lean_option=facts.optimizer.temporaries.lean_option,
         model_state=facts.training_state_bytes,
         largest_parameter=max(p.nbytes for p in facts.params),
         free=free,

@@ -13,7 +13,6 @@ from functools import partial
 from itertools import chain
 from typing import Any
 
-import psutil
 from torch.utils.data import IterableDataset
 
 from weft.engine.context import Context
@@ -27,6 +26,7 @@ from weft.engine.inspection.rng_state import GENERATORS
 from weft.engine.pattern import why_no_loaders
 from weft.machine.linux import uncontended_time
 from weft.machine.resource_limits import memory_left
+from weft.machine.resource_usage import private_bytes
 from weft.utils.manual_pages import with_page
 from weft.utils.tracebacks import for_user
 from weft.verification import is_due
@@ -281,11 +281,15 @@ class Loaders:
         cores = max(1.0, ctx.facts.cores / workers) if ctx.device.type == "cpu" else 1 + ctx.facts.cores / workers
         needed = int(min(self.lanes, loaders_needed(self._load_s, self._cpu_s, other_s, cores)))
 
-        # After a fork, each page that the worker writes to exists twice.
-        has_room = not 0 < memory_left() < workers * psutil.Process().memory_info().rss
-        if needed <= self.count or self._waited_s <= MIN_GAIN * other_s or not has_room:
+        if needed <= self.count or self._waited_s <= MIN_GAIN * other_s:
             return
-        if not self.count and (grown := self.state.grown()):
+        if 0 < memory_left() < workers * private_bytes():  # after a fork, each page that is written exists twice
+            text = (
+                f"Training waits for its {self.name} data, but this machine has too little free memory for more "
+                "loaders. To start them anyway, set --loaders to a number."
+            )
+            ctx.emit("warning", text=with_page(text, "loaders"), once=True)
+        elif not self.count and (grown := self.state.grown()):
             self.is_auto = False
             text = (
                 f"No {self.name} loaders are started, because {grown[0]} grows, and each loader would fill its own "

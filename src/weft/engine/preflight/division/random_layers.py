@@ -49,6 +49,8 @@ def finding_random_layers(model: nn.Module, locates_all: bool) -> Iterator[set[n
     def enter(module: nn.Module, _: Any) -> None:
         attribute()
         running.append(module)
+        if is_on_gpu and isinstance(module, nn.RNNBase) and module.training and module.dropout:
+            found.add(module)  # cuDNN has a generator of its own
 
     def leave(*_: Any) -> None:
         attribute()

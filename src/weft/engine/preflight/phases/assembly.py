@@ -12,8 +12,10 @@ from weft.engine.attributes.state_warnings import iterator_warning
 from weft.engine.checks.host_loss import loss_rounding
 from weft.engine.checks.trial_pass import passes_for, trial_pass
 from weft.engine.facts import BufferFact, Facts, FederatedFacts, OptimizerFacts, ParamFact
+from weft.engine.model.devices import DeviceChoice, fallback_warning
 from weft.engine.model.running_buffers import has_batch_norm
 from weft.engine.optimizers.elementwise_optimizers import ELEMENTWISE
+from weft.engine.optimizers.step_memory import step_temporaries
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.learning_rates import DryRun, RunLength, forecast_rates, lr_at
 from weft.engine.preflight.optimizer import has_momentum, momentum_before
@@ -60,6 +62,8 @@ def assemble_facts(
     step = trial.step
     evaluation = trial.evaluation
     unsaved = [step.unsaved, training.unsaved_by_hook, trial.loading.unsaved, iterator_warning(trial.task)]
+    state_bytes = round(model.trainable_ratio * training.stepper.state_bytes)
+    fallback = fallback_warning(trial.config, DeviceChoice(workspace.worker_device, workspace.why_device))
     return Facts(
         params=param_facts(model, step.sparse),
         buffers=buffer_facts(trial),
@@ -88,7 +92,7 @@ def assemble_facts(
         evaluates_with_state=evaluation.has_state,
         evaluates_with_gradients=evaluation.with_gradients,
         notes=trial.task.notes(),
-        warnings=[*training.warnings, *division.warnings],
+        warnings=[*filter(None, [fallback]), *training.warnings, *division.warnings],
         about_loss=division.about_loss,
         warns_of_loss=division.warns_of_loss,
         couples_examples=division.probes.couples_examples
@@ -115,9 +119,7 @@ def assemble_facts(
             evaluated_clients=data.evaluated_clients,
             is_tensor_dataset=trial.batches.train.tensors is not None,
         ),
-        optimizer=optimizer_facts(
-            trial, optimizer, round(model.trainable_ratio * training.stepper.state_bytes), measured.momentum
-        ),
+        optimizer=optimizer_facts(trial, optimizer, state_bytes, measured.momentum, workspace.worker_device),
         side_effects=replace(
             step.side_effects,
             writes_parameter=trial.parameter_write,
@@ -147,7 +149,7 @@ def buffer_facts(trial: TriedTask) -> list[BufferFact]:
 
 
 def optimizer_facts(
-    trial: TriedTask, setup: OptimizerSetup, state_bytes: int, momentum: tuple[float, bool] | str
+    trial: TriedTask, setup: OptimizerSetup, state_bytes: int, momentum: tuple[float, bool] | str, device: torch.device
 ) -> OptimizerFacts:
     """Describe the optimizer after its first step."""
     optimizer = trial.optimizer
@@ -155,6 +157,7 @@ def optimizer_facts(
         name=type(optimizer).__name__,
         copied_model=setup.copied_model,
         state_bytes=state_bytes,
+        temporaries=step_temporaries(optimizer, device),
         is_elementwise=type(optimizer) in ELEMENTWISE,
         has_momentum=has_momentum(optimizer),
         momentum=None if isinstance(momentum, str) else momentum,

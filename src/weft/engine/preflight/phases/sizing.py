@@ -12,6 +12,7 @@ from torch import nn
 from weft.engine.checks.trial_pass import trial_pass
 from weft.engine.facts import Facts, FederatedFacts, GlobalBatchFacts, OptimizerFacts
 from weft.engine.model.running_buffers import has_batch_norm
+from weft.engine.optimizers.step_memory import step_temporaries
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.phases.assembly import param_facts
 from weft.engine.preflight.phases.setup import Setup, Workspace, prepare_data, prepare_model, prepare_optimizer
@@ -49,6 +50,7 @@ def measure_sizes(request: PreflightRequest, workspace: Workspace) -> Facts:
 
     params = param_facts(model, sparse=())
     state_bytes = state_ratio(model.model, optimizer.optimizer) * sum(p.nbytes for p in params if p.trainable)
+    temporaries = step_temporaries(optimizer.optimizer, workspace.worker_device)
     return Facts(
         params=params,
         buffers=[],
@@ -65,7 +67,7 @@ def measure_sizes(request: PreflightRequest, workspace: Workspace) -> Facts:
         limits=data.limits,
         global_batch=GlobalBatchFacts(gathers=bool(gathered), batch_norm=model.global_batch.batch_norm),
         grouping=plan.grouping.grouping,
-        optimizer=OptimizerFacts(state_bytes=round(state_bytes)),
+        optimizer=OptimizerFacts(state_bytes=round(state_bytes), temporaries=temporaries),
         federated=FederatedFacts(client_examples=plan.batches.data.clients, why_not_vectorized="it was not checked"),
     )
 

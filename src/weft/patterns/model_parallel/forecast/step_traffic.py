@@ -15,10 +15,10 @@ from weft.cost import (
     HIERARCHICAL,
     BytesFor,
     all_gather_bytes,
-    background_transport,
     pipelined_transport,
     reduce_scatter_bytes,
     ring_all_reduce_bytes,
+    stage_transport,
 )
 from weft.engine.aspects import tail_numel
 from weft.engine.facts import ParamFact
@@ -148,7 +148,7 @@ def link_plans(split: ModelSplit, config: Config, bytes_for: BytesFor, transport
             nbytes = sent_by_axis(split, bytes_for, pipelined)[SHARDED].nbytes
             shards = replace(shards, group=BLOCKS, transport=pipelined, bytes_per_step=nbytes)
         plans.append(shards)
-    plans += _between_stages(split, background_transport(transport, config.link))
+    plans += _between_stages(split, stage_transport(transport, config.link))
     if PIPELINE in sent:
         members = f"{layout.pipeline} pipeline workers"
         plans.append(plan(PIPELINE, members, "gradients of the parameters that stages share", sent[PIPELINE].nbytes))
