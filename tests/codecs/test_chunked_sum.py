@@ -9,9 +9,10 @@ from tests.support.facts import facts_of
 from tests.support.links import TRANSPORTS, hierarchical, inproc, shm, tcp_in_threads
 
 from weft import cost
-from weft.codecs.chunked_sum import ChunkedSum
+from weft.codecs.base import CodecKeys
+from weft.codecs.chunked_sum import ChunkedSum, ChunkStack
 from weft.codecs.fused import codecs
-from weft.codecs.quantize import Sign
+from weft.codecs.quantize import Int8, Qsgd, Sign
 from weft.comm.link import Link
 from weft.engine.facts import ParamFact
 from weft.engine.gradients.compression_plan import CompressionPlan
@@ -155,3 +156,36 @@ def test_bytes_through_uneven_hosts_are_as_predicted():
     params = [ParamFact(f"{m}", (m, n), "float64", 8 * m * n, trainable=True, sparse=False) for m, n in SHAPES]
     plan = CompressionPlan("sign", facts_of(params=params, hosts=UNEVEN_HOSTS, reduces_chunks=True))
     assert float(sent) == pytest.approx(plan.bytes_sent(0, 6, cost.ring_all_reduce_bytes, "hierarchical"), abs=1)
+
+
+def stacked_sums(codec, terms, residuals, number):
+    """Run the exchange of GPUs on CPU tensors, and return each rank's result."""
+    world = len(terms)
+    chunked = ChunkedSum(codec, len(terms[0]), world)
+    stack = ChunkStack(codec, [sum(chunk.sizes) for chunk in chunked.chunks], chunked.row_bytes)
+    sums = [term.clone() for term in terms]
+    exchanges = [stack.exchange(sums[rank], CodecKeys(0, number, rank), residuals[rank]) for rank in range(world)]
+    sent = torch.stack([next(each).rows for each in exchanges])
+    assert sent.shape == (world, world, chunked.row_bytes)
+    gathered = [each.send(sent[:, rank].unbind()).payload for rank, each in enumerate(exchanges)]
+    for each in exchanges:
+        with pytest.raises(StopIteration):
+            each.send(gathered)
+    assert all(torch.equal(each, sums[0]) for each in sums)
+    return sums[0]
+
+
+@pytest.mark.full
+def test_the_stacked_exchange_of_gpus_equals_the_plain_one():
+    plain = PlainChunkedSum("int8", SHAPES, 5)
+    residuals = torch.zeros(5, len(noise(0)), dtype=torch.float64)
+    for step in range(3):
+        terms = [noise(5 * step + rank) for rank in range(5)]
+        torch.testing.assert_close(stacked_sums(Int8(), terms, residuals, step), plain(terms), rtol=0, atol=1e-9)
+
+
+@pytest.mark.full
+def test_the_padding_of_four_bit_codes_does_not_inflate_a_scale():
+    terms = [torch.ones(3 * 1025 + 1, dtype=torch.float64)] * 3  # each chunk ends with a block of one or two elements
+    last_blocks = torch.stack([stacked_sums(Qsgd(7), terms, [None] * 3, step)[1024] for step in range(5)])
+    torch.testing.assert_close(last_blocks, torch.full_like(last_blocks, 3.0), rtol=1e-6, atol=0)

@@ -8,6 +8,7 @@ import types
 import pytest
 import torch
 import torch.nn.functional as F
+from msgspec.structs import replace
 from rich.console import Console
 from tests.support import gpus
 from tests.support.facts import MB, facts_of
@@ -15,7 +16,9 @@ from tests.support.reference import Regression
 from torch import nn
 
 import weft
+from weft.codecs.selection import choose
 from weft.comm.link import SoloLink
+from weft.cost import LinkSpeed
 from weft.driver.planning.memory import shortage_of
 from weft.driver.planning.prepare import prepare
 from weft.driver.request import make_config, open_cluster
@@ -26,8 +29,10 @@ from weft.engine.optimizers.step_memory import step_temporaries
 from weft.engine.preflight.request import PreflightRequest
 from weft.engine.preflight.trial import preflight
 from weft.errors import ConfigError, NotEquivalent
+from weft.job.measurements import MeasureRequest
 from weft.patterns import registry
 from weft.report.exporters import SilentObserver
+from weft.runtime.benchmark import measure_codec
 from weft.tools.comparison import page, table
 
 # -- memory
@@ -114,6 +119,18 @@ def test_overlapped_rounds_are_measured_and_shown_on_the_link_that_they_take():
     tcp = prepared.facts.link_speeds["rounds"]
     assert tcp != prepared.facts.speed
     assert f"at {8e-6 * tcp.bytes_per_s:.1f} Mbit/s" in prepared.plan.choices["every"]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("gigabytes_per_s", "is_compressed"), [(200, False), (1, True)], ids=["NVLink", "Ethernet"])
+def test_compress_auto_picks_a_codec_only_for_a_slow_link_even_if_codecs_took_no_time(gigabytes_per_s, is_compressed):
+    facts = facts_of(device="cuda", per_host=8, step_s=0.005, optimizer_s=0.001)
+    config = make_config("digits", "allreduce", "local", {}, {}, 8, 8, partition="shuffle", steps=100)
+    request = MeasureRequest(config=config, facts=facts, transport="nccl", codecs=[])
+    ways = [measure_codec(codec, request, SoloLink(), torch.device("cpu"), 1.0) for codec in ("none", "bf16", "int8")]
+    plain, *codecs = (replace(way, encode_s=0.0, decode_s=0.0) for way in ways)
+    choice = choose(plain, codecs, LinkSpeed(50e-6, gigabytes_per_s * 1e9), 80 * MB, facts.step_s)
+    assert (choice.compress != "none") == is_compressed
 
 
 def test_buckets_on_a_gpu_start_on_16_byte_boundaries():

@@ -1,6 +1,8 @@
 """A mistake in the machine's setup is named, and costs neither a restart nor a healthy GPU."""
 
 import os
+import subprocess
+import sys
 
 import pytest
 import torch
@@ -70,9 +72,32 @@ def test_nccl_that_fails_on_all_ranks_ends_the_run_before_the_model_is_built(tmp
 
 
 @pytest.mark.soak
-def test_a_gpu_on_which_nccl_alone_fails_is_set_aside(tmp_path):
-    task = BrokenNccl(NO_REASON, [2], tmp_path / "built")
+@pytest.mark.parametrize("text", [NO_REASON, NO_ROUTE], ids=["unknown", "network"])
+def test_a_gpu_on_which_nccl_alone_fails_is_set_aside(tmp_path, text):
+    task = BrokenNccl(text, [2], tmp_path / "built")
     assert weft.run(task, workers=3, device="cuda", run_dir=tmp_path / "run", **RUN).world == 2
+
+
+SCRIPT = """
+import torch, weft
+
+def allreduce(*args):
+    raise torch.distributed.DistBackendError({text!r})
+
+torch.distributed.ProcessGroupNCCL.allreduce = allreduce
+run = weft.attach()
+model = torch.nn.Linear(2, 2).to(run.device)
+run.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1))
+"""
+
+
+def test_a_script_is_not_restarted_if_nccl_fails_on_all_ranks(tmp_path):
+    (tmp_path / "script.py").write_text(SCRIPT.format(text=NO_ROUTE))
+    command = [sys.executable, "-m", "weft", "launch", "--workers", "2", "--restarts", "3", "script.py"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=200)
+    assert done.returncode
+    assert "NCCL_SOCKET_IFNAME" in done.stderr
+    assert "Restart 1" not in done.stdout + done.stderr
 
 
 class BesideAnotherProgram(Regression):

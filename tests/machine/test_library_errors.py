@@ -54,7 +54,6 @@ MESSAGES = {
     "faulty device": [
         cuda("uncorrectable ECC error encountered"),
         runtime("Triton Error [CUDA]: an illegal memory access was encountered"),
-        runtime("CUDA error: CUBLAS_STATUS_EXECUTION_FAILED when calling `cublasSgemm`"),
         nccl("ncclUnhandledCudaError", "Cuda failure 'uncorrectable NVLink error detected during the execution'"),
         nccl("ncclUnhandledCudaError"),
     ],
@@ -63,7 +62,11 @@ MESSAGES = {
         nccl("ncclSystemError", "socketStartConnect: Connect to 10.0.0.2<40000> failed"),
         ("DistBackendError", "NCCL communicator was aborted on rank 1."),
     ],
-    None: [cuda("device-side assert triggered"), runtime("Triton Error [CUDA]: invalid argument")],
+    None: [
+        cuda("device-side assert triggered"),
+        runtime("CUDA error: CUBLAS_STATUS_EXECUTION_FAILED"),
+        runtime("Triton Error [CUDA]: invalid argument"),
+    ],
 }
 #: The response to the third such failure of one GPU in a row. A lack of memory has been left to the fitter by then.
 RESPONSES = {"faulty device": "shrink", "lost peer": "restart"}

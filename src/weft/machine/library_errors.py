@@ -1,7 +1,8 @@
 """The table that classifies the errors of torch, CUDA, NCCL, cuBLAS, cuDNN and Triton by their text.
 
 These libraries raise the same few exception classes for all causes, and only the text reaches the launcher. An error
-without a row, such as a device-side assert, counts as a bug in the task.
+without a row counts as a bug in the task. Examples are a device-side assert, and the EXECUTION_FAILED as which cuBLAS
+or cuDNN often report one.
 """
 
 from __future__ import annotations
@@ -111,7 +112,6 @@ KNOWN_ERRORS = (
         CUDA + r".*(ECC|NVLink|launch failure|timed out|unknown error|illegal|hardware|busy or unavailable)",
         "CUDA's errors 46, 214, 220, 700, 702, 714, 715, 719 and 999",
     ),
-    KnownError("faulty device", r"CU(BLAS|DNN)_STATUS_EXECUTION_FAILED", "cublasStatus_t and cudnnStatus_t"),
     KnownError("setup", r"ncclInvalid(Usage|Argument)", "NCCL: ncclResult_t", FIX_NCCL),
     KnownError("faulty device", r"nccl(UnhandledCuda|Internal)Error", "NCCL: ncclResult_t"),
     KnownError(

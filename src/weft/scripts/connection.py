@@ -74,4 +74,8 @@ def open_model_link(rendezvous: Rendezvous, config: Config, facts: Facts, device
     """Open the link that carries a model's gradients or parameters."""
     nbytes = sum(p.nbytes for p in facts.params if p.trainable and config.pattern != "sharded")
     messages = config.pattern == "gossip" or config.pattern_options.get("overlap") == "on"
-    return rendezvous.link(device, EXTRA_BYTES + facts.running_bytes + nbytes, messages)
+    link = rendezvous.link(device, EXTRA_BYTES + facts.running_bytes + nbytes, messages)
+    if link.queue is not None:
+        with torch.cuda.device(device):
+            link.queue.check()
+    return link

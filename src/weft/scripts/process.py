@@ -181,6 +181,8 @@ class Process:
         """Return the timeout, lost peer or device fault that ``error`` is or results from, if any."""
         chain = [] if error is None else [error]
         for each in chain:
+            if classify(each) == "setup":  # whatever it results from, a restart would not help
+                return None
             if isinstance(each, PeerLost | DeadlineExceeded) or self._as_secondary(each):
                 return each
             if isinstance(each, RuntimeError) and classify(each) in ("faulty device", "lost peer"):

@@ -16,6 +16,7 @@ import msgspec
 from weft.comm.endpoint import ranks_are
 from weft.comm.link import timeout_error
 from weft.errors import CommError, DeadlineExceeded, PeerLost, from_wire, to_wire
+from weft.machine.library_errors import classify
 from weft.machine.linux import pid_namespace_id, process_state
 
 if TYPE_CHECKING:
@@ -94,6 +95,8 @@ class Peers:
                 f"{doing} did not finish within {deadline_s:g} s, although no rank is missing ({error}). Use a longer "
                 "deadline."
             )
+        if classify(error) == "lost peer":  # healthy ranks may be blocked inside NCCL, and cannot answer
+            return PeerLost(f"{doing}: NCCL failed on rank {self._rank} ({error}).", (self._rank,))
         status = f"{ranks_are(missing)} missing" if missing else "no rank is missing"
         return PeerLost(f"{doing}: {status} ({error}).", missing)
 
