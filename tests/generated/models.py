@@ -810,7 +810,8 @@ MODELS = [
         "undeclared_state",
         UndeclaredState,
         fault="_late_steps",
-        never=("none", "export", "join"),  # they restore nothing
+        # These restore nothing, or change the task, so that its attributes are not compared (docs/verification.md).
+        never=("none", "export", "join", "change_options"),
         rejected={"undeclared_state": HOOK_LIMIT},
     ),
 ]

@@ -84,7 +84,8 @@ class ReplicaComparison:
 
         # Copy all samples at once, so that the host waits for a GPU only once.
         device = self.worker.ctx.device
-        joined = torch.cat([sample.values.to(device, non_blocking=True) for sample in samples.values()]).cpu()
+        moved = [sample.values.to(device, non_blocking=device.type == "cuda") for sample in samples.values()]
+        joined = torch.cat(moved).cpu()
         parts = joined.nan_to_num(0.0, 0.0, 0.0).split([len(sample.values) for sample in samples.values()])
         for (place, sample), values in zip(samples.items(), parts, strict=True):
             checksum = float(values @ self.weights[: len(values)])
