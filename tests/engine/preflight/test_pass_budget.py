@@ -95,7 +95,8 @@ def work(monkeypatch):
         pytest.param(weft.AllReduce(accumulate=4), 1.4, 0.4, 0, id="accumulate"),
         pytest.param(weft.Sharded(), 3.9, 1.2, 0, id="sharded"),
         # The loss of the whole batch is compared with that of its parts, and the profile needs a real micro-batch.
-        pytest.param(weft.Pipeline(), 4.3, 0.6, 2 * FORWARD + 0.15, id="pipeline"),
+        # This model has few rows, so each of its default micro-batches has as many examples as a worker's step.
+        pytest.param(weft.Pipeline(), 5.6, 0.6, 2 * FORWARD, id="pipeline"),
         pytest.param(weft.Pipeline(microbatches=16), 2.9, 0.6, 0.3, id="microbatches"),
         # The plan needs a trace and two steps. These count in full, although they compute only one worker's shards.
         pytest.param(weft.Tensor(), 1.5, 0.6, FORWARD + 2, id="tensor"),
