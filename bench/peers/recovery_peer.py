@@ -1,4 +1,4 @@
-"""The model of recovery.py, and its baselines: DDP, DDP with checkpoints, and torchft. torchrun starts each of them.
+"""The model of recovery.py, and its baselines: DDP with checkpoints, and torchft. torchrun starts both.
 
 This module does not import Weft, so that a restarted baseline pays only for its own imports.
 """
@@ -84,12 +84,12 @@ class Trainer:
         self.schedule.step()
 
 
-def train_ddp(trainer: Trainer, checkpoint: Path | None) -> None:
+def train_ddp(trainer: Trainer, checkpoint: Path) -> None:
     # torchrun keeps its store across restarts. Without a prefix, a worker can read the address of a dead peer.
     store, rank, world = next(dist.rendezvous("env://"))
     store = dist.PrefixStore(os.environ["TORCHELASTIC_RESTART_COUNT"], store)
     dist.init_process_group("gloo", store=store, rank=rank, world_size=world)
-    if checkpoint and checkpoint.exists():
+    if checkpoint.exists():
         trainer.load_state_dict(torch.load(checkpoint))
     store.set(f"pid{rank}", str(os.getpid()))
     other = int(store.get(f"pid{1 - rank}"))
@@ -102,7 +102,7 @@ def train_ddp(trainer: Trainer, checkpoint: Path | None) -> None:
             trainer.optimizer.zero_grad()
             trainer.backward(wrapped, rank)
             trainer.update()
-            if checkpoint and rank == 0 and trainer.schedule.last_epoch % SAVE_EVERY == 0:
+            if rank == 0 and trainer.schedule.last_epoch % SAVE_EVERY == 0:
                 torch.save(trainer.state_dict(), checkpoint.with_suffix(".part"))
                 checkpoint.with_suffix(".part").replace(checkpoint)
     except RuntimeError:
@@ -153,7 +153,7 @@ def serve_lighthouse(port: int) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("role", choices=["ddp", "torchrun", "torchft", "lighthouse"])
+    parser.add_argument("role", choices=["torchrun", "torchft", "lighthouse"])
     parser.add_argument("log", help="the file of completed steps; checkpoints are written next to it")
     parser.add_argument("--port", type=int, help="port of torchft's lighthouse")
     parser.add_argument("--replica", type=int, help="torchft's replica number")
@@ -163,7 +163,7 @@ def main() -> None:
     elif args.role == "torchft":
         train_torchft(Trainer(args.log), args.replica, args.port)
     else:
-        train_ddp(Trainer(args.log), Path(args.log).with_name("checkpoint.pt") if args.role == "torchrun" else None)
+        train_ddp(Trainer(args.log), Path(args.log).with_name("checkpoint.pt"))
 
 
 if __name__ == "__main__":
