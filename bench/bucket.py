@@ -25,7 +25,7 @@ from weft.testing import Host, hosts
 
 ROOT = Path(__file__).resolve().parents[1]
 sys.path.append(str(ROOT))
-from tests.support.s3 import PORT, environment  # noqa: E402
+from tests.support.services.s3 import PORT, environment  # noqa: E402
 
 
 def train(host: Host, run_dir: str, steps: int, env: dict[str, str]) -> dict[str, float]:
@@ -51,7 +51,7 @@ def main() -> None:
     lines = []
     with hosts(2, "100mbit") as (trainer, store):
         env = os.environ | environment(store.address, PORT)
-        command = [sys.executable, "-m", "tests.support.s3", store.address]
+        command = [sys.executable, "-m", "tests.support.services.s3", store.address]
         store.popen(command, env=env, cwd=ROOT, stdout=subprocess.PIPE).stdout.readline()
         for number in range(1 if args.quick else args.rounds):
             for arm in rotated(list(runs), number):

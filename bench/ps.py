@@ -398,7 +398,7 @@ def failover(rounds: int, quick: bool, say: Any) -> tuple[dict[str, Any], dict[s
 
 def hosts(rounds: int, quick: bool, say: Callable[[str], None]) -> tuple[dict[str, Any], Any]:
     sys.path.append(str(Path(__file__).parent.parent))
-    from tests.support.ssh_hosts import ssh_hosts
+    from tests.support.machines.ssh_hosts import ssh_hosts
 
     steps, speeds = 12 if quick else 40, dict[int, list[float]]()
     with tempfile.TemporaryDirectory(prefix="weft-bench-") as folder, ssh_hosts(Path(folder), 6, "100mbit") as made:

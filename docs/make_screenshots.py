@@ -15,7 +15,7 @@ import tempfile
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.support.browser import browser
+from tests.support.services.browser import browser
 
 EXAMPLES = Path(__file__).resolve().parents[1] / "examples"
 COMPARE = runpy.run_path(str(EXAMPLES / "demo.py"))["COMPARE"]

@@ -22,7 +22,7 @@ from weft.clusters import local
 from weft.driver.request import GRAIN_BYTES
 from weft.testing.hosts import why_not
 
-pytest_plugins = ["tests.support.tiers", "tests.support.s3"]
+pytest_plugins = ["tests.support.tiers", "tests.support.services.s3"]
 
 #: Modules that test files import, and so does every worker whose task is defined in a test file.
 IMPORTS = (
@@ -31,9 +31,9 @@ IMPORTS = (
     "dp_accounting",
     "networkx",
     "tests.support.recipes",
-    "tests.support.parameter_server",
+    "tests.support.patterns.parameter_server",
     "tests.support.probed_runs",
-    "tests.support.split",
+    "tests.support.patterns.split",
     "tests.support.strikes",
     "tests.support.tasks",
     "weft.cli",

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import msgspec
 import pytest
-from tests.support.comparisons import row
+from tests.support.reports.comparisons import row
 from tests.tools.comparison.test_headline import LOCAL, race
 from tests.tools.comparison.test_page import comparison, learning
 

@@ -23,7 +23,7 @@ import torch
 import typer
 from tests.support.command_line import weft_command
 from tests.support.ports import free_port
-from tests.support.tracker_stores import local_only
+from tests.support.services.tracker_stores import local_only
 from torch import Tensor, nn
 
 import weft
@@ -43,7 +43,7 @@ ROOT = Path(__file__).parents[1]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
 BLOCK = re.compile(r"^([ ]*)```(python|console|bash)\n(.*?)^\1```", re.MULTILINE | re.DOTALL)
 #: Commands that are not run here: installation and the test suite itself (.ci/run), benchmarks, and joining from a
-#: second host (tests/laws/test_gossip_peers.py).
+#: second host (tests/laws/gossip/test_gossip_peers.py).
 ELSEWHERE = ("make ", "git ", "python3 -m venv ", "pip install ", ". ", "python bench/", "weft join ")
 #: Commands that need Flower's environment. tests/test_flower.py runs the example.
 ELSEWHERE += ("flower-", "flwr ", "python examples/flower/")

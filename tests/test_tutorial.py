@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 from tests.support.command_line import weft_command
-from tests.support.pretrained import save_model
+from tests.support.models.pretrained import save_model
 from tests.support.reference import distance
 
 from weft.events import read_events

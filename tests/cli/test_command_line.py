@@ -19,9 +19,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.support.disks import small
-from tests.support.recorded_runs import finished_run_events, make_folder
+from tests.support.machines.disks import small
 from tests.support.reference import Regression
+from tests.support.reports.recorded_runs import finished_run_events, make_folder
 from tests.support.tiers import rest_full
 
 from weft import Local, cli, run

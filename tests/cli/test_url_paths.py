@@ -7,7 +7,7 @@ import typing
 from pathlib import Path
 
 import pytest
-from tests.support.s3 import environment
+from tests.support.services.s3 import environment
 from typer.main import get_command
 
 import weft

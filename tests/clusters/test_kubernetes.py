@@ -10,8 +10,8 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
-from tests.support import held_task
-from tests.support.torchrun import wait_for
+from tests.support.machines.torchrun import wait_for
+from tests.support.models import held_task
 
 from weft.clusters import pick_cluster, torchrun_env
 from weft.clusters.launchers import MARK, launched_by, torchrun_variables

@@ -9,7 +9,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from tests.support.cgroups import count_oom_kill, die_of_oom, use_mock_cgroup
+from tests.support.machines.cgroups import count_oom_kill, die_of_oom, use_mock_cgroup
 from tests.support.reference import Regression
 
 import weft

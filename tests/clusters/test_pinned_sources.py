@@ -3,8 +3,8 @@
 import importlib
 
 import pytest
-from tests.support.joining import events_of
-from tests.support.ssh_runs import TASK
+from tests.support.machines.ssh_runs import TASK
+from tests.support.patterns.joining import events_of
 
 import weft
 

@@ -13,10 +13,10 @@ from pathlib import Path
 
 import psutil
 import pytest
-from tests.support import held_task
+from tests.support.machines.ssh_hosts import ssh_hosts
+from tests.support.machines.torchrun import wait_for
+from tests.support.models import held_task
 from tests.support.reference import distance
-from tests.support.ssh_hosts import ssh_hosts
-from tests.support.torchrun import wait_for
 
 import weft
 from weft.comm.tls import make_key

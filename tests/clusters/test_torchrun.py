@@ -17,10 +17,10 @@ from pathlib import Path
 import psutil
 import pytest
 import torch
-from tests.support.origin import two_folders
+from tests.support.data.origin import two_folders
+from tests.support.machines.torchrun import TORCHRUN, finished, on_host, on_two_hosts, torchrun, wait_for
 from tests.support.ports import free_port
 from tests.support.reference import distance
-from tests.support.torchrun import TORCHRUN, finished, on_host, on_two_hosts, torchrun, wait_for
 
 import weft
 from weft.cli.exit_status import RANK_0_GRACE_S

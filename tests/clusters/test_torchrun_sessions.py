@@ -12,7 +12,7 @@ from unittest.mock import Mock
 
 import msgspec
 import pytest
-from tests.support.torchrun import wait_for
+from tests.support.machines.torchrun import wait_for
 
 from weft.cli import exit_status
 from weft.clusters import torchrun

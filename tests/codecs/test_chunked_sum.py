@@ -4,9 +4,9 @@ import copy
 
 import pytest
 import torch
-from tests.support.chunked_sum import SHAPES, DotProduct, PlainChunkedSum, noise, rounded_to_int8
+from tests.support.comm.chunked_sum import SHAPES, DotProduct, PlainChunkedSum, noise, rounded_to_int8
+from tests.support.comm.links import TRANSPORTS, hierarchical, inproc, shm, tcp_in_threads
 from tests.support.facts import facts_of
-from tests.support.links import TRANSPORTS, hierarchical, inproc, shm, tcp_in_threads
 
 from weft import cost
 from weft.codecs.base import CodecKeys

@@ -10,7 +10,7 @@ import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.support.codec_exchange import exchange_all
+from tests.support.comm.codec_exchange import exchange_all
 from tests.support.tiers import rest_full
 from torch import Tensor
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
-from tests.support.codec_probes import BF16, TOPK, UNCOMPRESSED, probe_of
+from tests.support.comm.codec_probes import BF16, TOPK, UNCOMPRESSED, probe_of
 from tests.support.facts import facts_of
 from tests.support.few_examples import few_examples
 

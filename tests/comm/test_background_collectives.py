@@ -4,7 +4,7 @@ from contextlib import closing
 
 import pytest
 import torch
-from tests.support.links import TRANSPORTS
+from tests.support.comm.links import TRANSPORTS
 
 from weft.comm.background_collectives import BackgroundCollectives
 from weft.comm.link import Link

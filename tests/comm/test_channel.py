@@ -13,7 +13,7 @@ import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.support.links import connect_inproc
+from tests.support.comm.links import connect_inproc
 from tests.support.tiers import rest_full
 
 from weft.comm.channel import TensorChannel, close_all, fail_together, pack_message, unpack_message

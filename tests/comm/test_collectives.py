@@ -12,8 +12,8 @@ import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.support import links
-from tests.support.links import TRANSPORTS, connect_inproc, connect_tcp, inproc
+from tests.support.comm import links
+from tests.support.comm.links import TRANSPORTS, connect_inproc, connect_tcp, inproc
 from tests.support.tiers import rest_full
 
 from weft import cost

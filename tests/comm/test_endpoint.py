@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, suppress
 
 import pytest
-from tests.support.endpoints import DEADLINE_S, Mesh, in_thread, kill
+from tests.support.comm.endpoints import DEADLINE_S, Mesh, in_thread, kill
 from tests.support.tiers import rest_full
 
 from weft.comm import endpoint as endpoint_module

@@ -15,7 +15,7 @@ from contextlib import closing, suppress
 import psutil
 import pytest
 import torch
-from tests.support.fuzz import frame, mutate, streams
+from tests.support.comm.fuzz import frame, mutate, streams
 from tests.support.tiers import rest_soak
 
 from weft.comm import framing

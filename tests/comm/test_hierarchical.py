@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed
-from tests.support.links import HEAP, Hosts, hierarchical
+from tests.support.comm.links import HEAP, Hosts, hierarchical
 from tests.support.tiers import rest_full
 
 from weft.comm.hierarchical import HierarchicalLink, join_hosts

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from tests.support.link_kills import Trial, open_resources, run_trial
+from tests.support.comm.link_kills import Trial, open_resources, run_trial
 
 from weft.comm.shm import supported
 

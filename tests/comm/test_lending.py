@@ -16,7 +16,7 @@ import psutil
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.support.endpoints import DEADLINE_S, Mesh, in_thread
+from tests.support.comm.endpoints import DEADLINE_S, Mesh, in_thread
 from tests.support.tiers import rest_full
 
 from weft.comm import framing

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 import torch
-from tests.support.links import TRANSPORTS, hierarchical, inproc, shm, tcp_in_threads
+from tests.support.comm.links import TRANSPORTS, hierarchical, inproc, shm, tcp_in_threads
 
 from weft.comm.shm import supported
 from weft.cost import COLLECTIVES

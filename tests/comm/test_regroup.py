@@ -10,7 +10,7 @@ import threading
 
 import pytest
 import torch
-from tests.support.endpoints import Mesh, in_thread, kill
+from tests.support.comm.endpoints import Mesh, in_thread, kill
 from tests.support.tiers import rest_soak
 
 from weft.comm.group_link import GroupLink, PeerGroup

@@ -15,7 +15,7 @@ import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.support.links import HEAP, shm
+from tests.support.comm.links import HEAP, shm
 from tests.support.tiers import rest_full
 
 from weft.comm.link import Link

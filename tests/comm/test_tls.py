@@ -14,7 +14,7 @@ import torch
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
-from tests.support.endpoints import Mesh, in_thread
+from tests.support.comm.endpoints import Mesh, in_thread
 from tests.support.tiers import rest_full
 
 from weft.comm.collectives import RingLink

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 import torch.distributed as dist
-from tests.support.links import TRANSPORTS
+from tests.support.comm.links import TRANSPORTS
 
 from weft.comm.link import Link
 from weft.comm.torch_distributed import TorchDistLink

@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 import pytest
 import torch
-from tests.support.links import TRANSPORTS
+from tests.support.comm.links import TRANSPORTS
 
 from weft.comm.link import Link, SoloLink
 from weft.comm.tcp import SO_MAX_PACING_RATE

@@ -5,7 +5,7 @@ from __future__ import annotations
 import subprocess
 from collections.abc import Sequence
 
-from tests.support.ssh_hosts import SshHost
+from tests.support.machines.ssh_hosts import SshHost
 
 JOB_ID = "stored-job"
 TASK_FILE = "stateful_task.py"

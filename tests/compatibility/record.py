@@ -33,10 +33,10 @@ import msgspec
 from tests.compatibility import cases, jobs
 from tests.compatibility.public_api import describe_api
 from tests.compatibility.stored import EMPTY, PROJECT, RELEASES, replace_text
-from tests.support import s3
-from tests.support.gossip_kills import wait_until
-from tests.support.ssh_hosts import ssh_hosts
-from tests.support.ssh_runs import output_of
+from tests.support.machines.ssh_hosts import ssh_hosts
+from tests.support.machines.ssh_runs import output_of
+from tests.support.patterns.gossip_kills import wait_until
+from tests.support.services import s3
 
 import weft
 from weft.tasks.digits import DigitsMLP

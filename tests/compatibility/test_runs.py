@@ -9,9 +9,9 @@ from safetensors.torch import load_file
 from tests.compatibility import cases, jobs
 from tests.compatibility.stored import RELEASES, TOLERANCE, expected_file, releases_with, restore
 from tests.support.command_line import weft_command
+from tests.support.machines.ssh_hosts import ssh_hosts
+from tests.support.machines.ssh_runs import output_of
 from tests.support.reference import distance
-from tests.support.ssh_hosts import ssh_hosts
-from tests.support.ssh_runs import output_of
 
 import weft
 from weft.events import read_events

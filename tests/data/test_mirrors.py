@@ -13,10 +13,10 @@ import numpy as np
 import pyarrow as pa
 import pytest
 import torch
-from tests.support.joining import events_of
-from tests.support.streaming import FORMATS, ids_of, write, write_shards
-from tests.support.streaming_task import Mirrored
-from tests.support.table_files import spreadsheet
+from tests.support.data.streaming import FORMATS, ids_of, write, write_shards
+from tests.support.data.streaming_task import Mirrored
+from tests.support.data.table_files import spreadsheet
+from tests.support.patterns.joining import events_of
 
 import weft
 from weft.data import Shards, mirrors

@@ -13,8 +13,8 @@ import pytest
 from pyarrow import parquet
 from tests.data.test_mirrors import KINDS, assert_same_parameters, mirrored, read_all
 from tests.support.command_line import weft_command
-from tests.support.joining import events_of
-from tests.support.streaming_task import Watched
+from tests.support.data.streaming_task import Watched
+from tests.support.patterns.joining import events_of
 
 import weft
 from weft.cli.arguments import data_option
@@ -242,7 +242,9 @@ def test_data_option_survives_an_outage_longer_than_the_timeout(s3, tmp_path):
         return 503 if outage.is_alive() and "s001" in request.path else None
 
     s3.fault = fault
-    command = f"run tests.support.streaming_task:Watched -t notebook={tmp_path} --workers 2 --steps 28 --deadline 2"
+    command = (
+        f"run tests.support.data.streaming_task:Watched -t notebook={tmp_path} --workers 2 --steps 28 --deadline 2"
+    )
     for name, root in [("remote", s3.url), ("local", tmp_path)]:
         weft_command(*f"{command} --restarts 0 --data {root}/a/* --run-dir {tmp_path}/{name}".split(), check=True)
     assert outage.finished.is_set()
@@ -266,7 +268,9 @@ def test_a_run_outlives_several_keys(s3, renew_key, tmp_path):
             renew_key()
 
     s3.fault = renew
-    command = f"run tests.support.streaming_task:Watched -t notebook={tmp_path} --workers 2 --steps 12 --restarts 0"
+    command = (
+        f"run tests.support.data.streaming_task:Watched -t notebook={tmp_path} --workers 2 --steps 12 --restarts 0"
+    )
     weft_command(*f"{command} --data {s3.url}/a/s00?.* --run-dir {s3.url}/run".split(), check=True)
     assert renewed_at == {"s000", "s001", "safetensors"}
     weft_command(*f"{command} --data {tmp_path}/a/* --run-dir {tmp_path}/local".split(), check=True)

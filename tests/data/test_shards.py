@@ -15,8 +15,8 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from tests.support.data.streaming import FORMATS, ids_of, write, write_shards
 from tests.support.few_examples import few_examples
-from tests.support.streaming import FORMATS, ids_of, write, write_shards
 
 from weft.data import Shards
 from weft.data.formats import Csv, Lines, Windows

@@ -12,7 +12,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
-from tests.support.recorded_runs import event, make_folder
+from tests.support.reports.recorded_runs import event, make_folder
 from tests.support.tiers import rest_full
 
 import weft

@@ -15,10 +15,10 @@ import pytest
 import torch
 from safetensors.torch import load_file
 from tests.support.command_line import weft_command
+from tests.support.machines.ssh_hosts import ssh_hosts
+from tests.support.machines.ssh_runs import TASK, assert_idle, on_one_host, output_of, wait_until
 from tests.support.reference import Regression, distance, train_reference
-from tests.support.s3 import PORT, environment
-from tests.support.ssh_hosts import ssh_hosts
-from tests.support.ssh_runs import TASK, assert_idle, on_one_host, output_of, wait_until
+from tests.support.services.s3 import PORT, environment
 from tests.support.strikes import AtSteps, Slow
 from torch import nn
 

@@ -9,8 +9,8 @@ import torch
 from tests.driver.test_buckets import fail, manifests, train
 from tests.support.command_line import weft_command
 from tests.support.reference import Regression, distance, train_reference
-from tests.support.s3 import Request
-from tests.support.script_workers import on_workers
+from tests.support.scripts.script_workers import on_workers
+from tests.support.services.s3 import Request
 
 import weft
 from weft.errors import BucketError, CheckpointError, MemberFailed, WeftError

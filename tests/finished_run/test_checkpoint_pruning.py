@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 import torch
 from tests.support.command_line import weft_command
-from tests.support.recorded_runs import make_folder
+from tests.support.reports.recorded_runs import make_folder
 
 from weft.finished_run.checkpoint_pruning import prune_run
 from weft.resilience import checkpoint

@@ -4,7 +4,7 @@ import re
 
 import pytest
 from tests.support.command_line import weft_command
-from tests.support.recorded_runs import finished_run_events, make_folder
+from tests.support.reports.recorded_runs import finished_run_events, make_folder
 
 from weft.patterns.registry import PATTERNS
 from weft.report.html import render

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from tests.support.pretended_machines import pretended_machines
+from tests.support.machines.pretended_machines import pretended_machines
 from tests.support.reference import distance, max_abs_difference, seed
 
 import weft

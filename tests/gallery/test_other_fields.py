@@ -8,7 +8,7 @@ import pytest
 import torch
 import torch.nn.functional as F
 from tests.gallery.harness import EXAMPLES, check_auto, check_kill, check_plain_loop, plain_loop, run_example
-from tests.support.gallery_files import OPTIONS, write_files, write_lines
+from tests.support.data.gallery_files import OPTIONS, write_files, write_lines
 
 import weft
 from weft.job.references import make_task_ref

@@ -12,7 +12,7 @@ import torch
 from PIL import Image
 from tests.gallery.harness import EXAMPLES, check_auto, check_kill, check_plain_loop, run_example
 from tests.support.reference import distance, max_abs_difference
-from tests.support.script_workers import fork_workers, from_source, on_workers, warnings_in
+from tests.support.scripts.script_workers import fork_workers, from_source, on_workers, warnings_in
 
 import weft
 

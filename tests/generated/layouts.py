@@ -10,8 +10,8 @@ from typing import Any
 
 import torch
 from tests.generated.entries import Entry, Setting
-from tests.support.between_hosts import as_between_hosts
-from tests.support.pretended_machines import pretended_machines
+from tests.support.machines.between_hosts import as_between_hosts
+from tests.support.machines.pretended_machines import pretended_machines
 
 import weft
 

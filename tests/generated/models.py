@@ -10,7 +10,7 @@ import safetensors.torch
 import torch
 import torch.nn.functional as F
 from tests.generated.entries import Entry
-from tests.support.awkward_objects import awkward_attributes
+from tests.support.models.awkward_objects import awkward_attributes
 from torch import Tensor, nn
 
 import weft

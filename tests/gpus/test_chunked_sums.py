@@ -3,7 +3,7 @@
 import json
 
 import pytest
-from tests.support.chunked_sum import RUN, SHAPES, KnownGradients, PlainChunkedSum, assert_applied, terms_of
+from tests.support.comm.chunked_sum import RUN, SHAPES, KnownGradients, PlainChunkedSum, assert_applied, terms_of
 
 import weft
 from weft import AllReduce, LocalSGD

@@ -7,9 +7,9 @@ import os
 
 import pytest
 from tests.support.command_line import weft_command
-from tests.support.doctor_faults import inject
-from tests.support.ssh_hosts import SshHost, ssh_hosts
-from tests.support.ssh_runs import assert_clean, output_of
+from tests.support.machines.doctor_faults import inject
+from tests.support.machines.ssh_hosts import SshHost, ssh_hosts
+from tests.support.machines.ssh_runs import assert_clean, output_of
 
 from weft.patterns.registry import PATTERNS, build
 from weft.tools.doctor.checks import WORK_ALONE

@@ -7,10 +7,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
-from tests.support.joining import Joiners, Watcher, events_of
-from tests.support.parameter_server import Constant
+from tests.support.patterns.joining import Joiners, Watcher, events_of
+from tests.support.patterns.parameter_server import Constant
+from tests.support.patterns.split import Compressible
 from tests.support.reference import Odd, distance, train_reference
-from tests.support.split import Compressible
 from tests.support.training import EQUAL, STEPS, train
 
 from weft import Gossip, ParameterServer

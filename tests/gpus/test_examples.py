@@ -13,12 +13,12 @@ import torch
 from safetensors.torch import load_model
 from tests.scripts.ddp import test_frameworks as frameworks
 from tests.scripts.test_guide import SHORT, trained
-from tests.support import gallery_files
+from tests.support.data import gallery_files
+from tests.support.models.pretrained import save_model, save_texts
 from tests.support.new_process import in_new_process
-from tests.support.pretrained import save_model, save_texts
+from tests.support.patterns.sites import NAMES, Clinic, Consortium
 from tests.support.reference import distance
-from tests.support.script_workers import on_workers
-from tests.support.sites import NAMES, Clinic, Consortium
+from tests.support.scripts.script_workers import on_workers
 from tests.support.tiers import rest_soak
 from tests.support.training import train
 
@@ -210,7 +210,7 @@ class WeightedClinic(Clinic):
 
 def train_at_sites(folder, pattern):
     with Consortium(folder) as consortium, pytest.MonkeyPatch.context() as patch:
-        patch.setattr("tests.support.sites.TASK", f"{__name__}:WeightedClinic")
+        patch.setattr("tests.support.patterns.sites.TASK", f"{__name__}:WeightedClinic")
         for name in NAMES:
             consortium.start_site(name, {"dropout": 0.0})
         consortium.serve(pattern, WeightedClinic(dropout=0.0))

@@ -7,9 +7,9 @@ from unittest.mock import patch
 
 import pytest
 import torch
+from tests.support.models.quantized import WIDTH, QLora, Quantized, save_llama
 from tests.support.new_process import in_new_process
 from tests.support.preflight import prepare
-from tests.support.quantized import WIDTH, QLora, Quantized, save_llama
 from torch import nn
 
 import weft

@@ -2,8 +2,8 @@
 
 import pytest
 import torch
-from tests.laws.test_memory_layout import RUN, reference, trained
-from tests.support.layouts import Strided
+from tests.laws.models.test_memory_layout import RUN, reference, trained
+from tests.support.models.layouts import Strided
 from tests.support.new_process import in_new_process
 from tests.support.reference import distance
 from tests.support.training import EQUAL

@@ -14,12 +14,12 @@ from statistics import fmean
 
 import pytest
 import torch
+from tests.laws.model_parallel.test_split import ByNorm
+from tests.laws.resume.test_resume import Split
 from tests.laws.test_reference import CASES
-from tests.laws.test_resume import Split
-from tests.laws.test_split import ByNorm
-from tests.support.pipeline import MaskedBlocks, TensorFactories
+from tests.support.patterns.pipeline import MaskedBlocks, TensorFactories
+from tests.support.patterns.split import Compressible, ShortSequences, Wide, WithDropout, train
 from tests.support.reference import Regression, distance, train_reference
-from tests.support.split import Compressible, ShortSequences, Wide, WithDropout, train
 from tests.support.state_equality import assert_same
 from torch import nn
 

@@ -7,12 +7,12 @@ import shutil
 
 import pytest
 import torch
-from tests.laws.test_federated import BATCH, CLIENTS, ROUNDS, train_federated_reference
-from tests.support.gossip import mean_of, train_peers
-from tests.support.joining import events_of
-from tests.support.parameter_server import LargeTensors, Normed
+from tests.laws.federated.test_federated import BATCH, CLIENTS, ROUNDS, train_federated_reference
+from tests.support.patterns.gossip import mean_of, train_peers
+from tests.support.patterns.joining import events_of
+from tests.support.patterns.parameter_server import LargeTensors, Normed
+from tests.support.patterns.split import Compressible
 from tests.support.reference import Augmented, Odd, Regression, distance, train_local_sgd, train_reference
-from tests.support.split import Compressible
 from tests.support.state_equality import assert_same
 from tests.support.training import EQUAL
 from torch import nn

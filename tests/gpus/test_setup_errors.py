@@ -7,7 +7,7 @@ import sys
 import pytest
 import torch
 from tests.support.facts import MB
-from tests.support.joining import events_of
+from tests.support.patterns.joining import events_of
 from tests.support.reference import Regression
 from torch import nn
 

@@ -7,10 +7,10 @@ import sys
 from pathlib import Path
 
 import pytest
-from tests.laws.test_privacy import Flat
+from tests.laws.federated.test_privacy import Flat
 from tests.sites.test_processes import SITES, parties  # noqa: F401
+from tests.support.patterns.sites import NAMES, Clinic, Consortium
 from tests.support.reference import distance
-from tests.support.sites import NAMES, Clinic, Consortium
 from tests.support.training import EQUAL, train
 
 from weft import Federated, Privacy

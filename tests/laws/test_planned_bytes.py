@@ -8,7 +8,7 @@ from statistics import fmean
 from typing import Any
 
 import pytest
-from tests.support.split import Compressible, ShortSequences
+from tests.support.patterns.split import Compressible, ShortSequences
 from tests.support.training import table_row
 
 import weft

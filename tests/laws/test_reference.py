@@ -14,11 +14,19 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from tests.support.parameter_server import WithAdafactor
-from tests.support.pipeline import MaskedBlocks, TensorFactories
+from tests.support.patterns.parameter_server import WithAdafactor
+from tests.support.patterns.pipeline import MaskedBlocks, TensorFactories
+from tests.support.patterns.sequences import TIME, Sequences
+from tests.support.patterns.split import (
+    SGDLM,
+    Compressible,
+    Counted,
+    HalfFrozen,
+    ScalarOfShard,
+    ShortSequences,
+    WithAdamW,
+)
 from tests.support.reference import NarrowLM, Odd, Ragged, Regression, distance, largest, train_reference
-from tests.support.sequences import TIME, Sequences
-from tests.support.split import SGDLM, Compressible, Counted, HalfFrozen, ScalarOfShard, ShortSequences, WithAdamW
 from tests.support.tasks import Deep, Masked
 from tests.support.training import EQUAL, OneTwoFive, table_row
 

@@ -18,18 +18,22 @@ from typing import Any
 
 import pytest
 import torch
-from tests.clusters import test_agents_edge_cases, test_hosts_faults, test_torchrun
+from tests.clusters import test_torchrun
+from tests.clusters.hosts import test_agents_edge_cases, test_hosts_faults
 from tests.driver.supervision import test_replays
-from tests.laws import test_continuing, test_fine_tuning, test_loaders, test_out_of_memory
+from tests.laws.data import test_loaders
+from tests.laws.memory import test_out_of_memory
+from tests.laws.pretrained import test_fine_tuning
+from tests.laws.resume import test_continuing
 from tests.report import test_exporters
 from tests.support.command_line import weft_command
-from tests.support.joining import events_of
-from tests.support.parameter_server import ConstantPositive
+from tests.support.patterns.joining import events_of
+from tests.support.patterns.parameter_server import ConstantPositive
+from tests.support.patterns.sequences import Sequences
+from tests.support.patterns.split import ShortSequences
 from tests.support.ports import free_port
 from tests.support.probed_runs import Probed, ProbedProcess, ProbedWeights, Run, probed_run, record
 from tests.support.reference import Regression, distance
-from tests.support.sequences import Sequences
-from tests.support.split import ShortSequences
 
 import weft
 from weft.comm.tls import make_key

@@ -4,8 +4,8 @@ from unittest.mock import Mock
 
 import pytest
 import torch
-from tests.support.ddp_scripts import source
-from tests.support.script_workers import from_source, on_workers
+from tests.support.scripts.ddp_scripts import source
+from tests.support.scripts.script_workers import from_source, on_workers
 
 import weft
 from weft.machine import allocator

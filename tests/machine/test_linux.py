@@ -18,8 +18,13 @@ from unittest.mock import Mock
 
 import psutil
 import pytest
-from tests.support.joining import events_of
-from tests.support.limited_linux import OPTIONAL_FUNCTIONS, OPTIONAL_NAMES, limit_kernel, old_python_environment
+from tests.support.machines.limited_linux import (
+    OPTIONAL_FUNCTIONS,
+    OPTIONAL_NAMES,
+    limit_kernel,
+    old_python_environment,
+)
+from tests.support.patterns.joining import events_of
 from tests.support.reference import Regression, distance, train_reference
 
 from weft.comm.tls import key_in_memory

@@ -6,9 +6,9 @@ import socket
 from pathlib import Path
 
 import pytest
-from tests.support.browser import CHROMIUM, browser
-from tests.support.recorded_runs import event, finished_run_events, make_folder
-from tests.support.report_page import SECTIONS
+from tests.support.reports.recorded_runs import event, finished_run_events, make_folder
+from tests.support.reports.report_page import SECTIONS
+from tests.support.services.browser import CHROMIUM, browser
 from tests.support.tiers import rest_full
 
 from weft.report.html import write_report

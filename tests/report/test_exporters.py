@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.support.recorded_runs import event, make_plan, tick
+from tests.support.reports.recorded_runs import event, make_plan, tick
 
 import weft
 from weft.config import Config, TaskRef

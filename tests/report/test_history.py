@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from tests.support.few_examples import few_examples
-from tests.support.recorded_runs import event, finished_run_events, tick, usage
+from tests.support.reports.recorded_runs import event, finished_run_events, tick, usage
 
 from weft.report.history import History, downsample, means, spread
 

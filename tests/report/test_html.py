@@ -15,8 +15,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from tests.support.few_examples import few_examples
-from tests.support.recorded_runs import event, finished_run_events, make_folder, tick, usage
-from tests.support.report_page import SECTIONS
+from tests.support.reports.recorded_runs import event, finished_run_events, make_folder, tick, usage
+from tests.support.reports.report_page import SECTIONS
 from tests.support.tiers import rest_full
 
 import weft

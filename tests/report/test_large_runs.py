@@ -12,7 +12,7 @@ import msgspec
 import psutil
 import pytest
 from rich.console import Console
-from tests.support.live_view import Clock, make_plan
+from tests.support.reports.live_view import Clock, make_plan
 from tests.test_events import check_keys
 
 import weft

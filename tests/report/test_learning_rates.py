@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from tests.support.recorded_runs import tick as recorded_tick
-from tests.support.script_workers import init_process_group, on_workers
+from tests.support.reports.recorded_runs import tick as recorded_tick
+from tests.support.scripts.script_workers import init_process_group, on_workers
 from torch import nn
 
 import weft

@@ -1,7 +1,7 @@
 """All readers of the event log agree on what a rollback discards."""
 
 import pytest
-from tests.support.recorded_runs import event, tick
+from tests.support.reports.recorded_runs import event, tick
 
 from weft.events import Event
 from weft.report.history import History

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from rich.console import Console, RenderableType
 from tests.support.few_examples import few_examples
-from tests.support.live_view import Clock, make_plan
+from tests.support.reports.live_view import Clock, make_plan
 
 from weft.errors import ConfigError, Interrupted, MemberFailed, UnknownName
 from weft.events import Event, EventLog, read_events

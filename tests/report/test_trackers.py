@@ -17,8 +17,8 @@ from unittest.mock import Mock
 import msgspec
 import psutil
 import pytest
-from tests.support.recorded_runs import event, finished_run_events, make_folder, make_plan, usage
-from tests.support.tracker_stores import Curves, local_only, read_mlflow, read_tensorboard, read_wandb
+from tests.support.reports.recorded_runs import event, finished_run_events, make_folder, make_plan, usage
+from tests.support.services.tracker_stores import Curves, local_only, read_mlflow, read_tensorboard, read_wandb
 from typer.testing import CliRunner
 
 import weft

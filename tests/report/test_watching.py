@@ -8,9 +8,9 @@ import time
 from types import SimpleNamespace
 
 import pytest
-from tests.support.browser import CHROMIUM, browser
 from tests.support.command_line import weft_command
-from tests.support.recorded_runs import event, finished_run_events, make_folder, make_plan, tick
+from tests.support.reports.recorded_runs import event, finished_run_events, make_folder, make_plan, tick
+from tests.support.services.browser import CHROMIUM, browser
 
 from weft.cli.run_folders import report
 from weft.config import TaskRef

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from tests.support.recorded_runs import make_folder
+from tests.support.reports.recorded_runs import make_folder
 
 import weft
 from weft.clusters.agents.kept_copy import KeptCopy, discard_copy, path_of_copy

@@ -8,9 +8,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
-from tests.support import disks, overshooting_task
-from tests.support.overshooting_task import Overshooting
-from tests.support.ssh_hosts import ssh_hosts
+from tests.support.machines import disks
+from tests.support.machines.ssh_hosts import ssh_hosts
+from tests.support.models import overshooting_task
+from tests.support.models.overshooting_task import Overshooting
 from tests.support.strikes import AtSteps, Slow
 
 import weft

@@ -10,8 +10,8 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 import torch
-from tests.support.ssh_hosts import ssh_hosts
-from tests.support.ssh_runs import LIMIT_S, TASK, Run
+from tests.support.machines.ssh_hosts import ssh_hosts
+from tests.support.machines.ssh_runs import LIMIT_S, TASK, Run
 
 from weft.clusters.agents import host_store, keeper
 from weft.clusters.agents.host_store import HostStore

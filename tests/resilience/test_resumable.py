@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from tests.support.wide_task import Wide, train_plainly
+from tests.support.models.wide_task import Wide, train_plainly
 
 import weft
 from weft.errors import CheckpointError, DamagedCheckpoint

@@ -17,9 +17,9 @@ import torch.nn.functional as F
 import typer
 from tests.support.command_line import weft_command
 from tests.support.facts import facts_of
-from tests.support.layouts import Strided
+from tests.support.models.layouts import Strided
+from tests.support.patterns.sequences import Plain, Sequences
 from tests.support.reference import Augmented, Odd, Ragged, Regression, largest, seed
-from tests.support.sequences import Plain, Sequences
 from tests.support.tiers import rest_full
 from torch import Tensor, nn
 
@@ -209,7 +209,7 @@ def test_zero_gradients_are_inconclusive(tmp_path: Path) -> None:
 @pytest.mark.full
 @pytest.mark.parametrize("data", ["counting", "shuffled", "stateful"])
 def test_streaming_data_passes(tmp_path: Path, data: str) -> None:
-    from tests.support.streaming_task import Watched
+    from tests.support.data.streaming_task import Watched
 
     (tmp_path / "notes").mkdir()
     assert difference(checked(tmp_path, Watched(data, str(tmp_path / "notes")), workers=3)) <= EQUAL
@@ -218,7 +218,7 @@ def test_streaming_data_passes(tmp_path: Path, data: str) -> None:
 @pytest.mark.full
 def test_sharded_data_passes(tmp_path: Path) -> None:
     import numpy as np
-    from tests.support.streaming_task import Watched
+    from tests.support.data.streaming_task import Watched
 
     (tmp_path / "notes").mkdir()
     (tmp_path / "data").mkdir()

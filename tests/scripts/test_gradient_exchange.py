@@ -7,7 +7,7 @@ from unittest import mock
 import pytest
 import torch
 from tests.support.reference import distance
-from tests.support.script_workers import init_process_group, on_workers
+from tests.support.scripts.script_workers import init_process_group, on_workers
 from tests.support.state_equality import assert_same
 from tests.support.tiers import rest_soak
 from torch import nn

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 import torch
 from tests.support.reference import distance
-from tests.support.script_workers import on_workers
+from tests.support.scripts.script_workers import on_workers
 
 ROOT = Path(__file__).parents[2]
 SHORT = {"classifier": "--epochs 2", "gpt": "--steps 10 --no-amp", "accelerate": "--epochs 2"}

@@ -9,7 +9,7 @@ import pytest
 import torch
 from tests.support.command_line import weft_command
 from tests.support.reference import distance
-from tests.support.toy_script import METRIC, write_script
+from tests.support.scripts.toy_script import METRIC, write_script
 
 import weft
 from weft.tools.comparison.folder import read

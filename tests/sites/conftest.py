@@ -1,5 +1,5 @@
 import pytest
-from tests.support.sites import Consortium
+from tests.support.patterns.sites import Consortium
 
 
 @pytest.fixture

@@ -8,8 +8,8 @@ from pathlib import Path
 import msgspec
 import pytest
 import torch
-from tests.support.pretrained import save_model, save_texts
-from tests.support.sites import Clinic
+from tests.support.models.pretrained import save_model, save_texts
+from tests.support.patterns.sites import Clinic
 
 import weft
 from weft.job.task_loading import load_class

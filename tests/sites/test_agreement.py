@@ -7,9 +7,9 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
+from tests.support.patterns.sepsis import HOSPITALS, Declared, Guessing, Sepsis, example_of, write_hospitals
+from tests.support.patterns.sites import NAMES, Clinic
 from tests.support.reference import distance
-from tests.support.sepsis import HOSPITALS, Declared, Guessing, Sepsis, example_of, write_hospitals
-from tests.support.sites import NAMES, Clinic
 
 import weft
 from weft.data.shards import Reader, Shards

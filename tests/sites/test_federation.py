@@ -10,8 +10,8 @@ import msgspec
 import pytest
 import safetensors.torch
 import torch
+from tests.support.patterns.sites import NAMES, Clinic
 from tests.support.reference import distance
-from tests.support.sites import NAMES, Clinic
 from tests.support.tiers import rest_full
 from tests.support.training import EQUAL, train
 

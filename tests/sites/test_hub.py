@@ -9,7 +9,7 @@ from types import SimpleNamespace
 from unittest import mock
 
 import pytest
-from tests.support.sites import NAMES
+from tests.support.patterns.sites import NAMES
 
 from weft import Federated
 from weft.comm.grpc_stream import CHUNK_BYTES, ClientStream, ServerStream, listen

@@ -3,8 +3,8 @@
 import msgspec
 import pytest
 import torch
-from tests.support.sepsis import Declared, write_hospitals
-from tests.support.sites import Clinic
+from tests.support.patterns.sepsis import Declared, write_hospitals
+from tests.support.patterns.sites import Clinic
 
 import weft
 from weft.sites import encodings, messages

@@ -10,7 +10,7 @@ import msgspec
 import numpy as np
 import pytest
 import torch
-from tests.support.sites import NAMES, Clinic
+from tests.support.patterns.sites import NAMES, Clinic
 from torch.utils.data import Subset, TensorDataset
 
 import weft

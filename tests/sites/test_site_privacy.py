@@ -7,9 +7,9 @@ from typing import get_args, get_type_hints
 import msgspec
 import pytest
 import safetensors.torch
+from tests.support.patterns.sepsis import HOSPITALS, Guessing, write_hospitals
+from tests.support.patterns.sites import NAMES
 from tests.support.reference import distance
-from tests.support.sepsis import HOSPITALS, Guessing, write_hospitals
-from tests.support.sites import NAMES
 
 from weft import Federated, Privacy, Secure
 from weft.errors import ConfigError

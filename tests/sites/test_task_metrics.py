@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 
 import pytest
-from tests.support.sites import NAMES, Clinic, Consortium
+from tests.support.patterns.sites import NAMES, Clinic, Consortium
 from torch.utils.data import Subset
 
 import weft

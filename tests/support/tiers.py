@@ -65,7 +65,7 @@ def check_budgets(cases: Mapping[str, Sequence[str]], durations: Mapping[str, fl
     if len(unrecorded) > MAX_UNRECORDED:
         fits = False
         lines.append(f"{len(unrecorded)} cases have no recorded duration, for example {unrecorded[0]}.")
-        lines.append("Run `make durations` and commit .test_durations.")
+        lines.append("Run `make durations` and commit tests/durations.json.")
     return fits, lines
 
 

@@ -10,8 +10,8 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 from scipy.integrate import solve_ivp
+from tests.support.data.series import read_column
 from tests.support.few_examples import few_examples
-from tests.support.series import read_column
 
 import weft
 from weft.errors import ConfigError, DataError, UnknownName, WeftError

@@ -10,10 +10,10 @@ from unittest.mock import Mock
 
 import pytest
 from tests.support.command_line import weft_command
-from tests.support.joining import events_of
+from tests.support.patterns.joining import events_of
 from tests.support.reference import Regression
-from tests.support.toy_script import METRIC, write_script
-from tests.support.tracker_stores import local_only, read_mlflow, read_tensorboard
+from tests.support.scripts.toy_script import METRIC, write_script
+from tests.support.services.tracker_stores import local_only, read_mlflow, read_tensorboard
 
 import weft
 from weft.tools.comparison.folder import read

@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 from tests.support.command_line import weft_command
-from tests.support.recorded_runs import event, finished_run_events, make_folder, tick
+from tests.support.reports.recorded_runs import event, finished_run_events, make_folder, tick
 
 from weft.tools import run_list
 

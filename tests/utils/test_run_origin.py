@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
-from tests.support.origin import TASK, two_folders
+from tests.support.data.origin import TASK, two_folders
 
 import weft
 from weft.driver.request import make_config

@@ -9,7 +9,7 @@ from unittest.mock import patch
 import pyarrow
 import torch
 from pyarrow import csv, parquet
-from tests.support.table_files import spreadsheet
+from tests.support.data.table_files import spreadsheet
 from tests.versions.commands import shell
 from tests.versions.training import TASK
 

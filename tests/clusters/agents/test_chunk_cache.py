@@ -5,7 +5,7 @@ from contextlib import closing
 from io import FileIO
 from unittest.mock import Mock
 
-from tests.support.ssh_runs import wait_until
+from tests.support.machines.ssh_runs import wait_until
 
 from weft.clusters.agents.chunk_cache import ChunkCache
 from weft.clusters.agents.routes import Route

@@ -11,7 +11,7 @@ from unittest import mock
 
 import pytest
 import torch
-from tests.support.codec_exchange import exchange_all
+from tests.support.comm.codec_exchange import exchange_all
 from tests.support.tiers import rest_full, rest_soak
 
 from weft.codecs.base import CodecKeys

@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from tests.support.series import read_column
+from tests.support.data.series import read_column
 
 from weft.data import Shards
 from weft.data.shards import Reader

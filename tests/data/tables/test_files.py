@@ -20,8 +20,8 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 import pytest
-from tests.support.series import read_column
-from tests.support.table_files import german, spreadsheet
+from tests.support.data.series import read_column
+from tests.support.data.table_files import german, spreadsheet
 from tests.support.tiers import rest_full
 
 from weft.data import Shards

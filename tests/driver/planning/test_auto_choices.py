@@ -11,11 +11,11 @@ import msgspec
 import pytest
 import torch
 from rich.console import Console
-from tests.support.codec_probes import BF16, TOPK, UNCOMPRESSED, probe_of
+from tests.support.comm.codec_probes import BF16, TOPK, UNCOMPRESSED, probe_of
 from tests.support.command_line import weft_command
+from tests.support.machines.torchrun import finished, on_two_hosts
 from tests.support.reference import Regression
 from tests.support.tiers import rest_full
-from tests.support.torchrun import finished, on_two_hosts
 
 import weft
 from weft import AllReduce, LocalSGD, driver

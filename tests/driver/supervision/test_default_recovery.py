@@ -11,8 +11,8 @@ import signal
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from tests.support import disks
-from tests.support.joining import events_of
+from tests.support.machines import disks
+from tests.support.patterns.joining import events_of
 from tests.support.reference import Regression, distance, train_reference
 from tests.support.state_equality import assert_same
 from tests.support.strikes import AtSteps, Slow, send

@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from tests.support.joining import events_of
+from tests.support.patterns.joining import events_of
 from tests.support.reference import Regression
 from tests.support.state_equality import assert_same
 from tests.support.strikes import AtSteps, Slow, send

@@ -15,11 +15,11 @@ from typing import Any
 
 import psutil
 import pytest
-from tests.support.joining import events_of
+from tests.support.machines.ssh_runs import wait_until
+from tests.support.machines.torchrun import TORCHRUN
+from tests.support.patterns.joining import events_of
 from tests.support.ports import free_port
 from tests.support.reference import Regression
-from tests.support.ssh_runs import wait_until
-from tests.support.torchrun import TORCHRUN
 from torch.utils.data import DataLoader, IterableDataset
 
 import weft

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
+from tests.support.patterns.sites import NAMES, Clinic, Consortium
 from tests.support.preflight import facts_of
-from tests.support.sites import NAMES, Clinic, Consortium
 from torch import nn
 from torch.utils.data import TensorDataset
 

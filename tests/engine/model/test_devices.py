@@ -10,8 +10,8 @@ import msgspec
 import pytest
 import torch
 from tests.support.facts import facts_of
+from tests.support.machines.torchrun import finished, torchrun
 from tests.support.reference import Regression
-from tests.support.torchrun import finished, torchrun
 
 import weft
 from weft.config import Config, TaskRef

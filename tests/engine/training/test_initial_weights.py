@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from tests.support.links import inproc
+from tests.support.comm.links import inproc
 from torch import nn
 
 from weft.engine.state.model_state import ModelState

@@ -8,8 +8,8 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
+from tests.support.comm.links import TRANSPORTS
 from tests.support.facts import facts_of
-from tests.support.links import TRANSPORTS
 from tests.support.reference import Regression, distance, train_reference
 from tests.support.training import EQUAL, STEPS, train
 from torch import nn

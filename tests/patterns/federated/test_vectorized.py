@@ -1,4 +1,4 @@
-"""Which tasks support vectorized client training. tests/laws/test_federated.py checks that the results match."""
+"""Which tasks support vectorized client training. tests/laws/federated/test_federated.py checks that the results match."""
 
 from __future__ import annotations
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 
 import pytest
-from tests.support.simulated_peers import DEADLINE_S, Network
+from tests.support.patterns.simulated_peers import DEADLINE_S, Network
 
 from weft.comm.peer_directory import Entry
 from weft.patterns.gossip.grouping import NO_MODEL

@@ -10,15 +10,15 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from tests.support import traffic_task
 from tests.support.facts import MB, facts_of
-from tests.support.pipeline import train
+from tests.support.machines.ssh_hosts import ssh_hosts
+from tests.support.machines.ssh_runs import TASK, Run, assert_equals_one_host
+from tests.support.machines.torchrun import finished, on_two_hosts
+from tests.support.models import traffic_task
+from tests.support.models.traffic_task import WIDTH, Counted
+from tests.support.patterns.pipeline import train
+from tests.support.patterns.split import WithDropout
 from tests.support.reference import distance, train_reference
-from tests.support.split import WithDropout
-from tests.support.ssh_hosts import ssh_hosts
-from tests.support.ssh_runs import TASK, Run, assert_equals_one_host
-from tests.support.torchrun import finished, on_two_hosts
-from tests.support.traffic_task import WIDTH, Counted
 
 import weft
 from weft.config import Config, TaskRef

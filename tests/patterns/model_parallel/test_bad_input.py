@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 import torch
-from tests.support.pipeline import MaskedNet
+from tests.support.patterns.pipeline import MaskedNet
 from tests.support.preflight import prepare
 from tests.support.reference import Merging, Regression
 from tests.support.tasks import MaxNorm

@@ -12,8 +12,8 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from tests.support.patterns.split import STEPS, train
 from tests.support.reference import Regression, distance, train_reference
-from tests.support.split import STEPS, train
 from torch import nn
 
 from weft import Mesh

@@ -7,8 +7,8 @@ import json
 import msgspec
 import pytest
 import torch
+from tests.support.patterns.split import Compressible, CompressibleNet, Pair
 from tests.support.reference import Regression, max_abs_difference
-from tests.support.split import Compressible, CompressibleNet, Pair
 from tests.support.tiers import rest_soak
 from torch import nn
 

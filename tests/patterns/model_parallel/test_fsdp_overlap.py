@@ -4,9 +4,9 @@ import json
 
 import pytest
 import torch
-from tests.support.between_hosts import as_between_hosts
+from tests.support.machines.between_hosts import as_between_hosts
+from tests.support.patterns.split import STACK_WIDTH, STEPS, Stack, Stacked, train
 from tests.support.reference import distance, train_reference
-from tests.support.split import STACK_WIDTH, STEPS, Stack, Stacked, train
 
 import weft
 from weft.errors import MemberFailed

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from tests.support.parameter_server import EQUAL, STEPS, LargeTensors, train
+from tests.support.patterns.parameter_server import EQUAL, STEPS, LargeTensors, train
 from tests.support.reference import Regression, distance, train_reference
 
 from weft import ParameterServer, Task

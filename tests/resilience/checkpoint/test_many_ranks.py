@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 import torch
-from tests.support.links import TRANSPORTS, inproc
+from tests.support.comm.links import TRANSPORTS, inproc
 
 from weft.errors import CheckpointError
 from weft.resilience import checkpoint

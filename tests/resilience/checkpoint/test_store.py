@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 import torch
-from tests.support.disks import small
+from tests.support.machines.disks import small
 from tests.support.state_equality import assert_same
 
 from weft.errors import CheckpointError, ConfigError

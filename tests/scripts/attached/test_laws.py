@@ -17,7 +17,7 @@ import pytest
 import torch
 import torch.nn.functional as F
 from tests.support.reference import distance
-from tests.support.script_workers import on_workers
+from tests.support.scripts.script_workers import on_workers
 from tests.support.tiers import rest_full
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint

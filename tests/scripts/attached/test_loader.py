@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 import torch
 from tests.support.reference import distance
-from tests.support.script_workers import on_workers, warnings_in
+from tests.support.scripts.script_workers import on_workers, warnings_in
 from torch import nn
 from torch.utils.data import DataLoader, Dataset, Sampler, Subset, TensorDataset
 

@@ -8,9 +8,9 @@ import torch
 import torch.nn.functional as F
 from tests.scripts.attached.test_laws import Plain
 from tests.scripts.ddp.test_comm_hooks import both
-from tests.support.layouts import strided_model
+from tests.support.models.layouts import strided_model
 from tests.support.reference import distance
-from tests.support.script_workers import on_workers
+from tests.support.scripts.script_workers import on_workers
 from torch.utils.data import DataLoader, TensorDataset
 
 import weft

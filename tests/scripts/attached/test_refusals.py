@@ -9,7 +9,7 @@ import pytest
 import torch
 import torch.nn.functional as F
 from tests.support.command_line import weft_command
-from tests.support.script_workers import from_source, on_workers, warnings_in
+from tests.support.scripts.script_workers import from_source, on_workers, warnings_in
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, DistributedSampler
 

@@ -1,9 +1,9 @@
 """Under ``allreduce``, an unmodified script gets the result of torch's own DistributedDataParallel."""
 
 import pytest
-from tests.support.ddp_scripts import source
 from tests.support.reference import distance
-from tests.support.script_workers import from_source, on_workers, warnings_in
+from tests.support.scripts.ddp_scripts import source
+from tests.support.scripts.script_workers import from_source, on_workers, warnings_in
 from torch.nn.parallel import DistributedDataParallel
 
 from weft.errors import DeadlineExceeded, Incompatible

@@ -10,7 +10,7 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
-from tests.support.script_workers import init_process_group, on_workers, this_process, warnings_in
+from tests.support.scripts.script_workers import init_process_group, on_workers, this_process, warnings_in
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.utils.checkpoint import checkpoint

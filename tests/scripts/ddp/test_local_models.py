@@ -11,9 +11,9 @@ from functools import partial
 import pytest
 import torch
 import torch.distributed as dist
-from tests.support.ddp_scripts import batch_of
 from tests.support.reference import distance
-from tests.support.script_workers import init_process_group, on_workers, warnings_in
+from tests.support.scripts.ddp_scripts import batch_of
+from tests.support.scripts.script_workers import init_process_group, on_workers, warnings_in
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import SGD

@@ -7,8 +7,8 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
-from tests.support.ddp_scripts import batch_of
-from tests.support.script_workers import init_process_group, on_workers, warnings_in
+from tests.support.scripts.ddp_scripts import batch_of
+from tests.support.scripts.script_workers import init_process_group, on_workers, warnings_in
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.utils.checkpoint import checkpoint

@@ -11,7 +11,7 @@ import termios
 
 import pytest
 from tests.support.command_line import weft_command
-from tests.support.ssh_hosts import ssh_hosts
+from tests.support.machines.ssh_hosts import ssh_hosts
 
 from weft.events import read_events
 from weft.report.html import write_report

@@ -10,7 +10,7 @@ from itertools import pairwise
 from pathlib import Path
 
 import pytest
-from tests.support.series import read_column
+from tests.support.data.series import read_column
 from tests.support.tiers import rest_full
 
 from weft.data.tables.layout import TableOptions

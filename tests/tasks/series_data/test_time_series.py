@@ -10,8 +10,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from tests.support.series import read_column
-from tests.support.table_files import german, spreadsheet
+from tests.support.data.series import read_column
+from tests.support.data.table_files import german, spreadsheet
 from tests.support.tiers import rest_full
 
 from weft.errors import ConfigError, DataError, UnknownName

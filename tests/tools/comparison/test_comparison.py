@@ -6,7 +6,7 @@ import math
 
 import msgspec
 import pytest
-from tests.support.comparisons import evaluation, row, trial
+from tests.support.reports.comparisons import evaluation, row, trial
 
 from weft.clusters.interrupts import Interrupts
 from weft.errors import ConfigError, Interrupted, UnknownName

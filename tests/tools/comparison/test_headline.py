@@ -3,7 +3,7 @@
 import json
 
 import pytest
-from tests.support.comparisons import row
+from tests.support.reports.comparisons import row
 from tests.tools.comparison.test_page import GOAL, comparison, learning, printed
 
 from weft.patterns.registry import PATTERNS

@@ -5,7 +5,7 @@ import random
 import pytest
 import torch
 from msgspec.structs import replace
-from tests.support.comparisons import evaluation, row, trial
+from tests.support.reports.comparisons import evaluation, row, trial
 
 import weft
 from weft.tools.comparison import advice

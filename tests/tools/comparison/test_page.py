@@ -15,10 +15,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from rich.console import Console
-from tests.support.browser import CHROMIUM, browser
 from tests.support.command_line import weft_command
-from tests.support.comparisons import evaluation, row, trial
 from tests.support.reference import Regression
+from tests.support.reports.comparisons import evaluation, row, trial
+from tests.support.services.browser import CHROMIUM, browser
 
 import weft
 from weft.errors import RunFolderError

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 import torch
 from tests.support.command_line import weft_command
-from tests.support.toy_script import METRIC, write_script
+from tests.support.scripts.toy_script import METRIC, write_script
 
 import weft
 from weft.errors import ConfigError

@@ -5,7 +5,7 @@ import math
 
 import msgspec
 import pytest
-from tests.support.comparisons import evaluation, row, trial
+from tests.support.reports.comparisons import evaluation, row, trial
 
 import weft
 from weft.clusters.interrupts import Interrupts

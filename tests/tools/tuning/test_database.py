@@ -9,8 +9,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import pytest
-from tests.support.joining import events_of
-from tests.support.postgres import postgres, proxy
+from tests.support.patterns.joining import events_of
+from tests.support.services.postgres import postgres, proxy
 
 import weft
 from weft.errors import DeadlineExceeded

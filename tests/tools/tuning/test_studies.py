@@ -20,10 +20,10 @@ from typing import Any
 import optuna
 import pytest
 import torch
-from tests.support import disks
-from tests.support.browser import CHROMIUM, browser
-from tests.support.joining import events_of
+from tests.support.machines import disks
+from tests.support.patterns.joining import events_of
 from tests.support.reference import Regression, distance
+from tests.support.services.browser import CHROMIUM, browser
 from typer.testing import CliRunner
 
 import weft

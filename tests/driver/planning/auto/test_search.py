@@ -5,9 +5,9 @@ from unittest import mock
 
 import pytest
 import torch
-from tests.support.pretended_machines import EXAMPLE_S, pretended_machines
+from tests.support.machines.pretended_machines import EXAMPLE_S, pretended_machines
+from tests.support.patterns.split import Stack, Stacked
 from tests.support.reference import distance, train_reference
-from tests.support.split import Stack, Stacked
 from torch import nn
 
 import weft

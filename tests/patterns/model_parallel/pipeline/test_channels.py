@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from tests.support.few_examples import few_examples
-from tests.support.schedules import programs
+from tests.support.patterns.schedules import programs
 
 from weft.errors import ConfigError
 from weft.patterns.model_parallel.pipeline.schedule.channels import (

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 import pytest
 import torch
-from tests.support.pipeline import STEPS, train
+from tests.support.patterns.pipeline import STEPS, train
 from tests.support.reference import Regression, distance, train_reference
 from torch import nn
 from torch.utils.checkpoint import checkpoint

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from tests.support.few_examples import few_examples
-from tests.support.schedules import in_equal_chunks
+from tests.support.patterns.schedules import in_equal_chunks
 
 from weft.errors import ConfigError
 from weft.patterns.model_parallel.pipeline.schedule.channels import channel_order, in_flight, validate

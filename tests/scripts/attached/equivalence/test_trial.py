@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import torch
 from tests.support.command_line import weft_command
-from tests.support.script_workers import from_source, verdict_of
+from tests.support.scripts.script_workers import from_source, verdict_of
 
 from weft.scripts import file_guard
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 import torch
-from tests.support.recovered_scripts import AFTER_TRAINING, compare_with_twin, finish, start_and_kill
-from tests.support.script_workers import warnings_in
+from tests.support.scripts.recovered_scripts import AFTER_TRAINING, compare_with_twin, finish, start_and_kill
+from tests.support.scripts.script_workers import warnings_in
 
 from weft.errors import Incompatible
 from weft.scripts.ddp.recovery.calls import MODEL, Call, current_place, data_digest, match

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 import torch
 from safetensors.torch import save_file
-from tests.support.recovered_scripts import as_script, compare_with_twin, finish, start_and_kill
-from tests.support.script_workers import on_workers, warnings_in
+from tests.support.scripts.recovered_scripts import as_script, compare_with_twin, finish, start_and_kill
+from tests.support.scripts.script_workers import on_workers, warnings_in
 
 from weft.errors import CheckpointError
 from weft.resilience.checkpoint import list_checkpoints

@@ -9,9 +9,9 @@ import sys
 
 import pytest
 from tests.scripts.ddp.test_frameworks import FRAMEWORKS, LAUNCH, TORCHRUN
-from tests.support.recovered_scripts import differences, read_outputs
-from tests.support.ssh_hosts import ssh_hosts
-from tests.support.ssh_runs import assert_idle, output_of
+from tests.support.machines.ssh_hosts import ssh_hosts
+from tests.support.machines.ssh_runs import assert_idle, output_of
+from tests.support.scripts.recovered_scripts import differences, read_outputs
 
 from weft.events import read_events
 

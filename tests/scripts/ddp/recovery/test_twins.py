@@ -5,8 +5,8 @@ import random
 from functools import partial
 
 import pytest
-from tests.support.architectures import ARCHS, Zoo
-from tests.support.recovered_scripts import AFTER_TRAINING, compare_with_twin
+from tests.support.models.architectures import ARCHS, Zoo
+from tests.support.scripts.recovered_scripts import AFTER_TRAINING, compare_with_twin
 
 pytestmark = pytest.mark.multiprocess
 

@@ -1,0 +1,68 @@
+"""Gives ``--pattern auto`` made-up timings, so that its choice does not depend on this machine. Training is real."""
+
+from contextlib import ExitStack, contextmanager
+from unittest import mock
+
+from msgspec.structs import replace
+from tests.support.machines.between_hosts import as_between_hosts
+
+from weft.clusters.agents.session import LocalSession
+from weft.codecs.selection import LinkRow
+from weft.driver.planning.auto_choices import MeasureResults, keys_of
+from weft.driver.planning.facts import learn_facts
+from weft.driver.planning.fitting.situation import pattern_of
+from weft.patterns.model_parallel.forecast import step_time_model
+
+EXAMPLE_S = 100.0  # so long that the real time of a preflight does not matter
+FAST = 1e9
+
+
+def with_timings(config, facts, optimizer_s, **changes):
+    local_batch = config.batch / pattern_of(config).workload.num_local_batches(config.workers)
+    if (pipeline := facts.pipeline) is not None:
+        third_s = EXAMPLE_S * pipeline.examples / (len(pipeline.items) - 1) / 3
+        times = {"forward_s": third_s, "input_gradient_s": third_s, "weight_gradient_s": third_s, "split_s": 0.0}
+        items = [replace(item, **times) for item in pipeline.items[:-1]]
+        items.append(replace(pipeline.items[-1], **dict.fromkeys(times, 0.0)))
+        changes["pipeline"] = replace(pipeline, items=items)
+    step_s = EXAMPLE_S * local_batch + optimizer_s
+    return replace(facts, step_s=step_s, optimizer_s=optimizer_s, step_cost=None, loading_s=0.0, cores=64, **changes)
+
+
+@contextmanager
+def pretended_machines(per_host=1, bytes_per_s=FAST, optimizer_s=0.0, **changes):
+    """Pretend that a local run has hosts with ``per_host`` workers. It must use a link with sockets.
+
+    Yields:
+        The configs of all preflights.
+    """
+    preflights = []
+    place = LocalSession.place
+
+    def on_hosts(session, workers, *args):
+        result = place(session, workers, *args)
+        session.hosts = tuple(tuple(range(workers)[k : k + per_host]) for k in range(0, workers, per_host))
+        return result
+
+    def learn(*args, **kwargs):
+        config, facts = learn_facts(*args, **kwargs)
+        preflights.append(config)
+        return config, with_timings(config, facts, optimizer_s, **changes)
+
+    def measure(request, links, *args):
+        rows = [LinkRow(members=list(link.member_ids), latency_s=1e-3, bytes_per_s=bytes_per_s) for link in links]
+        return MeasureResults(rows[::-1], [], keys_of(links))
+
+    with ExitStack() as patches:
+        for target, name, value in [
+            (LocalSession, "place", on_hosts),
+            (LocalSession, "spans_hosts", property(lambda session: len(session.hosts) > 1)),
+        ]:
+            patches.enter_context(mock.patch.object(target, name, value))
+        if per_host == 1:
+            patches.enter_context(as_between_hosts())
+        patches.enter_context(mock.patch("weft.driver.planning.prepare.learn_facts", learn))
+        patches.enter_context(mock.patch("weft.driver.planning.auto_choices.measure", measure))
+        patches.enter_context(mock.patch("weft.driver.request.GRAIN_BYTES", 0))
+        patches.enter_context(mock.patch.object(step_time_model, "PIPELINE_SLOWDOWN", 1.0))
+        yield preflights
