@@ -22,7 +22,7 @@ from weft.clusters import local
 from weft.driver.request import GRAIN_BYTES
 from weft.testing.hosts import why_not
 
-pytest_plugins = ["tests.support.tiers", "tests.support.services.s3"]
+pytest_plugins = ["tests.support.tiers", "tests.support.services.s3", "tests.support.patterns.site_processes"]
 
 #: Modules that test files import, and so does every worker whose task is defined in a test file.
 IMPORTS = (
@@ -57,7 +57,7 @@ os.environ[SESSION_VARIABLE] = str(os.getpid())
 os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"
 os.environ["HF_UPDATE_DOWNLOAD_COUNTS"] = "0"  # otherwise datasets reports each load_dataset() to its server
 
-pytest.register_assert_rewrite("weft.testing.conformance")
+pytest.register_assert_rewrite("weft.testing.conformance", "tests.support.reports", "tests.support.scripts")
 
 # A process that has used torch's thread pool hangs the children it forks, and many tests fork.
 torch.set_num_threads(1)

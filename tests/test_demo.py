@@ -6,9 +6,7 @@ from types import SimpleNamespace
 
 import msgspec
 import pytest
-from tests.support.reports.comparisons import row
-from tests.tools.comparison.test_headline import LOCAL, race
-from tests.tools.comparison.test_page import comparison, learning
+from tests.support.reports.comparisons import LOCAL, comparison, learning, race, row
 
 demo = SimpleNamespace(**runpy.run_path(str(Path(__file__).parents[1] / "examples" / "demo.py")))
 

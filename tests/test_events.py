@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ast
 import re
-import typing
 from pathlib import Path
 from unittest import mock
 
@@ -13,9 +12,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from tests.support.few_examples import few_examples
+from tests.support.reports.event_keys import PAYLOADS, check_keys
 
 import weft
-from weft import events
 from weft.events import Event, EventLog, read_events
 from weft.report.totals import RunTotals
 
@@ -61,17 +60,6 @@ def test_throughput_after_resuming_without_the_first_reporting_worker() -> None:
     for step in (2, 3):
         totals.add(tick(0, step))
     assert totals.speed.examples_per_s == 8
-
-
-PAYLOADS = {events.kind_of(name): value for name, value in vars(events).items() if name[1:].endswith("Payload")}
-
-
-def check_keys(kind: str, keys: set[str], is_complete: bool) -> None:
-    if typing.is_typeddict(PAYLOADS[kind]):
-        hints = typing.get_type_hints(PAYLOADS[kind], include_extras=True)
-        required = {key for key, hint in hints.items() if typing.get_origin(hint) is not typing.NotRequired}
-        assert keys <= hints.keys(), kind
-        assert not is_complete or required <= keys, kind
 
 
 @pytest.mark.ci

@@ -2,33 +2,23 @@
 
 from __future__ import annotations
 
-import gzip
 import os
 import shutil
-import zipfile
 from pathlib import Path
 
 import msgspec
 import numpy as np
-import pyarrow as pa
 import pytest
-import torch
-from tests.support.data.streaming import FORMATS, ids_of, write, write_shards
+from tests.support.data.mirrors import KINDS, SIZES, assert_same_parameters, mirrored, read_all
+from tests.support.data.streaming import ids_of, write, write_shards
 from tests.support.data.streaming_task import Mirrored
-from tests.support.data.table_files import spreadsheet
 from tests.support.patterns.joining import events_of
 
 import weft
 from weft.data import Shards, mirrors
-from weft.data.formats import Windows
-from weft.data.shards import GROUP, MB, Reader
+from weft.data.shards import MB, Reader
 from weft.errors import ConfigError, DataError, MemberFailed
-from weft.finished_run.difference import final_parameters
 from weft.testing import kill, raise_error
-
-SIZES = [23, 40, 17]
-PACKED = ("gz", "zst", "zip", "xlsx")
-KINDS = (*FORMATS, "windows", "rebatched", *PACKED)
 
 
 @pytest.fixture(autouse=True)
@@ -56,40 +46,8 @@ def make_unreadable(path):
 DAMAGE = {Path.unlink: "No such file", make_unreadable: "Is a directory", truncate: "bytes instead", flip: "checksum"}
 
 
-def pack(path, kind):
-    data = path.read_bytes()
-    if kind == "zip":
-        with zipfile.ZipFile(path.with_suffix(".zip"), "w") as archive:  # only the archive shows the format
-            archive.writestr(path.name, data)
-    elif kind == "xlsx":
-        path.with_suffix(".xlsx").write_bytes(
-            spreadsheet([("id", "half"), *((k, k / 2) for k in range(len(data) // 20))])
-        )
-    else:
-        packed = gzip.compress(data) if kind == "gz" else pa.compress(data, "zstd", asbytes=True)
-        Path(f"{path}.{kind}").write_bytes(packed)
-
-
-def mirrored(root, kind="npy", others="b", sizes=SIZES):
-    """Write a dataset to root/a, and copy it with new modification times to the folders named in ``others``."""
-    base = {"windows": "lines", "rebatched": "parquet"}.get(kind, kind if kind in FORMATS else "csv")
-    write_shards(root / "a", sizes, base)
-    for path in list((root / "a").iterdir()) if kind in PACKED else ():
-        pack(path, kind)
-        path.unlink()
-    for name in others:
-        shutil.copytree(root / "a", root / name, copy_function=shutil.copyfile)
-    options = {"windows": {"format": Windows(8, 4)}, "rebatched": {"buffer_mb": 150 * GROUP / MB}}.get(kind, {})
-    return Shards(root / "a" / "s*", mirrors=[root / name for name in others], **options)
-
-
 def second_file(folder):
     return sorted(folder.iterdir())[1]
-
-
-def read_all(reader):
-    records = reader.records(np.arange(len(reader)))
-    return {name: list(records[name]) for name in records} if isinstance(records, dict) else records.tolist()
 
 
 # A missing and an unreadable copy both fail to open, before any code of the format runs.
@@ -216,10 +174,6 @@ def test_resume_may_drop_mirrors_but_not_add_mirrors_or_files(tmp_path):
     write(tmp_path / "b/s009.npy", np.arange(3), "npy")
     with pytest.raises(DataError, match=r"s009\.npy was not among the shards"):
         shards.same(index)
-
-
-def assert_same_parameters(one, other):
-    torch.testing.assert_close(final_parameters(one), final_parameters(other), rtol=0, atol=0)
 
 
 def warned_files(run_dir):

@@ -11,8 +11,8 @@ import numpy as np
 import pyarrow as pa
 import pytest
 from pyarrow import parquet
-from tests.data.test_mirrors import KINDS, assert_same_parameters, mirrored, read_all
 from tests.support.command_line import weft_command
+from tests.support.data.mirrors import KINDS, assert_same_parameters, mirrored, read_all
 from tests.support.data.streaming_task import Watched
 from tests.support.patterns.joining import events_of
 

@@ -9,8 +9,8 @@ from argparse import Namespace
 from pathlib import Path
 
 import pytest
-from tests.driver.test_buckets import assert_trained, fail, lose_disk, train
 from tests.support.reference import Regression
+from tests.support.services.bucket_runs import assert_trained, fail, lose_disk, train
 
 import weft
 from weft.errors import BucketError, Interrupted, RunFolderError

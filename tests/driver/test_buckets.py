@@ -1,23 +1,21 @@
 """Runs that are stored in an S3 bucket."""
 
-import contextlib
 import json
 import random
 import shutil
-import subprocess
 import sys
 import threading
 import time
 from pathlib import Path
 
-import psutil
 import pytest
 import torch
 from safetensors.torch import load_file
 from tests.support.command_line import weft_command
 from tests.support.machines.ssh_hosts import ssh_hosts
 from tests.support.machines.ssh_runs import TASK, assert_idle, on_one_host, output_of, wait_until
-from tests.support.reference import Regression, distance, train_reference
+from tests.support.reference import Regression, distance
+from tests.support.services.bucket_runs import assert_trained, fail, launched, lose_disk, manifests, train
 from tests.support.services.s3 import PORT, environment
 from tests.support.strikes import AtSteps, Slow
 from torch import nn
@@ -34,41 +32,6 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore::UserWarning"),
     pytest.mark.warm,
 ]
-JOB = {"steps": 12, "batch": 24, "seed": 3, "dtype": "float64", "workers": 2, "save_every": 4, "deadline_s": 5}
-
-
-def train(url, task=None, **settings):
-    return weft.run(task or Regression(), **{"run_dir": url, "cluster": "inprocess"} | JOB | settings)
-
-
-def fail(url, step=10, **settings):
-    with pytest.raises(MemberFailed):
-        train(url, faults=[raise_error(rank=1, step=step)], **settings)
-
-
-def lose_disk(s3):
-    shutil.rmtree(s3.cache / "weft", ignore_errors=True)
-
-
-def assert_trained(url, steps=12):
-    assert distance(final_parameters(url), train_reference(Regression(), steps=steps, batch=24, run_seed=3)) < 1e-9
-
-
-def manifests(s3):
-    return [key for key in s3.objects() if key.endswith("manifest.json")]
-
-
-@contextlib.contextmanager
-def launched(command):
-    """Start `weft`, and kill all its processes on exit."""
-    output = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
-    with psutil.Popen([sys.executable, "-m", "weft", *command], **output) as process:
-        try:
-            yield process
-        finally:
-            for each in [process, *process.children(recursive=True)] if process.poll() is None else []:
-                with contextlib.suppress(psutil.NoSuchProcess):
-                    each.kill()
 
 
 def braked(s3, tmp_path, options):

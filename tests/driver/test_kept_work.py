@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 import torch
-from tests.driver.test_buckets import fail, manifests, train
 from tests.support.command_line import weft_command
 from tests.support.reference import Regression, distance, train_reference
 from tests.support.scripts.script_workers import on_workers
+from tests.support.services.bucket_runs import fail, manifests, train
 from tests.support.services.s3 import Request
 
 import weft

@@ -11,13 +11,13 @@ from pathlib import Path
 import pytest
 import torch
 from safetensors.torch import load_model
-from tests.scripts.ddp import test_frameworks as frameworks
-from tests.scripts.test_guide import SHORT, trained
 from tests.support.data import gallery_files
 from tests.support.models.pretrained import save_model, save_texts
 from tests.support.new_process import in_new_process
 from tests.support.patterns.sites import NAMES, Clinic, Consortium
 from tests.support.reference import distance
+from tests.support.scripts import frameworks
+from tests.support.scripts.guide import SHORT, trained
 from tests.support.scripts.script_workers import on_workers
 from tests.support.tiers import rest_soak
 from tests.support.training import train

@@ -2,8 +2,7 @@
 
 import pytest
 import torch
-from tests.laws.models.test_memory_layout import RUN, reference, trained
-from tests.support.models.layouts import Strided
+from tests.support.models.layouts import RUN, Strided, reference, trained
 from tests.support.new_process import in_new_process
 from tests.support.reference import distance
 from tests.support.training import EQUAL

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import shutil
 import subprocess
 import sys
 import time
@@ -14,11 +13,10 @@ from statistics import fmean
 
 import pytest
 import torch
-from tests.laws.model_parallel.test_split import ByNorm
-from tests.laws.resume.test_resume import Split
-from tests.laws.test_reference import CASES
+from tests.support.patterns.exact_cases import CASES
+from tests.support.patterns.gpu_runs import EQUAL, JOB, reference, rewind
 from tests.support.patterns.pipeline import MaskedBlocks, TensorFactories
-from tests.support.patterns.split import Compressible, ShortSequences, Wide, WithDropout, train
+from tests.support.patterns.split import ByNorm, Compressible, ShortSequences, Split, Wide, WithDropout, train
 from tests.support.reference import Regression, distance, train_reference
 from tests.support.state_equality import assert_same
 from torch import nn
@@ -29,21 +27,14 @@ from weft.errors import MemberFailed
 from weft.events import read_events
 from weft.finished_run.difference import final_parameters
 from weft.patterns.model_parallel.base import SplitPattern
-from weft.storage.run_folder import RunFolder
 from weft.testing import freeze
 
 pytestmark = [pytest.mark.multiprocess, pytest.mark.warm]
-EQUAL = 1e-9
-JOB = {"dtype": "float64", "batch": 23, "steps": 6, "seed": 3, "cluster": "local"}
 
 
 def row(name, tier, task, pattern, workers, *values):
     marks = [getattr(pytest.mark, tier), pytest.mark.gpus(workers)]
     return pytest.param(task, pattern, workers, *values, id=name, marks=marks)
-
-
-def reference(task, steps=JOB["steps"]):
-    return train_reference(task, steps=steps, batch=JOB["batch"], run_seed=JOB["seed"])
 
 
 def plan_of(run_dir):
@@ -52,13 +43,6 @@ def plan_of(run_dir):
 
 def device_of(run_dir):
     return plan_of(run_dir)["members"][0]["device"]
-
-
-def rewind(run_dir, checkpoints=1):
-    """Delete the last checkpoints of a finished run, so that it can be resumed."""
-    for path in sorted(RunFolder(run_dir).checkpoints.iterdir())[-checkpoints:]:
-        shutil.rmtree(path)
-    (run_dir / "result.json").unlink()
 
 
 class OwnAdamW(torch.optim.AdamW):
@@ -235,7 +219,7 @@ SCRIPTS = """
 import sys
 from functools import partial
 from pathlib import Path
-from tests.scripts.attached import test_laws as laws
+from tests.support.scripts import attached_scripts as laws
 
 def on_gpus(script, attach):
     run = attach()

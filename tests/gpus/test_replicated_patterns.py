@@ -7,7 +7,7 @@ import shutil
 
 import pytest
 import torch
-from tests.laws.federated.test_federated import BATCH, CLIENTS, ROUNDS, train_federated_reference
+from tests.support.patterns.federated import BATCH, CLIENTS, ROUNDS, train_federated_reference
 from tests.support.patterns.gossip import mean_of, train_peers
 from tests.support.patterns.joining import events_of
 from tests.support.patterns.parameter_server import LargeTensors, Normed

@@ -7,9 +7,9 @@ from functools import partial
 import pytest
 import torch
 import torch.nn.functional as F
-from tests.scripts.attached.test_laws import Net, Plain, examples, make_loader
 from tests.support.new_process import in_new_process
 from tests.support.reference import distance
+from tests.support.scripts.attached_scripts import Net, Plain, examples, make_loader
 from tests.support.scripts.ddp_scripts import source
 from tests.support.scripts.script_workers import from_source, on_workers, verdict_of
 from tests.support.tiers import rest_soak

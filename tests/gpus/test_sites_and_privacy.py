@@ -7,8 +7,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from tests.laws.federated.test_privacy import Flat
-from tests.sites.test_processes import SITES, parties  # noqa: F401
+from tests.support.patterns.private_task import Flat
+from tests.support.patterns.site_processes import SITES
 from tests.support.patterns.sites import NAMES, Clinic, Consortium
 from tests.support.reference import distance
 from tests.support.training import EQUAL, train
@@ -33,7 +33,7 @@ def test_dp_noise_has_the_same_std_on_gpu_and_cpu(tmp_path, level, secure):
 
 
 @pytest.mark.soak
-def test_site_commands_on_gpus_and_cpus_match_the_simulation(parties):  # noqa: F811
+def test_site_commands_on_gpus_and_cpus_match_the_simulation(parties):
     parties.serve("--quorum", "3")
     for name, device in zip(SITES, ("cuda", "auto", "cpu"), strict=True):
         parties.start(name, "site", parties.site_file(name, device=device))

@@ -3,7 +3,7 @@
 import pytest
 import torch
 import torch.nn.functional as F
-from tests.gpus.test_model_parallel import EQUAL, JOB, reference, rewind
+from tests.support.patterns.gpu_runs import EQUAL, JOB, reference, rewind
 from tests.support.reference import Regression, distance
 from torch import nn
 from torch.utils.data import TensorDataset

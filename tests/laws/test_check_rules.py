@@ -5,7 +5,7 @@ import traceback
 
 import pytest
 import torch
-from tests.laws.data.test_lengths import OftenRechecked, PerExample
+from tests.support.data.lengths import OftenRechecked, PerExample
 from tests.support.recipes import STEPS, Recipe, assert_equals_plain_loop, resume, run
 
 from weft.errors import MemberFailed

@@ -12,8 +12,8 @@ import msgspec
 import psutil
 import pytest
 from rich.console import Console
+from tests.support.reports.event_keys import check_keys
 from tests.support.reports.live_view import Clock, make_plan
-from tests.test_events import check_keys
 
 import weft
 from weft.config import Config, TaskRef

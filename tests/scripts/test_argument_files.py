@@ -5,7 +5,7 @@ import os
 import subprocess
 
 import pytest
-from tests.scripts.ddp.test_frameworks import FRAMEWORKS, LAUNCH
+from tests.support.scripts.frameworks import FRAMEWORKS, LAUNCH
 
 from weft.errors import Incompatible
 from weft.scripts.argument_files import MAX_BYTES, ArgumentFiles

@@ -4,7 +4,7 @@ import subprocess
 
 import pytest
 import torch
-from tests.scripts.ddp.test_frameworks import LAUNCH
+from tests.support.scripts.frameworks import LAUNCH
 from tests.support.scripts.script_workers import init_process_group, on_workers, warnings_in
 
 from weft.events import read_events

@@ -29,3 +29,8 @@ def weft_command(*arguments: str, cwd: Path | None = None, check: bool = False) 
         status = exit_status_of(app)
     assert status == 0 or not check, err.getvalue()
     return subprocess.CompletedProcess(["weft", *arguments], status, out.getvalue(), err.getvalue())
+
+
+def target(task_class: type) -> str:
+    """Return the argument by which a command names this task."""
+    return f"{task_class.__module__}:{task_class.__name__}"

@@ -6,10 +6,10 @@ import shutil
 import signal
 
 import pytest
-from tests.driver.test_buckets import fail, launched, lose_disk
 from tests.support.machines.ssh_hosts import ssh_hosts
 from tests.support.machines.ssh_runs import TASK, Run, assert_idle, output_of, wait_until
 from tests.support.reference import Regression
+from tests.support.services.bucket_runs import fail, launched, lose_disk
 from tests.support.services.tracker_stores import local_only, read_mlflow, read_tensorboard, read_wandb
 
 import weft

@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from tests.engine.preflight import test_loss as tasks
+from tests.support.models import losses
 from tests.support.preflight import facts_of
 
 import weft
@@ -52,6 +52,6 @@ def test_small_microbatches_of_a_slow_model_show_the_same_mistakes(monkeypatch, 
     monkeypatch.setattr(training, "LIGHT_BYTES", 0)
     monkeypatch.setattr(training, "reuse_memory_between_steps", lambda *_: None)
     threads = torch.get_num_threads()
-    facts = facts_of(getattr(tasks, name)(), weft.AllReduce(accumulate=accumulate))
+    facts = facts_of(getattr(losses, name)(), weft.AllReduce(accumulate=accumulate))
     assert bool(facts.about_loss) == (name in MISTAKEN.split())
     assert torch.get_num_threads() == threads

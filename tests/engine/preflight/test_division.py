@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
-from tests.engine.preflight import test_loss as losses
-from tests.laws.data import test_lengths as lengths
+from tests.support.data import lengths
+from tests.support.models import losses
 from tests.support.preflight import facts_of
 from tests.support.recipes import STEPS, Recipe, run
 from tests.support.reference import Regression, distance

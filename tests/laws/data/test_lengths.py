@@ -7,14 +7,21 @@ import pytest
 import torch
 import torch.nn.functional as F
 from tests.support.checks import is_in_check
+from tests.support.data.lengths import (
+    VOCABULARY,
+    OftenRechecked,
+    PerExample,
+    Text,
+    Uncounted,
+    Ungrouped,
+    initialized,
+)
 from tests.support.recipes import (
     BATCH,
     EXAMPLES,
     LAYOUTS,
     STEPS,
     WIDTH,
-    Block,
-    Recipe,
     assert_bit_equal,
     assert_equals_plain_loop,
     layout,
@@ -23,13 +30,11 @@ from tests.support.recipes import (
 )
 from tests.support.reference import distance
 from torch import nn
-from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import IterableDataset
 
 import weft
 from weft.data.partition import parse
 from weft.data.sampler import Sampler
-from weft.engine.checks import grouped_recheck as recheck
 from weft.engine.gradients.embedding_rows import adding_rows, large_tables
 from weft.errors import Incompatible, MemberFailed
 from weft.testing import kill
@@ -39,61 +44,7 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore::UserWarning"),
 ]
 
-VOCABULARY = 12
-LENGTHS = [3, 14, 2, 5, 1, 9, 4, 2, 7, 3, 12, 2, 6, 1, 4, 8]  # one token has no target
 TOKENS = 10
-
-
-def initialized(model):
-    generator = torch.Generator().manual_seed(0)
-    with torch.no_grad():
-        for p in model.double().parameters():
-            p.copy_(0.3 * torch.randn(p.shape, generator=generator, dtype=torch.float64))
-    return model
-
-
-class Ungrouped(Recipe):
-    """Predicts the next token, with a loss that is a mean over tokens."""
-
-    def model(self):
-        blocks = [Block(self.norm) for _ in range(3)]
-        return initialized(nn.Sequential(nn.Embedding(VOCABULARY, WIDTH), *blocks, nn.Linear(WIDTH, VOCABULARY)))
-
-    def rows(self):
-        generator = torch.Generator().manual_seed(1)
-        return [torch.randint(1, VOCABULARY, (length,), generator=generator) for length in LENGTHS]
-
-    def data(self):
-        return self.rows(), [row for row in self.rows() if len(row) > 1][:9]
-
-    def collate(self, rows):
-        return pad_sequence(rows, batch_first=True)
-
-    def logits(self, model, batch):
-        return model(batch)
-
-    def token_losses(self, model, batch):
-        targets = F.pad(batch[:, 1:], (0, 1)).flatten()
-        logits = self.logits(model, batch).flatten(0, 1)
-        return F.cross_entropy(logits, targets, ignore_index=0, reduction="none").view_as(batch)
-
-    def loss(self, model, batch):
-        return self.token_losses(model, batch).sum() / (batch[:, 1:] > 0).sum()
-
-    def num_examples(self, batch):
-        return int((batch[:, 1:] > 0).sum())
-
-
-class Text(Ungrouped):
-    def example_length(self, example):
-        return len(example)
-
-
-class PerExample(Text):
-    num_examples = weft.Task.num_examples
-
-    def loss(self, model, batch):
-        return self.token_losses(model, batch).mul(0.2).sum(1).mean()
 
 
 def capped(name, tokens=TOKENS):
@@ -276,12 +227,6 @@ class Dropout(Text):
         return nn.Dropout(0.2)
 
 
-class OftenRechecked:
-    def data(self):
-        recheck.PERIOD = 2  # in the run's own processes
-        return super().data()
-
-
 class RecheckedDropout(OftenRechecked, Dropout):
     pass
 
@@ -321,10 +266,6 @@ class Unmasked(Dropout):
     def logits(self, model, batch):
         logits = model(batch)
         return logits + logits.mean(1, keepdim=True)
-
-
-class Uncounted(Text):
-    num_examples = weft.Task.num_examples
 
 
 class CoupledInTraining(Text):

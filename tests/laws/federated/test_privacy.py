@@ -10,6 +10,7 @@ import dp_accounting
 import pytest
 import torch
 from tests.support.command_line import weft_command
+from tests.support.patterns.private_task import Flat
 from tests.support.reference import Regression, distance, max_abs_difference
 from tests.support.tiers import rest_full
 from torch import nn
@@ -45,21 +46,6 @@ def ledger_of(folder):
 def direct_epsilon(rate, noise, steps):
     event = dp_accounting.PoissonSampledDpEvent(rate, dp_accounting.GaussianDpEvent(noise))
     return dp_accounting.pld.PLDAccountant().compose(event, steps).get_epsilon(1e-5)
-
-
-class Flat(Regression):
-    """Its gradient is zero and its parameters start at zero, so they end up as pure noise."""
-
-    def model(self):
-        model = nn.Linear(6, 4000, bias=False)
-        nn.init.zeros_(model.weight)
-        return model
-
-    def loss(self, model, batch):
-        return 0 * model(batch[0]).mean()
-
-    def schedule(self, optimizer, total_steps):
-        return None
 
 
 @pytest.mark.parametrize(("workers", "secure"), rest_full([(2, False), (1, False), (3, False), (1, True), (3, True)]))

@@ -6,7 +6,7 @@ import resource
 import pytest
 import torch
 import torch.nn.functional as F
-from tests.laws.memory.test_out_of_memory import target
+from tests.support.command_line import target
 from tests.support.recipes import WIDTH, Block, Messages, Recipe, layout
 from tests.support.reference import distance
 from torch import nn

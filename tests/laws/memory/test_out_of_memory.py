@@ -10,6 +10,7 @@ import psutil
 import pytest
 import torch
 import torch.nn.functional as F
+from tests.support.command_line import target
 from tests.support.machines.cgroups import die_of_oom, use_mock_cgroup
 from tests.support.recipes import (
     BATCH,
@@ -37,10 +38,6 @@ pytestmark = [pytest.mark.full, pytest.mark.multiprocess]
 
 MB = 10**6
 FAULT = {"faults": [out_of_memory(rank=0, step=4)], "save_every": 2}
-
-
-def target(task_class):
-    return f"{task_class.__module__}:{task_class.__name__}"
 
 
 def run(task_class, folder, **settings):

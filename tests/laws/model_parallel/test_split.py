@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
 import pytest
-import torch
-from tests.support.patterns.split import STEPS, ShortSequences, Wide, WithDropout, train
+from tests.support.patterns.split import STEPS, ByNorm, ShortSequences, Wide, WithDropout, train
 from tests.support.reference import Regression, distance, largest, train_reference
-from torch import nn
 
 import weft
 from weft.errors import ConfigError, Incompatible, MemberFailed
@@ -31,28 +28,6 @@ LAYOUTS = {
     "sharded x tensor": (Mesh(sharded=2, tensor=2), 4),
     "tensor x pipeline": (Mesh(tensor=2, pipeline=2, schedule="1f1b"), 4),
 }
-
-
-class Normed(torch.optim.Optimizer):
-    """Uses per-tensor norms, as NovoGrad and LARS do. Its state has a scalar and a full-size moment."""
-
-    def __init__(self, params: Iterable[nn.Parameter]) -> None:
-        super().__init__(params, {"lr": 0.01})
-
-    @torch.no_grad()
-    def step(self, closure: Any = None) -> None:
-        for lr, p in ((group["lr"], p) for group in self.param_groups for p in group["params"] if p.grad is not None):
-            state, square = self.state[p], p.grad.pow(2).sum()
-            if not state:
-                state["square"], state["moment"] = square.clone(), torch.zeros_like(p)
-            state["square"].mul_(0.9).add_(square, alpha=0.1)
-            state["moment"].mul_(0.9).add_(p.grad / (state["square"].sqrt() + 1e-8))
-            p.add_(state["moment"], alpha=-lr / (1 + p.grad.norm().item()))
-
-
-class ByNorm(Wide):
-    def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
-        return Normed(params)
 
 
 @pytest.mark.multiprocess

@@ -2,8 +2,8 @@
 
 import pytest
 import torch
-from tests.support.models.layouts import MLP, Strided
-from tests.support.reference import distance, train_reference
+from tests.support.models.layouts import MLP, RUN, Strided, reference, trained
+from tests.support.reference import distance
 from tests.support.training import EQUAL, table_row
 from torch import nn
 
@@ -14,7 +14,6 @@ from weft.finished_run.difference import final_parameters
 from weft.patterns.registry import PATTERNS
 from weft.testing import kill, raise_error
 
-RUN = {"dtype": "float64", "steps": 5, "batch": 23, "seed": 3, "workers": 2}
 FULL_BATCH = {"batch": 211, "partition": "power-law"}
 
 
@@ -25,15 +24,6 @@ def cluster_of(*patterns):
 def row(name, tier, pattern, optimizer="adamw", **settings):
     settings = RUN | {"cluster": cluster_of(pattern)} | settings
     return table_row(f"{pattern.name}-{name}", tier, pattern, optimizer, settings, cluster=settings["cluster"])
-
-
-def trained(folder, task, pattern, **settings):
-    return final_parameters(weft.run(task, pattern, run_dir=folder, **settings).run_dir)
-
-
-def reference(optimizer="adamw", settings=RUN):
-    task = Strided(optimizer, fused=False)
-    return train_reference(task, steps=settings["steps"], batch=settings["batch"], run_seed=settings["seed"])
 
 
 EXACT = [

@@ -191,7 +191,7 @@ def test_server_frozen_beyond_the_timeout_is_readmitted(member: int) -> None:
     pattern = ParameterServer(servers=3, replicas=2)
     faults = [simulated_servers.Fault("freeze", member, 20, 6.0)]
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(chaos, "DEADLINE_S", 4.0)
+        patch.setattr(simulated_servers, "DEADLINE_S", 4.0)
         history = simulated_servers.run(patch, Regression(), pattern, 2, 1, faults, steps=350, save_every=350)
     simulated_servers.check_safety(history, pattern, str(history.log))
     assert all(error is None for error in history.errors.values())

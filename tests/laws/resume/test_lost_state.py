@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 import pytest
 import torch
-from tests.laws.resume.test_restores import JOB, LAYOUTS, THREADS, Plain, warnings_of, weights_of
+from tests.support.patterns.restores import JOB, LAYOUTS, THREADS, Plain, warnings_of, weights_of
 from torch import nn
 from torch.nn.utils import prune
 from torch.optim.swa_utils import AveragedModel

@@ -14,7 +14,7 @@ import torch
 from safetensors.torch import load_file, load_model
 from tests.support.facts import limit_free_memory
 from tests.support.patterns.parameter_server import WithAdafactor
-from tests.support.patterns.split import Compressible, WithDropout
+from tests.support.patterns.split import Compressible, Split, SplitNet, WithDropout
 from tests.support.reference import Augmented, Regression, distance, seed, train_local_sgd, train_reference
 from tests.support.state_equality import assert_same
 from tests.support.tasks import Deep
@@ -89,32 +89,6 @@ SGD_LAYOUTS: dict[str, tuple[Pattern, int]] = {
     "clipped-3": (AllReduce(clip_norm=1e6), 3),
 }
 ALL = LAYOUTS | SGD_LAYOUTS
-
-
-class Split(Regression):
-    """Unevenly sized blocks, one of them frozen, with a parameter and a tied weight outside the blocks."""
-
-    def model(self) -> nn.Module:
-        return SplitNet()
-
-    def tensor_plan(self, model: nn.Module) -> dict[str, str]:
-        return {"layers.0": "column", "layers.1": "row"}
-
-
-class SplitNet(nn.Module):
-    def __init__(self) -> None:
-        super().__init__()
-        self.scale = nn.Parameter(torch.ones(6))
-        self.first, self.last = nn.Linear(6, 6), nn.Linear(6, 6)
-        self.last.weight = self.first.weight
-        self.layers = nn.ModuleList([nn.Linear(6, 8), nn.Linear(8, 5), nn.Linear(5, 5), nn.Linear(5, 6)])
-        self.layers[2].requires_grad_(False)
-
-    def forward(self, x: Tensor) -> Tensor:
-        x = torch.tanh(self.first(x * self.scale))
-        for layer in self.layers:
-            x = torch.tanh(layer(x))
-        return self.last(x).sum(1, keepdim=True)
 
 
 def stop(run_dir: Path, pattern: Pattern, workers: int, task: weft.Task, at: int = SAVED + 2, **settings: Any) -> None:

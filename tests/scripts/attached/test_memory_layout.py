@@ -6,10 +6,10 @@ from functools import partial
 import pytest
 import torch
 import torch.nn.functional as F
-from tests.scripts.attached.test_laws import Plain
-from tests.scripts.ddp.test_comm_hooks import both
 from tests.support.models.layouts import strided_model
 from tests.support.reference import distance
+from tests.support.scripts.attached_scripts import Plain
+from tests.support.scripts.ddp_scripts import both
 from tests.support.scripts.script_workers import on_workers
 from torch.utils.data import DataLoader, TensorDataset
 

@@ -2,7 +2,7 @@
 
 import pytest
 from tests.support.reference import distance
-from tests.support.scripts.ddp_scripts import source
+from tests.support.scripts.ddp_scripts import both, source
 from tests.support.scripts.script_workers import from_source, on_workers, warnings_in
 from torch.nn.parallel import DistributedDataParallel
 
@@ -81,13 +81,6 @@ CASES = {
     },
 }
 TIERS = {"unused on some ranks and on all": pytest.mark.smoke, "compiled wrapper": pytest.mark.ci}
-
-
-def both(tmp_path, pattern="allreduce", workers=3, **lines):
-    """Return each rank's state under Weft and under torch alone."""
-    alone = source(**lines).replace("init_process_group()", "this_process().patches.undo(); init_process_group()")
-    expected = on_workers(from_source(alone.replace(".__wrapped__", "")), tmp_path / "torch", workers)
-    return on_workers(from_source(source(**lines)), tmp_path, workers, pattern), expected
 
 
 def sent(folder):

@@ -1,8 +1,11 @@
 """A task whose parameters are not contiguous and whose optimizer is fused, which is wrong if any strides differ."""
 
 import torch
-from tests.support.reference import Regression
+from tests.support.reference import Regression, train_reference
 from torch import nn
+
+import weft
+from weft.finished_run.difference import final_parameters
 
 
 def transposed(layer):
@@ -60,3 +63,15 @@ class Strided(Regression):
         if self.kind == "adamw":
             return torch.optim.AdamW(params, lr=0.01, fused=self.fused)
         return torch.optim.SGD(params, lr=0.05, momentum=0.9 if self.kind == "sgd" else 0, fused=self.fused)
+
+
+RUN = {"dtype": "float64", "steps": 5, "batch": 23, "seed": 3, "workers": 2}
+
+
+def trained(folder, task, pattern, **settings):
+    return final_parameters(weft.run(task, pattern, run_dir=folder, **settings).run_dir)
+
+
+def reference(optimizer="adamw", settings=RUN):
+    task = Strided(optimizer, fused=False)
+    return train_reference(task, steps=settings["steps"], batch=settings["batch"], run_seed=settings["seed"])

@@ -8,8 +8,12 @@ from typing import Any
 
 import torch
 import torch.nn.functional as F
-from tests.support.reference import NarrowLM, Ragged, Regression
-from torch import nn
+from tests.support.reference import (
+    NarrowLM,
+    Ragged,
+    Regression,
+)
+from torch import Tensor, nn
 
 import weft
 from weft.engine.pattern import Pattern
@@ -217,3 +221,51 @@ class Stacked(Regression):
 
     def optimizer(self, params):
         return torch.optim.SGD(params, lr=1e-3, momentum=0.9, weight_decay=0.1)
+
+
+class Split(Regression):
+    """Unevenly sized blocks, one of them frozen, with a parameter and a tied weight outside the blocks."""
+
+    def model(self) -> nn.Module:
+        return SplitNet()
+
+    def tensor_plan(self, model: nn.Module) -> dict[str, str]:
+        return {"layers.0": "column", "layers.1": "row"}
+
+
+class SplitNet(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.scale = nn.Parameter(torch.ones(6))
+        self.first, self.last = nn.Linear(6, 6), nn.Linear(6, 6)
+        self.last.weight = self.first.weight
+        self.layers = nn.ModuleList([nn.Linear(6, 8), nn.Linear(8, 5), nn.Linear(5, 5), nn.Linear(5, 6)])
+        self.layers[2].requires_grad_(False)
+
+    def forward(self, x: Tensor) -> Tensor:
+        x = torch.tanh(self.first(x * self.scale))
+        for layer in self.layers:
+            x = torch.tanh(layer(x))
+        return self.last(x).sum(1, keepdim=True)
+
+
+class Normed(torch.optim.Optimizer):
+    """Uses per-tensor norms, as NovoGrad and LARS do. Its state has a scalar and a full-size moment."""
+
+    def __init__(self, params: Iterable[nn.Parameter]) -> None:
+        super().__init__(params, {"lr": 0.01})
+
+    @torch.no_grad()
+    def step(self, closure: Any = None) -> None:
+        for lr, p in ((group["lr"], p) for group in self.param_groups for p in group["params"] if p.grad is not None):
+            state, square = self.state[p], p.grad.pow(2).sum()
+            if not state:
+                state["square"], state["moment"] = square.clone(), torch.zeros_like(p)
+            state["square"].mul_(0.9).add_(square, alpha=0.1)
+            state["moment"].mul_(0.9).add_(p.grad / (state["square"].sqrt() + 1e-8))
+            p.add_(state["moment"], alpha=-lr / (1 + p.grad.norm().item()))
+
+
+class ByNorm(Wide):
+    def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
+        return Normed(params)

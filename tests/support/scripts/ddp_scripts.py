@@ -2,6 +2,8 @@
 
 import textwrap
 
+from tests.support.scripts.script_workers import from_source, on_workers
+
 SCRIPT = """
 import contextlib, copy, torch, torch.distributed as dist
 from torch import nn
@@ -64,3 +66,10 @@ def source(**lines):
         name: textwrap.indent(textwrap.dedent(lines[name]), "    ") for name in ("zero", "backward", "step", "after")
     }
     return SCRIPT.format(**lines | looped)
+
+
+def both(tmp_path, pattern="allreduce", workers=3, **lines):
+    """Return each rank's state under Weft and under torch alone."""
+    alone = source(**lines).replace("init_process_group()", "this_process().patches.undo(); init_process_group()")
+    expected = on_workers(from_source(alone.replace(".__wrapped__", "")), tmp_path / "torch", workers)
+    return on_workers(from_source(source(**lines)), tmp_path, workers, pattern), expected

@@ -3,25 +3,15 @@
 import json
 
 import pytest
-from tests.support.reports.comparisons import row
-from tests.tools.comparison.test_page import GOAL, comparison, learning, printed
+from tests.support.reports.comparisons import LOCAL, comparison, learning, printed, race, row
 
 from weft.patterns.registry import PATTERNS
-from weft.tools.comparison.advice import advise, advise_by_throughput, against_baseline
+from weft.tools.comparison.advice import advise_by_throughput
 from weft.tools.comparison.headline import headlines
 from weft.tools.comparison.labels import PATTERN_NAMES, make_labels
 from weft.tools.comparison.page import render
 
-LOCAL = "localsgd:every=3:compress=int8"
 MISSES = None
-
-
-def race(seconds, alone_s, **others):
-    """Return a comparison in which each entry trains for its ``seconds``, or misses the goal."""
-    times = seconds | {"one process": alone_s}
-    *rows, baseline = (row(entry, learning(s) if s else learning(10, end=0.5)) for entry, s in times.items())
-    advice = against_baseline(advise(rows, GOAL), rows, baseline, GOAL)
-    return comparison(*rows, baseline=baseline, advice=advice, **{"asked_network": "20mbit"} | others)
 
 
 @pytest.mark.parametrize(

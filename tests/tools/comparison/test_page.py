@@ -14,50 +14,21 @@ import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from rich.console import Console
 from tests.support.command_line import weft_command
 from tests.support.reference import Regression
-from tests.support.reports.comparisons import evaluation, row, trial
+from tests.support.reports.comparisons import GOAL, comparison, evaluation, learning, printed, row, trial
 from tests.support.services.browser import CHROMIUM, browser
 
 import weft
 from weft.errors import RunFolderError
 from weft.report.charts import lay_out
 from weft.report.formatting import format_seconds
-from weft.report.measurement import Goal, MeasuredRun
-from weft.tools.comparison import table
-from weft.tools.comparison.advice import advise
 from weft.tools.comparison.headline import labeled_advice
 from weft.tools.comparison.page import render, reproduce_command, write_page
 from weft.tools.comparison.pictures import MAX_TIME_RATIO, accuracy_note
 from weft.tools.comparison.results import Comparison, Prediction, Row
 
-GOAL = Goal(metric="accuracy", direction="max", value=0.9, asked=True)
 EVIL = '"><img src=x onerror=alert(1)></script><b>&'
-
-
-def learning(seconds: float, end: float = 0.95, sent: int = 1_000_000) -> MeasuredRun:
-    """Return a trial with ten evaluations whose accuracy rises linearly to ``end``."""
-    steps = range(1, 11)
-    known = [evaluation(seconds * k / 10, accuracy=end * k / 10, loss=3.0 - 2.9 * k / 10) for k in steps]
-    return trial(*(msgspec.structs.replace(each, bytes=sent * k) for each, k in zip(known, steps)))
-
-
-def comparison(*rows: Row, **others: Any) -> Comparison:
-    known: dict[str, Any] = {"goal": GOAL, "advice": advise(rows, others.get("goal", GOAL))} | others
-    return Comparison(
-        **{
-            "task": "digits",
-            "task_options": {},
-            "workers": 2,
-            "settings": {"epochs": 3.0},
-            "budget": "3 epochs, 4,416 examples",
-            "network": "this machine",
-            "rows": list(rows),
-            "folder": "runs/race",
-            **known,
-        }
-    )
 
 
 def usual(**others: Any) -> Comparison:
@@ -117,12 +88,6 @@ def test_the_page_shows_the_recommendation_and_its_evidence() -> None:
         "weft compare digits --patterns allreduce,localsgd,ps,mesh --workers 2 --epochs 3 --target accuracy:max=0.9 --rounds 2",
     ):
         assert words in text
-
-
-def printed(found: Comparison, verbose: bool = False) -> str:
-    console = Console(record=True, width=500)
-    table.print_comparison(found, console, verbose)
-    return console.export_text()
 
 
 def test_the_output_ends_with_the_table_the_recommendation_and_its_command():

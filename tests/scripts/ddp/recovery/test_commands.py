@@ -9,8 +9,8 @@ import sys
 import pytest
 import torch
 from safetensors.torch import load_file
-from tests.scripts.ddp.test_frameworks import EXAMPLES, FRAMEWORKS, LAUNCH
 from tests.support.reference import distance
+from tests.support.scripts.frameworks import EXAMPLES, FRAMEWORKS, LAUNCH
 from tests.support.scripts.script_workers import init_process_group, on_workers, warnings_in
 from torch.optim.optimizer import register_optimizer_step_post_hook
 

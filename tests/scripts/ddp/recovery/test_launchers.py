@@ -8,9 +8,9 @@ import subprocess
 import sys
 
 import pytest
-from tests.scripts.ddp.test_frameworks import FRAMEWORKS, LAUNCH, TORCHRUN
 from tests.support.machines.ssh_hosts import ssh_hosts
 from tests.support.machines.ssh_runs import assert_idle, output_of
+from tests.support.scripts.frameworks import FRAMEWORKS, LAUNCH, TORCHRUN
 from tests.support.scripts.recovered_scripts import differences, read_outputs
 
 from weft.events import read_events
