@@ -1,4 +1,8 @@
-"""The optional members of a task, which must not interfere with a task that uses their names for its own purposes."""
+"""The optional members of a task, which must not interfere with a task that uses their names for its own purposes.
+
+To that end, a member reads its caller's bytecode, and hides from ``hasattr``. Released tasks depend on this, so it is
+frozen: add no further names.
+"""
 
 from __future__ import annotations
 

@@ -1,19 +1,26 @@
-"""Helpers for wrapping functions of the libraries that a script uses."""
+"""Helpers for wrapping the functions of other libraries. docs/design.md and docs/scripts.md list what Weft wraps."""
 
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from types import ModuleType
 from typing import Any
 
 
 class Patches:
-    """A set of wrapped functions, which ``undo`` restores."""
+    """A set of wrapped functions, which ``undo`` or the end of a ``with`` block restores."""
 
     def __init__(self) -> None:
         self._originals: list[tuple[Any, str, Any, Any]] = []
         self.is_active = True
+
+    def __enter__(self) -> Patches:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.undo()
 
     def around(self, owner: Any, path: str, wrapper: Callable[..., Any]) -> None:
         """Make calls of the function at ``path`` in ``owner`` go to ``wrapper(original, *args, **kwargs)``."""
@@ -28,9 +35,13 @@ class Patches:
         if isinstance(owner, ModuleType):  # pickle looks a function up by these names
             patched.__module__ = owner.__name__
             patched.__qualname__ = name
+        self.assign(owner, name, patched)
+
+    def assign(self, owner: Any, name: str, value: Any) -> None:
+        """Set an attribute of a class or module to a function or a property."""
         # unlike getattr, vars keeps the descriptor that binds a C++ method to its instance
-        self._originals.append((owner, name, vars(owner).get(name), patched))
-        setattr(owner, name, patched)
+        self._originals.append((owner, name, vars(owner).get(name), value))
+        setattr(owner, name, value)
 
     def before(self, owner: Any, path: str, call: Callable[..., None]) -> None:
         """Call ``call`` with the arguments of each call of the function, before the function runs."""
@@ -55,3 +66,23 @@ class Patches:
                 delattr(owner, name)
             else:
                 setattr(owner, name, original)
+
+
+@contextmanager
+def wrapped(owner: Any, path: str, wrapper: Callable[..., Any]) -> Iterator[None]:
+    """Apply ``Patches.around`` for the duration of the block."""
+    with Patches() as patches:
+        patches.around(owner, path, wrapper)
+        yield
+
+
+@contextmanager
+def overriding(attributes: dict[str, Any], values: Mapping[str, Any]) -> Iterator[None]:
+    """Put ``values`` into ``attributes``. Afterward, undo that and any change that the block has made."""
+    original = dict(attributes)
+    attributes.update(values)
+    try:
+        yield
+    finally:
+        attributes.clear()
+        attributes.update(original)

@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from functools import partial
 from typing import Any
-from unittest.mock import patch
 
 import numpy as np
 import torch
@@ -24,6 +23,7 @@ from weft.engine.inspection.rng_state import preserve_host_rng
 from weft.engine.model.blocks import find_blocks
 from weft.internals.versions import is_older
 from weft.task import Task
+from weft.user_code.patching import overriding
 
 
 def wrap_blocks(task: Task, model: nn.Module, options: list[str]) -> None:
@@ -102,7 +102,7 @@ def repeatable(block: nn.Module, forward: Any, args: Any, kwargs: Any) -> Callab
             random.setstate(python_rng)
             np.random.set_state(numpy_rng)
             for module, state in states.items():
-                stack.enter_context(patch.dict(vars(module), cloned(state)))
+                stack.enter_context(overriding(vars(module), cloned(state)))
             args, kwargs = tree_map(partial(copy_object, {}), arguments)
             return forward(*args, **kwargs)
 

@@ -10,11 +10,11 @@ import sys
 from collections.abc import Iterable, Mapping
 from contextlib import ExitStack, suppress
 from typing import Any
-from unittest.mock import patch
 
 from torch import nn
 
 from weft.engine.model.huggingface_meta import huggingface_meta, is_transformers_model, plain_key
+from weft.user_code.patching import overriding
 
 META_KEY = "config_changes"
 Settings = dict[str, dict[str, Any]]  # JSON values, by the path of a configuration and the name of a setting
@@ -58,7 +58,7 @@ class ConfigChanges:
         if self._described is None or self._described[0] != changes:
             with ExitStack() as stack:
                 for path, missing in self._missing(changes).items():  # saving must not affect training
-                    stack.enter_context(patch.dict(vars(self.configs[path]), missing))
+                    stack.enter_context(overriding(vars(self.configs[path]), missing))
                 described = huggingface_meta(self.model)
             if changes:
                 described[META_KEY] = changes

@@ -28,7 +28,6 @@ from dataclasses import dataclass
 from functools import cache, partial
 from types import FrameType
 from typing import Any, NamedTuple
-from unittest.mock import patch
 from weakref import WeakValueDictionary
 
 import torch
@@ -43,6 +42,7 @@ from weft.engine.inspection.fingerprints import fingerprint
 from weft.engine.inspection.object_parts import hooks_of
 from weft.engine.model.batch_placement import is_dense
 from weft.engine.model.lazy_safetensors import FileTensor, lazy_safetensors
+from weft.user_code.patching import wrapped
 from weft.utils.tracebacks import is_library, one_line
 
 CPU = torch.device("cpu")
@@ -301,8 +301,7 @@ class DeferredInit(TorchDispatchMode):
     def __enter__(self) -> DeferredInit:
         self._contexts.enter_context(lazy_safetensors(self._load))
         self._contexts.enter_context(self._appearance)
-        truncated_normal = partial(self._fill_randomly, nn.init._no_grad_trunc_normal_)
-        self._contexts.enter_context(patch.object(nn.init, "_no_grad_trunc_normal_", truncated_normal))
+        self._contexts.enter_context(wrapped(nn.init, "_no_grad_trunc_normal_", self._fill_randomly))
         self._contexts.enter_context(nn.modules.module.register_module_parameter_registration_hook(self._on_parameter))
         super().__enter__()  # type: ignore[no-untyped-call]
         return self
@@ -554,9 +553,12 @@ class DeferredInit(TorchDispatchMode):
 
     def try_building(self, make: Callable[[], nn.Module]) -> nn.Module:
         """Record ``make`` for the first time, and raise CannotDefer if it does what recording would miss."""
-        # Failing inside torch.save would leave a damaged file, which the next attempt may load.
-        no_saving = patch("torch.save", side_effect=CannotDefer("it calls torch.save"))
-        with self, self.forbidding_threads(), no_saving:
+
+        def reject_save(*args: Any, **kwargs: Any) -> None:
+            # Failing inside torch.save would leave a damaged file, which the next attempt may load.
+            raise CannotDefer("it calls torch.save")
+
+        with self, self.forbidding_threads(), wrapped(torch, "save", reject_save):
             return build_model(make)
 
     def check_unshared(self, model: nn.Module) -> None:
@@ -593,17 +595,16 @@ class DeferredInit(TorchDispatchMode):
     def forbidding_threads(self) -> Iterator[None]:
         """Raise CannotDefer on exit if a new thread has used a deferred tensor, because its writes are not recorded."""
         watcher = AppearOnCpu(self.is_deferred)
-        start = threading.Thread.start
 
         def run_watched(run: Callable[[], None]) -> None:
             with watcher:
                 run()
 
-        def start_watched(thread: threading.Thread) -> None:
+        def start_watched(start: Callable[[threading.Thread], None], thread: threading.Thread) -> None:
             vars(thread)["run"] = partial(run_watched, thread.run)
             start(thread)
 
-        with patch.object(threading.Thread, "start", start_watched):
+        with wrapped(threading.Thread, "start", start_watched):
             yield
         if watcher.first_use is not None:
             raise CannotDefer("it is initialized by several threads", watcher.first_use)

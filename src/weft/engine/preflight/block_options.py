@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 from typing import Any
-from unittest.mock import patch
 
 import torch
 from torch import Tensor, nn
@@ -21,6 +20,7 @@ from weft.engine.side_effects import undoing_side_effects
 from weft.errors import Incompatible
 from weft.internals.versions import is_older
 from weft.task import Task
+from weft.user_code.patching import wrapped
 
 
 def prepare_blocks(task: Task, model: nn.Module, options: list[str], device: torch.device) -> None:
@@ -49,7 +49,7 @@ def recomputed_bytes(task: Task, model: nn.Module, batch: Any) -> int:
     """Return the bytes of activations in the largest block. Raise Incompatible if a block is not repeatable."""
     sizes = [0]
 
-    def measure(forward: BlockForward, run: Any, *tensors: Tensor) -> Any:
+    def measure(_: Any, forward: BlockForward, run: Any, *tensors: Tensor) -> Any:
         with torch.random.fork_rng({each.device for each in tensors if each.is_cuda}):
             output = checkpoint(run, *tensors, use_reentrant=False)
         saved = SavedBytes(model)
@@ -69,7 +69,7 @@ def recomputed_bytes(task: Task, model: nn.Module, batch: Any) -> int:
                 )
         return output
 
-    with patch.object(BlockForward, "checkpoint", measure):
+    with wrapped(BlockForward, "checkpoint", measure):
         trial_pass(task, model, batch, undo=False)
     return max(sizes)
 

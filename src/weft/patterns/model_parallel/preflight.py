@@ -6,7 +6,6 @@ import math
 from collections.abc import Callable
 from functools import partial
 from typing import Any
-from unittest.mock import patch
 
 from msgspec.structs import replace
 from torch import Tensor
@@ -46,6 +45,7 @@ from weft.patterns.model_parallel.tensor.external_kernels import guard_addresses
 from weft.patterns.model_parallel.tensor.partition_plan import SequenceParallelRequest
 from weft.patterns.model_parallel.tensor.partition_plan import learn as learn_tensor
 from weft.patterns.model_parallel.trial_model import SplitModelBuilder
+from weft.user_code.patching import wrapped
 from weft.utils.manual_pages import with_page
 
 model_builder = SplitModelBuilder
@@ -188,7 +188,7 @@ def plan_pipeline(
     sizes = facts
     if (pattern.step_options.uses_autocast or pattern.recompute) and tried.microbatch == share:
         # The number of micro-batches affects the result, so it does not depend on these options.
-        with full_precision(), patch.object(BlockForward, "checkpoint", staticmethod(lambda run, *_: run())):
+        with full_precision(), wrapped(BlockForward, "checkpoint", lambda _, forward, run, *tensors: run()):
             sizes = replace(facts, activation_bytes=activation_bytes(model, tried.batches, share))
     is_by_size = config.grain_bytes > 0 and not pattern.pipelined.microbatches
     rows = math.inf

@@ -11,7 +11,6 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from fnmatch import fnmatchcase
 from typing import Any
-from unittest.mock import patch
 
 import torch
 from torch import nn
@@ -43,6 +42,7 @@ from weft.machine.resource_limits import free_bytes, memory_left
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.parameter_checks import check_hooks
 from weft.task import Task
+from weft.user_code.patching import wrapped
 from weft.utils.tracebacks import one_line
 
 MAX_WHOLE_BYTES = 64 << 20  # the preflight abridges a model with more bytes of parameters
@@ -190,9 +190,7 @@ def limiting_parameters(limit_bytes: float) -> Iterator[None]:
         if limit_bytes < 0:
             raise TooLarge
 
-    copy_parameter: Any = nn.Parameter.__deepcopy__
-
-    def count_copy(parameter: nn.Parameter, memo: dict[int, Any]) -> Any:
+    def count_copy(copy_parameter: Any, parameter: nn.Parameter, memo: dict[int, Any]) -> Any:
         """Count the layers that are cloned, as in ``nn.TransformerEncoder``, which calls no hook."""
         result = copy_parameter(parameter, memo)
         count(result, "", result)
@@ -200,7 +198,7 @@ def limiting_parameters(limit_bytes: float) -> Iterator[None]:
 
     with (
         nn.modules.module.register_module_parameter_registration_hook(count),
-        patch.object(nn.Parameter, "__deepcopy__", count_copy),
+        wrapped(nn.Parameter, "__deepcopy__", count_copy),
     ):
         yield
 

@@ -2,6 +2,9 @@
 
 torch's reducer lets a script divide one backward pass into several calls for disjoint parameters, and their number may
 differ between ranks. A script may also leave parameters unused. The two look alike until the script's next action.
+
+While an exchange is deferred, ``nn.Parameter.grad`` is replaced in the whole process. Released scripts depend on this,
+so it is frozen: intercept nothing further.
 """
 
 from __future__ import annotations

@@ -211,7 +211,7 @@ class Interception:
 
     def _before_step(self, optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> None:
         if self.patches.is_active and self.process.run is not None:
-            self.run.finish_deferred()
+            self.run.before_step(optimizer)
 
     def _after_step(self, optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> None:
         if self.patches.is_active and self.process.is_main_thread:

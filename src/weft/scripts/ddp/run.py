@@ -315,6 +315,11 @@ class DDPRun:
         if self._deferral is not None:
             self._deferral.finish()
 
+    def before_step(self, optimizer: Optimizer) -> None:
+        self.finish_deferred()
+        # ZeroRedundancyOptimizer enters its step before the optimizer that it wraps.
+        self._is_zero |= hasattr(type(optimizer), "consolidate_state_dict")
+
     def require_recovery(self) -> None:
         """Reject an optimizer step under ``--recover``, before it changes weights, unless a framework has started."""
         if self.recovery is None and not (self.finished or self._may_attach_later()):
@@ -352,7 +357,6 @@ class DDPRun:
                 hook.after_step()
             if self.has_settings and hook.steps > MAX_UNUSED_STEPS and not hook.is_used:
                 self.obstacle = "trains its model without calling the DistributedDataParallel wrapper"
-        self._is_zero |= any(hasattr(each.f_locals.get("self"), "consolidate_state_dict") for each in self._callers())
         if self._is_zero and self.is_local:
             self.obstacle = "uses ZeroRedundancyOptimizer, which needs the same gradients on all workers"
         if self.world > 1 and not (self._is_zero or self.obstacle):

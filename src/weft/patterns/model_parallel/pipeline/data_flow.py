@@ -7,7 +7,6 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from functools import partial
 from typing import Any, NamedTuple
-from unittest.mock import patch
 
 import torch
 from torch import Tensor, nn
@@ -29,6 +28,7 @@ from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel
 from weft.patterns.model_parallel.pipeline.tape import BLOCK, Boundary, Tape
 from weft.patterns.model_parallel.torch_functions import value_inputs
 from weft.task import Task
+from weft.user_code.patching import Patches
 
 
 class TaskCall(NamedTuple):
@@ -161,7 +161,9 @@ class DataFlowTracer(Tape):
             return object.__getattribute__(module, key)
 
         names = self.staged.names
-        with self._indirect.watching(names), patch.multiple(nn.Module, __setattr__=write, __getattribute__=read):
+        with self._indirect.watching(names), Patches() as patches:
+            patches.assign(nn.Module, "__setattr__", write)
+            patches.assign(nn.Module, "__getattribute__", read)
             result = self.staged.run_with(self, code)
         self._hand_over(tensors_of(result))
         for name, tensors in self._indirect.of_skipped_blocks():

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial, partialmethod
+from functools import partial
 from typing import Any, cast
-from unittest.mock import patch
 
 import torch
 from torch import Tensor, nn
@@ -22,6 +21,7 @@ from weft.errors import Incompatible
 from weft.patterns.model_parallel.dtensors import full_tensor, local
 from weft.patterns.model_parallel.replica.fsdp_hooks import GatherLog, gathered_gradient, install_hooks
 from weft.patterns.model_parallel.replica.fsdp_layout import shard_module
+from weft.user_code.patching import Patches
 
 
 class ReplacedParameter(nn.Parameter):
@@ -133,12 +133,11 @@ def patch_dtensor_for_scripts() -> Iterator[None]:
     By default, PyTorch reads only the local shard in expressions such as ``p.grad.norm().item()``, and silently ignores
     assignments to ``p.data``.
     """
-    norm = clip_grad._get_total_norm
-    reading = {name: partialmethod(read_full, name) for name in ("item", "tolist", "__float__", "__int__", "__bool__")}
-    with (
-        patch.object(clip_grad, "_get_total_norm", lambda *args, **kwargs: full_tensor(norm(*args, **kwargs))),
-        patch.multiple(DTensor, data=property(cast(Any, Tensor).data.__get__, reject_assignment), **cast(Any, reading)),
-    ):
+    with Patches() as patches:
+        patches.around(clip_grad, "_get_total_norm", lambda norm, *args, **kwargs: full_tensor(norm(*args, **kwargs)))
+        patches.assign(DTensor, "data", property(cast(Any, Tensor).data.__get__, reject_assignment))
+        for name in ("item", "tolist", "__float__", "__int__", "__bool__"):
+            patches.replace(DTensor, name, partial(read_full, method=name))
         yield
 
 

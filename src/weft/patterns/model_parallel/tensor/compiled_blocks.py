@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from typing import Any
-from unittest.mock import patch
 
 from torch import Tensor
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor
+
+from weft.user_code.patching import wrapped
 
 
 def accepting_unused_outputs(mesh: DeviceMesh) -> Any:
@@ -17,11 +18,9 @@ def accepting_unused_outputs(mesh: DeviceMesh) -> Any:
     """
     from torch._functorch._aot_autograd.runtime_wrappers import AOTDispatchAutograd
 
-    process = AOTDispatchAutograd.process_runtime_tangent
-
-    def replicate(gradient: Any, meta: Any, *args: Any, **kwargs: Any) -> Any:
+    def replicate(process: Any, gradient: Any, meta: Any, *args: Any, **kwargs: Any) -> Any:
         if type(gradient) is Tensor and getattr(meta, "original_subclass_type", None) is DTensor:
             gradient = DTensor.from_local(gradient, mesh)
         return process(gradient, meta, *args, **kwargs)
 
-    return patch.object(AOTDispatchAutograd, "process_runtime_tangent", replicate)
+    return wrapped(AOTDispatchAutograd, "process_runtime_tangent", replicate)

@@ -9,7 +9,6 @@ import math
 import threading
 from collections.abc import Callable, Iterator
 from typing import Any
-from unittest.mock import patch
 
 import torch
 from msgspec.structs import replace
@@ -35,6 +34,7 @@ from weft.patterns.parameter_server.tables.building import KeptView
 from weft.patterns.parameter_server.tables.pulled_rows import whole_table_error
 from weft.patterns.parameter_server.tables.stand_in import SERVER_REMEDY, StandIn
 from weft.task import Task
+from weft.user_code.patching import Patches
 from weft.utils.tracebacks import one_line
 
 MAX_UNSLICED_BYTES = 16 << 20  # of all sparse tables together
@@ -221,19 +221,16 @@ def counting_tables(report: Callable[[int], None]) -> Iterator[None]:
     thread = threading.get_ident()
     total = 0
 
-    def counted(constructor: Callable[..., None]) -> Callable[..., None]:
-        def construct(*args: Any, **kwargs: Any) -> None:
-            nonlocal total
-            given = inspect.signature(constructor).bind(*args, **kwargs).arguments
-            if given.get("sparse") and threading.get_ident() == thread:
-                dtype = given.get("dtype") or torch.get_default_dtype()
-                total += int(given["num_embeddings"]) * int(given["embedding_dim"]) * dtype.itemsize
-                report(total)
-            constructor(*args, **kwargs)
+    def count(constructor: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
+        nonlocal total
+        given = inspect.signature(constructor).bind(*args, **kwargs).arguments
+        if given.get("sparse") and threading.get_ident() == thread:
+            dtype = given.get("dtype") or torch.get_default_dtype()
+            total += int(given["num_embeddings"]) * int(given["embedding_dim"]) * dtype.itemsize
+            report(total)
+        constructor(*args, **kwargs)
 
-        return functools.wraps(constructor)(construct)
-
-    with contextlib.ExitStack() as patches:
+    with Patches() as patches:
         for layer in LAYERS:
-            patches.enter_context(patch.object(layer, "__init__", counted(layer.__init__)))
+            patches.around(layer, "__init__", count)
         yield

@@ -1,6 +1,8 @@
 """Identifies a call of ``train()`` or ``fit()`` among the calls of the script's earlier starts.
 
 A counter cannot do this, because a restarted script may skip the experiments that it has finished.
+
+The identity includes the variables of the loops around the call. Stored checkpoints depend on it, so it is frozen.
 """
 
 from __future__ import annotations
