@@ -9,7 +9,7 @@ BENCHES ?= time_to_accuracy auto quality jobs allreduce step balance reporting v
 # Tests start many processes, and each would compile every module again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: install demo test test-ci test-full soak durations check bench clean
+.PHONY: install demo test test-ci test-full test-changed soak durations check bench clean
 
 # The extras of each installation level. Each level includes the one before it.
 EXTRAS_demo := tasks
@@ -50,6 +50,11 @@ SLICES := $(shell sed -n "s/^SLICES = //p" tests/support/tiers.py)
 # SLICE=N runs one of the tier's slices, counted from 1.
 test-full: install
 	$(PYTEST) --tier full $(if $(SLICE),--splits $(SLICES) --group $(SLICE)) $(TESTS)
+
+# The cases of the full tier near the files that differ from the commit BASE. pytest exits with 5 if there are none.
+BASE ?= HEAD
+test-changed: install
+	$(PYTEST) --tier full --changed-since $(BASE) $(TESTS) || test $$? = 5
 
 # Flower needs older versions of some packages, so it has its own environment.
 .venv-flower/.installed: pyproject.toml constraints-flower.txt

@@ -19,7 +19,6 @@ from tests.support.warm_python import TEMPLATES
 
 import weft
 from weft.clusters import local
-from weft.driver.request import GRAIN_BYTES
 from weft.testing.hosts import why_not
 
 pytest_plugins = ["tests.support.tiers", "tests.support.services.s3", "tests.support.patterns.site_processes"]
@@ -109,18 +108,10 @@ def warm_commands(request: pytest.FixtureRequest) -> Iterator[None]:
     TEMPLATES.uninstall()
 
 
-@pytest.fixture(scope="session", autouse=True)
-def split_small_models() -> Iterator[None]:
-    """Split the tests' tiny models like the large ones that they stand for. ``default_split`` undoes this."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("weft.driver.request.GRAIN_BYTES", 0)
-        yield
-
-
 @pytest.fixture
-def default_split(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Split models by their size, as in a user's run."""
-    monkeypatch.setattr("weft.driver.request.GRAIN_BYTES", GRAIN_BYTES)
+def split_finely(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Split tiny models into FSDP blocks and micro-batches, like the large ones that they stand for."""
+    monkeypatch.setattr("weft.driver.request.GRAIN_BYTES", 0)
 
 
 @pytest.fixture

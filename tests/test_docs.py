@@ -1,4 +1,8 @@
-"""The documentation: every command parses, and every code block runs, shortened to two steps of the smallest model."""
+"""The documentation: every command parses, and examples run, shortened to two steps of the smallest model.
+
+All Python blocks run, and so do the README's commands and those that need no process. Of the commands that start
+processes, each page's first one runs in the full tier, and the others in the soak tier.
+"""
 
 from __future__ import annotations
 
@@ -29,6 +33,7 @@ from torch import Tensor, nn
 import weft
 from weft.cli import app
 from weft.comm.tls import make_key
+from weft.events import read_events
 from weft.patterns import registry
 from weft.patterns.federated.deployed import SIMULATOR_ONLY
 from weft.settings.options import describe, parse_assignments
@@ -134,10 +139,17 @@ def commands() -> list[Any]:
         for command in commands_in(block.text) if block.kind == "console" else ():
             if not command.startswith(ELSEWHERE) and not NEEDS_A_PEER.search(command) and command not in REPEATED:
                 found.setdefault(command, block.page)
-    return [
-        pytest.param(page, command, marks=marks_of(page, not runs_in_threads(page, command)), id=command[:70])
-        for command, page in found.items()
-    ]
+    cases = []
+    pages_with_a_process = set()
+    for command, page in found.items():
+        starts_processes = not runs_in_threads(page, command)
+        marks = marks_of(page, starts_processes)
+        if starts_processes and page in pages_with_a_process and page != "README.md":
+            marks.append(pytest.mark.soak)
+        if starts_processes:
+            pages_with_a_process.add(page)
+        cases.append(pytest.param(page, command, marks=marks, id=command[:70]))
+    return cases
 
 
 def marks_of(page: str, starts_processes: bool) -> list[pytest.MarkDecorator]:
@@ -196,7 +208,6 @@ def copy_run(source: Path, destination: Path) -> None:
     shutil.copytree(source, destination)
 
 
-@pytest.mark.usefixtures("default_split")
 @pytest.mark.parametrize(("page", "command"), commands())
 def test_documented_command_runs(workdir: Path, page: str, command: str) -> None:
     program, verb, *args = shlex.split(command)
@@ -301,6 +312,13 @@ class Fragments(weft.Task):
         return torch.optim.SGD(params, lr=0.1)
 
 
+def assert_learns(task: Fragments, folder: Path, **settings: Any) -> None:
+    """Train, and require a lower validation loss at the end than after the first step or round."""
+    result = weft.run(task, batch=8, eval_every=1, cluster="inprocess", run_dir=folder / "run", **settings)
+    losses = [event.values["loss"] for event in read_events(folder / "run/events.jsonl") if event.kind == "eval"]
+    assert 0 < result.loss < losses[0]
+
+
 def python_blocks() -> list[Any]:
     """Return the Python blocks to run. Other tests cover the pages with files, partial scripts or special data."""
     elsewhere = ("add_a_pattern.md", "attach.md", "loaders.md", "recipes.md", "scripts.md", "streams.md")
@@ -326,8 +344,8 @@ def test_documented_python_block_runs(workdir: Path, block: Block, tmp_path: Pat
         exec(compile(tree, block.page, "exec"), names)
         task = type("Documented", (Fragments,), {name: names[name] for name in methods})()
         is_client = "client_of" in methods[0]
-        pattern = {"pattern": "federated", "pattern_options": {"rounds": 1}} if is_client else {"steps": 1}
-        assert weft.run(task, workers=1, batch=8, cluster="inprocess", run_dir=tmp_path / "run", **pattern).loss >= 0
+        pattern = {"pattern": "federated", "pattern_options": {"rounds": 4}} if is_client else {"steps": 4}
+        assert_learns(task, tmp_path, workers=1, **pattern)
 
 
 @pytest.mark.full
@@ -346,7 +364,7 @@ def test_streams_as_documented(block: Block, tmp_path: Path, monkeypatch: pytest
     exec(block.text, names)
     methods = {"data": names["data"], "tokenize": lambda self, row: {"x": torch.ones(2) * len(row["text"])}}
     task = type("Documented", (Fragments,), methods)()
-    assert weft.run(task, workers=2, batch=8, steps=2, partition="shards", cluster="inprocess").loss >= 0
+    assert_learns(task, tmp_path, workers=2, steps=4, partition="shards")
 
 
 @pytest.mark.multiprocess

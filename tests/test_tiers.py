@@ -5,7 +5,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from tests.support.tiers import BUDGETS_S, MAX_UNRECORDED, check_budgets, rest_full, tier_of
+from tests.support.tiers import BUDGETS_S, MAX_UNRECORDED, cheapest, check_budgets, rest_full, tier_of
+from tests.support.tiers import tests_near as near
 
 EMPTY = {tier: [] for tier in BUDGETS_S}
 
@@ -25,6 +26,26 @@ def test_a_tier_over_budget_lists_its_most_expensive_cases():
     durations = {f"case {k}": float(k) for k in range(30)}
     _, lines = check_budgets(EMPTY | {"unit": list(durations)}, durations)
     assert [line.split(" s  ")[1] for line in lines if " s  " in line] == [f"case {k}" for k in range(29, 19, -1)]
+
+
+@pytest.mark.parametrize(
+    ("changed", "expected"),
+    [
+        ("src/weft/patterns/gossip/peer.py", ["tests/patterns/gossip", "tests/laws/gossip"]),
+        ("src/weft/comm/torch_distributed/sums.py", ["tests/comm"]),
+        ("tests/comm/test_tls.py", ["tests/comm/test_tls.py"]),
+        ("src/weft/version.py", []),
+        ("docs/index.md", []),
+    ],
+)
+def test_a_change_selects_the_tests_near_it(changed, expected):
+    root = Path(__file__).parents[1]
+    assert near([changed], root) == {root / path for path in expected}
+
+
+def test_a_large_change_gets_its_new_and_its_cheapest_cases():
+    durations = {"slow": 9.0, "quick": 1.0, "medium": 3.0}
+    assert cheapest([*durations, "new"], durations, budget_s=10) == {"new", "quick", "medium"}
 
 
 @pytest.mark.smoke

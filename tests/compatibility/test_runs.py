@@ -16,7 +16,7 @@ from tests.support.reference import distance
 import weft
 from weft.events import read_events
 
-pytestmark = [pytest.mark.multiprocess, pytest.mark.usefixtures("default_split")]
+pytestmark = pytest.mark.multiprocess
 
 #: One run per format and kind of checkpoint file: format 1, the slices and frozen weights of format 2, format 3,
 #: a task's declared state, the folder of a joined peer, sliced embedding tables, and settings fitted to the memory.

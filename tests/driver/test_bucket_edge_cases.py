@@ -15,7 +15,7 @@ from tests.support.services.bucket_runs import assert_trained, fail, lose_disk, 
 import weft
 from weft.errors import BucketError, Interrupted, RunFolderError
 
-pytestmark = [pytest.mark.full, pytest.mark.timeout(120), pytest.mark.filterwarnings("ignore::UserWarning")]
+pytestmark = [pytest.mark.full, pytest.mark.timeout(120)]
 
 
 def delete(s3, prefix):

@@ -26,12 +26,7 @@ from weft.finished_run.difference import final_parameters
 from weft.storage import bucket
 from weft.testing import raise_error
 
-pytestmark = [
-    pytest.mark.multiprocess,
-    pytest.mark.timeout(300),
-    pytest.mark.filterwarnings("ignore::UserWarning"),
-    pytest.mark.warm,
-]
+pytestmark = [pytest.mark.multiprocess, pytest.mark.timeout(300), pytest.mark.warm]
 
 
 def braked(s3, tmp_path, options):

@@ -20,7 +20,7 @@ from weft.storage.run_folder import RunFolder
 from weft.testing import raise_error
 from weft.utils.background import in_background
 
-pytestmark = [pytest.mark.full, pytest.mark.timeout(300), pytest.mark.filterwarnings("ignore::UserWarning")]
+pytestmark = [pytest.mark.full, pytest.mark.timeout(300)]
 
 
 def steps_in(run):

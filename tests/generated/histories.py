@@ -10,11 +10,10 @@ from unittest import mock
 
 from tests.generated.entries import Entry, Setting
 from tests.generated.layouts import PATTERNS
-from tests.generated.models import STEPS
 from tests.generated.runs import Run, Setup
 
 from weft.finished_run.checkpoint_pruning import prune_run
-from weft.testing import kill, out_of_memory
+from weft.testing import delay, kill, out_of_memory
 from weft.utils.run_origin import Launch
 
 
@@ -30,16 +29,16 @@ def killed(run: Run, step: int) -> None:
 
 
 def exhausted(run: Run, step: int) -> None:
-    result = run.start(faults=[out_of_memory(rank=run.setup.workers - 1, step=step + 2)], save_every=step)
+    last = run.setup.workers - 1
+    faults = [out_of_memory(rank=last, step=step + 2)]
+    if "ps" in run.setup.pattern.words:  # the other workers would train on, and might reach a later save
+        faults += [delay(rank, seconds=5, step=step + 2) for rank in range(last)]
+    result = run.start(faults=faults, save_every=step)
     changes = [text for text in run.warnings if "The run now uses" in text]
     assert len(changes) == 1 + ("ruled out: At step" in changes[-1]), "Only a rejected division needs a second change."
     run.warnings[:] = [text for text in run.warnings if text not in changes]
     assert result.fitted, "The result does not name the new settings."
-    # Under ps, the other workers train until the launcher stops them, so they may reach a later save.
-    allowed = range(step, STEPS + 1, step) if "ps" in run.setup.pattern.words else [step]
-    assert run.restart_steps in [[each] * len(changes) for each in allowed], (
-        f"The run restarted from {run.restart_steps}."
-    )
+    assert run.restart_steps == [step] * len(changes), f"The run restarted from {run.restart_steps}."
 
 
 def stopped(run: Run, step: int) -> None:

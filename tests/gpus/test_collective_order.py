@@ -10,7 +10,7 @@ from weft import AllReduce, Sharded
 from weft.errors import WeftError
 from weft.finished_run.difference import final_parameters
 
-pytestmark = [pytest.mark.gpus(4), pytest.mark.multiprocess, pytest.mark.warm]
+pytestmark = [pytest.mark.gpus(4), pytest.mark.multiprocess, pytest.mark.warm, pytest.mark.usefixtures("split_finely")]
 JOB = {"dtype": "float64", "batch": 23, "steps": 11, "restarts": 0}
 
 

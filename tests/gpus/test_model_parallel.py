@@ -29,7 +29,7 @@ from weft.finished_run.difference import final_parameters
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.testing import freeze
 
-pytestmark = [pytest.mark.multiprocess, pytest.mark.warm]
+pytestmark = [pytest.mark.multiprocess, pytest.mark.warm, pytest.mark.usefixtures("split_finely")]
 
 
 def row(name, tier, task, pattern, workers, *values):

@@ -12,7 +12,7 @@ import weft
 from weft import AllReduce, Pipeline, Sharded, Tensor
 from weft.finished_run.difference import final_parameters
 
-pytestmark = [pytest.mark.multiprocess, pytest.mark.gpus(2), pytest.mark.soak]
+pytestmark = [pytest.mark.multiprocess, pytest.mark.gpus(2), pytest.mark.soak, pytest.mark.usefixtures("split_finely")]
 
 
 def mlp(width=8):

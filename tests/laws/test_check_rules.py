@@ -11,7 +11,7 @@ from tests.support.recipes import STEPS, Recipe, assert_equals_plain_loop, resum
 from weft.errors import MemberFailed
 from weft.events import read_events
 
-pytestmark = [pytest.mark.multiprocess, pytest.mark.filterwarnings("ignore::UserWarning")]
+pytestmark = pytest.mark.multiprocess
 TOKENS = 14
 
 

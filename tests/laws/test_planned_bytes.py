@@ -17,6 +17,8 @@ from weft.engine.pattern import Pattern
 from weft.events import read_events
 from weft.resilience import checkpoint
 
+pytestmark = pytest.mark.usefixtures("split_finely")
+
 MLP = "digits-mlp"
 MESH: dict[str, Any] = {"link": "tcp", "steps": 40, "batch": 24, "save_every": 0}
 

@@ -30,6 +30,8 @@ from weft.events import read_events
 from weft.finished_run.difference import final_parameters
 from weft.patterns.registry import PATTERNS
 
+pytestmark = pytest.mark.usefixtures("split_finely")
+
 # fmt: on
 
 

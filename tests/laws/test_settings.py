@@ -46,7 +46,7 @@ from weft.report.exporters import SilentObserver
 from weft.settings.options import parse_assignments
 from weft.testing import delay, raise_error, slow
 
-pytestmark = pytest.mark.ci
+pytestmark = [pytest.mark.ci, pytest.mark.usefixtures("split_finely")]
 
 BASE: dict[str, Any] = {"workers": 2, "steps": 6, "batch": 24}
 #: The options that each pattern gets in all of its cases. A measured pipeline schedule could differ between runs.

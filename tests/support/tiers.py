@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import subprocess
 from collections.abc import Generator, Iterable, Mapping, Sequence
 from contextlib import nullcontext
+from itertools import accumulate
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -13,8 +15,9 @@ import pytest
 
 #: The number of slices of the full tier, of which CI runs one. The Makefile and .ci/run read this line.
 SLICES = 22
+SLICE_S = 800
 #: The most that the recorded durations of each tier may add up to.
-BUDGETS_S = {"unit": 200, "smoke": 280, "ci": 1800, "full": 800 * SLICES}
+BUDGETS_S = {"unit": 200, "smoke": 280, "ci": 1800, "full": SLICE_S * SLICES}
 TIERS = (*BUDGETS_S, "soak")
 #: The tiers of `make test`, in which an unexpected warning is an error.
 QUICK_TIERS = ("unit", "smoke")
@@ -69,6 +72,38 @@ def check_budgets(cases: Mapping[str, Sequence[str]], durations: Mapping[str, fl
     return fits, lines
 
 
+def tests_near(changed: Iterable[str], root: Path) -> set[Path]:
+    """Return the changed test files, and the folders of tests that mirror the changed source files."""
+    near = set()
+    for path in map(Path, changed):
+        if path.is_relative_to("tests") and path.name.startswith("test_"):
+            near.add(root / path)
+        elif path.is_relative_to("src/weft"):
+            packages = path.relative_to("src/weft").parents[:-1]  # the innermost is first
+            mirrors = [root / "tests" / package for package in packages]
+            near.update([folder for folder in mirrors if folder.is_dir()][:1])
+            near.update(folder for package in packages if (folder := root / "tests/laws" / package.name).is_dir())
+    return near
+
+
+def cheapest(cases: Iterable[str], durations: Mapping[str, float], budget_s: float) -> set[str]:
+    """Return as many cases as fit the budget. New cases have no duration yet, and come first."""
+    ordered = sorted(cases, key=lambda case: durations.get(case, 0.0))
+    totals = accumulate(durations.get(case, 0.0) for case in ordered)
+    return {case for case, total_s in zip(ordered, totals) if total_s <= budget_s}
+
+
+def affected(items: Iterable[pytest.Item], config: pytest.Config) -> set[pytest.Item]:
+    """Return one slice's worth of the cases near the files that differ from the commit ``--changed-since``."""
+    command = ["git", "diff", "--name-only", config.option.changed_since, "--"]
+    done = subprocess.run(command, cwd=config.rootpath, capture_output=True, text=True, timeout=60)
+    if done.returncode:
+        raise pytest.UsageError(f"--changed-since needs a commit of this repository. {done.stderr}")
+    near = tests_near(done.stdout.splitlines(), config.rootpath)
+    by_id = {item.nodeid: item for item in items if item.path in near or item.path.parent in near}
+    return {by_id[case] for case in cheapest(by_id, recorded_durations(config), SLICE_S)}
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
     group = parser.getgroup("tiers")
     group.addoption(
@@ -77,7 +112,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
     group.addoption("--unrecorded", action="store_true", help="run only the cases without a recorded duration")
     group.addoption("--check-budgets", action="store_true", help="check the recorded durations and run no tests")
-
+    group.addoption("--changed-since", metavar="COMMIT", help="run only the cases near the files that have changed")
     group.addoption("--fail-on-skip", action="store_true", help="report every skipped case as a failure")
 
 
@@ -107,6 +142,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     config.stash[COLLECTED] = len(items)
     tiers, skip = selected_tiers(config), recorded_durations(config) if config.option.unrecorded else {}
     selected = {item for item in items if tier_of(item) in tiers and item.nodeid not in skip}
+    if config.option.changed_since:
+        selected = affected([item for item in items if item in selected], config)
     config.hook.pytest_deselected(items=[item for item in items if item not in selected])
     items[:] = [item for item in items if item in selected]
     for item in items:

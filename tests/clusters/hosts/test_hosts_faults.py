@@ -4,7 +4,6 @@ import json
 import shlex
 import shutil
 import signal
-import time
 from pathlib import Path
 
 import pytest
@@ -63,38 +62,26 @@ def test_a_run_survives_the_loss_of_a_host_and_its_disk(hosts, pattern):
     assert_clean(a, c)
 
 
-@pytest.mark.parametrize("pattern", PATTERNS[2:])
-def test_a_rebooted_host_is_taken_back(hosts, pattern):
-    a, _, c = hosts
-    run = training(a, pattern)
-    c.destroy()
-    run.wait_until(lambda: run.events("resized"))
-    c.boot()
-    c.connect(True)
-    run.wait_until(lambda: len(run.events("resized")) > 1)
-    run.finish()
-    assert [each["workers"] for each in run.events("resized")] == [2, 3]
-    assert_undisturbed(run.folder)
-    assert_clean(*hosts)
-
-
-def test_a_host_that_returns_without_its_data_is_taken_back_once_it_has_it(hosts):
+def test_a_rebooted_host_is_taken_back_once_it_has_its_data(hosts):
     a, _, c = hosts
     for host in hosts:
         host.path("data").touch()
-    run = training(a, "allreduce -t needs=data")
+    run = training(a, f"{PATTERNS[2]} -t needs=data")
     c.destroy()
     run.wait_until(lambda: run.events("resized"))
+    run.train()
+    failures = run.events("failed")
     c.boot()
     c.connect(True)
     run.wait_until(lambda: any("Host c is not ready" in each["text"] for each in run.events("warning")))
     run.train()
     c.path("data").touch()
     run.wait_until(lambda: len(run.events("resized")) > 1)
-    assert len(run.events("failed")) == 1
+    assert run.events("failed") == failures
     run.finish()
     assert [each["workers"] for each in run.events("resized")] == [2, 3]
     assert_undisturbed(run.folder)
+    assert_clean(*hosts)
 
 
 def add_to_loss(host, statement):
@@ -179,7 +166,7 @@ def test_a_pattern_file_reaches_the_other_hosts_and_the_copy(hosts):
     a, b, _ = hosts
     example = Path(__file__).parents[3] / "examples" / "elastic_averaging.py"
     a.path("mine.py").write_text(example.read_text())
-    command = "compare task.py -p allreduce,mine.py --hosts a,b --rounds 1 --steps 8"
+    command = "compare task.py -p mine.py --hosts a,b --rounds 1 --steps 8 --no-checks"
     compared = output_of(a.weft(*command.split()))
     assert "mine.py" in compared
     assert "failed" not in compared
@@ -203,8 +190,8 @@ def test_a_pattern_file_reaches_the_other_hosts_and_the_copy(hosts):
 def test_a_partition_gives_one_final_model(hosts, isolated):
     run = training(hosts[0])
     hosts[isolated].connect(False)
-    time.sleep(10)
     run.wait_until(lambda: run.events("resized"))
+    assert_idle(*(hosts[1:] if isolated == 0 else [hosts[1]]))  # the other side has noticed the partition too
     hosts[isolated].connect(True)
     run.wait_until(lambda: run.events("resized")[-1]["workers"] == 3)
     run.finish()

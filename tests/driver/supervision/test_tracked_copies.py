@@ -14,11 +14,7 @@ from tests.support.services.tracker_stores import local_only, read_mlflow, read_
 
 import weft
 
-pytestmark = [
-    pytest.mark.multiprocess,
-    pytest.mark.timeout(300),
-    pytest.mark.filterwarnings("ignore::UserWarning"),
-]
+pytestmark = [pytest.mark.multiprocess, pytest.mark.timeout(300)]
 BOOKMARK = "trackers/mlflow/bookmark.json"
 
 

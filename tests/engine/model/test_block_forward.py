@@ -23,7 +23,7 @@ from weft.engine.preflight.trial import preflight
 from weft.errors import ConfigError
 from weft.finished_run.difference import final_parameters
 
-pytestmark = pytest.mark.unit
+pytestmark = [pytest.mark.unit, pytest.mark.usefixtures("split_finely")]
 
 
 @pytest.fixture(autouse=True)

@@ -39,10 +39,7 @@ from weft.engine.gradients.embedding_rows import adding_rows, large_tables
 from weft.errors import Incompatible, MemberFailed
 from weft.testing import kill
 
-pytestmark = [
-    pytest.mark.multiprocess,
-    pytest.mark.filterwarnings("ignore::UserWarning"),
-]
+pytestmark = [pytest.mark.multiprocess, pytest.mark.usefixtures("split_finely")]
 
 TOKENS = 10
 

@@ -22,7 +22,7 @@ from weft.errors import Incompatible, MemberFailed
 from weft.finished_run.difference import final_parameters
 from weft.testing import raise_error
 
-pytestmark = [pytest.mark.full, pytest.mark.filterwarnings("ignore::UserWarning")]
+pytestmark = pytest.mark.full
 
 SIZE = 200
 BATCH = 8

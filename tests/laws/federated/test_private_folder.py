@@ -19,7 +19,7 @@ from weft.errors import MemberFailed
 from weft.resilience import checkpoint
 from weft.testing import raise_error
 
-pytestmark = [pytest.mark.full, pytest.mark.filterwarnings("ignore")]
+pytestmark = pytest.mark.full
 
 #: The fields that may differ. The report and the trackers are rendered from the same files.
 ALLOWED = [

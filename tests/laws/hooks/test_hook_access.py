@@ -7,10 +7,7 @@ from torch import nn
 
 import weft
 
-pytestmark = [
-    pytest.mark.multiprocess,
-    pytest.mark.filterwarnings("ignore::UserWarning"),
-]
+pytestmark = [pytest.mark.multiprocess, pytest.mark.usefixtures("split_finely")]
 
 
 class ReadsGradients(Recipe):

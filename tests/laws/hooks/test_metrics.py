@@ -19,7 +19,7 @@ from weft.events import read_events
 from weft.report.trackers.scalars import Scalars
 from weft.testing import kill
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, pytest.mark.usefixtures("split_finely")]
 
 STEPS = 5
 BATCH = 67  # the whole training set, so that no order has to be known

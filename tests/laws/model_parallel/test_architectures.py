@@ -15,7 +15,7 @@ from tests.support.reference import train_reference
 import weft
 from weft.finished_run.difference import final_parameters
 
-pytestmark = pytest.mark.multiprocess
+pytestmark = [pytest.mark.multiprocess, pytest.mark.usefixtures("split_finely")]
 
 PATTERNS = {"tensor": weft.Tensor(), "pipeline": weft.Pipeline(microbatches=2), "sharded": weft.Sharded()}
 PACKAGES = {"resnet": "timm", "convnext": "timm", "swin": "timm", "unet": "diffusers"}

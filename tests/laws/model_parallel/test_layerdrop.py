@@ -12,6 +12,8 @@ import weft
 from weft.errors import Incompatible
 from weft.finished_run.difference import final_parameters
 
+pytestmark = pytest.mark.usefixtures("split_finely")
+
 
 class Net(nn.Module):
     def __init__(self, draw):

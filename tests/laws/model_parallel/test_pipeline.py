@@ -25,6 +25,8 @@ from weft.patterns.model_parallel.pipeline_pattern import Pipeline
 from weft.storage.run_folder import RunFolder
 from weft.testing import kill, throttle
 
+pytestmark = pytest.mark.usefixtures("split_finely")
+
 EQUAL = 1e-9
 
 

@@ -17,7 +17,7 @@ from weft.data.seeding import key_int
 from weft.engine.pattern import Pattern
 from weft.finished_run.difference import final_parameters
 
-pytestmark = pytest.mark.multiprocess
+pytestmark = [pytest.mark.multiprocess, pytest.mark.usefixtures("split_finely")]
 
 EXAMPLES = 77  # in batches of 3, they fill a pipeline several times, and leave a short batch
 SETTINGS: dict[str, Any] = {"dtype": "float64", "steps": 2, "batch": 24, "eval_batch": 3, "eval_every": 1}

@@ -26,7 +26,7 @@ from weft.finished_run.difference import final_parameters
 EQUAL = 1e-9
 NETS = 8  # random subnetworks per model, so that one run covers them all
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, pytest.mark.usefixtures("split_finely")]
 
 
 class Block(nn.Module):

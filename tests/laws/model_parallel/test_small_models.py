@@ -25,7 +25,7 @@ from weft.finished_run.difference import final_parameters
 from weft.patterns.registry import PATTERNS
 from weft.testing import kill
 
-pytestmark = [pytest.mark.multiprocess, pytest.mark.usefixtures("default_split")]
+pytestmark = pytest.mark.multiprocess
 GRAIN = "weft.driver.request.GRAIN_BYTES"
 
 

@@ -19,6 +19,8 @@ from weft.patterns.model_parallel.sharded import Sharded
 from weft.patterns.model_parallel.tensor_pattern import Tensor
 from weft.testing import freeze, kill
 
+pytestmark = pytest.mark.usefixtures("split_finely")
+
 EQUAL = 1e-9
 
 LAYOUTS = {

@@ -19,7 +19,7 @@ from weft.engine.inspection.fingerprints import LARGE
 from weft.engine.model.block_forward import BlockForward
 from weft.finished_run.difference import final_parameters
 
-pytestmark = pytest.mark.multiprocess
+pytestmark = [pytest.mark.multiprocess, pytest.mark.usefixtures("split_finely")]
 WIDTH = 128  # large enough for deferred initialization
 
 

@@ -26,6 +26,8 @@ from weft.patterns.model_parallel.sharded import Sharded
 from weft.storage.run_folder import RunFolder
 from weft.testing import kill
 
+pytestmark = pytest.mark.usefixtures("split_finely")
+
 STEPS = 5
 EQUAL = 1e-9
 

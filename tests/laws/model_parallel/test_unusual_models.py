@@ -27,7 +27,7 @@ from weft.testing import raise_error
 EQUAL = 1e-9
 CLASSES = 100
 
-pytestmark = pytest.mark.multiprocess
+pytestmark = [pytest.mark.multiprocess, pytest.mark.usefixtures("split_finely")]
 
 
 def train(path: Path, task: weft.Task, pattern: Pattern, workers: int, **settings: Any) -> weft.RunResult:

@@ -29,6 +29,8 @@ from weft.patterns.model_parallel.pipeline.tape import Boundary
 from weft.patterns.model_parallel.pipeline.time_chunks import Wave, learn
 from weft.patterns.model_parallel.pipeline_pattern import Pipeline
 
+pytestmark = pytest.mark.usefixtures("split_finely")
+
 EQUAL = 1e-9
 
 

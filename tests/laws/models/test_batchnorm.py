@@ -20,6 +20,8 @@ from weft.data import Shards, partition
 from weft.data.sampler import Sampler
 from weft.data.seeding import key_int
 
+pytestmark = pytest.mark.usefixtures("split_finely")
+
 ROWS = torch.randn(21, 6, generator=torch.Generator().manual_seed(0))
 TRAIN = 16  # in batches of 12, three workers get 1, 1 and 2 examples of the last one
 

@@ -12,10 +12,7 @@ import weft
 from weft.errors import Incompatible
 from weft.testing import kill
 
-pytestmark = [
-    pytest.mark.multiprocess,
-    pytest.mark.filterwarnings("ignore::UserWarning"),
-]
+pytestmark = [pytest.mark.multiprocess, pytest.mark.usefixtures("split_finely")]
 
 
 class GlobalMean(Recipe):

@@ -10,7 +10,7 @@ from torch import nn
 import weft
 from weft.errors import Incompatible
 
-pytestmark = [pytest.mark.full, pytest.mark.filterwarnings("ignore::UserWarning")]
+pytestmark = pytest.mark.full
 
 
 class Counter(nn.Module):

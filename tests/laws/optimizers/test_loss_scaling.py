@@ -22,7 +22,7 @@ from weft.events import read_events
 from weft.finished_run.difference import final_parameters
 from weft.testing import kill
 
-pytestmark = [pytest.mark.multiprocess, pytest.mark.warm]
+pytestmark = [pytest.mark.multiprocess, pytest.mark.warm, pytest.mark.usefixtures("split_finely")]
 BATCH = 16
 STEPS = 14
 FP16 = {"autocast": "fp16", "clip_norm": 5.0}

@@ -20,6 +20,8 @@ from weft.finished_run.difference import final_parameters
 from weft.patterns.model_parallel import trial_model
 from weft.testing import kill
 
+pytestmark = pytest.mark.usefixtures("split_finely")
+
 JOB = {"batch": 8, "dtype": "float64", "device": "cpu"}
 WIDTH = 128  # large enough for deferred initialization
 

@@ -15,6 +15,8 @@ import weft
 from weft.finished_run.difference import final_parameters
 from weft.testing import kill
 
+pytestmark = pytest.mark.usefixtures("split_finely")
+
 transformers = pytest.importorskip("transformers")
 peft = pytest.importorskip("peft")
 

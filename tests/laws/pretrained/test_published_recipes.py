@@ -204,7 +204,6 @@ def run_dir(tmp_path):
     shutil.rmtree(tmp_path)  # gigabytes
 
 
-@pytest.mark.usefixtures("default_split")
 @pytest.mark.parametrize(
     ("name", "pattern"), [(name, pattern) for name, (_, split) in RECIPES.items() for pattern in ("allreduce", split)]
 )

@@ -19,7 +19,7 @@ from weft.testing import kill
 
 CHECK = "restored_attributes"
 
-pytestmark = [pytest.mark.full, pytest.mark.filterwarnings("ignore::UserWarning")]
+pytestmark = pytest.mark.full
 
 
 def resumed(task, folder, pattern="allreduce", job=THREADS):

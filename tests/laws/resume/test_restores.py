@@ -24,8 +24,6 @@ from weft.testing import kill
 RESTORE_CHECKS = {"restored_weights", "restored_optimizer", "witness_loss", "next_examples"}
 CALLS = 0
 
-pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
-
 
 class HiddenInFile(Plain):
     """The loss depends on a file, which no checkpoint holds."""

@@ -50,6 +50,8 @@ from weft.report.html import write_report
 from weft.storage.run_folder import RunFolder
 from weft.testing import kill, raise_error
 
+pytestmark = pytest.mark.usefixtures("split_finely")
+
 EQUAL = 1e-9
 SLOWMO = Outer.presets["slowmo"]
 STEPS, SAVED = 8, 4  # only full batches, which divide evenly among the workers

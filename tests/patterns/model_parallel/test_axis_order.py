@@ -30,6 +30,8 @@ from weft.finished_run.difference import final_parameters
 from weft.storage.run_folder import RunFolder
 from weft.testing.hosts import hosts, why_not
 
+pytestmark = pytest.mark.usefixtures("split_finely")
+
 BETWEEN = weft.Mesh(data=2, pipeline=2, outermost="pipeline")
 WITHIN = weft.Mesh(data=2, pipeline=2)
 

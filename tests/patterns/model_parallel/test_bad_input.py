@@ -20,6 +20,8 @@ from weft import Mesh, Pipeline, Sharded
 from weft.engine.pattern import Pattern
 from weft.errors import ConfigError, Incompatible, TaskError, WeftError
 
+pytestmark = pytest.mark.usefixtures("split_finely")
+
 
 class Of(Regression):
     def __init__(self, net: Callable[[], nn.Module]) -> None:

@@ -20,6 +20,8 @@ from weft import Mesh
 from weft.engine.model.deferred_init import DeferredInit, all_tensors, why_not
 from weft.tasks.codelm import CodeLM
 
+pytestmark = pytest.mark.usefixtures("split_finely")
+
 
 def then_changed() -> nn.Module:
     """Weights are sampled, overwritten, scaled, written through views and copied from each other.

@@ -33,6 +33,8 @@ from weft.patterns.model_parallel.sharded import Sharded
 from weft.patterns.model_parallel.tensor_pattern import Tensor
 from weft.plan import StepPlan
 
+pytestmark = pytest.mark.usefixtures("split_finely")
+
 SPEED = LinkSpeed(1e-3, 1e8)
 WHOLE = NUM_BLOCKS * 10 * MB  # of the parameters
 SNAIL = LinkSpeed(0.1, 1e6)  # too slow for any communication to pay off

@@ -20,6 +20,8 @@ from weft.engine.preflight.request import PreflightRequest
 from weft.engine.preflight.trial import preflight
 from weft.finished_run.difference import final_parameters
 
+pytestmark = pytest.mark.usefixtures("split_finely")
+
 BF16 = weft.Sharded(autocast="bf16")
 
 

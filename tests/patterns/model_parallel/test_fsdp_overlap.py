@@ -13,7 +13,7 @@ from weft.errors import MemberFailed
 from weft.events import read_events
 from weft.testing import freeze, kill
 
-pytestmark = pytest.mark.multiprocess
+pytestmark = [pytest.mark.multiprocess, pytest.mark.usefixtures("split_finely")]
 
 
 class Reordered(Stacked):

@@ -15,7 +15,7 @@ import weft
 from weft.finished_run.difference import final_parameters
 from weft.testing.hosts import hosts, why_not
 
-pytestmark = [pytest.mark.hosts, pytest.mark.multiprocess, pytest.mark.warm]
+pytestmark = [pytest.mark.hosts, pytest.mark.multiprocess, pytest.mark.warm, pytest.mark.usefixtures("split_finely")]
 
 HOSTS = 4
 BLOCKS = 8

@@ -21,7 +21,7 @@ from weft.errors import Incompatible, MemberFailed, TaskError
 from weft.patterns.model_parallel import trial_model
 from weft.patterns.model_parallel.pipeline import stage_profiler
 
-pytestmark = [pytest.mark.ci, pytest.mark.usefixtures("small_heap")]
+pytestmark = [pytest.mark.ci, pytest.mark.usefixtures("small_heap"), pytest.mark.usefixtures("split_finely")]
 
 WIDTH = 128
 PATTERNS = {

@@ -83,7 +83,7 @@ def handled_by(*lines):
 
 def launch(folder, script, main, *options, fault="hang()", in_step=""):
     (folder / "train.py").write_text((HEADER + script).format(fault=fault, in_step=in_step) + main)
-    command = [sys.executable, "-m", "weft", "launch", "--run-dir", "run", "--deadline", "8", *options, "train.py"]
+    command = [sys.executable, "-m", "weft", "launch", "--run-dir", "run", "--deadline", "5", *options, "train.py"]
     return subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=200)
 
 

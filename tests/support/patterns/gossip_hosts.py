@@ -45,7 +45,8 @@ class Paced({base}):
         self.updates = state["updates"]
 
     def loss(self, model, batch):
-        time.sleep(float(pathlib.Path(__file__).with_name("pace").read_text() or 0))
+        if self.progress.step and model.training:  # the preflight calls the loss many times
+            time.sleep(float(pathlib.Path(__file__).with_name("pace").read_text() or 0))
         return super().loss(model, batch)
 """
 

@@ -17,7 +17,7 @@ from weft.driver.request import make_config
 from weft.engine.preflight.request import PreflightRequest
 from weft.engine.preflight.trial import preflight
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, pytest.mark.usefixtures("split_finely")]
 
 BATCH, WIDTH = 32, 8
 

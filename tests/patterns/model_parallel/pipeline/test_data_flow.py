@@ -23,6 +23,8 @@ from weft.patterns.model_parallel.pipeline.stage_dry_run import meta_parameters
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel
 from weft.patterns.model_parallel.pipeline.tape import Boundary
 
+pytestmark = pytest.mark.usefixtures("split_finely")
+
 
 class Pair(NamedTuple):
     first: torch.Tensor

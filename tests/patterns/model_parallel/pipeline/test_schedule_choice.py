@@ -31,6 +31,8 @@ from weft.patterns.model_parallel.pipeline_pattern import Pipeline
 from weft.report.exporters import SilentObserver
 from weft.testing import throttle
 
+pytestmark = pytest.mark.usefixtures("split_finely")
+
 QUICK, SLOW = LinkSpeed(10e-6, 1e10), LinkSpeed(0.2, 1e5)
 SCHEDULES = {QUICK: "interleaved-1f1b", SLOW: "1f1b"}  # of two workers, by the simulator
 

@@ -11,6 +11,8 @@ from weft.finished_run.difference import final_parameters
 from weft.patterns.model_parallel.pipeline import stage_profiler
 from weft.patterns.model_parallel.pipeline.preflight import learn
 
+pytestmark = pytest.mark.usefixtures("split_finely")
+
 
 class Gain(torch.autograd.Function):
     """Computes ``x * gain``. Its backward pass is correct if it runs once, but may have the side effect ``effect``."""
