@@ -9,6 +9,7 @@ import weft
 from weft.errors import ConfigError
 from weft.finished_run.difference import final_parameters
 from weft.patterns.model_parallel.pipeline import stage_profiler
+from weft.patterns.model_parallel.pipeline.backward import input_gradient
 from weft.patterns.model_parallel.pipeline.preflight import learn
 
 pytestmark = pytest.mark.usefixtures("split_finely")
@@ -128,3 +129,15 @@ def test_zero_gradients_leave_the_split_pass_unchecked():
     batch = [each.float() for each in task.data()[0][:12]]
     task.loss = lambda model, batch: 0 * (model(batch[0]) @ model.head).mean()
     assert "zero" in learn(task, model, batch, batch).why_split_unchecked
+
+
+def test_an_error_in_the_input_gradient_keeps_its_type():
+    def run_out_of_memory(gradient):
+        raise torch.OutOfMemoryError("CUDA out of memory.")
+
+    layer = nn.Linear(2, 2)
+    x = torch.ones(3, 2, requires_grad=True)
+    hidden = layer(x)
+    hidden.register_hook(run_out_of_memory)
+    with pytest.raises(torch.OutOfMemoryError):
+        input_gradient([hidden.tanh()], [torch.ones(3, 2)], [x], list(layer.parameters()))

@@ -64,7 +64,11 @@ def input_gradient(
     if not reached.issuperset(ends):  # torch would lose the gradients of an output that depends on no input
         return full_backward(outputs, grads, inputs), lambda: None
     roots = [t.clone() if t._is_view() or t.is_leaf else t for t in outputs]  # torch detaches them in place
-    _, groups = stage_backward_input(roots, list(grads), list(inputs), iter(weights))
+    try:
+        _, groups = stage_backward_input(roots, list(grads), list(inputs), iter(weights))
+    except RuntimeError as error:  # torch wraps every error, which would hide a lack of memory or a GPU's fault
+        cause = error.__cause__ or error
+        raise cause from cause.__cause__
 
     def later() -> None:
         stage_backward_weight(iter(weights), groups)
