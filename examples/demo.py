@@ -20,12 +20,12 @@ from weft.machine.linux import die_with_parent
 from weft.report.formatting import format_bytes, format_seconds
 from weft.tools.comparison.folder import PAGE, read
 from weft.tools.comparison.headline import headlines
-from weft.tools.comparison.results import Comparison
+from weft.tools.comparison.results import Comparison, Row
 from weft.tools.comparison.table import time_to_goal
 
 ROOT = Path(__file__).resolve().parents[1]
 TASK = "examples/demo_task.py"
-COMPARE = f"compare {TASK} --network 20mbit --rounds 1 -p allreduce,localsgd:every=3:compress=int8"
+COMPARE = f"compare {TASK} --network 20mbit --rounds 1 -p allreduce,auto,localsgd:every=3:compress=int8"
 CHAOS = f"chaos {TASK} --batch 512 --faults kill --count 1"
 LARGE_BATCH = f"run {TASK} --workers 2 --batch 8192 --steps 2"
 
@@ -84,6 +84,12 @@ def memory_limit_kb() -> int:
     return round(used_kb + ROOM_KB, -4)
 
 
+def label_of(row: Row, comparison: Comparison) -> str:
+    """Return a row's name, with the layout that ``auto`` has chosen."""
+    layout = row.trials[-1].layout
+    return comparison.labels[row.entry] + (f": {layout}" if layout else "")
+
+
 def describe_comparison(comparison: Comparison) -> str:
     """Return a short table and the report's headlines. Exit if the comparison is incomplete."""
     for row in comparison.all_rows:
@@ -93,12 +99,12 @@ def describe_comparison(comparison: Comparison) -> str:
     if goal is None or not comparison.advice.winner:
         raise SystemExit("The demo has failed, because no pattern has learned.")
 
-    columns = "  {:<16}{:>20}{:>12}{:>18}"
+    columns = "  {:<20}{:>20}{:>12}{:>18}"
     lines = [columns.format("", f"time to {goal}", "final loss", "sent per machine")]
     for row in comparison.ranking:
         loss = f"{row.at_end('loss').middle:.3f}"
         sent = format_bytes(row.spread("bytes_per_worker").middle)
-        lines.append(columns.format(comparison.labels[row.entry], time_to_goal(row, goal), loss, sent))
+        lines.append(columns.format(label_of(row, comparison), time_to_goal(row, goal), loss, sent))
     lines += headlines(comparison)
     lines += [f"warning: {text}" for text in comparison.warnings]
     lines.append(f"Report: {Path(comparison.folder, PAGE)}")
