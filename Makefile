@@ -4,7 +4,7 @@ PYTHON ?= python3
 BIN := .venv/bin
 PYTEST := $(BIN)/pytest -n auto --dist worksteal
 MKDOCS := NO_MKDOCS_2_WARNING=1 .venv-docs/bin/mkdocs
-BENCHES ?= time_to_accuracy auto quality jobs allreduce step balance reporting verification local_sgd codecs compression scaling slowlink split large scale ps late recovery bucket loading federated privacy dp_sgd gossip liars forecast tune
+BENCHES ?= time_to_accuracy auto scaling jobs recovery step allreduce quality local_sgd split large tables scale verification forecast federated privacy dp_sgd liars
 
 # Tests start many processes, and each would compile every module again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -37,7 +37,7 @@ demo-patterns: .venv/.installed-demo
 # Train one model at three hospitals that keep their data, by running the commands of docs/sites.md.
 .PHONY: demo-sites
 demo-sites: .venv/.installed-sites
-	PATH="$(CURDIR)/$(BIN):$$PATH" bash docs/run_sites.sh
+	PATH="$(CURDIR)/$(BIN):$$PATH" bash docs/tools/run_sites.sh
 
 test: .venv/.installed-test
 	$(PYTEST) --tier unit,smoke $(TESTS)
@@ -99,20 +99,20 @@ check: install
 	$(BIN)/pytest -q --check-budgets
 
 # The API reference is read from the source without importing it, so this environment needs no torch.
-.venv-docs/.installed: docs/requirements.txt constraints.txt
+.venv-docs/.installed: docs/tools/requirements.txt constraints.txt
 	test -x .venv-docs/bin/python || $(PYTHON) -m venv .venv-docs
-	.venv-docs/bin/python -m pip install -c constraints.txt -r docs/requirements.txt
+	.venv-docs/bin/python -m pip install -c constraints.txt -r docs/tools/requirements.txt
 	touch $@
 
 # Build the manual in site/. A broken link or anchor is an error.
 .PHONY: api docs docs-serve
 docs: .venv-docs/.installed
-	.venv-docs/bin/python docs/make_api.py --check
+	.venv-docs/bin/python docs/tools/make_api.py --check
 	$(MKDOCS) build --strict
 
 # Write docs/api.md from the docstrings.
 api: .venv-docs/.installed
-	.venv-docs/bin/python docs/make_api.py
+	.venv-docs/bin/python docs/tools/make_api.py
 
 # Serve the manual at http://127.0.0.1:8000. Browsers run its search only on pages that come from a server.
 docs-serve: .venv-docs/.installed

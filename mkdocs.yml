@@ -3,11 +3,8 @@ site_name: Weft
 site_description: Distributed training for PyTorch
 use_directory_urls: false # so that the pages also open as files
 exclude_docs: |
-  /*.py
-  /*.sh
-  /requirements.txt
-  __pycache__/
-hooks: [docs/site_hooks.py]
+  /tools/
+hooks: [docs/tools/site_hooks.py]
 
 validation:
   omitted_files: warn
@@ -26,8 +23,8 @@ theme:
     - media: "(prefers-color-scheme: dark)"
       scheme: slate
       toggle: { icon: material/weather-sunny, name: Switch to light mode }
-extra_css: [site.css]
-extra_javascript: [site.js]
+extra_css: [assets/site.css]
+extra_javascript: [assets/site.js]
 
 markdown_extensions:
   - pymdownx.highlight
@@ -107,6 +104,7 @@ nav:
   - Reference:
       - Options: options.md
       - API: api.md
+      - Limits of the checks: check_limits.md
       - Compatibility and upgrades: compatibility.md
       - Benchmarks: benchmarks.md
       - Adding a pattern: add_a_pattern.md

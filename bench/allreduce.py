@@ -57,14 +57,6 @@ SIZES = {
 }
 QUICK = ("1KB", "25MB", "100MB")
 DEADLINE_S = 120
-WANTED = {
-    "vs_gloo_1KB": 25,
-    "vs_gloo_25MB": 8,
-    "vs_gloo_100MB": 5,
-    "vs_mpi_min": 1,
-    "of_copy_limit_100MB": 0.75,
-    "p4_vs_gloo_min": 4,
-}
 
 DYNAMIC = ("--mca", "coll_tuned_use_dynamic_rules", "1", "--mca", "coll_tuned_allreduce_algorithm")
 MPI_SETTINGS: dict[str, tuple[str, ...]] = {
@@ -276,7 +268,7 @@ def main() -> None:
     say(
         f"{where['cpu']}, {where['cores']} cores, torch {where['torch']}, {rounds} rounds; us, median [least..greatest]"
     )
-    figures: dict[str, Any] = dict.fromkeys(WANTED)
+    figures: dict[str, Any] = {}
     samples: dict[int, Any] = {}
     for world in args.worlds:
         say(f"{world} ranks")
@@ -289,9 +281,6 @@ def main() -> None:
                     group.close()
         samples[world] = {name: {size: each.values for size, each in of.items()} for name, of in times.items()}
         figures |= report(world, times, sizes, say)
-    for name, wanted in WANTED.items():
-        if figures[name] is not None and figures[name] < wanted:
-            say(f"{name} falls short: {figures[name]}, wanted {wanted}")
     if args.save:
         found = {"ratios": figures, "seconds": samples}
         for path in save("allreduce", where, lines, found, " ".join(["python", *sys.argv])):

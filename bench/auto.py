@@ -27,8 +27,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from harness import PEERS, Cache, machine, save
+from on_hosts import read_weft, start_weft
 from scaling import time_steps
-from slowlink_runner import read_weft, start_weft
 from time_to_accuracy import fill_caches
 
 from weft.testing.hosts import hosts, why_not

@@ -24,6 +24,7 @@ T = TypeVar("T")
 
 RESULTS = Path(__file__).parent / "results"
 PEERS = Path(__file__).parent / "peers"
+FIGURES = Path(__file__).parent / "figures"
 RUNS = Path(__file__).parents[1] / "runs"
 CPU_TIMES_AT_START = psutil.cpu_times()
 

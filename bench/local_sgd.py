@@ -4,7 +4,7 @@
 
 Loss, step time and bytes are measured with codelm tiny on 2 single-threaded local workers. The time on a link of b
 bit/s is then modeled as steps * step_s + exchanges * (bytes * 8 / b + latency). --save writes the results to
-bench/results and the plot to docs/local_sgd.svg.
+bench/results and the plot to docs/images/local_sgd.svg.
 
 The last line is a JSON object:
     loss_ratio_*: final validation loss / that of AllReduce.
@@ -20,7 +20,7 @@ import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
-from harness import machine, peer_python, run, save
+from harness import FIGURES, machine, peer_python, run, save
 
 import weft
 from weft.engine.pattern import Pattern
@@ -37,7 +37,7 @@ PATTERNS: dict[str, Pattern] = {
 }
 LATENCY_S = 1e-3  # per exchange, on every link
 LINKS_BIT_S = [10 ** (k / 8) for k in range(5 * 8, 10 * 8 + 1)]
-PICTURE = Path(__file__).parent.parent / "docs" / "local_sgd.svg"
+PICTURE = Path(__file__).parent.parent / "docs" / "images" / "local_sgd.svg"
 
 
 @dataclass
@@ -65,7 +65,7 @@ class Measured:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--quick", action="store_true", help="short runs of three settings (under a minute)")
-    parser.add_argument("--save", action="store_true", help="write bench/results and docs/local_sgd.svg")
+    parser.add_argument("--save", action="store_true", help="write bench/results and docs/images/local_sgd.svg")
     args = parser.parse_args()
     steps, names = (100, ["allreduce", "every=20", "diloco every=20"]) if args.quick else (1000, list(PATTERNS))
     where = machine()
@@ -113,7 +113,7 @@ def main() -> None:
         with tempfile.NamedTemporaryFile("w", suffix=".json") as file:
             json.dump(data, file)
             file.flush()
-            run([peer_python(), str(Path(__file__).parent / "peers" / "draw_local_sgd.py"), file.name, str(PICTURE)])
+            run([peer_python(), str(FIGURES / "draw_local_sgd.py"), file.name, str(PICTURE)])
         print(f"wrote {PICTURE}")
     print(json.dumps(figures))
 

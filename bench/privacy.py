@@ -30,7 +30,7 @@ import msgspec
 import numpy as np
 import torch
 from cryptography.hazmat.primitives.asymmetric import ec
-from harness import PEERS, Sample, machine, peer_python, ratio, run, save
+from harness import FIGURES, Sample, machine, peer_python, ratio, run, save
 from opacus import GradSampleModule
 from opacus.optimizers import DPOptimizer
 
@@ -45,7 +45,7 @@ from weft.privacy.secure_sum.server import secure_sum
 from weft.tasks.digits import Digits, DigitsMLP
 from weft.tasks.hospitals import NUM_SITES, Hospitals
 
-PICTURE = Path(__file__).parent.parent / "docs" / "privacy.svg"
+PICTURE = Path(__file__).parent.parent / "docs" / "images" / "privacy.svg"
 EPSILONS, DEALS = (0.5, 1, 2, 4, 8), 4
 MODELS = {"linear": Hospitals(), "mlp": DigitsMLP(), "cnn": Digits()}
 CLIP, NOISE_MULTIPLIER = 1.0, 1.0
@@ -155,7 +155,7 @@ def secure_round() -> tuple[int, float]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--quick", action="store_true", help="smoke test: one data split, one epsilon, a few steps")
-    parser.add_argument("--save", action="store_true", help="write bench/results and docs/privacy.svg")
+    parser.add_argument("--save", action="store_true", help="write bench/results and docs/images/privacy.svg")
     args = parser.parse_args()
     warnings.filterwarnings("ignore", "With only .* clients per round")  # privacy=client is measured on purpose
     warnings.filterwarnings("ignore", "Full backward hook")  # raised by Opacus's hooks
@@ -188,7 +188,7 @@ def main() -> None:
     if args.save:
         command = "python bench/privacy.py" + " --quick" * args.quick + " --save"
         as_json, _ = save("privacy", where, lines, figures | data, command)
-        run([peer_python(), str(PEERS / "draw_privacy.py"), str(as_json), str(PICTURE)])
+        run([peer_python(), str(FIGURES / "draw_privacy.py"), str(as_json), str(PICTURE)])
     print(json.dumps(figures))
 
 

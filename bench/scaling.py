@@ -20,7 +20,7 @@ Columns:
     formula: The payload that the pattern must send. For a pipeline, it counts the stages that the run has chosen.
     load: The share of this machine's cores that all hosts and their network use. Near 100%, they limit the result.
 
-Finished measurements are cached in runs/scaling, unless --only or --flags is given. --save also draws docs/scaling.svg.
+Finished measurements are cached in runs/scaling, unless --only or --flags is given. --save also draws docs/images/scaling.svg.
 The exit status is 1 if an exact pattern sends more than 15% plus 100 kB above its formula, or less than it.
 
 The last line is a JSON object with the speedup of each row, by number of hosts.
@@ -45,10 +45,10 @@ from typing import Any, NamedTuple
 
 import psutil
 import scaling_limits as limits
-from harness import PEERS, Cache, machine, peer_python, run, save
+from harness import FIGURES, PEERS, Cache, machine, peer_python, run, save
 from latency import add_latency
+from on_hosts import RATE, Say, bytes_sent, read_peer, read_weft, start_torchrun, start_weft
 from peers.paced_task import BATCH
-from slowlink_runner import RATE, Say, bytes_sent, read_peer, read_weft, start_torchrun, start_weft
 
 from weft.clusters.virtual_hosts import bits_per_s
 from weft.testing.hosts import Host, hosts, why_not
@@ -60,7 +60,7 @@ SIZES = (f"--batch={BATCH}", "--steps=10000", "--eval-every=10000")  # the run i
 DDP_BUCKETS_MB = (0.25, 1, 4)
 LATENCY_S, LATENCY_HOSTS = 0.02, 4
 POLL_S, TIMEOUT_S = 0.1, 600
-PICTURE = Path(__file__).parents[1] / "docs" / "scaling.svg"
+PICTURE = Path(__file__).parents[1] / "docs" / "images" / "scaling.svg"
 
 
 class Row(NamedTuple):
@@ -241,7 +241,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--only", nargs="+", choices=ROWS, metavar="ROW", help=f"of: {'; '.join(ROWS)}")
     parser.add_argument("--flags", type=shlex.split, default=[], help='more flags for Weft, as in --flags="-o a=b"')
     parser.add_argument("--fresh", action="store_true", help="discard the measurements cached in runs/scaling")
-    parser.add_argument("--save", action="store_true", help="write bench/results and docs/scaling.svg")
+    parser.add_argument("--save", action="store_true", help="write bench/results and docs/images/scaling.svg")
     args = parser.parse_args()
     args.is_partial = bool(args.quick or args.only or args.flags)
     if args.save and (args.is_partial or args.hosts):
@@ -275,7 +275,7 @@ def main() -> None:
     if args.save:
         figures = {"one_worker_s": one_worker_s, "hosts": results}
         paths = save("scaling", where, lines, figures, " ".join(["python", *sys.argv]))
-        run([peer_python(), str(PEERS / "draw_scaling.py"), str(paths[0]), str(PICTURE)])
+        run([peer_python(), str(FIGURES / "draw_scaling.py"), str(paths[0]), str(PICTURE)])
         print(f"wrote {', '.join(map(str, [*paths, PICTURE]))}")
     speedups = {
         count: {name: round(each["speedup"], 2) for name, each in rows.items()} for count, rows in results.items()

@@ -37,7 +37,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from harness import PEERS, Cache, machine, python_path, run, save
-from slowlink_runner import SILENCE_S, follow, start_torchrun, start_weft
+from on_hosts import SILENCE_S, follow, start_torchrun, start_weft
 
 from weft.testing.hosts import Host, hosts, why_not
 

@@ -26,13 +26,11 @@ Mark = tuple[float, int]  # (time.time() at the end of a step, step number)
 class Program:
     """A program to time.
 
-    ``start`` launches it, and ``marks`` returns its finished steps. ``before`` runs before each of its turns, while all
-    programs are frozen.
+    ``start`` launches it, and ``marks`` returns its finished steps.
     """
 
     start: Callable[[], Sequence[subprocess.Popen[bytes]]]
     marks: Callable[[], Sequence[Mark]]
-    before: Callable[[], object] = lambda: None
 
 
 def in_turns(programs: Sequence[Program], warmup: int, turns: int, turn_s: float) -> list[list[float]]:
@@ -57,7 +55,6 @@ def in_turns(programs: Sequence[Program], warmup: int, turns: int, turn_s: float
         for number in range(turns):
             order = range(len(programs))
             for k in order if number % 2 == 0 else reversed(order):
-                programs[k].before()
                 begun, until = time.time(), time.monotonic() + START_S
                 signal_all(started[k], signal.SIGCONT)
                 time.sleep(turn_s)

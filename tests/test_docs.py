@@ -277,7 +277,7 @@ def test_three_hospitals_walkthrough_runs() -> None:
     """It runs on a virtual host, where its port is free."""
     env = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
     with hosts(1) as (host,):
-        done = host.run(["bash", str(ROOT / "docs" / "run_sites.sh")], env=env, timeout=280, check=False)
+        done = host.run(["bash", str(ROOT / "docs" / "tools" / "run_sites.sh")], env=env, timeout=280, check=False)
     assert done.returncode == 0, done.stdout[-4000:] + done.stderr[-2000:]
     assert float(re.findall(r"largest difference ([\d.e-]+)", done.stdout)[0]) < 1e-5
 
@@ -384,8 +384,8 @@ def test_the_documented_pattern_is_the_example_file() -> None:
 
 @pytest.mark.parametrize("name", ["options", "features"])
 def test_a_generated_page_is_up_to_date(name: str) -> None:
-    generator = runpy.run_path(str(ROOT / "docs" / f"make_{name}.py"))
-    assert (ROOT / "docs" / f"{name}.md").read_text() == generator["page"](), f"python docs/make_{name}.py"
+    generator = runpy.run_path(str(ROOT / "docs" / "tools" / f"make_{name}.py"))
+    assert (ROOT / "docs" / f"{name}.md").read_text() == generator["page"](), f"python docs/tools/make_{name}.py"
 
 
 def test_the_api_reference_lists_every_public_name() -> None:

@@ -1,4 +1,4 @@
-"""Baselines for slow networks: DDP with torch's hooks, FSDP2, or torchft's Streaming DiLoCo, on a Weft task.
+"""Baselines for slow networks: DDP with torch's hooks, or FSDP2, on a Weft task.
 
 The model, initial weights, loss, optimizer, schedule, evaluation and data order match a Weft run with the same seed.
 Rank 0 prints one JSON object per line: {"step", "time"} after each step, and the same with the task's metrics
@@ -8,7 +8,6 @@ after each evaluation.
 from __future__ import annotations
 
 import argparse
-import contextlib
 import importlib
 import json
 import os
@@ -34,10 +33,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("task", help="module:Class")
     parser.add_argument("--options", type=json.loads, default={}, help="arguments of the task, as JSON")
-    parser.add_argument("--hook", default="none", help="none, fp16, powersgd:RANK, powersgd, fsdp2 or torchft")
-    parser.add_argument(
-        "--settings", type=json.loads, default={}, help="JSON for DDP, wrap_powersgd or StreamingDiLoCo"
-    )
+    parser.add_argument("--hook", default="none", help="none, fp16, powersgd:RANK, powersgd or fsdp2")
+    parser.add_argument("--settings", type=json.loads, default={}, help="JSON for DDP or wrap_powersgd")
     parser.add_argument("--batch", type=int, required=True, help="global batch of all workers")
     parser.add_argument("--steps", type=int, required=True, help="length of the learning-rate schedule")
     parser.add_argument("--until-step", type=int, required=True, help="stop at this step")
@@ -60,14 +57,7 @@ def main() -> None:
             fully_shard(module, reshard_after_forward=True)
     optimizer = task.optimizer([p for p in model.parameters() if p.requires_grad])
     schedule = task.schedule(optimizer, args.steps)
-    if args.hook == "torchft":
-        from streaming_diloco import StreamingDiLoCo
-
-        wrapped = model
-        global_parameters = StreamingDiLoCo(model, optimizer, **args.settings).global_parameters
-    else:
-        wrapped = wrap(model, args.hook, args.settings) if world > 1 and args.hook != "fsdp2" else model
-        global_parameters = contextlib.nullcontext
+    wrapped = wrap(model, args.hook, args.settings) if world > 1 and args.hook != "fsdp2" else model
     sampler = Sampler(len(train), args.batch, rank, world, args.seed)
     held_out = [t[rank::world] for t in test.tensors]
     for step in range(1, args.until_step + 1):
@@ -79,8 +69,7 @@ def main() -> None:
             schedule.step()
         log_json(rank, step=step)
         if step % args.eval_every == 0 or step == args.until_step:
-            with global_parameters():
-                metrics = evaluate(task, model, held_out)
+            metrics = evaluate(task, model, held_out)
             log_json(rank, step=step, **metrics)
             if metrics["loss"] <= args.until_loss:
                 break

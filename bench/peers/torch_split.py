@@ -5,7 +5,6 @@ sharding, split by head. The others use torch.distributed.pipelining with equal 
 gradients of the tied embedding across stages. The model, weights, data, optimizer and schedule come from the task.
 
 With --task digits, the blocks are the three layers with parameters. "fsdp-root" applies fully_shard only to the model.
-With --task llama, "tensor" follows transformers' own plan (base_model_tp_plan).
 
 Each rank prints its process ID. Rank 0 then prints JSON lines with the end time of each step and the first losses,
 which the harness uses to check that all baselines train identically.
@@ -26,7 +25,6 @@ from typing import Any
 import torch
 import torch.distributed as dist
 import torch.nn.functional as F
-from llama_task import Llama
 from torch import Tensor, nn
 from torch.distributed import pipelining
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
@@ -57,7 +55,7 @@ Step = Callable[[], float | None]
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("way", choices=["fsdp", "fsdp-root", "tensor", *PIPELINES])
-    parser.add_argument("--task", choices=["codelm", "digits", "llama"], default="codelm")
+    parser.add_argument("--task", choices=["codelm", "digits"], default="codelm")
     parser.add_argument("--cut", type=int, default=4, help="number of layers in the first stage of digits")
     parser.add_argument("--options", type=json.loads, default={}, help="arguments of the task, as JSON")
     parser.add_argument("--batch", type=int, required=True, help="examples per step, of all workers")
@@ -71,7 +69,7 @@ def main() -> None:
         torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
     # The other programs take their turns while this one is frozen, and NCCL's watchdog counts that time.
     dist.init_process_group("nccl" if args.device == "cuda" else "gloo", timeout=timedelta(hours=1))
-    task = {"codelm": CodeLM, "digits": Digits, "llama": Llama}[args.task](**args.options)
+    task = {"codelm": CodeLM, "digits": Digits}[args.task](**args.options)
     torch.manual_seed(key_int(0, "init"))
     model = task.model().to(args.device)
     staged = pipeline if args.task == "codelm" else sequential_pipeline
@@ -114,13 +112,6 @@ def sharded(task: Task, model: nn.Module, batch: int, total: int, by_block: bool
     return training(task, model, [list(model.parameters())], lambda: next(batches), total, 1 / world)
 
 
-def split_llama(model: Any, mesh: DeviceMesh) -> None:
-    styles = {"colwise": ColwiseParallel, "rowwise": RowwiseParallel}
-    plan = {name: styles[style]() for name, style in model.config.base_model_tp_plan.items()}
-    parallelize_module(model.model, mesh, plan, src_data_rank=None)
-    assert sum(isinstance(p, DTensor) for p in model.parameters()) == len(plan) * model.config.num_hidden_layers
-
-
 def split_codelm(model: ByteTransformer, mesh: DeviceMesh) -> None:
     plan: dict[str, Any] = {
         "qkv": ColwiseParallel(),
@@ -137,8 +128,7 @@ def split_codelm(model: ByteTransformer, mesh: DeviceMesh) -> None:
 
 def tensor(task: Task, model: Any, batch: int, total: int) -> Step:
     rank = dist.get_rank()
-    split = split_llama if isinstance(task, Llama) else split_codelm
-    split(model, init_device_mesh(device_of(model).type, (dist.get_world_size(),)))
+    split_codelm(model, init_device_mesh(device_of(model).type, (dist.get_world_size(),)))
     batches = batches_of(task, batch, 0, 1, device_of(model))
     cut = [p for p in model.parameters() if isinstance(p, DTensor)]
     rest = [p for p in model.parameters() if not isinstance(p, DTensor)]  # AdamW cannot mix DTensors and tensors

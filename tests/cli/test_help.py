@@ -141,7 +141,7 @@ def test_no_advice_that_the_command_would_reject(root):
 
 
 def test_reference_follows_the_help(commands, output_of):
-    generator = runpy.run_path(str(Path(__file__).parents[2] / "docs" / "make_options.py"))
+    generator = runpy.run_path(str(Path(__file__).parents[2] / "docs" / "tools" / "make_options.py"))
     for name in ("run", "launch", "report"):
         rows = [line.split("|")[1] for line in generator["command_lines"](commands[name], "weft") if "| `" in line]
         shown = [flag for flag in flags_in(output_of(f"{name} -h")) if flag.startswith("--") and flag != "--help"]

@@ -124,7 +124,7 @@ def check_privacy() -> None:
 
 def check_sites() -> None:
     """Exercise gRPC, with the commands of docs/sites.md."""
-    shell(f"bash {Path(__file__).parents[2] / 'docs' / 'run_sites.sh'}")
+    shell(f"bash {Path(__file__).parents[2] / 'docs' / 'tools' / 'run_sites.sh'}")
 
 
 def check_trackers() -> None:

@@ -173,7 +173,7 @@ def test_a_run_that_cannot_be_planned_again_keeps_its_newest_snapshot(tmp_path, 
     def killed(*_):
         raise MemberFailed("The preflight was killed.")
 
-    monkeypatch.setattr(resizing, "prepare", killed)
+    monkeypatch.setattr(resizing, "prepare_again", killed)
     task, watch = Slow(str(tmp_path / "marker"), 9), AtSteps({60: lambda _: (tmp_path / "marker").touch()})
     with pytest.raises(MemberFailed, match="preflight"):
         weft.run(task, **JOB | {"workers": 3}, run_dir=tmp_path / "run", observer=watch)
