@@ -16,7 +16,7 @@ from tests.support.machines.ssh_hosts import ssh_hosts
 from tests.support.machines.ssh_runs import TASK, assert_idle, on_one_host, output_of, wait_until
 from tests.support.reference import Regression, distance
 from tests.support.services.bucket_runs import assert_trained, fail, launched, lose_disk, manifests, train
-from tests.support.services.s3 import PORT, environment
+from tests.support.services.s3 import PORT, SERVER, environment
 from tests.support.strikes import AtSteps, Slow
 from torch import nn
 
@@ -80,9 +80,7 @@ def test_a_run_survives_its_first_host(tmp_path, pattern):
     pytest.importorskip("moto")
     with ssh_hosts(tmp_path, 4) as (a, b, c, store), (tmp_path / "uploads").open("w") as log:
         env = environment(store.address, PORT) | {"XDG_CACHE_HOME": str(a.disk / "cache")}
-        store.popen(
-            [sys.executable, Path(TASK).with_name("s3.py"), store.address], env | {"PYTHONSAFEPATH": "1"}, stdout=log
-        )
+        store.popen([sys.executable, SERVER, store.address], env | {"PYTHONSAFEPATH": "1"}, stdout=log)
         uploads = (tmp_path / "uploads").read_text
         wait_until(lambda: "ready" in uploads(), uploads)
         (tmp_path / "brake").touch()

@@ -151,7 +151,7 @@ def test_equal_commands_get_their_runs_in_order(job):
     first = job.run()
     job.interrupt()
     job.requeue()
-    assert {job.run().seconds == first.seconds, job.run().seconds == first.seconds} == {True, False}
+    assert {job.run().run_dir == first.run_dir, job.run().run_dir == first.run_dir} == {True, False}
     assert len(list(Path("runs").glob("*/result.json"))) == 2
 
 

@@ -564,6 +564,7 @@ def test_sharded_workers_are_refused_too(tmp_path: Path) -> None:
     ],
     ids=lambda value: type(value).__name__,
 )
+@pytest.mark.usefixtures("split_finely")
 def test_pipeline_difference_is_reported_with_its_cause(tmp_path: Path, task: weft.Task, chunks: int, why: str) -> None:
     pattern = weft.Pipeline(chunks=chunks)
     assert why in str(refused(tmp_path, task, workers=2, pattern=pattern, cluster="local"))

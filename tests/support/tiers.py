@@ -44,6 +44,12 @@ def _mark_rest(values: Iterable[Any], keep: int, mark: pytest.MarkDecorator) -> 
     ]
 
 
+def only_warnings(*expected: str) -> pytest.MarkDecorator:
+    """Return a mark that makes a ``UserWarning`` an error, unless it contains one of these regexes (without colons)."""
+    allowed = [f"ignore:.*{regex}:UserWarning" for regex in expected]
+    return pytest.mark.filterwarnings("error::UserWarning", *allowed)
+
+
 def tier_of(item: pytest.Item) -> str:
     """Return the tier of the most specific mark: that of a parameter set, then of a function, then of a module."""
     for node in reversed(item.listchain()):

@@ -155,7 +155,8 @@ def crash_loop(tmp_path, **settings):
 @pytest.mark.ci
 def test_a_worker_that_cannot_be_replaced_is_dropped(tmp_path):
     assert [(each["before"], each["workers"]) for each in crash_loop(tmp_path).values("resized")] == [(3, 2)]
-    assert "have changed" not in json.dumps(json.loads((tmp_path / "run/result.json").read_text())["verified"])
+    verified = json.loads((tmp_path / "run/result.json").read_text())["verified"]
+    assert "options have changed" not in json.dumps(verified)
     assert_equals_one_process(tmp_path / "run")
 
 

@@ -63,6 +63,7 @@ def few_passes(monkeypatch):
     ("task", "microbatches"),
     [(Separable(), 8), (Contrastive(), 1), (NoisyContrastive(), 1), (AugmentedWithPenalty(), 1)],
 )
+@pytest.mark.usefixtures("split_finely")
 def test_the_default_number_of_microbatches(task, microbatches, is_checked):
     assert facts_of(task, weft.Pipeline(), is_checked=is_checked).pipeline.microbatches == microbatches
 

@@ -235,6 +235,7 @@ def test_every_pattern_judges_the_failed_step(tmp_path, name):
     [({"fails_at": 2}, "-o accumulate=1", 1), (layout("pipeline"), "-o microbatches=1", 0)],
     ids=["fitted", "pipeline"],
 )
+@pytest.mark.usefixtures("split_finely")
 def test_a_later_mismatch_warns_once(tmp_path, settings, flag, restarts):
     result, warnings = run(CoupledLaterWithDropout, tmp_path, steps=20, **settings)
     (warning,) = [text for text in warnings if "change the result" in text]

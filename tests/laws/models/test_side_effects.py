@@ -43,6 +43,7 @@ class Spectral(Regression):
         pytest.param("allreduce", {"accumulate": 2}, marks=pytest.mark.unit),
     ],
 )
+@pytest.mark.usefixtures("split_finely")
 def test_warns_about_buffers_updated_per_microbatch(pattern: str, options: dict[str, int], tmp_path: Path) -> None:
     with pytest.warns(UserWarning, match="weight_u.*once per micro-batch"):
         distance_to_reference(Spectral(), pattern, tmp_path, **options)

@@ -21,6 +21,7 @@ from urllib.parse import parse_qs, urlsplit
 
 import pytest
 
+SERVER = __file__  # as a program, this module serves on a virtual host
 PORT = 9000  # on a virtual host
 ERRORS = {
     400: "ExpiredToken",
