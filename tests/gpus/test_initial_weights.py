@@ -120,6 +120,7 @@ def test_each_rank_reads_half_of_a_transformers_model_at_the_start_and_in_a_resu
         pytest.param(weft.Mesh(tensor=2, pipeline=2, schedule="1f1b", microbatches=2), 4, id="tensor x pipeline"),
     ],
 )
+@pytest.mark.usefixtures("split_finely")
 def test_the_weights_are_read_once_and_a_gpu_holds_one_block_besides_its_shards(tmp_path, pattern, workers):
     save(tmp_path)
     run_and_compare(Loaded(str(tmp_path)), pattern, workers)
