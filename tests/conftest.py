@@ -7,6 +7,7 @@ import gc
 import importlib.util
 import os
 import tempfile
+import warnings
 from collections.abc import Generator, Iterator
 from pathlib import Path
 
@@ -112,6 +113,13 @@ def warm_commands(request: pytest.FixtureRequest) -> Iterator[None]:
 def split_finely(monkeypatch: pytest.MonkeyPatch) -> None:
     """Split tiny models into FSDP blocks and micro-batches, like the large ones that they stand for."""
     monkeypatch.setattr("weft.driver.request.GRAIN_BYTES", 0)
+
+
+@pytest.fixture
+def strict_warnings(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Fail on each warning that no mark allows, including those that a run reports to the ``Messages`` observer."""
+    warnings.simplefilter("error", UserWarning, append=True)  # the filters of marks come first
+    monkeypatch.setattr("tests.support.recipes.Messages.issues_warnings", True)
 
 
 @pytest.fixture

@@ -11,11 +11,17 @@ from pathlib import Path
 import pytest
 from tests.support.reference import Regression
 from tests.support.services.bucket_runs import assert_trained, fail, lose_disk, train
+from tests.support.tiers import allow_warnings
 
 import weft
 from weft.errors import BucketError, Interrupted, RunFolderError
 
-pytestmark = [pytest.mark.full, pytest.mark.timeout(120)]
+pytestmark = [
+    pytest.mark.full,
+    pytest.mark.timeout(120),
+    pytest.mark.usefixtures("strict_warnings"),
+    allow_warnings("Waiting for the last checkpoint"),
+]
 
 
 def delete(s3, prefix):
@@ -49,6 +55,7 @@ def test_a_signal_stops_a_download(s3):
         train(s3.url)
 
 
+@allow_warnings("Cannot access s3")
 def test_a_slow_upload_after_a_failure_has_no_time_limit(s3, monkeypatch):
     monkeypatch.setattr("weft.driver.supervision.background_saver.DISK_WAITS", 0.1)
     monkeypatch.setattr("weft.driver.supervision.copier.RETRY_S", 0)
@@ -57,6 +64,7 @@ def test_a_slow_upload_after_a_failure_has_no_time_limit(s3, monkeypatch):
     assert_trained(s3.url)
 
 
+@allow_warnings("Cannot access s3")
 def test_a_failed_last_upload_names_the_folder_with_the_checkpoint(s3, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("weft.driver.supervision.background_saver.DISK_WAITS", 0)
@@ -65,6 +73,7 @@ def test_a_failed_last_upload_names_the_folder_with_the_checkpoint(s3, tmp_path,
         train(None, checkpoint_copy=s3.url)
 
 
+@allow_warnings("Cannot access s3")
 def test_a_key_that_stays_expired_is_named_and_loses_nothing(s3, renew_key, monkeypatch):
     monkeypatch.setattr("weft.driver.supervision.background_saver.DISK_WAITS", 0)
     monkeypatch.setattr("weft.storage.bucket.RETRY_S", -1)
@@ -104,6 +113,7 @@ def test_a_new_run_does_not_adopt_other_objects(s3, keys):
 
 
 @pytest.mark.parametrize("deleted", ["run", "copy"])
+@allow_warnings("had already finished")
 def test_a_deleted_prefix_does_not_get_a_result_without_a_model(s3, deleted):
     train(f"{s3.url}/run", checkpoint_copy=f"{s3.url}/copy", save_every=0)
     delete(s3, deleted)
@@ -128,6 +138,7 @@ def test_a_start_that_saved_nothing_leaves_the_url_free(s3, monkeypatch):
     assert train(s3.url, save_every=0).steps == 12
 
 
+@allow_warnings("had already finished")
 def test_a_task_in_a_notebook_is_recognized_by_its_attributes(s3, monkeypatch):
     def run(**changes):
         task = Regression()

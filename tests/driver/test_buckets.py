@@ -18,6 +18,7 @@ from tests.support.reference import Regression, distance
 from tests.support.services.bucket_runs import assert_trained, fail, launched, lose_disk, manifests, train
 from tests.support.services.s3 import PORT, SERVER, environment
 from tests.support.strikes import AtSteps, Slow
+from tests.support.tiers import allow_warnings
 from torch import nn
 
 import weft
@@ -26,7 +27,13 @@ from weft.finished_run.difference import final_parameters
 from weft.storage import bucket
 from weft.testing import raise_error
 
-pytestmark = [pytest.mark.multiprocess, pytest.mark.timeout(300), pytest.mark.warm]
+pytestmark = [
+    pytest.mark.multiprocess,
+    pytest.mark.timeout(300),
+    pytest.mark.warm,
+    pytest.mark.usefixtures("strict_warnings"),
+    allow_warnings("Waiting for the last checkpoint"),
+]
 
 
 def braked(s3, tmp_path, options):
@@ -122,6 +129,7 @@ def test_only_one_launcher_writes(s3, tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("option", ["run_dir", "checkpoint_copy"])
+@allow_warnings("had already finished")
 def test_the_same_command_continues_and_another_is_rejected(s3, tmp_path, monkeypatch, option):
     monkeypatch.chdir(tmp_path)
     url = f"{s3.url}/my runs/ä+1"
@@ -183,6 +191,7 @@ def test_training_continues_during_an_outage(s3):
     assert_trained(s3.url, 200)
 
 
+@allow_warnings("Cannot access s3")
 def test_a_last_checkpoint_that_cannot_be_uploaded_stays_on_the_machine(s3, monkeypatch):
     monkeypatch.setattr("weft.driver.supervision.background_saver.DISK_WAITS", 0)
     s3.fault = lambda request: 403 if request.method == "PUT" and ".claims" not in request.path else None

@@ -11,6 +11,7 @@ from tests.support.reference import Regression, distance, train_reference
 from tests.support.scripts.script_workers import on_workers
 from tests.support.services.bucket_runs import fail, manifests, train
 from tests.support.services.s3 import Request
+from tests.support.tiers import allow_warnings
 
 import weft
 from weft.errors import BucketError, CheckpointError, MemberFailed, WeftError
@@ -20,7 +21,12 @@ from weft.storage.run_folder import RunFolder
 from weft.testing import raise_error
 from weft.utils.background import in_background
 
-pytestmark = [pytest.mark.full, pytest.mark.timeout(300)]
+pytestmark = [
+    pytest.mark.full,
+    pytest.mark.timeout(300),
+    pytest.mark.usefixtures("strict_warnings"),
+    allow_warnings("Waiting for the last checkpoint"),
+]
 
 
 def steps_in(run):
@@ -77,6 +83,7 @@ def test_a_run_notices_a_policy_that_deletes_too_much(tmp_path, monkeypatch):
     assert steps_in(tmp_path) == [8, 12]
 
 
+@allow_warnings("Skipped a checkpoint")
 def test_checkpoints_that_a_resume_has_skipped_do_not_push_out_intact_ones(tmp_path):
     fail(tmp_path, steps=20, step=14)
     for step in (8, 12):  # bit rot, which changes neither the size nor the time
@@ -119,6 +126,7 @@ def unsent(s3, tmp_path, monkeypatch):
 
 
 @pytest.mark.ci
+@allow_warnings("Cannot access s3")
 def test_unsent_checkpoints_are_uploaded_after_a_rejected_command_elsewhere(s3, unsent, tmp_path):
     (local,) = tmp_path.glob("a/weft/runs/*/*")
     trained = weights(local, 12)
@@ -131,6 +139,7 @@ def test_unsent_checkpoints_are_uploaded_after_a_rejected_command_elsewhere(s3, 
     assert distance(result.model().state_dict(), trained) == 0
 
 
+@allow_warnings("Cannot access s3")
 def test_unsent_checkpoints_are_set_aside_if_the_run_has_continued_elsewhere(s3, unsent, tmp_path, caplog):
     unsent("b", steps=6)
     assert unsent("a", steps=7).resumed_at == 6

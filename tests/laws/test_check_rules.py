@@ -7,11 +7,12 @@ import pytest
 import torch
 from tests.support.data.lengths import OftenRechecked, PerExample
 from tests.support.recipes import STEPS, Recipe, assert_equals_plain_loop, resume, run
+from tests.support.tiers import allow_warnings
 
 from weft.errors import MemberFailed
 from weft.events import read_events
 
-pytestmark = pytest.mark.multiprocess
+pytestmark = [pytest.mark.multiprocess, pytest.mark.usefixtures("strict_warnings")]
 TOKENS = 14
 
 
@@ -106,6 +107,7 @@ class DependsOnPadding(PerExample):
 
 
 @pytest.mark.parametrize("name", ["single", "tensor"])
+@allow_warnings("on average for its")
 def test_a_short_run_rechecks_the_grouped_loss(tmp_path, name):
     with pytest.raises(MemberFailed, match=rf"At step {STEPS}, .* depends on the padding"):
         run(DependsOnPadding, name, tmp_path)

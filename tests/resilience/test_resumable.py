@@ -50,7 +50,6 @@ def test_confirmed_damage_is_remembered_until_the_file_is_restored(tmp_path):
 
 
 @pytest.mark.multiprocess
-@pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize(("pattern", "files"), [("sharded", "slices-1-*"), ("ps", "worker-0.*")])
 def test_a_resume_falls_back_when_a_worker_finds_damage(tmp_path, pattern, files):
     run = tmp_path / "run"

@@ -189,7 +189,6 @@ class SummedDropout(Summed, Dropout):
 
 
 @pytest.mark.full
-@pytest.mark.filterwarnings("ignore::UserWarning")
 def test_a_reference_that_divides_batches_does_not_excuse_a_summed_loss(tmp_path: Path) -> None:
     assert "SummedDropout.loss" in str(refused(tmp_path, SummedDropout(), workers=2))
     assert checked(tmp_path, SummedDropout(), workers=1)["text"].startswith("equal to a single process")
@@ -201,7 +200,6 @@ class Flat(Regression):
 
 
 @pytest.mark.full
-@pytest.mark.filterwarnings("ignore::UserWarning")
 def test_zero_gradients_are_inconclusive(tmp_path: Path) -> None:
     assert checked(tmp_path, Flat(), workers=2)["text"].startswith("inconclusive")
 

@@ -1,5 +1,6 @@
 """A small task for the tests of a task's optional features, and a plain loop that provides those features itself."""
 
+import warnings
 from types import SimpleNamespace
 
 import torch
@@ -108,6 +109,8 @@ def layout(name):
 class Messages(weft.Observer):
     """Collects the plan and the warnings, except for the advice that a tiny model need not be split."""
 
+    issues_warnings = False  # the strict_warnings fixture sets this
+
     def __init__(self):
         self.warnings = []
         self.kinds = set()
@@ -119,6 +122,8 @@ class Messages(weft.Observer):
         self.kinds.add(event.kind)
         if event.kind == "warning" and "Splitting saves almost no memory" not in event.values["text"]:
             self.warnings.append(event.values["text"])
+            if self.issues_warnings:
+                warnings.warn(event.values["text"], stacklevel=1)
 
 
 def run(task_class, name, folder, **settings):

@@ -44,10 +44,9 @@ def _mark_rest(values: Iterable[Any], keep: int, mark: pytest.MarkDecorator) -> 
     ]
 
 
-def only_warnings(*expected: str) -> pytest.MarkDecorator:
-    """Return a mark that makes a ``UserWarning`` an error, unless it contains one of these regexes (without colons)."""
-    allowed = [f"ignore:.*{regex}:UserWarning" for regex in expected]
-    return pytest.mark.filterwarnings("error::UserWarning", *allowed)
+def allow_warnings(*regexes: str) -> pytest.MarkDecorator:
+    """Return a mark that allows each ``UserWarning`` that contains one of these regexes, which must have no colon."""
+    return pytest.mark.filterwarnings(*(f"ignore:.*{regex}:UserWarning" for regex in regexes))
 
 
 def tier_of(item: pytest.Item) -> str:

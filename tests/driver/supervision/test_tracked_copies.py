@@ -11,10 +11,16 @@ from tests.support.machines.ssh_runs import TASK, Run, assert_idle, output_of, w
 from tests.support.reference import Regression
 from tests.support.services.bucket_runs import fail, launched, lose_disk
 from tests.support.services.tracker_stores import local_only, read_mlflow, read_tensorboard, read_wandb
+from tests.support.tiers import allow_warnings
 
 import weft
 
-pytestmark = [pytest.mark.multiprocess, pytest.mark.timeout(300)]
+pytestmark = [
+    pytest.mark.multiprocess,
+    pytest.mark.timeout(300),
+    pytest.mark.usefixtures("strict_warnings"),
+    allow_warnings("Waiting for the last checkpoint"),
+]
 BOOKMARK = "trackers/mlflow/bookmark.json"
 
 

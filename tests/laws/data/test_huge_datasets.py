@@ -22,7 +22,7 @@ from weft.errors import DataError, MemberFailed, WeftError
 from weft.finished_run.difference import final_parameters
 from weft.testing import kill, raise_error
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, pytest.mark.usefixtures("strict_warnings")]
 
 HUGE = 10**12
 STEPS = 6

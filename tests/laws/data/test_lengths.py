@@ -29,6 +29,7 @@ from tests.support.recipes import (
     run,
 )
 from tests.support.reference import distance
+from tests.support.tiers import allow_warnings
 from torch import nn
 from torch.utils.data import IterableDataset
 
@@ -39,7 +40,7 @@ from weft.engine.gradients.embedding_rows import adding_rows, large_tables
 from weft.errors import Incompatible, MemberFailed
 from weft.testing import kill
 
-pytestmark = [pytest.mark.multiprocess, pytest.mark.usefixtures("split_finely")]
+pytestmark = [pytest.mark.multiprocess, pytest.mark.usefixtures("split_finely", "strict_warnings")]
 
 TOKENS = 10
 
@@ -182,6 +183,7 @@ class BadStep(Text):
         return super().loss(model, batch) * (torch.nan if self.progress.step == 3 else 1)
 
 
+@allow_warnings("non-finite in its replay")
 def test_a_bad_step_is_replayed_and_skipped(tmp_path):
     result, _ = run(BadStep, "allreduce", tmp_path, workers=2, skip_bad_steps=1, loaders=1, **capped("allreduce"))
     batches = list(islice(shuffled(), STEPS))
@@ -341,12 +343,14 @@ def test_the_preflight_rejects(tmp_path, task, message):
     ("task", "name", "why"),
     [(FixedPadding, "single", "to the same size"), (OwnUse, "single", "calls it itself"), (Text, "gossip", "'gossip'")],
 )
+@allow_warnings("is not used as a hook")
 def test_a_run_that_cannot_group_says_why(tmp_path, task, name, why):
     result, messages = run(task, name, tmp_path, **QUICK)
     assert any("example_length is not used" in text and why in text for text in messages.warnings)
     assert "grouped_loss" not in result.verified["checked"]
 
 
+@allow_warnings("is not used as a hook")
 def test_an_older_run_resumes_without_grouping(tmp_path):
     run(Text, "single", tmp_path, steps=1)
     config = json.loads((tmp_path / "config.json").read_text())

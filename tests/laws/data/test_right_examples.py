@@ -13,6 +13,7 @@ import pytest
 import torch
 from tests.support.patterns.joining import events_of
 from tests.support.reference import Regression, distance, max_abs_difference
+from tests.support.tiers import allow_warnings
 from tests.support.training import EQUAL
 from torch.utils.data import IterableDataset, default_collate
 
@@ -22,7 +23,11 @@ from weft.errors import Incompatible, MemberFailed
 from weft.finished_run.difference import final_parameters
 from weft.testing import raise_error
 
-pytestmark = pytest.mark.full
+pytestmark = [
+    pytest.mark.full,
+    pytest.mark.usefixtures("strict_warnings"),
+    allow_warnings("Splitting saves almost no memory"),
+]
 
 SIZE = 200
 BATCH = 8
@@ -129,6 +134,7 @@ class IgnoresShard(Stream):
         (IgnoresIndex, {"workers": 1}, None),
     ],
 )
+@allow_warnings("had identical batches", "copies of the training stream differ")
 def test_ranks_that_divide_a_batch_are_compared(tmp_path, kind, settings, expected):
     result = run(tmp_path, Wrapping(kind), **{"workers": 2, "steps": 16} | settings)
     assert outcome(result, "distinct_batches") == expected
@@ -179,6 +185,7 @@ class Unsendable(Split):
     ("pattern", "workers"),
     [pytest.param(weft.Pipeline(), 2, marks=pytest.mark.ci), (weft.Mesh(tensor=2, pipeline=2), 4)],
 )
+@allow_warnings("loaded different batches")
 def test_ranks_that_share_a_batch_get_that_of_the_first(tmp_path, pattern, workers):
     result = run(tmp_path / "split", Split(ByRank), pattern=pattern, workers=workers, cluster="local", steps=14)
     assert outcome(result, "shared_batches") == "repaired"
@@ -192,6 +199,7 @@ def test_equal_batches_are_not_sent(tmp_path):
 
 
 @pytest.mark.multiprocess
+@allow_warnings("loaded different batches")
 def test_different_batches_that_cannot_be_sent_stop_the_run(tmp_path):
     with pytest.raises(MemberFailed, match="load different batches"):
         run(tmp_path, Unsendable(ByRank), pattern="tensor", workers=2, cluster="local")
@@ -267,6 +275,7 @@ def resumed(folder, kind, step, **settings):
         (Stream, 30, "checked"),
     ],
 )
+@allow_warnings("replayed it from its start")
 def test_a_resumed_stream_continues_exactly(tmp_path, kind, step, expected):
     result = resumed(tmp_path / "resumed", kind, step)
     assert outcome(result, "next_examples") == expected
@@ -274,6 +283,7 @@ def test_a_resumed_stream_continues_exactly(tmp_path, kind, step, expected):
 
 
 @pytest.mark.parametrize(("steps", "expected"), [(25, "checked"), (50, "repaired")])
+@allow_warnings("replayed it from its start")
 def test_a_stream_that_counts_its_passes_resumes_between_epochs(tmp_path, steps, expected):
     run(tmp_path / "resumed", Constant(SizedPasses), steps=steps)
     result = weft.resume(tmp_path / "resumed", task=Constant(SizedPasses), steps=55)
@@ -360,6 +370,7 @@ class HiddenCurriculum(Sharing):
         (Curriculum, SharedPasses, 30, "checked"),
     ],
 )
+@allow_warnings("stream yields other examples")
 def test_a_resumed_stream_stays_connected_to_its_task(tmp_path, task, kind, step, expected):
     run(tmp_path / "resumed", task(kind), steps=step, loaders=0)
     result = weft.resume(tmp_path / "resumed", task=task(kind), steps=40)
@@ -397,6 +408,7 @@ class Scaled(Regression):
         return Counted(self.scale, self.log), super().data()[1]
 
 
+@allow_warnings("returns different examples")
 def test_the_stream_of_a_changed_task_is_not_replayed(tmp_path):
     log = tmp_path / "reads"
     run(tmp_path / "run", Scaled(str(log)), steps=64, loaders=0)
@@ -406,6 +418,7 @@ def test_the_stream_of_a_changed_task_is_not_replayed(tmp_path):
     assert len(log.read_text()) < 32 * BATCH
 
 
+@allow_warnings("stream yields other examples", "returns different examples", "was repeated with a loss")
 def test_a_live_stream_resumes_with_a_warning(tmp_path):
     result = resumed(tmp_path, Live, 18)
     assert result.steps == 40
@@ -430,6 +443,7 @@ class WrongInLoader(Stream):
 
 @pytest.mark.multiprocess
 @pytest.mark.parametrize(("kind", "expected"), [(WrongInLoader, "repaired"), (CountsPasses, "checked")])
+@allow_warnings("continues without loaders")
 def test_a_loader_is_compared_when_it_takes_over_a_stream(tmp_path, kind, expected):
     result = run(tmp_path / "loader", Wrapping(kind), cluster="local", loaders=1)
     assert outcome(result, "loader_batches") == expected

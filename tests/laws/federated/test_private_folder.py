@@ -9,6 +9,7 @@ import shutil
 import pytest
 import torch
 import torch.nn.functional as F
+from tests.support.tiers import allow_warnings
 from torch import nn
 from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import TensorDataset
@@ -19,7 +20,11 @@ from weft.errors import MemberFailed
 from weft.resilience import checkpoint
 from weft.testing import raise_error
 
-pytestmark = pytest.mark.full
+pytestmark = [
+    pytest.mark.full,
+    pytest.mark.usefixtures("strict_warnings"),
+    allow_warnings("types are inferred", "every example counts equally"),
+]
 
 #: The fields that may differ. The report and the trackers are rendered from the same files.
 ALLOWED = [

@@ -171,7 +171,7 @@ def test_sides_that_finish_apart_say_so(tmp_path):
     assert swarm.difference("run", "a") > 0
     for run, missing in (("run", "2"), ("a", "0-1")):
         assert f"finished apart from peer(s) {missing}," in swarm.result(run)["verified"]["not_checked"]["one_model"]
-        assert (swarm.folder / f"{run}.log").read_text().count("finished apart") == 1
+        assert (swarm.folder / f"{run}.log").read_text().count("warning: This machine finished apart") == 1
 
 
 @pytest.mark.parametrize("min_workers", [1, 2])

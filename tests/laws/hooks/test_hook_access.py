@@ -3,11 +3,12 @@
 import pytest
 import torch
 from tests.support.recipes import WIDTH, Recipe, assert_bit_equal, assert_equals_plain_loop, resume, run
+from tests.support.tiers import allow_warnings
 from torch import nn
 
 import weft
 
-pytestmark = [pytest.mark.multiprocess, pytest.mark.usefixtures("split_finely")]
+pytestmark = [pytest.mark.multiprocess, pytest.mark.usefixtures("split_finely", "strict_warnings")]
 
 
 class ReadsGradients(Recipe):
@@ -160,6 +161,7 @@ class ClearsGradients(Recipe):
         (ResetsMomentum, "robust", "the momentum is not there"),
     ],
 )
+@allow_warnings("after_update (reads|uses)")
 def test_a_misleading_value_warns_once(tmp_path, task, name, message):
     warnings = [text for text in run(task, name, tmp_path)[1].warnings if text.startswith("after_update")]
     assert [message in text for text in warnings] == [True] * bool(message)
@@ -241,6 +243,7 @@ class WritesLocalStatistic(Recipe):
         pytest.param("data_sharded", "cuda", marks=pytest.mark.gpus(4)),
     ],
 )
+@allow_warnings("have different values", "changes self.load")
 def test_different_buffers_and_frozen_parameters_warn_once(tmp_path, name, device):
     result, messages = run(WritesLocalStatistic, name, tmp_path, device=device)
     text = result.verified["differed"]["equal_replicas"]
@@ -265,6 +268,7 @@ class WritesAveragedStatistic(WritesLocalStatistic):
 
 
 @pytest.mark.parametrize("name", ["allreduce", "sharded", "pipeline"])
+@allow_warnings("changes self.load")
 def test_synchronized_buffers_are_equal(tmp_path, name):
     result, _ = run(WritesAveragedStatistic, name, tmp_path, batch=16, workers=2)
     assert "equal_replicas" in result.verified["checked"]

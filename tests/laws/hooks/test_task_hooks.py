@@ -9,6 +9,7 @@ import pytest
 import torch
 import torch.nn.functional as F
 from tests.support.recipes import STEPS, Recipe, assert_bit_equal, assert_equals_plain_loop, layout, resume, run
+from tests.support.tiers import allow_warnings
 from torch import nn
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
@@ -16,7 +17,7 @@ import weft
 from weft.errors import Incompatible
 from weft.testing import kill
 
-pytestmark = [pytest.mark.multiprocess, pytest.mark.usefixtures("split_finely")]
+pytestmark = [pytest.mark.multiprocess, pytest.mark.usefixtures("split_finely", "strict_warnings")]
 
 SPLIT = ["sharded", "tensor", "pipeline", "sharded_tensor", "pipeline_tensor"]
 
@@ -165,6 +166,7 @@ def test_resume_restores_the_state_of_each_worker(tmp_path, name):
     assert_bit_equal(resume(tmp_path / "run")[0], expected)
 
 
+@allow_warnings("state of worker 0")
 def test_resize_reports_that_it_takes_the_state_of_worker_0(tmp_path):
     run(PerWorker, "allreduce", tmp_path, steps=4)
     _, messages = resume(tmp_path, workers=2)
@@ -181,6 +183,7 @@ class LateCurriculum(Recipe):
 
 
 @pytest.mark.parametrize("task", [Curriculum, LateCurriculum])
+@allow_warnings("starts no processes", "restarts its loaders")
 def test_loaders_never_use_an_outdated_progress(tmp_path, task):
     result, messages = run(task, "single", tmp_path, loaders=2)
     assert_equals_plain_loop(result, task())
@@ -290,6 +293,7 @@ class CalledByOptimizer(Recipe):
         assert model is None
 
 
+@allow_warnings("is not used as a hook")
 def test_method_that_the_task_calls_indirectly_is_no_hook(tmp_path):
     _, messages = run(CalledByOptimizer, "single", tmp_path)
     assert any("calls it itself" in text for text in messages.warnings)
@@ -339,6 +343,7 @@ class Recursive(Recipe):
         (Recursive, None),
     ],
 )
+@allow_warnings("looks up 'log'", "Weft also calls it", "is not used as a hook")
 def test_own_uses_of_the_optional_names(tmp_path, task, warning):
     _, messages = run(task, "allreduce", tmp_path, steps=4)
     assert [warning in text for text in messages.warnings] == ([True] if warning else [])
@@ -357,6 +362,7 @@ class Measured(Thinned):
         return super().loss(model, batch)
 
 
+@allow_warnings("Weft also calls it")
 def test_sampler_that_the_task_only_measures_is_a_hook(tmp_path):
     result, messages = run(Measured, "single", tmp_path)
     assert {row["train_odd"] for row in result.history()} == {0}
@@ -431,6 +437,7 @@ def test_changed_option_applies_unless_training_has_changed_the_state(tmp_path):
     assert resume(tmp_path, task_options={"scale": 0.0})[0].loss == 0
 
 
+@allow_warnings("is not used as a hook")
 def test_differential_privacy_rejects_the_hook_and_stores_no_state(tmp_path):
     private = {"clients": 3, "local_steps": 1, "privacy": {"level": "client", "epsilon": 8.0}}
     with pytest.raises(Incompatible, match="differential privacy"):
@@ -445,11 +452,13 @@ class Unsavable(Setting):
         return {"counts": np.zeros(3)}
 
 
+@allow_warnings("resets the task's state")
 def test_state_that_cannot_be_saved_warns(tmp_path):
     _, messages = run(Unsavable, "sharded", tmp_path)
     assert any("counts is a ndarray" in text for text in messages.warnings)
 
 
+@allow_warnings("is not used as a hook")
 def test_run_of_an_earlier_version_calls_no_hook(tmp_path):
     run(LateWrite, "single", tmp_path, steps=2)
     config = json.loads((tmp_path / "config.json").read_text())

@@ -6,13 +6,14 @@ import pytest
 import torch
 import torch.nn.functional as F
 from tests.support.recipes import Recipe, assert_bit_equal, assert_equals_plain_loop, resume, run
+from tests.support.tiers import allow_warnings
 from torch import nn
 
 import weft
 from weft.errors import Incompatible
 from weft.testing import kill
 
-pytestmark = [pytest.mark.multiprocess, pytest.mark.usefixtures("split_finely")]
+pytestmark = [pytest.mark.multiprocess, pytest.mark.usefixtures("split_finely", "strict_warnings")]
 
 
 class GlobalMean(Recipe):
@@ -119,6 +120,7 @@ def test_training_and_validation_equal_a_plain_loop(tmp_path, task, layout):
     ],
     ids=lambda settings: "-".join(settings),
 )
+@allow_warnings("overlap=on has no effect")
 def test_other_settings_give_the_same_result(tmp_path, settings):
     result, _ = run(Both, "allreduce", tmp_path, **settings)
     assert_equals_plain_loop(result, Both())
@@ -158,6 +160,7 @@ def test_resume_under_another_layout(tmp_path):
         ("federated", "each client"),
     ],
 )
+@allow_warnings("SyncBatchNorm layers")
 def test_unsupported_layout_rejects_gather_and_warns_about_batch_norm(tmp_path, layout, reason):
     with pytest.raises(Incompatible, match=f"calls weft.gather.*{reason}"):
         run(GlobalMean, layout, tmp_path / "gather")
@@ -184,6 +187,7 @@ class NotGathered(GlobalMean):
 
 
 @pytest.mark.parametrize("task", [WrongTargets, ViewsGatheredTogether, NotGathered])
+@allow_warnings("depends on which examples", "calls weft.gather")
 def test_loss_that_depends_on_the_workers_warns(tmp_path, task):
     _, messages = run(task, "allreduce", tmp_path, cluster="inprocess")
     assert any("weft.gather" in text for text in messages.warnings)
@@ -220,6 +224,7 @@ class Local(Recipe):
     norm = nn.BatchNorm1d
 
 
+@allow_warnings("does not synchronize")
 def test_run_of_an_earlier_version_keeps_local_statistics(tmp_path):
     expected, _ = run(Local, "allreduce", tmp_path / "twin")
     run(Local, "allreduce", tmp_path / "run", steps=2)

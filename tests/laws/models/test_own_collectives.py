@@ -5,12 +5,13 @@ import torch
 import torch.distributed as dist
 from tests.support.preflight import facts_of
 from tests.support.recipes import WIDTH, Recipe, assert_equals_plain_loop, run
+from tests.support.tiers import allow_warnings
 from torch import nn
 
 import weft
 from weft.errors import Incompatible
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, pytest.mark.usefixtures("strict_warnings")]
 
 
 class Counter(nn.Module):
@@ -81,6 +82,7 @@ class Quantized(Recipe):
 
 
 @pytest.mark.multiprocess
+@allow_warnings("looks for a process group")
 def test_a_real_quantizer_needs_whole_batches(tmp_path):
     (warning,) = run(Quantized, "sharded", tmp_path / "sharded", workers=2)[1].warnings
     assert "finds none while the model is built" in warning

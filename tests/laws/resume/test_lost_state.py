@@ -6,6 +6,7 @@ from dataclasses import dataclass
 import pytest
 import torch
 from tests.support.patterns.restores import JOB, LAYOUTS, THREADS, Plain, warnings_of, weights_of
+from tests.support.tiers import allow_warnings
 from torch import nn
 from torch.nn.utils import prune
 from torch.optim.swa_utils import AveragedModel
@@ -19,7 +20,11 @@ from weft.testing import kill
 
 CHECK = "restored_attributes"
 
-pytestmark = pytest.mark.full
+pytestmark = [
+    pytest.mark.full,
+    pytest.mark.usefixtures("strict_warnings"),
+    allow_warnings("Splitting saves almost no memory"),
+]
 
 
 def resumed(task, folder, pattern="allreduce", job=THREADS):
@@ -65,6 +70,7 @@ class PartlyDeclared(Declared):
 
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("pattern", [pytest.param(each.values[0], id=each.id) for each in LAYOUTS])
+@allow_warnings("A hook had changed")
 def test_every_pattern_names_what_a_task_has_not_declared(pattern, tmp_path):
     with weft.warm():
         result = resumed(PartlyDeclared, tmp_path, pattern, JOB)
@@ -76,6 +82,7 @@ def test_every_pattern_names_what_a_task_has_not_declared(pattern, tmp_path):
 
 
 @pytest.mark.multiprocess
+@allow_warnings("A hook had changed")
 def test_two_restarts_warn_once(tmp_path):
     faults = [kill(rank=1, step=6), kill(rank=0, step=7)]
     with weft.warm():
@@ -103,6 +110,7 @@ class InPlace(Declared):
             self.nested["totals"][0].add_(1)
 
 
+@allow_warnings("A hook had changed", "The loss of a fixed batch")
 def test_writes_in_place_count_as_those_of_the_hook(tmp_path):
     outcomes = outcomes_of(resumed(InPlace, tmp_path))
     assert list(outcomes) == ["differed"]
@@ -235,6 +243,7 @@ class NeverLoads(Derives):
         (NeverLoads, ["differed"]),
     ],
 )
+@allow_warnings("A hook had changed", "The loss of a fixed batch")
 def test_an_omitted_value_is_lost_only_if_it_is_read(task, outcome, tmp_path):
     result = resumed(task, tmp_path)
     assert list(outcomes_of(result)) == outcome
@@ -249,6 +258,7 @@ def test_a_derived_value_is_no_loss_under_other_patterns(pattern, tmp_path):
         assert not outcomes_of(resumed(Derives, tmp_path, pattern, JOB))
 
 
+@allow_warnings("added, removed or reshaped")
 def test_new_keys_of_the_model_warn_when_they_are_saved(tmp_path):
     result = weft.run(Pruned(), workers=2, steps=6, save_every=2, run_dir=tmp_path, **THREADS)
     (text,) = warnings_of(result)
@@ -323,6 +333,7 @@ class Forgetful(weft.CustomPattern):
 
 
 @pytest.mark.multiprocess
+@allow_warnings("A hook had changed")
 def test_state_of_a_custom_pattern_is_named(tmp_path):
     with weft.warm():
         text = outcomes_of(resumed(Plain, tmp_path, Forgetful(), JOB))["differed"]
@@ -351,6 +362,7 @@ class AppendsInClass(Declared):
 
 
 @pytest.mark.multiprocess
+@allow_warnings("A hook had changed")
 def test_state_in_class_attributes_is_named(tmp_path):
     with weft.warm():
         weft.run(f"{__name__}:AppendsInClass", RemembersInClass(), workers=2, steps=6, run_dir=tmp_path, **JOB)

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 import pytest
 import torch
 from tests.support.patterns.restores import JOB, LAYOUTS, THREADS, Plain, warnings_of, weights_of
+from tests.support.tiers import allow_warnings
 from torch import nn
 
 import weft
@@ -20,6 +21,8 @@ from weft.errors import CheckpointError
 from weft.events import read_events
 from weft.storage.run_folder import RunFolder
 from weft.testing import kill
+
+pytestmark = [pytest.mark.usefixtures("strict_warnings"), allow_warnings("Splitting saves almost no memory")]
 
 RESTORE_CHECKS = {"restored_weights", "restored_optimizer", "witness_loss", "next_examples"}
 CALLS = 0
@@ -38,6 +41,7 @@ class HiddenInFile(Plain):
 
 @pytest.mark.multiprocess
 @pytest.mark.parametrize(("pattern", "workers"), LAYOUTS)
+@allow_warnings("The loss of a fixed batch")
 def test_the_witness_sees_state_that_no_checkpoint_holds(pattern, workers, tmp_path):
     scale = tmp_path / "scale"
     scale.write_text("1")
@@ -69,6 +73,7 @@ def test_a_change_of_layout_gives_no_false_alarm(dropout, tmp_path):
 
 
 @pytest.mark.ci
+@allow_warnings("The loss of a fixed batch")
 def test_weights_that_were_not_loaded_stop_the_run(tmp_path, monkeypatch):
     weft.run(Plain(), steps=4, run_dir=tmp_path, **THREADS)
     with monkeypatch.context() as patch:
@@ -92,6 +97,7 @@ class Forgetful(Plain):
 
 
 @pytest.mark.full
+@allow_warnings("The loss of a fixed batch")
 def test_a_module_that_does_not_load_its_state_stops_the_run(tmp_path):
     weft.run(Forgetful(), steps=4, run_dir=tmp_path, **THREADS)
     with pytest.raises((CheckpointError, weft.errors.MemberFailed), match="saved values of 0.bias"):
@@ -103,6 +109,7 @@ def test_a_module_that_does_not_load_its_state_stops_the_run(tmp_path):
     ("check", "owner", "method"),
     [("restored_optimizer", ModelState, "load_optimizer"), ("next_examples", ResumableSampler, "load_state_dict")],
 )
+@allow_warnings("does not have the saved step", "not those that were next")
 def test_a_broken_restore_is_recorded(check, owner, method, tmp_path, monkeypatch):
     weft.run(Plain(), steps=4, run_dir=tmp_path, **THREADS)
     with monkeypatch.context() as patch:
@@ -235,6 +242,7 @@ class HalfPrecision(Plain):
 
 
 @pytest.mark.full
+@allow_warnings("pure bfloat16")
 def test_float32_state_of_half_precision_weights_is_not_rounded(tmp_path):
     job = {"cluster": "inprocess", "batch": 8}
     twin = weft.run(HalfPrecision(lr=1e-3), steps=30, run_dir=tmp_path / "twin", **job)
@@ -307,6 +315,7 @@ class Derived(Plain):
     ],
     ids=str,
 )
+@allow_warnings("The changed task")
 def test_a_changed_option_takes_effect_or_is_reported(options, overridden, tmp_path):
     twin = weft.run(Derived(), steps=8, run_dir=tmp_path / "twin", **THREADS)
     run = tmp_path / "run"
@@ -378,6 +387,7 @@ def test_a_copy_of_the_initial_weights_survives_a_resume_and_a_restart(task, pat
 
 
 @pytest.mark.full
+@allow_warnings("The loss of a fixed batch")
 def test_lost_initial_weights_are_noticed(tmp_path):
     parent = weft.run(Plain(lr=0.1), steps=10, run_dir=tmp_path / "parent", **THREADS)
     weft.run(WithReference(), steps=4, init_from=parent.run_dir, run_dir=tmp_path / "run", **THREADS)
@@ -401,6 +411,7 @@ class OutlivesItsParent(Plain):
 
 
 @pytest.mark.multiprocess
+@allow_warnings("--init-from are not available")
 def test_a_restart_does_not_need_the_other_run(tmp_path):
     parent = weft.run(Plain(), steps=2, run_dir=tmp_path / "parent", **THREADS).run_dir
     task = OutlivesItsParent(parent, str(tmp_path / "run"))

@@ -316,7 +316,6 @@ class Training:
 
 
 @pytest.mark.parametrize(("optimizer", "schedule"), rest_full(PAIRS, keep=2))
-@pytest.mark.filterwarnings("ignore")
 def test_a_resumed_training_equals_an_undisturbed_one_bit_for_bit(
     tmp_path: Path, optimizer: str, schedule: str
 ) -> None:
