@@ -14,10 +14,10 @@ from typing import Any
 import pytest
 
 #: The number of slices of the full tier, of which CI runs one. The Makefile and .ci/run read this line.
-SLICES = 22
+SLICES = 13
 SLICE_S = 800
 #: The most that the recorded durations of each tier may add up to.
-BUDGETS_S = {"unit": 200, "smoke": 280, "ci": 1800, "full": SLICE_S * SLICES}
+BUDGETS_S = {"unit": 160, "smoke": 200, "ci": 1400, "full": SLICE_S * SLICES}
 TIERS = (*BUDGETS_S, "soak")
 #: The tiers of `make test`, in which an unexpected warning is an error.
 QUICK_TIERS = ("unit", "smoke")
