@@ -13,7 +13,7 @@ EMPTY = {tier: [] for tier in BUDGETS_S}
 
 @pytest.mark.parametrize(
     ("smoke_s", "unrecorded", "fits"),
-    [([200, 80], 0, True), ([200, 81], 0, False), ([100, 100], 1, False), ([1], 25, True), ([1], 26, False)],
+    [([120, 80], 0, True), ([120, 81], 0, False), ([80, 80], 1, False), ([1], 25, True), ([1], 26, False)],
 )
 def test_budget_check(smoke_s, unrecorded, fits):
     assert MAX_UNRECORDED == 25
