@@ -50,6 +50,8 @@ class StandInAgent:
         self.channel.patience_s = 0.0  # unlike a real agent, so that any late heartbeat shows
 
     def _answer(self, channel: Channel, op: str, args: dict[str, Any]) -> Any:
+        if op == "stored runs":
+            return []
         if op != "keeper":
             return ""  # it shares the run folder, so it keeps no copy
         with KEEPERS:
