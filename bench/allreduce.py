@@ -283,8 +283,7 @@ def main() -> None:
         figures |= report(world, times, sizes, say)
     if args.save:
         found = {"ratios": figures, "seconds": samples}
-        for path in save("allreduce", where, lines, found, " ".join(["python", *sys.argv])):
-            print(f"wrote {path}")
+        save("allreduce", where, lines, found)
     print(json.dumps(figures))
 
 

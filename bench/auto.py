@@ -143,7 +143,7 @@ def main() -> None:
     )
     print(lines[-1])
     if args.save:
-        save("auto", where, lines, figures, "python bench/auto.py --save")
+        save("auto", where, lines, figures)
     print(json.dumps({name: {key: row[key] for key in ("chosen", "best", "error")} for name, row in figures.items()}))
 
 

@@ -93,8 +93,7 @@ def main() -> None:
     ]
     print("\n".join(lines))
     if args.save:
-        command = "python bench/dp_sgd.py" + " --quick" * args.quick + " --save"
-        save("dp_sgd", where, lines, figures | {"accuracy_by_epoch": curve}, command)
+        save("dp_sgd", where, lines, figures | {"accuracy_by_epoch": curve})
     print(json.dumps(figures))
 
 

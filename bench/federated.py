@@ -396,9 +396,7 @@ def main() -> None:
             figures |= own
     if args.save:
         parts = [] if args.only == USUAL else args.only
-        command = " ".join(["python", *sys.argv])
-        for path in save("federated", where, lines, {"ratios": figures, "samples": samples}, command, parts):
-            print(f"wrote {path}")
+        save("federated", where, lines, {"ratios": figures, "samples": samples}, parts)
     print(json.dumps(figures))
 
 

@@ -57,8 +57,7 @@ def main() -> None:
     figures = {"median_error": round(median(off), 3), "checked": len(off)}
     say(f"    median error {100 * figures['median_error']:.0f} % of {len(off)} predictions")
     if args.save:
-        for path in save("forecast", where, lines, {"ratios": figures}, " ".join(["python", *sys.argv])):
-            print(f"wrote {path}")
+        save("forecast", where, lines, {"ratios": figures})
     print(json.dumps(figures))
 
 

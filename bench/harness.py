@@ -8,6 +8,7 @@ import math
 import os
 import platform
 import re
+import shlex
 import shutil
 import statistics
 import subprocess
@@ -210,14 +211,17 @@ def save(
     where: dict[str, Any],
     lines: Sequence[str],
     figures: dict[str, Any],
-    command: str,
     parts: Sequence[str] = (),
-) -> list[Path]:
+) -> Path:
     """Write the figures to bench/results/BENCH.json and the printed lines to BENCH.md, replacing earlier results.
 
     If only some ``parts`` of a benchmark were run, their names are appended to the file names. So is "cuda" for a
     run on GPUs, which therefore never replaces a CPU result.
+
+    Returns:
+        The path of the JSON file.
     """
+    command = shlex.join(["python", f"bench/{bench}.py", *sys.argv[1:]])
     date = datetime.datetime.now(datetime.UTC).date().isoformat()
     stem = "-".join([bench, *parts, *["cuda"] * ("gpus" in where)])
     where = where | {"stolen_cpu_percent": stolen_percent()}
@@ -227,4 +231,5 @@ def save(
     facts = "\n".join(f"- {key}: {value}" for key, value in where.items())
     body = "\n".join(lines)
     as_text.write_text(f"# {bench}, {date}\n\n`{command}`\n\n{facts}\n\n```\n{body}\n```\n")
-    return [as_json, as_text]
+    print(f"wrote {as_json} and {as_text}")
+    return as_json

@@ -243,7 +243,7 @@ def main() -> None:
 
     result = {"bench": "jobs", "rounds": rounds, "peer_save_every": PEER_SAVE_EVERY, "seconds": medians}
     if args.save:
-        save("jobs", where, lines, result, " ".join(["python bench/jobs.py", *sys.argv[1:]]))
+        save("jobs", where, lines, result)
     print(*lines, json.dumps(result), sep="\n")
 
 

@@ -137,10 +137,8 @@ def main() -> None:
                 figures[f"{size}_{arm}_{key}"] = round(sample.median, 3)
     where["load_after"] = round(os.getloadavg()[0], 2)
     if args.save:
-        command = " ".join(["python", *sys.argv])
         parts = list(filter(None, [args.only, *(args.sizes or ())]))
-        for path in save("large", where, lines, {"ratios": figures, "samples": samples}, command, parts):
-            print(f"wrote {path}")
+        save("large", where, lines, {"ratios": figures, "samples": samples}, parts)
     print(json.dumps(figures))
 
 

@@ -73,7 +73,7 @@ def main() -> None:
         say(f"sign_flip, {rule}", {f"{liars} liars": accuracy(rule, "sign_flip", liars) for liars in range(2, 6)})
     figures = {"worst_vs_honest": round(min(each[RECOMMENDED] for each in found.values()) / found["none"]["mean"], 3)}
     if args.save:
-        save("liars", where, lines, figures, "python bench/liars.py --save")
+        save("liars", where, lines, figures)
     print(json.dumps(figures))
 
 

@@ -109,7 +109,7 @@ def main() -> None:
             "target": target,
             "unit": "nats per byte",
         }
-        save("local_sgd", where, lines, {"ratios": figures, **data}, "python bench/local_sgd.py --save")
+        save("local_sgd", where, lines, {"ratios": figures, **data})
         with tempfile.NamedTemporaryFile("w", suffix=".json") as file:
             json.dump(data, file)
             file.flush()

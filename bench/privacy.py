@@ -186,8 +186,7 @@ def main() -> None:
     data = measure_accuracy(say, args.quick)
     figures["example_epsilon2_accuracy"] = round(statistics.fmean(data["curves"]["example"]["2"]), 3)
     if args.save:
-        command = "python bench/privacy.py" + " --quick" * args.quick + " --save"
-        as_json, _ = save("privacy", where, lines, figures | data, command)
+        as_json = save("privacy", where, lines, figures | data)
         run([peer_python(), str(FIGURES / "draw_privacy.py"), str(as_json), str(PICTURE)])
     print(json.dumps(figures))
 

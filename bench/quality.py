@@ -20,7 +20,6 @@ from __future__ import annotations
 import argparse
 import itertools
 import json
-import shlex
 import sys
 import tempfile
 from collections import defaultdict
@@ -105,7 +104,7 @@ def main() -> None:
             f"{row['megabytes']} MB ({row['traffic']:.1%})"
         )
     if args.save:
-        save("quality", where, lines, figures, shlex.join(["python", "bench/quality.py", *sys.argv[1:]]))
+        save("quality", where, lines, figures)
     print(*lines, json.dumps(figures), sep="\n")
 
 

@@ -123,9 +123,7 @@ def main() -> None:
         say(f"    availability {of['availability'].text(100, ' %', 1)}")
     where["load_after"] = round(os.getloadavg()[0], 2)
     if args.save:
-        command = " ".join(["python", *sys.argv])
-        for path in save("recovery", where, lines, {"ratios": figures, "samples": samples}, command):
-            print(f"wrote {path}")
+        save("recovery", where, lines, {"ratios": figures, "samples": samples})
     print(json.dumps(figures))
 
 

@@ -188,7 +188,7 @@ def main() -> None:
         print(lines[-1], flush=True)
     if args.save:
         parts = [] if args.per_agent == PER_HOST else [f"{args.per_agent}-per-agent"]
-        save("scale", where, lines, results, " ".join(["python bench/scale.py", *sys.argv[1:]]), parts)
+        save("scale", where, lines, results, parts)
     print(json.dumps(results))
 
 

@@ -274,9 +274,9 @@ def main() -> None:
         say(f"The traffic does not match the formula for {', '.join(unexpected)}.")
     if args.save:
         figures = {"one_worker_s": one_worker_s, "hosts": results}
-        paths = save("scaling", where, lines, figures, " ".join(["python", *sys.argv]))
-        run([peer_python(), str(FIGURES / "draw_scaling.py"), str(paths[0]), str(PICTURE)])
-        print(f"wrote {', '.join(map(str, [*paths, PICTURE]))}")
+        as_json = save("scaling", where, lines, figures)
+        run([peer_python(), str(FIGURES / "draw_scaling.py"), str(as_json), str(PICTURE)])
+        print(f"wrote {PICTURE}")
     speedups = {
         count: {name: round(each["speedup"], 2) for name, each in rows.items()} for count, rows in results.items()
     }

@@ -144,9 +144,7 @@ def main() -> None:
         figures |= small(DIGITS, args.turns, samples, say)
     if args.save:
         parts = [] if len(args.only) == len(possible) else args.only
-        command = " ".join(["python", *sys.argv])
-        for path in save("split", where, lines, {"ratios": figures, "samples": samples}, command, parts):
-            print(f"wrote {path}")
+        save("split", where, lines, {"ratios": figures, "samples": samples}, parts)
     print(json.dumps(figures))
 
 

@@ -133,8 +133,7 @@ def main() -> None:
             ratios["startup_vs_torchrun"] = report_startup(times["weft"], times["view"], say)
     if args.save:
         figures = {"ratios": ratios, "samples": samples}
-        for path in save("step", where, lines, figures, " ".join(["python", *sys.argv]), args.only or ()):
-            print(f"wrote {path}")
+        save("step", where, lines, figures, args.only or ())
     print(json.dumps(ratios))
 
 

@@ -13,7 +13,6 @@ from __future__ import annotations
 import argparse
 import itertools
 import json
-import sys
 import tempfile
 from pathlib import Path
 from typing import Any
@@ -105,9 +104,7 @@ def main() -> None:
         figures[case] = {key: round(each.median) for key, each in measured.items()}
     print("\n".join(lines))
     if args.save:
-        command = " ".join(["python", *sys.argv])
-        for path in save("tables", where, lines, {"ratios": figures, "samples": samples}, command):
-            print(f"wrote {path}")
+        save("tables", where, lines, {"ratios": figures, "samples": samples})
     print(json.dumps(figures))
 
 

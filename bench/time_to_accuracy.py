@@ -26,7 +26,6 @@ from __future__ import annotations
 import argparse
 import json
 import os
-import shlex
 import subprocess
 import sys
 import tempfile
@@ -170,8 +169,7 @@ def main() -> None:
             lines += describe(arm, name, row)
             print(*describe(arm, name, row), sep="\n", flush=True)
     if args.save:
-        command = shlex.join(["python", "bench/time_to_accuracy.py", *sys.argv[1:]])
-        save("time_to_accuracy", where, lines, figures, command)
+        save("time_to_accuracy", where, lines, figures)
     print(json.dumps(figures))
 
 

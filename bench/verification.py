@@ -134,9 +134,7 @@ def main() -> None:
         figures[name] = round(share.median, 5)
     print(*lines, sep="\n")
     if args.save:
-        command = " ".join(["python", *sys.argv])
-        for path in save("verification", where, lines, {"shares": figures, "samples": samples}, command):
-            print(f"wrote {path}")
+        save("verification", where, lines, {"shares": figures, "samples": samples})
     print(json.dumps(figures))
 
 
