@@ -5,9 +5,10 @@ import sys
 from pathlib import Path
 
 import pytest
+from tests.support.changes import WHOLE_RUNS, changed_files, nearby_tests
 from tests.support.tiers import BUDGETS_S, MAX_UNRECORDED, cheapest, check_budgets, rest_full, tier_of
-from tests.support.tiers import tests_near as near
 
+ROOT = Path(__file__).parents[1]
 EMPTY = {tier: [] for tier in BUDGETS_S}
 
 
@@ -31,16 +32,46 @@ def test_a_tier_over_budget_lists_its_most_expensive_cases():
 @pytest.mark.parametrize(
     ("changed", "expected"),
     [
-        ("src/weft/patterns/gossip/peer.py", ["tests/patterns/gossip", "tests/laws/gossip"]),
-        ("src/weft/comm/torch_distributed/sums.py", ["tests/comm"]),
-        ("tests/comm/test_tls.py", ["tests/comm/test_tls.py"]),
+        ("src/weft/patterns/allreduce/a.py", ["patterns/allreduce", "laws/data_parallel"]),
+        ("src/weft/patterns/no_mirror/a.py", ["patterns"]),
+        ("src/weft/plan.py", ["patterns/test_a.py"]),
+        ("src/weft/events.py", ["test_b.py"]),
         ("src/weft/version.py", []),
-        ("docs/index.md", []),
+        ("tests/support/helper.py", ["test_b.py"]),
+        ("tests/patterns/conftest.py", ["patterns"]),
+        ("tests/test_b.py", ["test_b.py"]),
     ],
 )
-def test_a_change_selects_the_tests_near_it(changed, expected):
-    root = Path(__file__).parents[1]
-    assert near([changed], root) == {root / path for path in expected}
+def test_a_change_selects_the_tests_near_it(changed, expected, tmp_path):
+    (tmp_path / "tests/patterns/allreduce").mkdir(parents=True)
+    (tmp_path / "tests/patterns/test_a.py").write_text("from weft.plan import Plan")
+    (tmp_path / "tests/test_b.py").write_text("import tests.support.helper\nfrom weft import events")
+    assert nearby_tests(Path(changed), tmp_path) == {Path("tests", path) for path in expected}
+
+
+def test_some_change_selects_each_folder_of_whole_runs():
+    folders = {str(path.parent.relative_to(ROOT / "tests")) for path in ROOT.glob("tests/laws/*/test_*.py")}
+    assert folders <= set(WHOLE_RUNS)
+    for folder, parts in WHOLE_RUNS.items():
+        assert (ROOT / "tests" / folder).is_dir()
+        assert [part for part in parts if not (ROOT / "src/weft" / part).exists()] == []
+
+
+@pytest.mark.ci
+def test_changes_include_untracked_files(tmp_path):
+    def git(*arguments):
+        author = ["-c", "user.name=test", "-c", "user.email=test@example.invalid"]
+        subprocess.run(["git", *author, *arguments], cwd=tmp_path, check=True, capture_output=True, timeout=60)
+
+    (tmp_path / "tests/comm").mkdir(parents=True)
+    for name in "test_same.py", "test_edited.py":
+        (tmp_path / "tests/comm" / name).touch()
+    git("init")
+    git("add", ".")
+    git("commit", "--no-gpg-sign", "-m", "Add two tests")
+    for name in "test_edited.py", "test_new.py", "notes.txt":
+        (tmp_path / "tests/comm" / name).write_text("pass")
+    assert changed_files("HEAD", tmp_path) == [Path("tests/comm/test_edited.py"), Path("tests/comm/test_new.py")]
 
 
 def test_a_large_change_gets_its_new_and_its_cheapest_cases():

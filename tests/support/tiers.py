@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import subprocess
 from collections.abc import Generator, Iterable, Mapping, Sequence
 from contextlib import nullcontext
 from itertools import accumulate
@@ -12,6 +11,7 @@ from statistics import fmean
 from typing import Any
 
 import pytest
+from tests.support.changes import changed_files, nearby_tests
 
 #: The number of slices of the full tier, of which CI runs one. The Makefile and .ci/run read this line.
 SLICES = 13
@@ -77,20 +77,6 @@ def check_budgets(cases: Mapping[str, Sequence[str]], durations: Mapping[str, fl
     return fits, lines
 
 
-def tests_near(changed: Iterable[str], root: Path) -> set[Path]:
-    """Return the changed test files, and the folders of tests that mirror the changed source files."""
-    near = set()
-    for path in map(Path, changed):
-        if path.is_relative_to("tests") and path.name.startswith("test_"):
-            near.add(root / path)
-        elif path.is_relative_to("src/weft"):
-            packages = path.relative_to("src/weft").parents[:-1]  # the innermost is first
-            mirrors = [root / "tests" / package for package in packages]
-            near.update([folder for folder in mirrors if folder.is_dir()][:1])
-            near.update(folder for package in packages if (folder := root / "tests/laws" / package.name).is_dir())
-    return near
-
-
 def cheapest(cases: Iterable[str], durations: Mapping[str, float], budget_s: float) -> set[str]:
     """Return as many cases as fit the budget. New cases have no duration yet, and come first."""
     ordered = sorted(cases, key=lambda case: durations.get(case, 0.0))
@@ -100,11 +86,9 @@ def cheapest(cases: Iterable[str], durations: Mapping[str, float], budget_s: flo
 
 def affected(items: Iterable[pytest.Item], config: pytest.Config) -> set[pytest.Item]:
     """Return one slice's worth of the cases near the files that differ from the commit ``--changed-since``."""
-    command = ["git", "diff", "--name-only", config.option.changed_since, "--"]
-    done = subprocess.run(command, cwd=config.rootpath, capture_output=True, text=True, timeout=60)
-    if done.returncode:
-        raise pytest.UsageError(f"--changed-since needs a commit of this repository. {done.stderr}")
-    near = tests_near(done.stdout.splitlines(), config.rootpath)
+    root = config.rootpath
+    changed = changed_files(config.option.changed_since, root)
+    near = {root / tests for path in changed for tests in nearby_tests(path, root)}
     by_id = {item.nodeid: item for item in items if item.path in near or item.path.parent in near}
     return {by_id[case] for case in cheapest(by_id, recorded_durations(config), SLICE_S)}
 
@@ -194,3 +178,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: p
         f"Tiers {','.join(selected_tiers(config))}{part}: "
         f"{selected} cases selected, {config.stash[COLLECTED] - selected} left out."
     )
+    if config.option.changed_since:
+        for path in changed_files(config.option.changed_since, config.rootpath):
+            if not nearby_tests(path, config.rootpath):
+                terminalreporter.line(f"No tests are near {path}. Choose some with `make test-full TESTS=...`.")

@@ -1,4 +1,4 @@
-"""Helpers for wrapping the functions of other libraries. docs/design.md and docs/scripts.md list what Weft wraps."""
+"""Helpers for wrapping the functions of other libraries. docs/design.md links to the lists of what Weft wraps."""
 
 from __future__ import annotations
 
@@ -23,7 +23,10 @@ class Patches:
         self.undo()
 
     def around(self, owner: Any, path: str, wrapper: Callable[..., Any]) -> None:
-        """Make calls of the function at ``path`` in ``owner`` go to ``wrapper(original, *args, **kwargs)``."""
+        """Make calls of the function at ``path`` in ``owner`` go to ``wrapper(original, *args, **kwargs)``.
+
+        In a class, the replacement is an ordinary method, even if the original is a static method or a class method.
+        """
         *parents, name = path.split(".")
         owner = functools.reduce(getattr, parents, owner)
         original = getattr(owner, name)
