@@ -26,7 +26,7 @@ TASKS: list[tuple[str, str, dict[str, Any]]] = [
     ("digits", "allreduce,localsgd,ps,sharded,pipeline", {"epochs": 4}),
     ("codelm", "allreduce,localsgd,ps,allreduce:compress=int8", {"task_options": {"size": "tiny"}, "steps": 40}),
     ("keyboard", "allreduce,localsgd,ps", {"epochs": 0.3}),
-    ("diabetes", "allreduce,localsgd,ps", {"epochs": 30}),
+    ("diabetes", "allreduce,localsgd,ps", {"epochs": 10}),  # a longer run has converged by its first evaluation
 ]
 
 
@@ -45,13 +45,17 @@ def main() -> None:
     for task, patterns, settings in TASKS[: 1 if args.quick else None]:
         with tempfile.TemporaryDirectory() as folder:
             found = weft.compare(task, patterns, rounds=1, run_dir=Path(folder) / "all", **settings)
-        for each in found.predictions:
-            if each.measured:
+        predictions = {each.entry: each for each in found.predictions if (each.workers, each.mbit) == (2, 100)}
+        for entry in patterns.split(","):
+            start = f"    {task:9} {entry:24}"
+            if (each := predictions.get(entry)) is None:
+                say(f"{start} no prediction")
+            elif not each.measured:
+                say(f"{start} predicted {each.seconds:7.2f} s  not checked")
+            else:
                 error = each.seconds / each.measured - 1
                 off.append(abs(error))
-                say(
-                    f"    {task:9} {each.entry:24} predicted {each.seconds:7.2f} s  measured {each.measured:7.2f} s  {100 * error:+4.0f} %"
-                )
+                say(f"{start} predicted {each.seconds:7.2f} s  measured {each.measured:7.2f} s  {100 * error:+4.0f} %")
     if not off:
         sys.exit("nothing could be checked: this machine has no network namespaces")
     figures = {"median_error": round(median(off), 3), "checked": len(off)}
