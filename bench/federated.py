@@ -351,7 +351,8 @@ def accuracy(
     cases: list[tuple[float | None, float]] = [(level, part) for level in (0.0, 0.5, 1.0) for part in (0.0, 0.5, 0.9)]
     cases = cases[:1] if quick else [*cases, (None, 0.0)]
     rounds, found = 5 if quick else 20, dict[str, dict[str, list[float]]]()
-    with ProcessPoolExecutor(mp_context=get_context("spawn")) as pool:  # each run uses one core
+    initializer = partial(die_with_parent, os.getpid())
+    with ProcessPoolExecutor(mp_context=get_context("spawn"), initializer=initializer) as pool:  # one core per run
         asked = {
             case: {
                 name: [pool.submit(score, *case, name, seed, rounds) for seed in range(turns)] for name in ALGORITHMS
