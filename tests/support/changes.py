@@ -46,10 +46,10 @@ def nearby_tests(changed: Path, root: Path) -> set[Path]:
             return {changed}
         return {changed.parent} if changed.name == "conftest.py" else importers(changed, root)
     module = changed.relative_to("src/weft")
-    mirrors = ["tests" / package for package in module.parents[:-1]]  # the innermost is first
-    near = set([folder for folder in mirrors if (root / folder).is_dir()][:1])
-    near |= {Path("tests", folder) for folder, parts in WHOLE_RUNS.items() if any(map(module.is_relative_to, parts))}
-    return near | importers("weft" / module, root)
+    mirrors = ["tests" / package for package in module.parents[:-1] if (root / "tests" / package).is_dir()]
+    innermost = mirrors[:1]
+    runs = [Path("tests", folder) for folder, parts in WHOLE_RUNS.items() if any(map(module.is_relative_to, parts))]
+    return {*innermost, *runs, *importers("weft" / module, root)}
 
 
 def importers(module: Path, root: Path) -> set[Path]:
