@@ -40,10 +40,10 @@ if TYPE_CHECKING:
     from weft.patterns.federated.privacy_options import Secure as Secure
     from weft.patterns.gossip.pattern import Gossip as Gossip
     from weft.patterns.local_sgd.pattern import LocalSGD as LocalSGD
-    from weft.patterns.model_parallel.mesh import Mesh as Mesh
-    from weft.patterns.model_parallel.pipeline_pattern import Pipeline as Pipeline
-    from weft.patterns.model_parallel.sharded import Sharded as Sharded
-    from weft.patterns.model_parallel.tensor_pattern import Tensor as Tensor
+    from weft.patterns.model_parallel.pattern import Mesh as Mesh
+    from weft.patterns.model_parallel.pattern import Pipeline as Pipeline
+    from weft.patterns.model_parallel.pattern import Sharded as Sharded
+    from weft.patterns.model_parallel.pattern import Tensor as Tensor
     from weft.patterns.parameter_server.pattern import ParameterServer as ParameterServer
     from weft.report.exporters import Observer as Observer
     from weft.scripts.api import attach as attach
@@ -73,23 +73,23 @@ _HOMES = {
     "Gossip": "weft.patterns.gossip.pattern",
     "LocalSGD": "weft.patterns.local_sgd.pattern",
     "MemberFailed": "weft.errors",
-    "Mesh": "weft.patterns.model_parallel.mesh",
+    "Mesh": "weft.patterns.model_parallel.pattern",
     "Observer": "weft.report.exporters",
     "Outer": "weft.engine.optimizers.outer_optimizer",
     "ParameterServer": "weft.patterns.parameter_server.pattern",
     "PerExample": "weft.task",
     "PerEpoch": "weft.task",
     "Personal": "weft.patterns.federated.options",
-    "Pipeline": "weft.patterns.model_parallel.pipeline_pattern",
+    "Pipeline": "weft.patterns.model_parallel.pattern",
     "Privacy": "weft.patterns.federated.privacy_options",
     "RunResult": "weft.driver",
     "Secure": "weft.patterns.federated.privacy_options",
     "Server": "weft.patterns.federated.options",
-    "Sharded": "weft.patterns.model_parallel.sharded",
+    "Sharded": "weft.patterns.model_parallel.pattern",
     "Shared": "weft.task",
     "Task": "weft.task",
     "TaskError": "weft.errors",
-    "Tensor": "weft.patterns.model_parallel.tensor_pattern",
+    "Tensor": "weft.patterns.model_parallel.pattern",
     "Torchrun": "weft.clusters.torchrun",
     "WeftError": "weft.errors",
     "Worker": "weft.patterns.custom.worker",

@@ -33,7 +33,7 @@ IMPORTS = (
     "tests.generated.layouts",
     "torch.distributed.fsdp",
     "torch.distributed.pipelining",
-    "weft.patterns.model_parallel.preflight",
+    "weft.patterns.model_parallel.preflight.learn",
 )
 
 

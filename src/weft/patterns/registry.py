@@ -16,10 +16,7 @@ from weft.patterns.federated.deployed import DeployedFederated
 from weft.patterns.federated.pattern import Federated
 from weft.patterns.gossip.pattern import Gossip
 from weft.patterns.local_sgd.pattern import LocalSGD
-from weft.patterns.model_parallel.mesh import Mesh
-from weft.patterns.model_parallel.pipeline_pattern import Pipeline
-from weft.patterns.model_parallel.sharded import Sharded
-from weft.patterns.model_parallel.tensor_pattern import Tensor
+from weft.patterns.model_parallel.pattern import Mesh, Pipeline, Sharded, Tensor
 from weft.patterns.parameter_server.pattern import ParameterServer
 from weft.patterns.user_patterns import load_class
 from weft.settings.options import construct

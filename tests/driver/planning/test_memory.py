@@ -35,7 +35,7 @@ from weft.job.saving import choose_saving
 from weft.machine.resource_limits import MemoryLimits
 from weft.machine.resource_usage import PeakMemory
 from weft.patterns import registry
-from weft.patterns.model_parallel.sharded import Sharded
+from weft.patterns.model_parallel.pattern import Sharded
 from weft.tasks.codelm import CodeLM
 
 MB = 1_000_000

@@ -29,7 +29,7 @@ from weft.engine.facts import Facts
 from weft.errors import ConfigError, Incompatible, MemberFailed
 from weft.events import Event
 from weft.job.measurements import remaining_candidates
-from weft.patterns.model_parallel.pipeline.schedule_choice import (
+from weft.patterns.model_parallel.planning.schedule_choice import (
     MAX_CANDIDATES,
     MAX_SLOWDOWN,
     ScheduleInputs,

@@ -12,7 +12,7 @@ import weft
 from weft.engine.model import deferred_init, deferred_rows
 from weft.engine.model.deferred_init import DeferredInit, why_not
 from weft.engine.model.deferred_rows import RowwiseInit
-from weft.patterns.model_parallel import trial_model
+from weft.patterns.model_parallel.preflight import trial_model
 from weft.patterns.parameter_server.tables import preflight
 
 pytestmark = pytest.mark.full

@@ -17,7 +17,7 @@ from weft.engine.preflight import step_cost
 from weft.engine.preflight.phases import training
 from weft.engine.preflight.request import PreflightRequest
 from weft.engine.preflight.trial import preflight
-from weft.patterns.model_parallel import preflight as split_preflight
+from weft.patterns.model_parallel.preflight import learn as split_preflight
 
 pytestmark = [pytest.mark.full, pytest.mark.usefixtures("small_heap")]
 

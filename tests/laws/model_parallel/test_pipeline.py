@@ -19,9 +19,8 @@ from weft.engine.pattern import Pattern
 from weft.errors import ConfigError, MemberFailed
 from weft.events import read_events
 from weft.finished_run.difference import final_parameters
-from weft.patterns.model_parallel.mesh import Mesh
+from weft.patterns.model_parallel.pattern import Mesh, Pipeline
 from weft.patterns.model_parallel.pipeline.backward import input_gradient
-from weft.patterns.model_parallel.pipeline_pattern import Pipeline
 from weft.storage.run_folder import RunFolder
 from weft.testing import kill, throttle
 
@@ -74,7 +73,7 @@ def test_schedule_chosen_for_a_slow_link_is_kept_on_resume(tmp_path: Path, monke
     """The link is fast after the resume, so a second measurement would choose another schedule.
 
     The test forces the first measurement, which otherwise depends on the machine's speed.
-    tests/patterns/model_parallel/pipeline/test_schedule_choice.py covers that decision.
+    tests/patterns/model_parallel/planning/test_schedule_choice.py covers that decision.
     """
     monkeypatch.setattr(importlib.import_module("weft.patterns.model_parallel.base"), "goes_by_link", lambda *_: True)
     job: dict[str, Any] = {"batch": 200, "steps": 6, "save_every": 2, "link": "tcp"}

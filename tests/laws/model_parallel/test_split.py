@@ -13,10 +13,7 @@ import weft
 from weft.errors import ConfigError, Incompatible, MemberFailed
 from weft.events import read_events
 from weft.finished_run.difference import final_parameters
-from weft.patterns.model_parallel.mesh import Mesh
-from weft.patterns.model_parallel.pipeline_pattern import Pipeline
-from weft.patterns.model_parallel.sharded import Sharded
-from weft.patterns.model_parallel.tensor_pattern import Tensor
+from weft.patterns.model_parallel.pattern import Mesh, Pipeline, Sharded, Tensor
 from weft.testing import freeze, kill
 
 pytestmark = pytest.mark.usefixtures("split_finely")

@@ -21,8 +21,7 @@ from weft import AllReduce
 from weft.engine.pattern import Pattern
 from weft.errors import ConfigError, Incompatible, MemberFailed, WeftError
 from weft.patterns.model_parallel.base import SplitPattern
-from weft.patterns.model_parallel.mesh import Mesh
-from weft.patterns.model_parallel.sharded import Sharded
+from weft.patterns.model_parallel.pattern import Mesh, Sharded
 from weft.storage.run_folder import RunFolder
 from weft.testing import kill
 

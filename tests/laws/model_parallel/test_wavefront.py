@@ -21,13 +21,12 @@ from torch import Tensor, nn
 from weft.engine.facts import PipelineFacts
 from weft.engine.model.blocks import find_blocks
 from weft.errors import ConfigError, Incompatible, TaskError
-from weft.patterns.model_parallel.mesh import Mesh
+from weft.patterns.model_parallel.pattern import Mesh, Pipeline
 from weft.patterns.model_parallel.pipeline.preflight import learn as learn_stages
-from weft.patterns.model_parallel.pipeline.schedule.schedules import program
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel
 from weft.patterns.model_parallel.pipeline.tape import Boundary
 from weft.patterns.model_parallel.pipeline.time_chunks import Wave, learn
-from weft.patterns.model_parallel.pipeline_pattern import Pipeline
+from weft.patterns.model_parallel.planning.schedule.schedules import program
 
 pytestmark = pytest.mark.usefixtures("split_finely")
 

@@ -17,7 +17,7 @@ import weft
 from weft.engine.preflight.parent_weights import check_parent
 from weft.errors import CheckpointError, ConfigError, TaskError
 from weft.finished_run.difference import final_parameters
-from weft.patterns.model_parallel import trial_model
+from weft.patterns.model_parallel.preflight import trial_model
 from weft.testing import kill
 
 pytestmark = pytest.mark.usefixtures("split_finely")
@@ -29,7 +29,7 @@ WIDTH = 128  # large enough for deferred initialization
 @pytest.fixture(scope="module")
 def warm_peft(warm):
     pytest.importorskip("peft")
-    with weft.warm(["peft", "transformers.models.gpt2.modeling_gpt2", "weft.patterns.model_parallel.preflight"]):
+    with weft.warm(["peft", "transformers.models.gpt2.modeling_gpt2", "weft.patterns.model_parallel.preflight.learn"]):
         yield
 
 

@@ -16,7 +16,7 @@ from weft.engine.preflight.request import PreflightRequest
 from weft.engine.preflight.trial import preflight
 from weft.engine.state.model_state import load_weights
 from weft.errors import Incompatible
-from weft.patterns.model_parallel import trial_model
+from weft.patterns.model_parallel.preflight import trial_model
 from weft.resilience.checkpoint import check_same_model
 from weft.testing import kill
 

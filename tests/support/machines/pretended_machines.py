@@ -11,7 +11,7 @@ from weft.codecs.selection import LinkRow
 from weft.driver.planning.auto_choices import MeasureResults, keys_of
 from weft.driver.planning.facts import learn_facts
 from weft.driver.planning.fitting.situation import pattern_of
-from weft.patterns.model_parallel.forecast import step_time_model
+from weft.patterns.model_parallel.planning import step_time_model
 
 EXAMPLE_S = 100.0  # so long that the real time of a preflight does not matter
 FAST = 1e9

@@ -26,7 +26,7 @@ import weft
 from weft import AllReduce, Federated, Gossip, LocalSGD, Mesh, ParameterServer, Pipeline, Sharded, Tensor
 from weft.engine.pattern import Pattern
 from weft.patterns.model_parallel.base import SplitPattern
-from weft.patterns.model_parallel.pipeline.schedule import schedules
+from weft.patterns.model_parallel.planning.schedule import schedules
 from weft.tasks.codelm import CodeLM
 from weft.tasks.digits import Digits
 from weft.tasks.recommend import Recommend

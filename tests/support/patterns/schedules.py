@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from hypothesis import strategies as st
 
-from weft.patterns.model_parallel.pipeline.schedule.costs import Cost
-from weft.patterns.model_parallel.pipeline.schedule.schedules import (
+from weft.patterns.model_parallel.planning.schedule.costs import Cost
+from weft.patterns.model_parallel.planning.schedule.schedules import (
     SCHEDULES,
     Program,
     Schedule,

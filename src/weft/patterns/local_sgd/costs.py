@@ -12,7 +12,7 @@ from weft.engine.aspects import CostModel, round_header_numel
 from weft.engine.facts import Facts
 from weft.engine.gradients.compression_plan import CompressionPlan
 from weft.patterns.local_sgd.settings import LocalSGDOptions
-from weft.patterns.model_parallel.device_mesh import DATA, SHARDED
+from weft.patterns.model_parallel.layout import DATA, SHARDED
 from weft.plan import LinkPlan
 
 ISLAND = "island"

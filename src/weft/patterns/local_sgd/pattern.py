@@ -41,8 +41,8 @@ from weft.patterns.allreduce.pattern import AllReduce
 from weft.patterns.local_sgd.auto import MIN_ROUNDS, choose_options
 from weft.patterns.local_sgd.costs import ISLAND, ROUNDS, LocalSGDCosts
 from weft.patterns.local_sgd.settings import LocalSGDOptions
-from weft.patterns.model_parallel.device_mesh import DATA
-from weft.patterns.model_parallel.sharded import Sharded
+from weft.patterns.model_parallel.layout import DATA
+from weft.patterns.model_parallel.pattern import Sharded
 
 if TYPE_CHECKING:
     from weft.config import Config

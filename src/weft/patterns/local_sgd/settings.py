@@ -14,7 +14,7 @@ from weft.engine.pattern import Pattern
 from weft.engine.step_options import StepOptions
 from weft.errors import ConfigError
 from weft.patterns.allreduce.pattern import AllReduce
-from weft.patterns.model_parallel.sharded import Sharded
+from weft.patterns.model_parallel.pattern import Sharded
 from weft.utils.fields import option_field
 
 if TYPE_CHECKING:

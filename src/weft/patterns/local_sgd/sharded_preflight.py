@@ -6,7 +6,7 @@ from weft.config import Config
 from weft.engine.facts import Facts
 from weft.engine.preflight.tried_task import TriedTask
 from weft.patterns.local_sgd.pattern import LocalSGD
-from weft.patterns.model_parallel import preflight
+from weft.patterns.model_parallel.preflight import learn as preflight
 
 
 def model_builder(pattern: LocalSGD, config: Config) -> preflight.model_builder:

@@ -22,14 +22,14 @@ from weft.patterns.local_sgd.pattern import LocalSGD
 from weft.patterns.local_sgd.periodic_averaging import PeriodicAveraging, island_optimizer
 from weft.patterns.local_sgd.streaming import StreamingAveraging
 from weft.patterns.model_parallel import worker
-from weft.patterns.model_parallel.device_mesh import DATA, SHARDED, Layout
 from weft.patterns.model_parallel.dtensors import cuts_of, local, region_of
-from weft.patterns.model_parallel.replica.fsdp_layout import fsdp_groups
+from weft.patterns.model_parallel.layout import DATA, SHARDED, MeshLayout
+from weft.patterns.model_parallel.mesh_position import MeshPosition
 from weft.patterns.model_parallel.replica.gradient_exchange import SplitMean
-from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
 from weft.patterns.model_parallel.replica.replica import SplitReplica
 from weft.patterns.model_parallel.replica.sliced_state import SplitModelState
 from weft.patterns.model_parallel.replica.validation import SplitValidation
+from weft.patterns.model_parallel.sharding.fsdp_layout import fsdp_groups
 from weft.resilience.checkpoint import Slice
 
 
@@ -76,7 +76,7 @@ class ShardedRounds(PeriodicAveraging):
         replica = self.replica
         ctx = replica.ctx
         inside = replace(ctx, rank=island.index(ctx.rank), link=replica.mesh_position.link_on(SHARDED))
-        self.inner = SplitMean(replica, MeshPosition(inside, Layout(sharded=len(island)), None), island)
+        self.inner = SplitMean(replica, MeshPosition(inside, MeshLayout(sharded=len(island)), None), island)
         self.link = replica.mesh_position.link_on(DATA)
         self.params = {name: nn.Parameter(local(param.detach())) for name, param in replica.params.items()}
 

@@ -1,7 +1,7 @@
 """The base class of the model-parallel patterns. This module does not import torch.
 
 Each pattern turns its options into a ``ModelSplit``, which records which worker holds which part of the model. The
-``forecast`` package uses it to validate the run and to predict traffic, memory and step time.
+``planning`` package uses it to validate the run and to predict traffic, memory and step time.
 """
 
 from __future__ import annotations
@@ -37,16 +37,13 @@ from weft.engine.step_options import AUTOCAST, BLOCK_OPTIONS, MICRO_TOKENS
 from weft.errors import ConfigError
 from weft.internals.feature import Feature
 from weft.internals.model_parallel import PIPELINING, SEVERAL_AXES, SHARDING, SPLITTING, TENSOR_PARALLELISM
-from weft.patterns.model_parallel.device_mesh import AXES, DATA, PIPELINE, TENSOR, Layout
-from weft.patterns.model_parallel.forecast import compatibility, plan_notes
-from weft.patterns.model_parallel.forecast.memory_forecast import worker_memory
-from weft.patterns.model_parallel.forecast.model_split import ModelSplit
-from weft.patterns.model_parallel.forecast.step_time_model import step_plan
-from weft.patterns.model_parallel.forecast.step_traffic import link_plans, network_bytes
-from weft.patterns.model_parallel.forecast.worker_groups import groups
-from weft.patterns.model_parallel.pipeline.schedule.choose import describe_schedule
-from weft.patterns.model_parallel.pipeline.schedule.schedules import find
-from weft.patterns.model_parallel.pipeline.schedule_choice import (
+from weft.patterns.model_parallel.layout import AXES, DATA, PIPELINE, TENSOR, MeshLayout
+from weft.patterns.model_parallel.planning import compatibility, plan_notes
+from weft.patterns.model_parallel.planning.memory_forecast import worker_memory
+from weft.patterns.model_parallel.planning.model_split import ModelSplit
+from weft.patterns.model_parallel.planning.schedule.choose import describe_schedule
+from weft.patterns.model_parallel.planning.schedule.schedules import find
+from weft.patterns.model_parallel.planning.schedule_choice import (
     AUTO,
     MICROBATCHES_PER_WORKER,
     ChosenPipeline,
@@ -57,6 +54,9 @@ from weft.patterns.model_parallel.pipeline.schedule_choice import (
     pair_name,
     pairs_of,
 )
+from weft.patterns.model_parallel.planning.step_time_model import step_plan
+from weft.patterns.model_parallel.planning.step_traffic import link_plans, network_bytes
+from weft.patterns.model_parallel.planning.worker_groups import groups
 from weft.plan import LinkPlan, StepPlan
 
 DEGREES = ("degree", "stages", "replicas", *AXES)  # options that count workers
@@ -65,7 +65,7 @@ DEGREES = ("degree", "stages", "replicas", *AXES)  # options that count workers
 @dataclass(frozen=True)
 class SplitPattern(Pattern):
     worker: ClassVar[str] = "weft.patterns.model_parallel.worker"
-    preflight: ClassVar[str] = "weft.patterns.model_parallel.preflight"
+    preflight: ClassVar[str] = "weft.patterns.model_parallel.preflight.learn"
     tier: ClassVar[Literal["beta"]] = "beta"
     capabilities: ClassVar[Capabilities] = Capabilities(splits_model=True, is_synchronous=True, groups_by_length=True)
 
@@ -97,7 +97,7 @@ class SplitPattern(Pattern):
             raise ConfigError(f"{option}={value} is invalid. Use 1 ({one_is}) or more.")
 
     @abstractmethod
-    def layout(self, workers: int) -> Layout:
+    def layout(self, workers: int) -> MeshLayout:
         """Return the size of each mesh axis for a run with ``workers`` workers.
 
         Raise ConfigError if the pattern's options require a different number of workers.

@@ -10,7 +10,7 @@ from weft.engine.step.exchange import Exchange
 from weft.engine.training.gradient_all_reduce import StepChecks
 from weft.engine.update import gradient_transforms
 from weft.patterns.model_parallel.base import SplitPattern
-from weft.patterns.model_parallel.device_mesh import DATA
+from weft.patterns.model_parallel.layout import DATA
 from weft.patterns.model_parallel.replica.gradient_exchange import SplitMean
 from weft.patterns.model_parallel.replica.replica import SplitReplica
 

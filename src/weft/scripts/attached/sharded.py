@@ -21,14 +21,14 @@ from weft.engine.optimizers.elementwise_optimizers import ELEMENTWISE
 from weft.engine.training.gradient_all_reduce import RunningBuffers, sync_late_buffers
 from weft.errors import Incompatible, Mismatch
 from weft.patterns.model_parallel.dtensors import distributed_like, full_tensor, local
-from weft.patterns.model_parallel.replica.live_sharding import (
+from weft.patterns.model_parallel.pattern import Sharded
+from weft.patterns.model_parallel.replica.optimizer_step import local_state
+from weft.patterns.model_parallel.sharding.live_sharding import (
     WeightedGatherLog,
     forget_forward,
     patch_dtensor_for_scripts,
     shard,
 )
-from weft.patterns.model_parallel.replica.optimizer_step import local_state
-from weft.patterns.model_parallel.sharded import Sharded
 from weft.scripts.attached.lockstep import Call, Lockstep, Position
 from weft.scripts.attached.sharded_state_dicts import FullStateDicts
 from weft.scripts.attached.strategy import LOAD_TOGETHER, PatternState

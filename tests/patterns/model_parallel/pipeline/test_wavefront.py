@@ -11,12 +11,12 @@ from tests.support.few_examples import few_examples
 from tests.support.patterns.schedules import in_equal_chunks
 
 from weft.errors import ConfigError
-from weft.patterns.model_parallel.pipeline.schedule.channels import channel_order, in_flight, validate
-from weft.patterns.model_parallel.pipeline.schedule.choose import rank_schedules
-from weft.patterns.model_parallel.pipeline.schedule.costs import Cost, by_chunk
-from weft.patterns.model_parallel.pipeline.schedule.lower_bound import sequential_s
-from weft.patterns.model_parallel.pipeline.schedule.schedules import SCHEDULES, Action, program
-from weft.patterns.model_parallel.pipeline.schedule.simulate import peak_activations, simulate
+from weft.patterns.model_parallel.planning.schedule.channels import channel_order, in_flight, validate
+from weft.patterns.model_parallel.planning.schedule.choose import rank_schedules
+from weft.patterns.model_parallel.planning.schedule.costs import Cost, by_chunk
+from weft.patterns.model_parallel.planning.schedule.lower_bound import sequential_s
+from weft.patterns.model_parallel.planning.schedule.schedules import SCHEDULES, Action, program
+from weft.patterns.model_parallel.planning.schedule.simulate import peak_activations, simulate
 
 WHOLE = [schedule for schedule in SCHEDULES if not schedule.splits_backward]
 ONE = Cost(forward_s=1.0, input_gradient_s=1.0, weight_gradient_s=1.0, output_bytes=8, activation_bytes=8)

@@ -27,13 +27,13 @@ from weft.patterns.model_parallel.pipeline.backward import (
     input_gradient,
     needing_gradients,
 )
-from weft.patterns.model_parallel.pipeline.schedule.channels import Transfer, channel_order, issue_order
-from weft.patterns.model_parallel.pipeline.schedule.schedules import Action, Input, forward_only
-from weft.patterns.model_parallel.pipeline.schedule_choice import ChosenPipeline, channel_name
 from weft.patterns.model_parallel.pipeline.stage_dry_run import meta_parameters
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel, ignore
 from weft.patterns.model_parallel.pipeline.tape import Boundary
 from weft.patterns.model_parallel.pipeline.time_chunks import Wave
+from weft.patterns.model_parallel.planning.schedule.channels import Transfer, channel_order, issue_order
+from weft.patterns.model_parallel.planning.schedule.schedules import Action, Input, forward_only
+from weft.patterns.model_parallel.planning.schedule_choice import ChosenPipeline, channel_name
 from weft.task_support.logged_values import TaskLog
 
 

@@ -16,7 +16,7 @@ from weft.engine.model.deferred_init import tensors_of
 from weft.engine.state.task_hooks import GET_DATA, SET_DATA
 from weft.errors import Incompatible
 from weft.patterns.model_parallel.dtensors import distributed_like, full_tensor
-from weft.patterns.model_parallel.replica.borrowed_parameters import BorrowedParameters
+from weft.patterns.model_parallel.pipeline.borrowed_parameters import BorrowedParameters
 from weft.patterns.model_parallel.torch_functions import READS_METADATA
 
 #: Operations on the tensor object, and not on its values.

@@ -17,12 +17,12 @@ from weft.engine.training.compressed_buffers import STATE, CompressedBuffers, ma
 from weft.engine.training.gradient_all_reduce import NO_CHECKS, GradientAllReduce, RunningBuffers, StepChecks
 from weft.engine.update import ClipNorm, Dense, Update, multiply
 from weft.errors import Mismatch
-from weft.patterns.model_parallel.device_mesh import DATA, PIPELINE, SHARDED, TENSOR
 from weft.patterns.model_parallel.dtensors import full_tensor, local, placed_like
-from weft.patterns.model_parallel.replica.fsdp_hooks import SAME_BLOCKS, explain_mismatch
-from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
+from weft.patterns.model_parallel.layout import DATA, PIPELINE, SHARDED, TENSOR
+from weft.patterns.model_parallel.mesh_position import MeshPosition
 from weft.patterns.model_parallel.replica.optimizer_step import gradient_norm
 from weft.patterns.model_parallel.replica.replica import SplitReplica
+from weft.patterns.model_parallel.sharding.fsdp_hooks import SAME_BLOCKS, explain_mismatch
 from weft.resilience.checkpoint import materialize
 from weft.utils.manual_pages import with_page
 

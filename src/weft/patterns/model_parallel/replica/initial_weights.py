@@ -22,8 +22,8 @@ from weft.engine.inspection.fingerprints import checksum, fingerprint
 from weft.engine.model.deferred_init import DeferredInit, all_tensors, swap_values
 from weft.errors import TaskError
 from weft.machine.resource_limits import memory_left, memory_limits
-from weft.patterns.model_parallel.device_mesh import DATA, PIPELINE, SHARDED, TENSOR
-from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
+from weft.patterns.model_parallel.layout import DATA, PIPELINE, SHARDED, TENSOR
+from weft.patterns.model_parallel.mesh_position import MeshPosition
 
 MAX_HOST_FRACTION = 0.5  # of the free host memory, for values that are read ahead or kept
 NO_CHECKSUM = -(1 << 32)  # less than any checksum and its negative

@@ -22,17 +22,17 @@ from weft.comm.nccl_groups import make_mesh, nccl_groups
 from weft.comm.process_group_backend import process_groups
 from weft.engine.facts import TensorFacts
 from weft.engine.model.deferred_init import all_tensors, normalized_weights
-from weft.patterns.model_parallel.device_mesh import DATA, SHARDED, TENSOR
+from weft.patterns.model_parallel.layout import DATA, SHARDED, TENSOR
+from weft.patterns.model_parallel.mesh_position import MeshPosition
 from weft.patterns.model_parallel.pipeline.executor import drop_unused_parameters
-from weft.patterns.model_parallel.replica.fsdp_hooks import (
+from weft.patterns.model_parallel.replica.initial_weights import InitialWeights
+from weft.patterns.model_parallel.sharding.fsdp_hooks import (
     GatherLog,
     install_hooks,
     keep_gathered_during_backward,
     prepare_hybrid,
 )
-from weft.patterns.model_parallel.replica.fsdp_layout import link_requires_grad, shard_module
-from weft.patterns.model_parallel.replica.initial_weights import InitialWeights
-from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
+from weft.patterns.model_parallel.sharding.fsdp_layout import link_requires_grad, shard_module
 from weft.patterns.model_parallel.tensor.parallelize import parallelize_model, replicate_parameters
 
 

@@ -17,7 +17,7 @@ from weft.engine.optimizers.elementwise_optimizers import ELEMENTWISE, PER_PARAM
 from weft.engine.optimizers.parameter_replacement import optimizer_parameters, replaced_parameters
 from weft.engine.update import tensor_norms
 from weft.patterns.model_parallel.dtensors import ReadFullValues, distributed_like, local, num_copies, placed_like
-from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
+from weft.patterns.model_parallel.mesh_position import MeshPosition
 from weft.task import Task
 
 

@@ -17,14 +17,14 @@ from weft.engine.model.blocks import find_blocks
 from weft.engine.step.forward_backward import ForwardBackward, LocalLoss
 from weft.engine.step.training_data import TrainingData
 from weft.errors import TaskError
-from weft.patterns.model_parallel.device_mesh import PIPELINE
 from weft.patterns.model_parallel.dtensors import full_tensor, local, placed_like
+from weft.patterns.model_parallel.layout import PIPELINE
+from weft.patterns.model_parallel.mesh_position import MeshPosition
 from weft.patterns.model_parallel.pipeline.executor import PipelineExecutor, SeededCall
-from weft.patterns.model_parallel.random_skips import block_lists
-from weft.patterns.model_parallel.replica.fsdp_hooks import GatherLog
-from weft.patterns.model_parallel.replica.live_sharding import forget_forward
-from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
-from weft.patterns.model_parallel.replica.skipped_blocks import loss_with_stand_ins
+from weft.patterns.model_parallel.sharding.fsdp_hooks import GatherLog
+from weft.patterns.model_parallel.sharding.live_sharding import forget_forward
+from weft.patterns.model_parallel.sharding.random_skips import block_lists
+from weft.patterns.model_parallel.sharding.skipped_blocks import loss_with_stand_ins
 from weft.patterns.model_parallel.tensor.parallelize import tensor_parallel_context
 
 if TYPE_CHECKING:

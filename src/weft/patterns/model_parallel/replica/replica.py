@@ -29,19 +29,14 @@ from weft.engine.update import Update
 from weft.errors import TaskError
 from weft.machine.resource_usage import release_large_blocks, retain_freed_memory
 from weft.patterns.model_parallel.base import SplitPattern
-from weft.patterns.model_parallel.device_mesh import DATA, PIPELINE, SHARDED, TENSOR
 from weft.patterns.model_parallel.dtensors import local, placed_like
-from weft.patterns.model_parallel.forecast.worker_groups import BLOCKS
+from weft.patterns.model_parallel.layout import DATA, PIPELINE, SHARDED, TENSOR
+from weft.patterns.model_parallel.mesh_position import MeshPosition
 from weft.patterns.model_parallel.pipeline.executor import PipelineExecutor
-from weft.patterns.model_parallel.pipeline.schedule.schedules import find
-from weft.patterns.model_parallel.pipeline.schedule_choice import AUTO, CHANNEL, ChosenPipeline
-from weft.patterns.model_parallel.replica.collective_order import CollectiveOrder
-from weft.patterns.model_parallel.replica.fsdp_hooks import GatherLog, explain_mismatch
-from weft.patterns.model_parallel.replica.fsdp_layout import gather_in
-from weft.patterns.model_parallel.replica.fsdp_overlap import Overlap
+from weft.patterns.model_parallel.planning.schedule.schedules import find
+from weft.patterns.model_parallel.planning.schedule_choice import AUTO, CHANNEL, ChosenPipeline
+from weft.patterns.model_parallel.planning.worker_groups import BLOCKS
 from weft.patterns.model_parallel.replica.initial_weights import InitialWeights
-from weft.patterns.model_parallel.replica.local_gather import LocalGather
-from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
 from weft.patterns.model_parallel.replica.model_partitioner import ModelPartitioner, device_mesh
 from weft.patterns.model_parallel.replica.optimizer_step import OptimizerShards, make_optimizer
 from weft.patterns.model_parallel.replica.passes import PipelinePasses, SplitPasses
@@ -50,6 +45,11 @@ from weft.patterns.model_parallel.replica.sliced_state import SlicedState, Split
 from weft.patterns.model_parallel.replica.task_hooks import SplitTaskHooks
 from weft.patterns.model_parallel.replica.unsplit_pass import block_by_block
 from weft.patterns.model_parallel.replica.validation import SplitValidation
+from weft.patterns.model_parallel.sharding.collective_order import CollectiveOrder
+from weft.patterns.model_parallel.sharding.fsdp_hooks import GatherLog, explain_mismatch
+from weft.patterns.model_parallel.sharding.fsdp_layout import gather_in
+from weft.patterns.model_parallel.sharding.fsdp_overlap import Overlap
+from weft.patterns.model_parallel.sharding.local_gather import LocalGather
 from weft.patterns.model_parallel.tensor.compiled_blocks import accepting_unused_outputs
 from weft.verification import Check
 

@@ -28,7 +28,6 @@ from weft.engine.optimizers.optimizer_state import (
 )
 from weft.engine.state.model_state import ModelState, matching_state, retie_weights
 from weft.engine.step.exchange import WorkerModel
-from weft.patterns.model_parallel.device_mesh import DATA, PIPELINE
 from weft.patterns.model_parallel.dtensors import (
     ReadFullValues,
     cuts_of,
@@ -38,7 +37,8 @@ from weft.patterns.model_parallel.dtensors import (
     placed_like,
     region_of,
 )
-from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
+from weft.patterns.model_parallel.layout import DATA, PIPELINE
+from weft.patterns.model_parallel.mesh_position import MeshPosition
 from weft.patterns.model_parallel.replica.optimizer_step import OptimizerShards, local_state
 from weft.resilience.checkpoint import Slice, StoredTensor, materialize
 from weft.resilience.slice_index import apply_cuts

@@ -13,9 +13,9 @@ from torch.utils._pytree import KeyPath, keystr, tree_leaves_with_path, tree_map
 from weft.engine.state.task_hooks import TaskHooks
 from weft.engine.step.exchange import WorkerModel
 from weft.patterns.model_parallel.dtensors import full_tensor, placed_like, region_of
-from weft.patterns.model_parallel.replica.fsdp_layout import fsdp_groups
 from weft.patterns.model_parallel.replica.full_tensors import FullTensorSemantics, WritableParameters, layout_of
 from weft.patterns.model_parallel.replica.sliced_state import SlicedState
+from weft.patterns.model_parallel.sharding.fsdp_layout import fsdp_groups
 from weft.resilience.checkpoint import StoredTensor
 
 

@@ -13,13 +13,13 @@ from weft.engine.evaluation.validation import Part, Validation, ValidationSet
 from weft.engine.inspection.rng_state import preserve_host_rng
 from weft.errors import Incompatible, WeftError
 from weft.machine.out_of_memory import in_phase, is_out_of_memory
-from weft.patterns.model_parallel.device_mesh import SHARDED
 from weft.patterns.model_parallel.dtensors import full_tensor
+from weft.patterns.model_parallel.layout import SHARDED
+from weft.patterns.model_parallel.mesh_position import MeshPosition
+from weft.patterns.model_parallel.pipeline.borrowed_parameters import BorrowedParameters
 from weft.patterns.model_parallel.pipeline.executor import PipelineExecutor, SeededCall
-from weft.patterns.model_parallel.replica.borrowed_parameters import BorrowedParameters
-from weft.patterns.model_parallel.replica.fsdp_evaluation import GatherOnDemand
-from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
 from weft.patterns.model_parallel.replica.passes import tensor_parallel
+from weft.patterns.model_parallel.sharding.fsdp_evaluation import GatherOnDemand
 from weft.utils.tracebacks import one_line
 
 #: The validation batches that are in a pipeline at once, per worker. More would shrink the bubble, but need memory.

@@ -1,0 +1,54 @@
+"""A worker's coordinates on the mesh and its links along each axis."""
+
+from __future__ import annotations
+
+from weft.comm.link import Link, SoloLink
+from weft.engine.context import Context
+from weft.patterns.model_parallel.layout import PIPELINE, TENSOR, MeshLayout
+from weft.patterns.model_parallel.planning.schedule_choice import ChosenPipeline
+
+
+class MeshPosition:
+    """One worker's coordinates on the device mesh, and its communication link along each axis.
+
+    Args:
+        chosen: The pipeline's schedule and stages, or None if the run has no pipeline.
+        is_hybrid: Whether FSDP also sums the gradients along the ``data`` axis, during the backward pass (HSDP).
+    """
+
+    def __init__(
+        self, ctx: Context, layout: MeshLayout, chosen: ChosenPipeline | None, is_hybrid: bool = False
+    ) -> None:
+        self.is_hybrid = is_hybrid
+        self.rank = ctx.rank
+        self.layout = layout
+        self.chosen = chosen
+        self.place = layout.place(ctx.rank)  # by axis
+        self.pipeline_rank = self.place[PIPELINE]
+        self.link = ctx.link
+        self.groups = ctx.groups
+        self.device = ctx.device
+        self.uses = ctx.facts.pipeline.uses if ctx.facts.pipeline is not None else {}
+
+    @property
+    def reports(self) -> bool:
+        """Whether this worker reports the loss and metrics of its local batch.
+
+        Several workers can share a local batch, so only tensor-parallel rank 0 of the last pipeline stage reports.
+        """
+        return self.place[TENSOR] == 0 and (
+            self.chosen is None or self.pipeline_rank == self.chosen.program.placement[-1]
+        )
+
+    def link_on(self, axis: str) -> Link:
+        """Return this worker's link along ``axis``."""
+        size = getattr(self.layout, axis)
+        if size == 1:
+            return SoloLink()
+        if size == self.layout.world:
+            return self.link
+        return self.groups[axis]
+
+    def holders(self, name: str) -> list[int]:
+        """Return the pipeline ranks that hold the parameter or buffer ``name``, in ascending order."""
+        return [0] if self.chosen is None else sorted(self.chosen.workers_of(self.uses[name]))

@@ -1,0 +1,216 @@
+"""Ranks pipeline schedules by partitioning the model for each schedule and simulating a step."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from weft.codecs.selection import format_size, format_time
+from weft.cost import LinkSpeed
+from weft.errors import ConfigError
+from weft.patterns.model_parallel.planning.schedule.channels import Channel, in_flight
+from weft.patterns.model_parallel.planning.schedule.costs import Cost, by_chunk, by_stage
+from weft.patterns.model_parallel.planning.schedule.partition import Partition, partition
+from weft.patterns.model_parallel.planning.schedule.schedules import SCHEDULES, Program, Schedule, find, program
+from weft.patterns.model_parallel.planning.schedule.simulate import (
+    FREE,
+    Costs,
+    Simulation,
+    peak_activations,
+    simulate,
+)
+from weft.utils.name_lists import counted
+
+#: Step times within this fraction count as a tie, which the simpler schedule wins. Predictions are no more accurate
+#: than this, and the costs they omit (CPU time per byte sent, a split backward pass on a busy host) favor simpler
+#: schedules.
+TIE = 0.05
+
+
+@dataclass(frozen=True, kw_only=True)
+class RankedSchedule:
+    schedule: Schedule
+    partition: Partition
+    predicted: Simulation
+    memory_bytes: tuple[float, ...]  # per rank: state plus peak activations
+    allowed_bytes: float
+
+    @property
+    def fits(self) -> bool:
+        return max(self.memory_bytes) <= self.allowed_bytes
+
+    @property
+    def step_s(self) -> float:
+        return self.predicted.step_s
+
+    @property
+    def stages_per_rank(self) -> int:
+        return self.predicted.program.stages_per_rank
+
+    @property
+    def words(self) -> str:
+        """The schedule's display name, including the number of stages per rank if that number is configurable."""
+        return describe_schedule(self.schedule, self.stages_per_rank)
+
+    @property
+    def simplicity(self) -> tuple[bool, int, int]:
+        """A sort key that prefers an unsplit backward pass, then fewer stages, then the order of ``SCHEDULES``."""
+        return self.schedule.splits_backward, self.stages_per_rank, SCHEDULES.index(self.schedule)
+
+
+def describe_schedule(schedule: Schedule, stages_per_rank: int) -> str:
+    if schedule.most_stages == schedule.least_stages:
+        return schedule.name
+    return f"{schedule.name} with {counted(stages_per_rank, 'stage')} per rank"
+
+
+def rank_schedules(
+    blocks: Sequence[Cost],
+    ranks: int,
+    microbatches: int,
+    link: LinkSpeed | Mapping[Channel, LinkSpeed] = FREE,
+    *,
+    schedules: Sequence[str] = (),
+    stages_per_rank: Sequence[int] = (1, 2, 3, 4),
+    memory_bytes: float = math.inf,
+    action_s: float = 0.0,
+    cores: float = math.inf,
+    shares: Sequence[Sequence[float]] = (),
+) -> list[RankedSchedule]:
+    """Partition the model for each schedule, simulate a step, and return the results from fastest to slowest.
+
+    Schedules that exceed the memory limit come last. See ``simulate`` for the arguments that are not listed here.
+
+    Args:
+        schedules: The schedules to consider. If empty, all are considered.
+        stages_per_rank: The stage counts to try, where the schedule and the number of blocks allow them.
+        memory_bytes: The memory limit per rank.
+        shares: For each block, the fraction of its work that falls in each time chunk.
+
+    Raises:
+        ConfigError: If no schedule supports the stage counts and the number of blocks.
+    """
+    chunks = len(shares[0]) if shares else 1
+    among = [find(name) for name in schedules] or [s for s in SCHEDULES if chunks == 1 or not s.splits_backward]
+    wanted = [(schedule, v) for schedule in among for v in sorted(set(stages_per_rank)) if schedule.takes(v)]
+    if not wanted:
+        raise ConfigError(
+            f"Schedule {among[0].name} needs {among[0].stage_count_text}, but stages_per_rank={list(stages_per_rank)} "
+            "was requested."
+        )
+    possible = [(schedule, v) for schedule, v in wanted if ranks * v <= len(blocks)]
+    if not possible:
+        schedule, v = min(wanted, key=lambda at: at[1])
+        partition(blocks, program(schedule, ranks, 1, v).placement)  # raises an error that explains the remedy
+    cuts = _Cuts(blocks, memory_bytes, shares)
+    ranked = []
+    for schedule, v in possible:
+        lists = program(schedule, ranks, microbatches, v, chunks)
+        cut = cuts.of(lists)
+        costs = cuts.costs(cut)
+        predicted = simulate(lists, costs, link, action_s=action_s, cores=cores)
+        ranked.append(
+            RankedSchedule(
+                schedule=schedule,
+                partition=cut,
+                predicted=predicted,
+                memory_bytes=_memory(lists, costs),
+                allowed_bytes=memory_bytes,
+            )
+        )
+    return sorted(ranked, key=lambda one: (not one.fits, one.step_s, one.simplicity))
+
+
+def best(ranked: Sequence[RankedSchedule]) -> RankedSchedule:
+    """Return the fastest schedule that fits in memory, or a simpler one that is at most 5% slower.
+
+    Raise ConfigError if no schedule fits.
+    """
+    feasible = [one for one in ranked if one.fits]
+    if not feasible:
+        least = min(ranked, key=lambda one: max(one.memory_bytes))
+        raise ConfigError(
+            f"No schedule fits in {format_size(least.allowed_bytes)} per rank. The closest is {least.words}, which "
+            f"needs {format_size(max(least.memory_bytes))} when its stages are balanced for speed. Use more ranks, or "
+            "smaller micro-batches."
+        )
+    fastest = min(one.step_s for one in feasible)
+    return min((one for one in feasible if one.step_s <= fastest * (1 + TIE)), key=lambda one: one.simplicity)
+
+
+def why(ranked: Sequence[RankedSchedule]) -> str:
+    """Explain in one line why ``best`` picks its schedule, including the step times of the main alternatives."""
+    choice = best(ranked)
+    parts = [f"{choice.words}: step {_seconds_and_bubble(choice)}"]
+    rest = [one for one in ranked if one is not choice]
+    feasible = [one for one in rest if one.fits]
+    near_ties = [one for one in feasible if one.step_s < choice.step_s]
+    if near_ties:
+        parts.append(f"{near_ties[0].words} is less than {TIE:.0%} faster and more complex".replace("%", " %"))
+    others = sorted((one for one in feasible if one not in near_ties), key=lambda one: one.step_s)[:1]
+    others += [one for one in sorted(feasible, key=lambda one: one.simplicity)[:1] if one not in others + near_ties]
+    parts += [f"{one.words} {_seconds_and_bubble(one)}{_messages(one, choice)}" for one in others]
+    faster = [one for one in rest if not one.fits and one.step_s < choice.step_s]
+    if faster:
+        one = min(faster, key=lambda one: one.step_s)
+        parts.append(
+            f"{one.words} would take {format_time(one.step_s)} but needs {format_size(max(one.memory_bytes))} of "
+            f"memory (limit {format_size(one.allowed_bytes)})"
+        )
+    return "; ".join(parts)
+
+
+class _Cuts:
+    """Partitions a model's blocks into stages, and caches the results so that similar schedules can reuse them."""
+
+    def __init__(self, blocks: Sequence[Cost], memory_bytes: float, shares: Sequence[Sequence[float]]) -> None:
+        self.memory_bytes = memory_bytes
+        self.chunks = by_chunk(blocks, shares)
+        #: Each block's cost for one time chunk of a microbatch; partitioning assumes that all chunks cost the same.
+        self.pieces = [block.part(1 / len(self.chunks)) for block in blocks]
+        self._known: dict[tuple[tuple[int, ...], tuple[int, ...]], Partition] = {}
+
+    def of(self, lists: Program) -> Partition:
+        """Return the fastest partition that fits in memory. If no partition fits, ignore the memory limit."""
+        held = in_flight(lists)
+        key = (lists.placement, held)
+        if key not in self._known:
+            self._known[key] = self._find(lists, held)
+        return self._known[key]
+
+    def costs(self, cut: Partition) -> list[list[Cost]]:
+        """Return the cost of each stage of the partition ``cut``, indexed as ``[chunk][stage]``."""
+        return [by_stage(blocks, cut) for blocks in self.chunks]
+
+    def _find(self, lists: Program, held: tuple[int, ...]) -> Partition:
+        fastest = partition(self.pieces, lists.placement, microbatches=lists.pieces, in_flight=held)
+        if max(_memory(lists, self.costs(fastest))) <= self.memory_bytes:
+            return fastest
+        try:
+            return partition(
+                self.pieces,
+                lists.placement,
+                microbatches=lists.pieces,
+                in_flight=held,
+                memory_bytes=self.memory_bytes,
+            )
+        except ConfigError:
+            return fastest
+
+
+def _memory(lists: Program, costs: Costs) -> tuple[float, ...]:
+    memory = list(peak_activations(lists, costs))
+    for stage, cost in enumerate(costs[0]):
+        memory[lists.placement[stage]] += cost.state_bytes
+    return tuple(memory)
+
+
+def _seconds_and_bubble(one: RankedSchedule) -> str:
+    return f"{format_time(one.step_s)}, bubble {100 * one.predicted.bubble:.2g} %"
+
+
+def _messages(one: RankedSchedule, choice: RankedSchedule) -> str:
+    if not choice.predicted.messages or one.predicted.messages == choice.predicted.messages:
+        return ""
+    return f", {one.predicted.messages / choice.predicted.messages:.2g}x the messages"

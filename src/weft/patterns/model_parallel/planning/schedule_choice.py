@@ -1,0 +1,426 @@
+"""Chooses a pipeline's schedule and stage boundaries from the preflight's measurements.
+
+The choice is deterministic, so the launcher and all workers agree on it. This module does not import torch.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import math
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+from weft.codecs.selection import format_size
+from weft.config import Config, PipelineChoice
+from weft.cost import GIGABIT, UNMEASURED, LinkSpeed
+from weft.engine.facts import Facts, ItemFact, PipelineFacts
+from weft.errors import ConfigError
+from weft.patterns.model_parallel.layout import MeshLayout
+from weft.patterns.model_parallel.planning.scaled_facts import (
+    activation_bytes,
+    assumed_speed,
+    compute_s,
+    describe_slowest_link,
+)
+from weft.patterns.model_parallel.planning.schedule.channels import Channel, channel_order
+from weft.patterns.model_parallel.planning.schedule.choose import (
+    RankedSchedule,
+    best,
+    describe_schedule,
+    rank_schedules,
+    why,
+)
+from weft.patterns.model_parallel.planning.schedule.costs import Cost, by_chunk, by_stage
+from weft.patterns.model_parallel.planning.schedule.lower_bound import sequential_s
+from weft.patterns.model_parallel.planning.schedule.schedules import Program, find, names, program
+from weft.patterns.model_parallel.planning.schedule.simulate import Simulation, peak_activations, simulate
+
+AUTO = "auto"
+CHANNEL = "stage "  # prefix of the names of channel groups
+#: Plausible link speeds from worst to best, within one host (IN_HOST) and between hosts (ANYWHERE).
+IN_HOST = (LinkSpeed(1e-3, 3e8), UNMEASURED, LinkSpeed(10e-6, 1e10))
+#: A trial times at most MAX_CANDIDATES schedules, each predicted to be at most MAX_SLOWDOWN slower than the best.
+#: Predictions can be off by that much on a slow link.
+MAX_CANDIDATES = 6
+MAX_SLOWDOWN = 0.30
+MIN_GAIN = 0.05  # links are measured only if that could save more than this fraction of a step
+ANYWHERE = (LinkSpeed(0.2, 1e5), LinkSpeed(1e-3, 1e7), GIGABIT, LinkSpeed(10e-6, 1e11))
+MICROBATCHES_PER_WORKER = 4  # the default for large models, which keeps the bubble below 20%
+#: A micro-batch reads all weights and adds to all gradients, which takes a CPU as long as this many more rows would.
+FIXED_ROWS = 32
+ACTION_S = 0.4e-3  # CPU time to enter a stage and to handle its messages, per forward or backward pass
+
+SCHEDULE: dict[str, Any] = {
+    "doc": f"Pipeline schedule: {AUTO} (the one predicted to be fastest), or one of {', '.join(names())}."
+}
+MICROBATCHES: dict[str, Any] = {
+    "doc": f"Number of micro-batches per local batch. 0 selects up to {MICROBATCHES_PER_WORKER} per worker, by size."
+}
+PER_WORKER: dict[str, Any] = {"doc": "Number of stages on each worker. 0 selects it automatically."}
+TRIAL: dict[str, Any] = {
+    "doc": (
+        "Time a few steps of the most promising schedules before training. With auto, do so if it takes less than 5% "
+        "of the run."
+    )
+}
+CHUNKS: dict[str, Any] = {
+    "doc": (
+        "Number of time chunks per sequence, which lets the layers of a recurrent model run concurrently. 1 disables "
+        "chunking."
+    )
+}
+
+
+class PipelineOptions(NamedTuple):
+    """The options of a pipeline, as the user set them."""
+
+    schedule: str = AUTO
+    microbatches: int = 0
+    per_worker: int = 0
+    chunks: int = 1
+    tensor: int = 1  # tensor-parallel degree within a stage
+
+
+class ChosenPipeline(NamedTuple):
+    """The schedule and stages chosen for a run."""
+
+    program: Program
+    stages: tuple[range, ...]  # the items of each stage
+    words: str  # the schedule's display name
+    activation_bytes: tuple[float, ...]  # peak, by pipeline rank
+    why: str
+
+    def workers_of(self, items: Sequence[int]) -> set[int]:
+        """Return the pipeline ranks that run the model parts with the indices ``items``."""
+        return {self.worker_of(item) for item in items}
+
+    def worker_of(self, item: int) -> int:
+        """Return the pipeline rank that runs the model part with the index ``item``."""
+        return next(rank for rank, items in zip(self.program.placement, self.stages, strict=True) if item in items)
+
+
+def channel_name(sender: int, receiver: int) -> str:
+    """Return the group name of the channel from ``sender`` to ``receiver``."""
+    return f"{CHANNEL}{sender}>{receiver}"
+
+
+def sent_bytes(chosen: ChosenPipeline, facts: PipelineFacts) -> list[int]:
+    """Return the bytes that each pipeline rank sends per step."""
+    result = [0.0] * chosen.program.ranks
+    shares = facts.shares
+    for (sender, _), actions in channel_order(chosen.program).items():
+        for action in actions:
+            cut = action.stage if action.kind == "F" else action.stage - 1
+            item = chosen.stages[cut].stop - 1
+            chunk = action.microbatch % chosen.program.chunks
+            result[sender] += facts.items[item].output_bytes * (shares[item][chunk] if shares else 1.0)
+    return [round(nbytes) for nbytes in result]
+
+
+def min_step_s(facts: PipelineFacts) -> float:
+    """Return a lower bound on the compute time of a recurrent model's step, regardless of the number of workers.
+
+    Return 0 if the model is not recurrent.
+    """
+    costs = by_chunk([cost_of(item) for item in facts.items], facts.shares)
+    return sequential_s(costs, facts.microbatches) if facts.recurrent else 0.0
+
+
+def cost_of(item: ItemFact, state_bytes: float = 0.0, computed: float = 1.0, kept: float = 1.0) -> Cost:
+    """Convert the measurements in ``item`` to a ``Cost``.
+
+    Args:
+        computed: The factor by which to scale the times.
+        kept: The factor by which to scale the activation memory.
+    """
+    return Cost(
+        forward_s=computed * item.forward_s,
+        input_gradient_s=computed * item.input_gradient_s,
+        weight_gradient_s=computed * item.weight_gradient_s,
+        split_s=computed * item.split_s,
+        output_bytes=item.output_bytes,
+        activation_bytes=kept * item.activation_bytes,
+        state_bytes=state_bytes,
+    )
+
+
+def check_pipeline_options(asked: PipelineOptions, accumulate: int) -> None:
+    if asked.schedule != AUTO:
+        find(asked.schedule).stages_per_rank(asked.per_worker)
+    for option, value in (("microbatches", asked.microbatches), ("stages_per_worker", asked.per_worker)):
+        if value < 0:
+            raise ConfigError(f"{option}={value} is invalid. Use 1 or more, or 0 to select it automatically.")
+    if asked.chunks != 1:
+        program("gpipe" if asked.schedule == AUTO else asked.schedule, 1, 1, chunks=asked.chunks)
+    if accumulate > 1:
+        raise ConfigError(
+            f"accumulate={accumulate} is not supported in a pipeline, which has its own micro-batches. Use -o "
+            f"microbatches={accumulate}."
+        )
+
+
+def worthwhile_microbatches(
+    facts: Facts, config: Config, layout: MeshLayout, chunks: int, rows: float = math.inf
+) -> int:
+    """Return the default number of micro-batches.
+
+    More micro-batches shrink the bubble, but each has a fixed cost. There is therefore at most one per
+    ``config.grain_bytes``, four per worker, and as many as the ``rows`` of a local batch's activations justify. The
+    work is estimated from sizes instead of times, because the number affects the result. A resumed run keeps its
+    number, even if its activations measure differently. Each time chunk counts as a micro-batch.
+    """
+    most = math.ceil(MICROBATCHES_PER_WORKER * layout.pipeline / chunks)
+    if not config.grain_bytes:
+        return most
+    key = config.measured.pipeline.of if config.measured and config.measured.pipeline else ""  # SplitPlacement.key
+    if recorded := re.fullmatch(rf"{layout}, .* (\d+) micro-batches by size, .* chunks={chunks}", key):
+        return int(recorded[1])
+    nbytes = facts.activation_bytes + facts.param_bytes
+    pieces = min(nbytes / config.grain_bytes, fastest_microbatches(rows, layout.pipeline))
+    if rows < math.inf and pieces > layout.pipeline:  # interleaved schedules need full rounds
+        pieces = layout.pipeline * math.ceil(pieces / layout.pipeline)
+    return min(math.ceil(pieces / chunks), most)
+
+
+def fastest_microbatches(rows: float, workers: int) -> int:
+    """Return the number of micro-batches that balances the bubble against their fixed cost.
+
+    It is a multiple of ``workers``.
+    """
+
+    def step_time(count: int) -> float:
+        return (count + workers - 1) * (rows / count + FIXED_ROWS)
+
+    # A tie, as for unknown rows, goes to the largest count.
+    return min(range(MICROBATCHES_PER_WORKER * workers, 0, -workers), key=step_time)
+
+
+def num_microbatches(asked: PipelineOptions, default: int, share: int, least: int = 1) -> int:
+    """Return the number of micro-batches to split a local batch into.
+
+    Args:
+        default: The number to use if the user did not set ``microbatches`` and there are enough examples.
+        share: The number of examples in the local batch.
+        least: The minimum number of examples per micro-batch. It is ignored if the user set ``microbatches``.
+    """
+    if asked.microbatches > share:
+        raise ConfigError(
+            f"microbatches={asked.microbatches} is more than the {share} examples in a local batch. Use at most "
+            f"{share}, or a larger --batch."
+        )
+    return asked.microbatches or min(default, max(1, share // least))
+
+
+def choose(facts: Facts, asked: PipelineOptions, workers: int) -> ChosenPipeline:
+    """Return the schedule and stages for a pipeline of ``workers`` workers.
+
+    An earlier choice recorded in ``facts`` is reused. Otherwise, the best predicted schedule is chosen. Raise
+    ConfigError if no schedule supports the model and options.
+    """
+    assert facts.pipeline is not None
+    known = ScheduleInputs(facts, asked)
+    if (kept := facts.pipeline.settled) is not None:
+        schedule = find(kept.schedule)
+        lists = program(schedule, workers, facts.pipeline.microbatches, kept.stages_per_worker, asked.chunks)
+        ends = itertools.accumulate(kept.items, initial=0)
+        stages = tuple(itertools.starmap(range, itertools.pairwise(ends)))
+        held = peak_activations(lists, known.costs_of(stages))
+        return ChosenPipeline(lists, stages, describe_schedule(schedule, kept.stages_per_worker), held, kept.why)
+    ranked = _rank(known, asked, workers)
+    one = _best(ranked)
+    stages = one.partition
+    held = peak_activations(one.predicted.program, known.costs_of(stages))
+    why = "; ".join([_why(ranked), describe_slowest_link(known.measured.values(), known.speed)])
+    return ChosenPipeline(one.predicted.program, stages, one.words, held, why)
+
+
+def contenders(facts: Facts, asked: PipelineOptions, workers: int, of: str) -> list[PipelineChoice]:
+    """Return the schedules that a trial run should time, or an empty list if no schedule fits in memory.
+
+    The predicted best comes first, followed by the fastest alternatives. The simplest competitive schedule is always
+    included, because predictions tend to underrate simple schedules.
+
+    Args:
+        of: A key that identifies the run's layout and options. It is stored in each result.
+    """
+    known = ScheduleInputs(facts, asked)
+    ranked = _rank(known, asked, workers)
+    chosen = _best(ranked)
+    if not chosen.fits:
+        return []
+    near = [one for one in ranked if one.fits and one.step_s <= (1 + MAX_SLOWDOWN) * chosen.step_s]
+    unlike: dict[Any, RankedSchedule] = {}
+    for one in (chosen, *near):
+        unlike.setdefault((one.predicted.program.actions, one.partition), one)
+    near = list(unlike.values())
+    simplest = min(near, key=lambda one: one.simplicity)
+    among = near[:MAX_CANDIDATES]
+    if all(one is not simplest for one in among):
+        among[-1] = simplest
+    speed = describe_slowest_link(known.measured.values(), known.speed)
+    return [
+        PipelineChoice(
+            of=of,
+            schedule=one.schedule.name,
+            stages_per_worker=one.stages_per_rank,
+            items=[len(items) for items in one.partition],
+            why=speed,
+        )
+        for one in among
+    ]
+
+
+def _best(ranked: Sequence[RankedSchedule]) -> RankedSchedule:
+    """Return the best schedule that fits in memory. If no schedule fits, return the one that needs the least memory.
+
+    Memory use is only an estimate, so exceeding the limit is not an error here.
+    """
+    return best(ranked) if any(one.fits for one in ranked) else min(ranked, key=lambda one: max(one.memory_bytes))
+
+
+def _why(ranked: Sequence[RankedSchedule]) -> str:
+    one = _best(ranked)
+    if one.fits:
+        return why(ranked).removeprefix(f"{one.words}: ")
+    return (
+        f"closest to the limit of {format_size(one.allowed_bytes)} per worker, at {format_size(max(one.memory_bytes))}"
+    )
+
+
+def goes_by_link(facts: Facts, asked: PipelineOptions, workers: int, far: bool) -> bool:
+    """Return whether the choice of schedule depends on the link speed, so that the links are worth measuring.
+
+    This is the case if the best schedule at the assumed speed is more than ``MIN_GAIN`` slower than the best schedule
+    at another plausible speed.
+
+    Args:
+        far: Whether the links may be slower than those within a host.
+    """
+    known = ScheduleInputs(facts, asked)
+    assumed = _best(_rank(ScheduleInputs(facts, asked, known.speed), asked, workers))
+    speeds = ANYWHERE if far else IN_HOST
+    for speed in speeds:
+        ranked = _rank(ScheduleInputs(facts, asked, speed), asked, workers)
+        same = (assumed.schedule, assumed.stages_per_rank)
+        as_assumed = next(one for one in ranked if (one.schedule, one.stages_per_rank) == same)
+        if as_assumed.step_s > (1 + MIN_GAIN) * _best(ranked).step_s:
+            return True
+    return False
+
+
+def pairs_of(workers: int) -> list[tuple[int, int]]:
+    """Return the pairs of pipeline ranks that may communicate: adjacent ranks, and the first and last."""
+    return sorted({(k, k + 1) for k in range(workers - 1)} | {(0, workers - 1)})
+
+
+def pair_name(a: int, b: int) -> str:
+    return f"{min(a, b)}-{max(a, b)}"
+
+
+class ScheduleInputs:
+    """The costs, link speeds and limits that are needed to rank pipeline schedules.
+
+    Instances are hashable, so that rankings can be cached. Blocks are profiled without tensor parallelism. If the run
+    uses it, each block's cost is scaled by the factor that was measured for the entire step.
+
+    Args:
+        speed: A link speed to use for every link instead of the measured ones.
+    """
+
+    def __init__(self, facts: Facts, asked: PipelineOptions, speed: LinkSpeed | None = None) -> None:
+        assert facts.pipeline is not None
+        self.pipeline: PipelineFacts = facts.pipeline
+        self.measured = {} if speed else facts.pipeline.speeds
+        self.speed = speed or assumed_speed(facts)
+        self.cores = facts.cores
+        self.per_host = facts.per_host
+        self.memory_bytes = facts.room_for(here := max(1, facts.per_host)) / here or math.inf
+        ratio = 1 + 1 + facts.optimizer.state_bytes / max(1, facts.trainable_bytes)
+        self.state = [0.0] * len(self.pipeline.items)
+        cut = facts.tensor.parameters if facts.tensor and asked.tensor > 1 else ()
+        for p in facts.params:
+            held = p.nbytes / (asked.tensor if p.name in cut else 1)
+            for k in self.pipeline.uses[p.name]:
+                self.state[k] += held * (ratio if p.trainable else 1)
+        #: The fractions of the measured time and activations that remain on one tensor-parallel worker.
+        self.computed = _part(compute_s(facts, asked.tensor), compute_s(facts, 1))
+        self.kept = _part(activation_bytes(facts, asked.tensor), facts.activation_bytes)
+        self._key = (
+            tuple(map(str, self.pipeline.items)),
+            self.pipeline.microbatches,
+            tuple(map(tuple, self.pipeline.shares)),
+            self.pipeline.unsplit,
+            tuple(self.state),
+            (self.computed, self.kept),
+            self.speed,
+            tuple(sorted(self.measured.items())),
+            (self.cores, self.per_host, self.memory_bytes),
+        )
+
+    @property
+    def costs(self) -> list[Cost]:
+        states = zip(self.pipeline.items, self.state, strict=True)
+        return [cost_of(item, state, self.computed, self.kept) for item, state in states]
+
+    def costs_of(self, stages: Sequence[range]) -> list[list[Cost]]:
+        """Return the cost of each stage in ``stages``, indexed as ``[chunk][stage]``."""
+        return [by_stage(costs, stages) for costs in by_chunk(self.costs, self.pipeline.shares)]
+
+    def links(self, workers: int) -> LinkSpeed | Mapping[Channel, LinkSpeed]:
+        """Return the link speeds for a pipeline of ``workers``. Unmeasured pairs get the slowest measured speed."""
+        if not self.measured:
+            return self.speed
+        slowest = max(self.measured.values(), key=lambda speed: (speed.latency_s, -speed.bytes_per_s))
+        ways = [(a, b, self.measured.get(pair_name(a, b), slowest)) for a, b in pairs_of(workers)]
+        return {way: speed for a, b, speed in ways for way in ((a, b), (b, a))}
+
+    def cores_of(self, workers: int) -> float:
+        """Return the number of CPU cores available to a pipeline of ``workers`` workers.
+
+        Each worker is assumed to get an equal share of its host's cores.
+        """
+        return self.cores * workers / (self.per_host or workers)
+
+    def __hash__(self) -> int:
+        return hash(self._key)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, ScheduleInputs) and self._key == other._key
+
+
+def _part(of_one: float, whole: float) -> float:
+    return of_one / whole if whole else 1.0
+
+
+@functools.lru_cache(maxsize=16)
+def _rank(known: ScheduleInputs, asked: PipelineOptions, workers: int) -> list[RankedSchedule]:
+    among: tuple[str, ...] = () if asked.schedule == AUTO else (asked.schedule,)
+    if known.pipeline.unsplit:
+        usable = tuple(name for name in names() if not find(name).splits_backward)
+        if among and find(asked.schedule).splits_backward:
+            raise ConfigError(
+                f"schedule={asked.schedule} computes input and weight gradients separately, which PyTorch cannot do "
+                f"for this model ({known.pipeline.unsplit}). Use -o schedule={AUTO}, or one of {', '.join(usable)}."
+            )
+        among = among or usable
+    return rank_schedules(
+        known.costs,
+        workers,
+        known.pipeline.microbatches,
+        known.links(workers),
+        schedules=among,
+        stages_per_rank=(asked.per_worker,) if asked.per_worker else (1, 2),
+        memory_bytes=known.memory_bytes,
+        action_s=ACTION_S,
+        cores=known.cores_of(workers),
+        shares=known.pipeline.shares,
+    )
+
+
+def predicted(facts: Facts, asked: PipelineOptions, chosen: ChosenPipeline) -> Simulation:
+    known = ScheduleInputs(facts, asked)
+    workers = chosen.program.ranks
+    costs = known.costs_of(chosen.stages)
+    return simulate(chosen.program, costs, known.links(workers), action_s=ACTION_S, cores=known.cores_of(workers))

@@ -1,0 +1,1 @@
+"""The preflight of the model-parallel patterns, which checks that a model can be split, and determines how."""

@@ -1,0 +1,155 @@
+"""Shards a training script's model in place, after the script has already created its optimizer."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Any, cast
+
+import torch
+from torch import Tensor, nn
+from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.fsdp import FSDPModule
+from torch.distributed.tensor import DTensor
+from torch.nn.utils import clip_grad
+from torch.utils.weak import WeakIdKeyDictionary
+
+from weft.engine.model.blocks import outermost, with_own_parameters
+from weft.engine.optimizers.parameter_replacement import keeping_attributes
+from weft.errors import Incompatible
+from weft.patterns.model_parallel.dtensors import full_tensor, local
+from weft.patterns.model_parallel.sharding.fsdp_hooks import GatherLog, gathered_gradient, install_hooks
+from weft.patterns.model_parallel.sharding.fsdp_layout import shard_module
+from weft.user_code.patching import Patches
+
+
+class ReplacedParameter(nn.Parameter):
+    """A stale parameter that sharding has replaced in the model, but that the training script may still reference.
+
+    Using it raises Incompatible, because changes to it would otherwise silently have no effect on the model.
+    """
+
+    @classmethod
+    def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        raise Incompatible(
+            "The script uses a parameter that it took from the model before run.prepare, but `sharded` has replaced "
+            "that parameter with a shard. Call model.parameters() after run.prepare, and pass every optimizer to "
+            "run.prepare."
+        )
+
+
+class WeightedGatherLog(GatherLog):
+    """A ``GatherLog`` that also multiplies this worker's gradients by ``weight`` before FSDP sums them across workers.
+
+    This turns the sum into a weighted mean, since a training script does not scale its own loss.
+    """
+
+    weight = 1.0
+
+    def watch(self, module: FSDPModule, block: int) -> None:
+        super().watch(module, block)
+        for group in module._get_fsdp_state()._fsdp_param_groups:
+            vars(group)["post_backward"] = partial(self._weigh, group, group.post_backward)
+
+    def _weigh(self, group: Any, reduce: Callable[..., None], *unused: Any) -> None:
+        for p in group.fsdp_params:
+            if (gradient := gathered_gradient(p)) is not None:
+                gradient.mul_(self.weight) if self.weight else gradient.zero_()
+        reduce(*unused)
+
+
+def shard(modules: Sequence[nn.Module], mesh: DeviceMesh, reshard: bool, log: WeightedGatherLog) -> WeakIdKeyDictionary:
+    """Shard ``modules`` in place over ``mesh``, and return a map from old to new parameters.
+
+    Args:
+        reshard: Whether FSDP frees the gathered parameters after the forward pass.
+    """
+    successors = WeakIdKeyDictionary()
+    for model in modules:
+        before = dict(model.named_parameters())
+        check(model, mesh.device_type)
+        names = {module: name for name, module in model.named_modules()}
+        blocks = with_own_parameters(model, {names[block]: block for block in outermost(model)})
+        with keeping_attributes(model):
+            for block in blocks.values():
+                # a container is never called, so it would never be gathered
+                if type(block).forward is not nn.Module.forward:
+                    shard_module(block, mesh=mesh, reshard_after_forward=reshard)
+            shard_module(model, mesh=mesh, reshard_after_forward=reshard)
+        cast(FSDPModule, model).set_reduce_scatter_unused_params(True)
+        install_hooks(model, log)
+        for name, new in model.named_parameters():
+            old = before[name]
+            successors[old] = new
+            old.grad = None
+            old.data = old.new_empty(0)
+            old.__class__ = ReplacedParameter
+    return successors
+
+
+def forget_forward(model: nn.Module) -> None:
+    """Free the gathered parameters of ``model``. Call this after a forward pass that no backward pass will follow."""
+    for module in model.modules():
+        if isinstance(module, FSDPModule):
+            module.reshard()
+            # FSDP prefetches by the order of forward passes, which must stay the same on all workers.
+            for group in module._get_fsdp_state()._fsdp_param_groups:
+                group._post_forward_indices.clear()
+                getattr(group.comm_ctx, "post_forward_order", []).clear()  # absent until the first forward pass
+
+
+def check(model: nn.Module, device: str) -> None:
+    remedy = "or use --pattern allreduce"
+    if any(isinstance(m, torch.jit.ScriptModule) or hasattr(m, "_orig_mod") for m in model.modules()):
+        raise Incompatible(
+            f"`sharded` cannot shard a compiled model. Pass the uncompiled model to run.prepare, {remedy}."
+        )
+    if type(model).forward is nn.Module.forward:
+        raise Incompatible(
+            f"`sharded` gathers parameters when the model is called, but {type(model).__name__} has no forward() "
+            f"method. Wrap it in a module that has one, {remedy}."
+        )
+    if any(getattr(module, "sparse", False) is True for module in model.modules()):
+        raise Incompatible(
+            f"`sharded` does not support sparse gradients. Set sparse=False on the model's embedding layers, {remedy}."
+        )
+    for name, p in model.named_parameters():
+        if p.device.type != device:
+            raise Incompatible(
+                f"`sharded` needs all parameters on one device, but {name!r} is on {p.device} and others are on "
+                f"{device}. Call model.to(run.device) before run.prepare."
+            )
+        if not p.dim():
+            raise Incompatible(
+                f"`sharded` splits parameters by rows, but {name!r} is a scalar. Give it the shape (1,), {remedy}."
+            )
+
+
+@contextlib.contextmanager
+def patch_dtensor_for_scripts() -> Iterator[None]:
+    """Patch DTensor so that it is safe in a script written for plain tensors.
+
+    By default, PyTorch reads only the local shard in expressions such as ``p.grad.norm().item()``, and silently ignores
+    assignments to ``p.data``.
+    """
+    with Patches() as patches:
+        patches.around(clip_grad, "_get_total_norm", lambda norm, *args, **kwargs: full_tensor(norm(*args, **kwargs)))
+        patches.assign(DTensor, "data", property(cast(Any, Tensor).data.__get__, reject_assignment))
+        for name in ("item", "tolist", "__float__", "__int__", "__bool__"):
+            patches.replace(DTensor, name, partial(read_full, method=name))
+        yield
+
+
+def read_full(tensor: DTensor, method: str) -> Any:
+    return getattr(full_tensor(tensor.detach()), method)()
+
+
+def reject_assignment(tensor: DTensor, value: Tensor) -> None:
+    if (
+        value is not tensor and local(value).data_ptr() != local(tensor).data_ptr()
+    ):  # `p.data += x` assigns the tensor to itself
+        raise Incompatible(
+            "Assigning to p.data has no effect under `sharded`. Write in place (p.data.copy_(...), "
+            "p.data.clamp_(...)), or use --pattern allreduce."
+        )
