@@ -103,12 +103,12 @@ FEATURES: dict[str, Check] = {
     "[`weft join` from other machines](faults.md)": lambda p: p.capabilities.is_elastic,
     "[`--loaders`](loaders.md)": accepts(loaders=1),
     "[`--partition shards`](streams.md)": accepts(partition="shards"),
-    "[`weft.PerExample`](metrics.md)": lambda p: "Simulated" if p.workload.is_federated else True,
-    "[Samplers](samplers.md)": lambda p: not p.workload.is_federated,
+    "[`weft.PerExample`](metrics.md)": lambda p: "Simulated" if p.workload.forms_own_batches else True,
+    "[Samplers](samplers.md)": lambda p: not p.workload.forms_own_batches,
     "[Grouping by length](lengths.md)": lambda p: p.capabilities.groups_by_length,
     "[`weft.gather`, `SyncBatchNorm`](recipes.md)": lambda p: not why_no_global_batch(p, config_of(p)),
     "[`weft.PerEpoch`](recipes.md#schedulers-that-count-epochs)": lambda p: (
-        "Per round" if p.workload.is_federated else True
+        "Per round" if p.workload.forms_own_batches else True
     ),
     "[Schedule-free optimizers](recipes.md#schedule-free-optimizers)": lambda p: (
         p.capabilities.supports_optimizer_modes

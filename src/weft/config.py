@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 import msgspec
@@ -31,17 +32,57 @@ class TaskRef(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return msgspec.structs.replace(self, options=other.options, from_text=other.from_text)
 
 
-class PipelineChoice(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class PipelineKey(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The layout, model and options for which a pipeline was chosen. If they change, it is chosen again."""
+
+    layout: str
+    num_items: int
+    microbatches: int
+    is_by_size: bool  # Weft has derived that number from the size of the parameters and activations
+    has_whole_backward: bool  # schedules that split the backward pass are excluded
+    schedule: str
+    stages_per_worker: int
+    chunks: int
+
+    @classmethod
+    def from_sentence(cls, text: str) -> PipelineKey | None:
+        """Read the sentence that Weft 0.7 and earlier stored as a key. Return None for a form that nothing matches."""
+        found = re.fullmatch(
+            r"([^,]+), (\d+) parts, (\d+) micro-batches( by size)?, (whole backward passes, )?"
+            r"schedule=([^,]+), stages_per_worker=(\d+), chunks=(\d+)",
+            text,
+        )
+        if found is None:
+            return None
+        return cls(
+            layout=found[1],
+            num_items=int(found[2]),
+            microbatches=int(found[3]),
+            is_by_size=bool(found[4]),
+            has_whole_backward=bool(found[5]),
+            schedule=found[6],
+            stages_per_worker=int(found[7]),
+            chunks=int(found[8]),
+        )
+
+
+class PipelineChoice(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """The pipeline schedule and stage boundaries chosen for a run.
 
     The choice is stored with the run because it determines the order in which gradients are summed.
     """
 
-    of: str  # the layout and options it was chosen for; if they change, it is chosen again
+    key: PipelineKey | None = None
     schedule: str
     stages_per_worker: int
-    items: list[int]  # the number of model parts in each stage
+    items: list[int]  # the number of items in each stage
     why: str
+    of: str = ""  # the key of an older run, until it has been read
+
+    def __post_init__(self) -> None:
+        if self.of:
+            msgspec.structs.force_setattr(self, "key", PipelineKey.from_sentence(self.of))
+            msgspec.structs.force_setattr(self, "of", "")
 
 
 class Measurements(
@@ -57,6 +98,10 @@ class Measurements(
     why: str = ""
     neighbours: dict[str, LinkSpeed] = {}  # the speeds of ``Placement.links_to_measure``, by name
     pipeline: PipelineChoice | None = None
+
+    @property
+    def speed(self) -> LinkSpeed | None:
+        return LinkSpeed(self.latency_s, self.bytes_per_s) if self.bytes_per_s else None
 
 
 class AutoLayout(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -191,6 +236,14 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     def is_on_one_host(self) -> bool:
         """Whether ``--pattern auto`` leaves the other hosts idle."""
         return self.workers < self.available_workers
+
+    @property
+    def pipeline_choice(self) -> PipelineChoice | None:
+        return self.measured.pipeline if self.measured else None
+
+    def with_pipeline_choice(self, choice: PipelineChoice) -> Config:
+        assert self.measured is not None
+        return msgspec.structs.replace(self, measured=msgspec.structs.replace(self.measured, pipeline=choice))
 
     @property
     def fixed_eval_batch(self) -> int:

@@ -6,7 +6,6 @@ import pytest
 import torch
 from tests.support.comm.chunked_sum import SHAPES, DotProduct, PlainChunkedSum, noise, rounded_to_int8
 from tests.support.comm.links import TRANSPORTS, hierarchical, inproc, shm, tcp_in_threads
-from tests.support.facts import facts_of
 
 from weft import cost
 from weft.codecs.base import CodecKeys
@@ -14,7 +13,7 @@ from weft.codecs.chunked_sum import ChunkedSum, ChunkStack
 from weft.codecs.fused import codecs
 from weft.codecs.quantize import Int8, Qsgd, Sign
 from weft.comm.link import Link
-from weft.engine.facts import ParamFact
+from weft.engine.facts import OptimizerFacts, ParamFact
 from weft.engine.gradients.compression_plan import CompressionPlan
 from weft.engine.training.compressed_buffers import make_buffers
 
@@ -154,7 +153,7 @@ def test_bytes_through_uneven_hosts_are_as_predicted():
 
     sent = on_ranks(hierarchical(UNEVEN_HOSTS), 6, fn).mean()
     params = [ParamFact(f"{m}", (m, n), "float64", 8 * m * n, trainable=True, sparse=False) for m, n in SHAPES]
-    plan = CompressionPlan("sign", facts_of(params=params, hosts=UNEVEN_HOSTS, reduces_chunks=True))
+    plan = CompressionPlan("sign", params, OptimizerFacts(), UNEVEN_HOSTS, reduces_chunks=True)
     assert float(sent) == pytest.approx(plan.bytes_sent(0, 6, cost.ring_all_reduce_bytes, "hierarchical"), abs=1)
 
 

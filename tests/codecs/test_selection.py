@@ -7,9 +7,8 @@ import math
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from msgspec.structs import replace
 from tests.support.comm.codec_probes import BF16, TOPK, UNCOMPRESSED, probe_of
-from tests.support.facts import facts_of
+from tests.support.facts import changed, facts_of
 from tests.support.few_examples import few_examples
 
 from weft.codecs.selection import (
@@ -115,7 +114,7 @@ def test_the_choice_for_a_medium_transformer(mbit, compute_s, link_cores, chosen
 
 @pytest.mark.parametrize(("name", "last"), [("SGD", "topk:0.01"), ("AdamW", "powersgd:4")])
 def test_the_least_preferred_codec_depends_on_the_optimizer(name, last):
-    facts = replace(facts_of(), optimizer=OptimizerFacts(name=name, momentum=(0.9, name == "AdamW")))
+    facts = changed(facts_of(), optimizer=OptimizerFacts(name=name, momentum=(0.9, name == "AdamW")))
     assert candidates_of(AllReduce(), facts)[0][-1] == last
 
 

@@ -126,7 +126,7 @@ def test_overlapped_rounds_are_measured_and_shown_on_the_link_that_they_take():
 def test_compress_auto_picks_a_codec_only_for_a_slow_link_even_if_codecs_took_no_time(gigabytes_per_s, is_compressed):
     facts = facts_of(device="cuda", per_host=8, step_s=0.005, optimizer_s=0.001)
     config = make_config("digits", "allreduce", "local", {}, {}, 8, 8, partition="shuffle", steps=100)
-    request = MeasureRequest(config=config, facts=facts, transport="nccl", codecs=[])
+    request = MeasureRequest(config=config, machines=facts.machines, facts=facts, transport="nccl", codecs=[])
     ways = [measure_codec(codec, request, SoloLink(), torch.device("cpu"), 1.0) for codec in ("none", "bf16", "int8")]
     plain, *codecs = (replace(way, encode_s=0.0, decode_s=0.0) for way in ways)
     choice = choose(plain, codecs, LinkSpeed(50e-6, gigabytes_per_s * 1e9), 80 * MB, facts.step_s)

@@ -5,10 +5,10 @@ from __future__ import annotations
 import contextlib
 import os
 from concurrent.futures import ThreadPoolExecutor
-from types import SimpleNamespace
 from unittest import mock
 
 import pytest
+from tests.support.facts import make_facts
 from tests.support.patterns.sites import NAMES
 
 from weft import Federated
@@ -174,7 +174,7 @@ def test_early_stopping_compares_only_evaluations_of_the_same_sites(consortium):
     criterion = Criterion("loss", "min", patience=2)
     board = Scoreboard(criterion, criterion, every=1, total_steps=9)
     hub = Hub(server, TIMEOUT_S, mock.Mock(), lambda: False)
-    ctx = mock.Mock(scoreboard=board, resume=None, facts=SimpleNamespace(schedule_metric=""))
+    ctx = mock.Mock(scoreboard=board, resume=None, facts=make_facts())
     run = ServedRun(ctx, server.pattern, server, hub)
 
     def evaluate(**losses):

@@ -19,7 +19,7 @@ from weft.clusters.temporary_workers import call, call_all
 from weft.driver.planning.prepare import Prepared
 from weft.errors import MemberFailed, NotEquivalent, RunFolderError
 from weft.job.equivalence_plan import GRADIENTS, EquivalenceRequest, loop_of, microbatches_of
-from weft.job.equivalence_result import Equivalence, failure_message
+from weft.job.equivalence_result import CheckedRun, Equivalence, failure_message
 from weft.report.exporters import Observer
 from weft.report.formatting import format_bytes
 from weft.storage.run_folder import EQUIVALENCE, RunFolder
@@ -33,7 +33,7 @@ def check(prepared: Prepared, folder: RunFolder, session: Session, observer: Obs
     """
     facts = prepared.facts
     config = msgspec.structs.replace(prepared.config, faults=[], balance="none", trace=False)
-    loop = loop_of(prepared.pattern, microbatches_of(facts))
+    loop = loop_of(prepared.pattern, microbatches_of(prepared.pattern, facts))
     place = folder.path / EQUIVALENCE
     request = EquivalenceRequest(
         config=config,
@@ -47,7 +47,7 @@ def check(prepared: Prepared, folder: RunFolder, session: Session, observer: Obs
     lost: MemberFailed | None = None
     try:
         # NumPy has no bfloat16, so such tensors are saved in float32.
-        nbytes = sum(p.nbytes * (2 if p.dtype == "bfloat16" else 1) for p in facts.params if p.trainable)
+        nbytes = sum(p.nbytes * (2 if p.dtype == "bfloat16" else 1) for p in facts.model.params if p.trainable)
         make_room(place, 2 * request.steps * nbytes)
         links = [dataclasses.replace(link, port=0) for link in prepared.links]
         try:
@@ -82,7 +82,8 @@ def check(prepared: Prepared, folder: RunFolder, session: Session, observer: Obs
         shutil.rmtree(place, ignore_errors=True)
     equivalence = msgspec.convert(reply["found"], Equivalence, strict=False)
     if not equivalence.holds:
-        raise NotEquivalent(failure_message(equivalence, facts), parameter=equivalence.parameter) from lost
+        message = failure_message(equivalence, CheckedRun(facts, prepared.pattern.workload, config.workers))
+        raise NotEquivalent(message, parameter=equivalence.parameter) from lost
     if lost is not None:
         raise lost
     return equivalence

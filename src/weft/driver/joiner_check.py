@@ -57,9 +57,9 @@ def check_joiner(session: Session, pipe: Pipe, place: Admission, job: Job, say: 
 def _find_verdict(session: Session, place: Admission, job: Job) -> Verdict:
     expected = job.facts
     assert expected is not None
-    config = replace(job.config, device="cpu") if expected.device == "cpu" else job.config
+    config = replace(job.config, device="cpu") if expected.machines.device == "cpu" else job.config
     servers = 0 if place.swarm else len(place.link.addresses)
-    gpu = 0 if expected.device == "cpu" else place.member - servers
+    gpu = 0 if expected.machines.device == "cpu" else place.member - servers
     trial = Job(config=config, run_dir="", facts=expected, gpu=gpu, is_checked=True, measures_rounding=True)
 
     def preflight() -> Facts:
@@ -69,10 +69,10 @@ def _find_verdict(session: Session, place: Admission, job: Job) -> Verdict:
     found = preflight()
     if config.task.target:  # the code of an instance includes the program that joins, which always differs
         sources = read_run_sources(config, job.surroundings.folder)
-        found = replace(found, record=replace(found.record, code=version_of(config.task, sources)))
+        found = replace(found, record=replace(found.task.record, code=version_of(config.task, sources)))
 
     # A difference counts only if this machine reproduces its own result.
-    noise = Noise(rounding=found.loss_rounding)
+    noise = Noise(rounding=found.profile.loss_rounding)
     for repeat in range(1 + REPEATS):
         if repeat:
             noise = noise._replace(random=noise.random | noise_between(found, preflight()).random)

@@ -379,17 +379,17 @@ def _retain_initial_weights(
 
 def _store_settings(folder: RunFolder, prepared: Prepared, origin: Origin, pattern_name: str) -> None:
     """Write the run's origin, config, plan and data indexes to its folder."""
-    samples = [] if prepared.pattern.workload.has_private_data else origin.samples or prepared.facts.samples
+    samples = [] if prepared.pattern.workload.has_private_data else origin.samples or prepared.facts.data.samples
     origin = msgspec.structs.replace(
         origin,
         samples=samples,
-        probes=prepared.facts.probes,
-        initial_values=prepared.facts.initial_values,
+        probes=prepared.facts.findings.probes,
+        initial_values=prepared.facts.model.initial_values,
         id=origin.id or secrets.token_hex(8),
         stand_in=registry.stand_in_for(registry.build(pattern_name, prepared.config.pattern_options)),
     )
     folder.write(ORIGIN, origin)
     folder.write_config(prepared.config)
     folder.write(PLAN, prepared.plan)
-    if prepared.facts.indexes and not prepared.pattern.workload.has_private_data:
-        folder.write(DATA, prepared.facts.indexes)
+    if prepared.facts.data.indexes and not prepared.pattern.workload.has_private_data:
+        folder.write(DATA, prepared.facts.data.indexes)

@@ -89,8 +89,8 @@ def find_checkpoint(session: Session, folder: RunFolder, config: Config, observe
 
 def check_pattern_switch(checkpoint: NewestCheckpoint, now: Pattern) -> None:
     saved = checkpoint.saving_pattern()
-    if saved.workload.is_federated != now.workload.is_federated:
-        saved_unit, new_unit = ("rounds", "steps") if saved.workload.is_federated else ("steps", "rounds")
+    if saved.workload.has_rounds != now.workload.has_rounds:
+        saved_unit, new_unit = ("rounds", "steps") if saved.workload.has_rounds else ("steps", "rounds")
         raise Incompatible(
             f"The run cannot be resumed with {now.name!r}, which counts progress in {new_unit}, because its checkpoint "
             f"counts {saved_unit}. Resume it with {checkpoint.pattern!r}, or start a new run from it with --init-from."
@@ -104,7 +104,7 @@ def resume_notes(checkpoint: NewestCheckpoint, config: Config) -> list[str]:
     report.
     """
     saved = checkpoint.saving_pattern()
-    now = registry.build(config.pattern, config.pattern_options)
+    now = registry.pattern_of(config)
     lost = [kept.otherwise for kept in dropped_state(saved, checkpoint.world, now, config.workers) if kept.otherwise]
     if not lost and (checkpoint.pattern, checkpoint.world) == (config.pattern, config.workers):
         return []

@@ -194,13 +194,13 @@ class PeerFolder(contextlib.ExitStack):
         self.folder.write(ORIGIN, origin)
         self.folder.write_config(config)
         self.folder.write(PLAN, self.swarm.plan)
-        if job.facts.indexes:
-            self.folder.write(DATA, job.facts.indexes)
+        if job.facts.data.indexes:
+            self.folder.write(DATA, job.facts.data.indexes)
 
     def _prepared(self) -> Prepared:
         job = self.job
         assert job.facts is not None
-        pattern = registry.build(job.config.pattern, job.config.pattern_options)
+        pattern = registry.pattern_of(job.config)
         # The diagnosis compares the workers with this machine's cores.
         config = replace(job.config, workers=1, checkpoint_copy="")
         return Prepared(config, pattern, job.facts, self.swarm.plan, [self.place.link], job.total_steps, job.saving)

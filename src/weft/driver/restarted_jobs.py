@@ -169,7 +169,7 @@ class RepeatedCommand:
 
     @property
     def is_private(self) -> bool:
-        return registry.build(self.config.pattern, self.config.pattern_options).workload.has_private_data
+        return registry.pattern_of(self.config).workload.has_private_data
 
     @property
     def _prefix(self) -> str:

@@ -73,11 +73,11 @@ def resumed_config(
     else:
         config = msgspec.structs.replace(config, auto=None)
     if pattern is None and not pattern_options and settings.get("workers", config.workers) != config.workers:
-        pattern_options = registry.build(config.pattern, config.pattern_options).options_for(settings["workers"])
+        pattern_options = registry.pattern_of(config).options_for(settings["workers"])
     config, notes = with_pattern(config, pattern, pattern_options, earlier)
     config = after_resume(config, pattern, pattern_options, settings)
     changed: dict[str, Any] = {**settings, **tracking(config, settings), **stored_settings(settings)}
-    has_rounds = registry.build(config.pattern, config.pattern_options).workload.fixed_updates is not None
+    has_rounds = registry.pattern_of(config).workload.fixed_updates is not None
     if has_rounds or "steps" in changed or "epochs" in changed:  # a new length replaces the saved one, in any unit
         changed = {"steps": None, "epochs": None, **changed}
     if (
@@ -104,7 +104,7 @@ def _with_auto(
     """Return the config for resuming with ``--pattern auto``, and the ``options`` that have yet to be applied to it."""
     auto = config.auto
     if auto is None:
-        earlier = earlier or registry.build(config.pattern, config.pattern_options)
+        earlier = earlier or registry.pattern_of(config)
         own, _ = with_carried_options(earlier, ALLREDUCE, options)
     else:
         own = changed(auto.options, options)
@@ -202,7 +202,7 @@ def with_pattern(
             earlier = earlier or registry.build(pattern, config.pattern_options)
             options, _ = with_carried_options(earlier, pattern, options)
     elif isinstance(pattern, str):
-        earlier = earlier or registry.build(config.pattern, config.pattern_options)
+        earlier = earlier or registry.pattern_of(config)
         options, notes = with_carried_options(earlier, pattern, options)
     assert pattern is not None
     name, options = name_pattern(pattern, options)

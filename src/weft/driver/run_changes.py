@@ -85,7 +85,7 @@ def review_changes(
         restarted: The run's origin, if a scheduler or torchrun repeated the command. The hyperparameters then stay.
     """
     check_longer(folder, total_steps)
-    new = msgspec.structs.replace(facts.record, code=known.code, parent=known.parent, steps=total_steps)
+    new = msgspec.structs.replace(facts.task.record, code=known.code, parent=known.parent, steps=total_steps)
     changes = Changes(new)
     if checkpoint is not None:
         changes = changes_since(checkpoint, folder, config, new, facts, is_restart=restarted is not None)
@@ -126,7 +126,7 @@ def changes_since(
         changes = find_changes(old, new, facts, has_options=config.task.options != previous.task.options)
     adopted = changed_since(changes.applied_to(origin).revisions, checkpoint.revision)
     changes.notes += schedule_notes(adopted, new, facts, checkpoint)
-    if "state_dict" in facts.hooks and checkpoint.world != config.workers:
+    if "state_dict" in facts.task.hooks and checkpoint.world != config.workers:
         changes.notes.append("All workers continue with the task state of worker 0.")
     if origin.record.task_version != new.task_version:
         add_overridden_values(changes, origin.initial_values, facts)
@@ -135,8 +135,8 @@ def changes_since(
 
 def add_overridden_values(changes: Changes, before: Mapping[str, str], facts: Facts) -> None:
     """Report the parts of the model that the changed task builds with other values, which the checkpoint replaces."""
-    changed = [name for name, digest in facts.initial_values.items() if before.get(name, digest) != digest]
-    trained = {param.name for param in facts.params if param.trainable}
+    changed = [name for name, digest in facts.model.initial_values.items() if before.get(name, digest) != digest]
+    trained = {param.name for param in facts.model.params if param.trainable}
     constants = [name for name in changed if name not in trained]
     if constants:
         changes.warnings.append(
@@ -173,7 +173,7 @@ def find_changes(old: RunRecord, new: RunRecord, facts: Facts, has_options: bool
     # Any change may affect a step-based scheduler.
     is_same_code = old.code.source_hash in ("", *equivalent_digests(new.code.source_hash))
     is_edited = not is_same_code and new.scheduler.startswith(OPAQUE_SCHEDULERS)
-    if new.scheduler and not facts.schedule_metric and (changes.notes or is_edited):
+    if new.scheduler and not facts.task.schedule_metric and (changes.notes or is_edited):
         changes.hyperparameters.append(SCHEDULER)
 
     defaults = differences(old.task_defaults or new.task_defaults, new.task_defaults)
@@ -196,21 +196,22 @@ def differences(old: Mapping[str, Any], new: Mapping[str, Any]) -> dict[str, str
 
 def check_resumable(checkpoint: NewestCheckpoint, facts: Facts) -> None:
     """Reject a checkpoint that the workers could not load, while the run is still untouched."""
-    trained = sum(param.trainable for param in facts.params)
+    trained = sum(param.trainable for param in facts.model.params)
     if facts.optimizer.has_all_params and checkpoint.trained_tensors not in (0, trained):
         raise changed_optimizer_error(f"trained tensors {checkpoint.trained_tensors} -> {trained}")
     position = checkpoint.sampler or {}
     had_sampler = position.get("partition") == TASK_SAMPLER
-    if position and had_sampler != (facts.sampling is not None):
+    if position and had_sampler != (facts.data.sampling is not None):
         raise Incompatible(
             f"The run was saved {'with' if had_sampler else 'without'} a train_sampler, so its position in the data "
             "does not apply to the changed task. Undo the change, or start a new run from these weights with "
             "`weft run TASK --init-from RUN`."
         )
     is_indexed = had_sampler or "segments" in position
-    if is_indexed and facts.train_examples not in (None, position["num_examples"]):
+    examples = facts.data.train_examples
+    if is_indexed and examples not in (None, position["num_examples"]):
         raise Incompatible(
-            f"The training set has {facts.train_examples:,} examples instead of {position['num_examples']:,}, so the "
+            f"The training set has {examples:,} examples instead of {position['num_examples']:,}, so the "
             "saved position in the data does not apply. Restore the data, or start a new run from these weights with "
             "`weft run TASK --init-from RUN`."
         )
@@ -236,7 +237,7 @@ def changed_optimizer_error(change: str) -> Incompatible:
 def schedule_notes(adopted: frozenset[str], record: RunRecord, facts: Facts, checkpoint: NewestCheckpoint) -> list[str]:
     """Describe what happens to the learning rate of the first parameter group."""
     is_adopted = "lr" in adopted or SCHEDULER in adopted
-    if facts.schedule_metric:
+    if facts.task.schedule_metric:
         start = "the task's" if "lr" in adopted else "the current"
         return [f"ReduceLROnPlateau starts again from {start} learning rate."] if is_adopted else []
 

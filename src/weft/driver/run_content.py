@@ -36,9 +36,9 @@ class Comparison(NamedTuple):
 
 def content_of(facts: Facts, config: Config, origin: Origin) -> RunContent:
     """Return what a task trains, given the facts of its preflight. ``origin`` describes its code and its instance."""
-    record = facts.record
+    record = facts.task.record
     instance = origin.task_instance
-    options = facts.unpinned_options | (instance.attributes if instance else {})
+    options = {**facts.task.unpinned_options, **(instance.attributes if instance else {})}
     values: dict[str, Any] = {
         # A path may depend on the machine. The data and the weights show whether its files have changed.
         **{OPTION + name: value for name, value in options.items() if not _is_absolute_path(value)},
@@ -46,32 +46,46 @@ def content_of(facts: Facts, config: Config, origin: Origin) -> RunContent:
         **{OPTIMIZER + name: value for name, value in record.optimizer.items()},
         SCHEDULER: record.scheduler or None,
     }
-    shapes = [(param.name, param.shape, param.dtype, param.trainable) for param in facts.params]
+    shapes = [(param.name, param.shape, param.dtype, param.trainable) for param in facts.model.params]
     samples = {"the model's parameters": _exact(shapes)}
     content = RunContent(values=values, samples=samples, fitted=fitted_values(config))
-    workload = registry.build(config.pattern, config.pattern_options).workload
+    workload = registry.pattern_of(config).workload
     if workload.has_private_data or workload.has_remote_data:
         return replace(content, unknown={"the data": "it is private"})
 
     # Describe the data.
     unknown = {}
-    datasets = {f"the validation set {name}".rstrip(): each for name, each in facts.validation_sets.items()}
-    datasets["the training set"] = DatasetFact(facts.train_examples, facts.samples)
-    values["training examples"] = facts.train_examples
-    values["validation examples"] = facts.test_examples
+    datasets = {f"the validation set {name}".rstrip(): each for name, each in facts.data.validation_sets.items()}
+    datasets["the training set"] = DatasetFact(facts.data.train_examples, facts.data.samples)
+    values["training examples"] = facts.data.train_examples
+    values["validation examples"] = facts.data.test_examples
     for name, dataset in datasets.items():
-        samples[name] = dataset.samples
+        samples[name] = list(dataset.samples)
         if dataset.samples and not any(sample.exact for sample in dataset.samples):
             unknown[name] = "its examples are random"
-    for name, index in facts.indexes.items():
+    for name, index in facts.data.indexes.items():
         samples |= _describe_shards(f"the {name} shards", index)
 
     # Describe what the model computes. Other code and other weights already explain another loss.
-    machine = [facts.processor, facts.cores, facts.hosts, versions()["torch"], list(facts.initial_values)]
-    samples[_only_with(machine, "the model's layers")] = _exact(facts.layers)
-    samples[_only_with(machine, WEIGHTS)] = _exact(facts.initial_values)
-    inputs = [machine, origin.record.code.source_hash, record.task_options, facts.initial_values, facts.loss_examples]
-    samples[_only_with(inputs, "the first loss")] = [Sample("loss", facts.first_loss, abs(facts.first_loss))]
+    machine = [
+        facts.machines.processor,
+        facts.machines.cores,
+        facts.machines.hosts,
+        versions()["torch"],
+        list(facts.model.initial_values),
+    ]
+    samples[_only_with(machine, "the model's layers")] = _exact(facts.model.layers)
+    samples[_only_with(machine, WEIGHTS)] = _exact(facts.model.initial_values)
+    inputs = [
+        machine,
+        origin.record.code.source_hash,
+        record.task_options,
+        facts.model.initial_values,
+        facts.profile.loss_examples,
+    ]
+    samples[_only_with(inputs, "the first loss")] = [
+        Sample("loss", facts.profile.first_loss, abs(facts.profile.first_loss))
+    ]
     if instance:
         samples[OBJECTS] = _exact(instance.fingerprint)
     return replace(content, values=values, samples=samples, unknown=unknown)

@@ -14,7 +14,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, Literal, Protocol, TypeVar
 
-from weft.config import Config, PipelineChoice
+from msgspec.structs import replace
+
+from weft.config import Config, PipelineChoice, PipelineKey
 from weft.cost import ADD_BYTES_PER_S, SAME_MEMORY, UNMEASURED, BytesFor
 from weft.engine.facts import Facts
 from weft.engine.step_options import StepOptions
@@ -90,6 +92,9 @@ class PatternLike(Protocol):
     @property
     def step_options(self) -> StepOptions: ...
 
+    @property
+    def workload(self) -> Workload[Any]: ...
+
 
 P_co = TypeVar("P_co", bound=PatternLike, covariant=True)
 
@@ -115,6 +120,8 @@ class Capabilities:
     is_elastic: bool = False
     #: Its processes exchange messages through an endpoint, and also run collectives over it.
     has_peer_collectives: bool = False
+    #: What ``compress`` applies to: the "sums" of a group's collectives, or "messages" between two processes.
+    compresses: Literal["sums", "messages"] | None = None
     #: The candidates for ``compress=auto``, preferred first. List only codecs known to converge like no compression.
     auto_codecs: tuple[str, ...] = ()
 
@@ -154,6 +161,19 @@ class CostModel(Aspect[P_co], ABC):
         """Return the memory of process ``member`` in bytes, by purpose. Override this for roles other than workers."""
         return self.worker_memory(facts, workers, transport)
 
+    def state_memory(self, facts: Facts, workers: int, transport: str) -> dict[str, int]:
+        """Return ``worker_memory`` without activations. The preflight may have run out of memory before its end."""
+        memory = self.worker_memory(facts, workers, transport)
+        return {purpose: nbytes for purpose, nbytes in memory.items() if purpose != "activations"}
+
+    def activation_bytes(self, facts: Facts) -> int:
+        """Return one worker's activations for an undivided local batch."""
+        return facts.profile.activation_bytes
+
+    def drawback(self, facts: Facts) -> str:
+        """Describe a cost that ``step_time`` omits and that rules the pattern out for ``auto``, or return ""."""
+        return ""
+
     def servers_needed(self, facts: Facts, workers: int, transport: str, room: int) -> int:
         """Return the fewest servers of which each needs at most ``room`` bytes, or 0 if no number is enough."""
         return 0
@@ -177,51 +197,90 @@ class CostModel(Aspect[P_co], ABC):
         """Return the number of workers that divide one optimizer step among them."""
         return 1
 
+    def rescaled(self, facts: Facts, ratio: float) -> Facts:
+        """Extrapolate the preflight's measurements to a local batch of ``ratio`` times as many examples."""
+        return replace(facts, profile=facts.profile.scaled(ratio))
+
+    def can_predict_time(self, facts: Facts, config: Config) -> bool:
+        return facts.profile.step_cost is not None
+
+    def shows_step_time(self, facts: Facts) -> bool:
+        """Return True if the plan shows ``step_time``. The default prediction is only good enough for advice."""
+        return self.pattern.capabilities.splits_model
+
     def step_time(
         self, facts: Facts, config: Config, bytes_for: BytesFor, transport: str, tried_s: float = 0.0
     ) -> StepPlan | None:
         """Predict the duration of a step, or return None if the preflight has not timed the task.
 
-        The default suits workers that each compute with the full model. It serves only to suggest fewer workers, so it
-        is deliberately optimistic. It assumes that there are no stragglers, compression takes no time, an unmeasured
-        network is as fast as loopback, and communication overlaps with compute.
+        Every pattern starts from the same measurements, and adapts them in ``pass_seconds``, ``optimizer_share`` and
+        ``exchange_s``. Stragglers, codecs, other programs and cache contention are ignored, so expect errors of 25%.
 
-        ``tried_s`` is the step time measured in a trial run, or 0 if there was no trial.
+        Args:
+            tried_s: The step time measured in a trial run, or 0 if there was no trial.
         """
-        measured = facts.step_cost
-        if measured is None:
+        if not self.can_predict_time(facts, config):
             return None
-        pattern = self.pattern
-        workers = config.workers
-        shards = self.optimizer_shards(facts, workers, transport)
-        exchange_s = EXCHANGE_S
-        if not pattern.capabilities.workers_run_optimizer:  # servers step for all workers, and handle each exchange too
-            shards = workers
-            exchange_s *= 2
+        passes_s, optimizer_s = self.local_seconds(facts, config)
+        slowdown = facts.machines.slowdown(config.workers)
+        seconds = self.pass_seconds(facts, config, passes_s * slowdown)
+        seconds["computing"] += LOOP_S * slowdown
+        if facts.exposed_loading_s:
+            seconds["loading"] = facts.exposed_loading_s * slowdown
+        seconds["optimizer"] = optimizer_s * self.optimizer_share(facts, config, transport) * slowdown
+        if config.workers > 1:
+            seconds["exchanging"] = self.exchange_s(facts, config, bytes_for, transport, seconds)
+        return StepPlan(seconds=seconds, link=self.describe_link(facts, config, transport), tried_s=tried_s)
 
-        # One worker's compute.
-        step_s = LOOP_S + pattern.step_options.accumulate * measured.fixed_s
-        step_s += measured.example_s * config.batch / workers
-        step_s += measured.optimizer_s / shards
+    def local_seconds(self, facts: Facts, config: Config) -> tuple[float, float]:
+        """Return the time of the full model's passes on a local batch, and that of its optimizer, on an idle host."""
+        examples = config.batch / self.pattern.workload.num_local_batches(config.workers)
+        return facts.profile.seconds(examples, self.pattern.step_options.accumulate)
 
-        if workers > 1:
-            # Exchanges take CPU time too, and the workers on a host share its cores evenly.
-            links = self.traffic(facts, config, bytes_for, transport)
-            nbytes = sum(link.bytes_per_step for link in links)
-            exchanges = self.exchanges_per_step(facts, config)
-            step_s += exchanges * exchange_s + nbytes / ADD_BYTES_PER_S
-            step_s *= max(1.0, (facts.per_host or workers) / facts.cores)
+    def pass_seconds(self, facts: Facts, config: Config, unsplit_s: float) -> dict[str, float]:
+        """Return the time of a worker's passes by activity, given that of the full model on the same local batch."""
+        return {"computing": unsplit_s}
 
-            # Compute hides the network's transfer time, but not its latency.
-            if transport not in SAME_MEMORY:
-                speed = facts.speed or UNMEASURED
-                step_s = max(step_s, nbytes / speed.bytes_per_s)
-                step_s += exchanges * speed.latency_s
-        return StepPlan(seconds={"step": step_s}, link="", tried_s=tried_s)
+    def optimizer_share(self, facts: Facts, config: Config, transport: str) -> float:
+        """Return the fraction of a full optimizer step for which a worker waits."""
+        if not self.pattern.capabilities.workers_run_optimizer:  # servers step once for all workers
+            return 1 / config.workers
+        return 1 / self.optimizer_shards(facts, config.workers, transport)
+
+    def exchange_s(
+        self, facts: Facts, config: Config, bytes_for: BytesFor, transport: str, seconds: Mapping[str, float]
+    ) -> float:
+        """Return the time by which communication delays a step whose other activities take ``seconds``.
+
+        The default serves only to suggest fewer workers, so it is deliberately optimistic. It assumes that an
+        unmeasured network is as fast as loopback, and that computing hides the transfers, but not their latency.
+        """
+        nbytes = sum(link.bytes_per_step for link in self.traffic(facts, config, bytes_for, transport))
+        exchanges = self.exchanges_per_step(facts, config)
+        ends = 1 if self.pattern.capabilities.workers_run_optimizer else 2  # servers handle each exchange too
+        cpu_s = (ends * exchanges * EXCHANGE_S + nbytes / ADD_BYTES_PER_S) * facts.machines.slowdown(config.workers)
+        if transport in SAME_MEMORY:
+            return cpu_s
+        speed = facts.machines.link or UNMEASURED
+        return max(cpu_s, nbytes / speed.bytes_per_s - sum(seconds.values())) + exchanges * speed.latency_s
+
+    def describe_link(self, facts: Facts, config: Config, transport: str) -> str:
+        """Describe the link speed on which ``step_time`` depends, or return ""."""
+        return ""
 
 
 class Workload(Aspect[P_co]):
     """Describes how a pattern divides examples among workers, and how many updates a run makes."""
+
+    #: Whether progress is counted in rounds instead of steps. A round counts as an epoch.
+    has_rounds = False
+    #: Whether the pattern reads and seeds examples itself, so that there is no global batch. Its preflight must define
+    #: ``assign_examples`` (see preflight/data.py).
+    forms_own_batches = False
+    #: Whether each update trains copies of the model, each with a new optimizer.
+    trains_copies = False
+    #: Why the pattern cannot use loader processes, if it cannot.
+    why_no_loaders = ""
 
     def num_local_batches(self, workers: int) -> int:
         """Return the number of local batches in a global batch. Workers that split one model share a local batch."""
@@ -233,6 +292,26 @@ class Workload(Aspect[P_co]):
     def num_stages(self, workers: int) -> int:
         """Return the number of workers in a pipeline, or 1 if there is none."""
         return 1
+
+    def stage_microbatches(self, facts: Facts) -> int | None:
+        """Return the number of micro-batches that flow through the stages, or None if the preflight found no stages."""
+        return None
+
+    def splits_layers(self, workers: int) -> bool:
+        """Return True if several workers compute one layer together, with other kernels than a single process."""
+        return False
+
+    def shards_parameters(self, workers: int) -> bool:
+        """Return True if an optimizer updates only a part of a parameter."""
+        return False
+
+    def runs_in_eval_mode(self, facts: Facts) -> bool:
+        """Return True if the workers are known to be able to compute the loss with the model in evaluation mode."""
+        return True
+
+    def why_random_numbers_differ(self, facts: Facts) -> str:
+        """Explain why a single process cannot reproduce the workers' random numbers, with a remedy, or return ""."""
+        return ""
 
     def planned_microbatches(self, param_bytes: int, config: Config) -> int:
         """Return the number of micro-batches per local batch, or 1 if it depends on the preflight's measurements."""
@@ -258,19 +337,6 @@ class Workload(Aspect[P_co]):
         if self.pattern.step_options.accumulates:
             flags.append("-o accumulate=1")
         return flags
-
-    @property
-    def num_clients(self) -> int | None:
-        """The number of federated clients, or None if the pattern is not federated.
-
-        A value of 0 means that the task defines the clients.
-        """
-        return None
-
-    @property
-    def is_federated(self) -> bool:
-        """Whether the data belongs to clients, which train in rounds."""
-        return self.num_clients is not None
 
     @property
     def fixed_updates(self) -> int | None:
@@ -302,12 +368,12 @@ class Workload(Aspect[P_co]):
         """
         if self.fixed_updates is not None:
             return self.fixed_updates
-        batches = config.total_steps(facts.train_examples)
+        batches = config.total_steps(facts.data.train_examples)
         return max(1, round(batches * config.batch / self.examples_per_update(facts, config)))
 
     def total_epochs(self, updates: int, examples: int | None, config: Config) -> int | None:
         """Return ``Progress.total_epochs`` for a run of ``updates`` updates, or None if that is unknown."""
-        if self.is_federated:
+        if self.has_rounds:
             return updates
         epochs = config.epoch_lengths(examples).epochs_in(updates)
         return None if epochs is None else math.ceil(epochs)
@@ -408,6 +474,10 @@ class OptionResolver(Aspect[P_co]):
         """Return values for options that the user left unset, and an explanation for the plan."""
         return {}, ""
 
+    def completed(self, facts: Facts, config: Config) -> Config:
+        """Return ``config`` with the findings of the preflight that a resumed run must keep."""
+        return config
+
     def resolved(self, facts: Facts, config: Config) -> P_co:
         """Return the pattern with its "auto" options decided. Every process of a run must get the same result."""
         return self.pattern
@@ -433,7 +503,7 @@ class OptionResolver(Aspect[P_co]):
         return False
 
     def options_for_speed(self, facts: Facts, config: Config) -> tuple[dict[str, Any], str]:
-        """Return options that suit ``facts.speed`` and ``facts.step_s``, and the reason. The run records them."""
+        """Return options that suit the measured link and step, and the reason. The run records them."""
         return {}, ""
 
     @property
@@ -454,19 +524,16 @@ class Placement(Aspect[P_co]):
         """Return the pairs of workers on whose speed the pattern's automatic settings depend, by link name."""
         return {}
 
-    def key(self, facts: Facts, workers: int) -> str:
-        """Return a cache key for the pipeline choice, or "" if the pattern has no pipeline to configure.
+    def key(self, facts: Facts, workers: int) -> PipelineKey | None:
+        """Return what the pipeline choice depends on, or None if the pattern has no pipeline to configure.
 
         A resumed run reuses its stored schedule and stage boundaries if the key is unchanged.
         """
-        return ""
+        return None
 
-    def choose(self, facts: Facts, workers: int, kept: PipelineChoice | None) -> Facts:
-        """Choose the pipeline schedule and stage boundaries, and return ``facts`` with that choice added.
-
-        If ``kept`` holds an earlier choice, reuse it. Otherwise pick the candidate that is predicted to be fastest.
-        """
-        return facts
+    def choose(self, facts: Facts, workers: int) -> PipelineChoice | None:
+        """Return the schedule and stage boundaries that are predicted to be fastest, or None without a pipeline."""
+        return None
 
     @property
     def trial_mode(self) -> Trials:

@@ -112,7 +112,7 @@ class Pattern(ABC):
     #: The module that defines ``make_replica(ctx, pattern)`` and ``make_exchange(replica, pattern)``.
     worker: ClassVar[str] = ""
     #: An optional module whose ``learn(pattern, tried, facts)`` adds to the facts after the trial step. It may
-    #: also define ``model_builder(pattern, config)``, which returns a ``ModelBuilder``.
+    #: also define ``model_builder(pattern, config)``, which returns a ``ModelBuilder``. See ``Workload`` for others.
     preflight: ClassVar[str] = ""
     #: Options that are patterns themselves, each with the allowed patterns and the reason for that restriction.
     nests: ClassVar[dict[str, tuple[tuple[str, ...], str]]] = {}
@@ -144,6 +144,10 @@ class Pattern(ABC):
             imports=(self.worker,),
         )
 
+    def for_run(self, config: Config) -> Pattern:
+        """Return the pattern with the choices that ``config`` has recorded besides its options."""
+        return self
+
     def options_for(self, workers: int) -> dict[str, int]:
         """Return the options that must change when the run is resized to ``workers``."""
         return {}
@@ -154,7 +158,7 @@ class Pattern(ABC):
 
     def groups(self, facts: Facts, workers: int) -> list[CommGroup]:
         """Return the communication groups. The first one contains all workers."""
-        nbytes = sum(facts.gradient_bytes.values()) + facts.running_bytes
+        nbytes = sum(facts.model.gradient_bytes.values()) + facts.model.running_bytes
         return [CommGroup(WORLD, tuple(range(workers)), nbytes)]
 
     def torch_features(self, workers: int) -> list[Feature]:
@@ -177,7 +181,7 @@ class Pattern(ABC):
 
     def metric_goals(self, facts: Facts) -> dict[str, str]:
         """Return the validation metrics that a run can monitor, each with its direction ("min" or "max")."""
-        return facts.metric_goals
+        return dict(facts.task.metric_goals)
 
     def report_sections(self, events: Iterable[Event]) -> Sequence[Section]:
         """Return the pattern's own sections of a run's HTML report."""
@@ -234,8 +238,8 @@ def dropped_state(saved: Pattern, saved_workers: int, now: Pattern, workers: int
 
 def why_no_loaders(config: Config, pattern: Pattern) -> str:
     """Return why the run cannot use loader processes for any task, or "" if it can."""
-    if pattern.workload.is_federated:
-        return "federated clients load their own batches"
+    if pattern.workload.why_no_loaders:
+        return pattern.workload.why_no_loaders
     if config.cluster == "inprocess":
         return "the workers of this cluster are threads"
     return "" if config.keys_examples else "this run keeps the random numbers of the Weft version that started it"

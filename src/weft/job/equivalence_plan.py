@@ -41,7 +41,7 @@ class EquivalenceRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unkno
         """The tolerance for the dtypes of the gradients. Unless the user has set it, the reference may widen it."""
         if self.config.tolerance is not None:
             return self.config.tolerance
-        dtypes = {p.dtype for p in self.facts.params if p.trainable}
+        dtypes = {p.dtype for p in self.facts.model.params if p.trainable}
         if self.loop.autocast:
             dtypes.add(self.loop.autocast)
         return max(map(self.base_tolerance, dtypes))
@@ -60,7 +60,7 @@ class EquivalenceRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unkno
         single process rounds their sum g with an error of at most u |g|. The g_i are assumed to be aligned or
         independent, so sum |g_i| <= sqrt(n) |g|, and the relative difference is at most u (1 + sqrt(n)).
         """
-        tolerance = base_tolerance("cpu" if self.facts.device == "cpu" else "gpu", dtype)
+        tolerance = base_tolerance("cpu" if self.facts.machines.device == "cpu" else "gpu", dtype)
         if dtype == "bfloat16":
             tolerance *= 1 + math.sqrt(self.config.workers * self.loop.accumulate)
         return tolerance
@@ -72,8 +72,8 @@ def loop_of(pattern: Pattern, microbatches: int = 1) -> LoopOptions:
     return LoopOptions(max(options.accumulate, microbatches), options.autocast_dtype, options.clip_norm)
 
 
-def microbatches_of(facts: Facts) -> int:
-    return facts.passes_per_step(facts.pipeline.microbatches if facts.pipeline else 1)
+def microbatches_of(pattern: Pattern, facts: Facts) -> int:
+    return facts.passes_per_step(pattern.workload.stage_microbatches(facts) or 1)
 
 
 def describe_check(config: Config, facts: Facts, pattern: Pattern, total_steps: int) -> dict[str, str]:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import math
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
+from weft.engine.aspects import Workload
 from weft.engine.facts import Facts
 from weft.engine.tolerances import base_tolerance
 from weft.utils.name_lists import counted
@@ -96,6 +97,14 @@ class Equivalence(msgspec.Struct, frozen=True, kw_only=True):
         return {"text": self.text, "detail": describe_worst_step(self), **msgspec.to_builtins(self)}
 
 
+class CheckedRun(NamedTuple):
+    """What the explanation of a failed check depends on."""
+
+    facts: Facts
+    workload: Workload[Any]
+    workers: int
+
+
 def format_upper_bound(value: float) -> str:
     """Format ``value`` with two significant digits, rounding up so that it remains an upper bound."""
     if not value or not math.isfinite(value):
@@ -120,7 +129,7 @@ def describe_worst_step(equivalence: Equivalence) -> str:
     )
 
 
-def failure_message(equivalence: Equivalence, facts: Facts) -> str:
+def failure_message(equivalence: Equivalence, run: CheckedRun) -> str:
     if equivalence.about_loss:
         return (
             "Not equal to a single process: the workers match only a reference that divides batches as they do. "
@@ -128,63 +137,60 @@ def failure_message(equivalence: Equivalence, facts: Facts) -> str:
             "--check-equivalence."
         )
     if equivalence.updates_agree:
-        finding = f"{equivalence.tolerance:.2g} at {describe_worst_step(equivalence)}. {cause(equivalence, facts)}"
+        finding = f"{equivalence.tolerance:.2g} at {describe_worst_step(equivalence)}. {cause(equivalence, run)}"
     else:
-        finding = f"{equivalence.update_tolerance:.2g} at {describe_wrong_update(equivalence.steps[-1], facts)}"
+        finding = f"{equivalence.update_tolerance:.2g} at {describe_wrong_update(equivalence.steps[-1], run)}"
     return (
         f"Not equal to a single process: the difference exceeds {finding} Nothing was "
         "trained. To train anyway, remove --check-equivalence. To allow a larger difference, set --tolerance."
     )
 
 
-def describe_wrong_update(step: StepComparison, facts: Facts) -> str:
+def describe_wrong_update(step: StepComparison, run: CheckedRun) -> str:
     """Describe a step whose gradients agree but whose update does not, and give the likely cause."""
     finding = (
         f"step {step.step}: the gradients agree, but the parameters then differ by "
         f"{format_upper_bound(step.update_difference)} of their movement, most in {step.update_name}."
     )
-    why = sharded_optimizer_cause(facts) or (
+    why = sharded_optimizer_cause(run) or (
         "The optimizer may read more than the gradients, or the task may write to parameters. If neither is the case, "
         "this is a bug in Weft, so please report it."
     )
     return f"{finding} {why}"
 
 
-def sharded_optimizer_cause(facts: Facts) -> str:
+def sharded_optimizer_cause(run: CheckedRun) -> str:
     """Return a cause and a remedy if an optimizer that mixes elements updates shards, and otherwise ""."""
-    # A pipeline has blocks too, but its stages update full parameters.
-    by_block = facts.sharding.block_bytes and not facts.pipeline
-    if facts.optimizer.is_elementwise or not (facts.tensor or by_block or facts.sharding.is_small):
+    optimizer = run.facts.optimizer
+    if optimizer.is_elementwise or not run.workload.shards_parameters(run.workers):
         return ""
     return (
-        f"The difference comes from applying {facts.optimizer.name} to parameter shards, because it needs the full "
+        f"The difference comes from applying {optimizer.name} to parameter shards, because it needs the full "
         "parameter (for a norm, or a low-precision matrix). Use an elementwise optimizer, or --pattern allreduce."
     )
 
 
-def cause(equivalence: Equivalence, facts: Facts) -> str:
+def cause(equivalence: Equivalence, run: CheckedRun) -> str:
     """Return the likely cause of a failed equivalence check and its remedy, for the error message."""
+    facts, workload, workers = run
     worst = equivalence.worst
     if not math.isfinite(worst.difference):
         return "A gradient is NaN or infinite. Lower the learning rate, or check the loss."
-    running = [b.name for b in facts.running]
+    running = [b.name for b in facts.model.running]
     rounding = ""
     if equivalence.tolerance >= base_tolerance("cpu", "float16"):
         rounding = " To rule out 16-bit rounding, repeat the check with --dtype float32 and without autocast."
     if equivalence.agrees_by_shares and running:
-        piece = "micro-batch" if facts.pipeline else "local batch"
+        piece = "micro-batch" if workload.num_stages(workers) > 1 else "local batch"
         return (
             "A single process matches the workers if it computes the local batches one by one, and the model has "
             f"running statistics ({running[0]}). BatchNorm normalizes each {piece} separately. Use a per-example norm "
             "(GroupNorm, LayerNorm)."
         )
-    if equivalence.by_shares and facts.pipeline and facts.pipeline.chunks:
-        return (
-            "The task uses random numbers (dropout), and each pipeline stage draws its own for every time chunk, "
-            "which a single process cannot reproduce. Compare without randomness, or with chunks=1."
-        )
+    if equivalence.by_shares and (why := workload.why_random_numbers_differ(facts)):
+        return why
     if equivalence.agrees_by_shares:
-        about_loss = facts.about_loss or (
+        about_loss = facts.findings.about_loss or (
             "The loss of a batch is not the mean of its local batches' losses, weighted by num_examples. If it is a "
             "sum, return a mean. If it is a mean over something other than examples (unpadded tokens, or targets "
             "with class weights), define num_examples(self, batch) to return that count. If it compares examples (a "
@@ -194,8 +200,8 @@ def cause(equivalence: Equivalence, facts: Facts) -> str:
             "A single process matches the workers if it computes the local batches one by one. "
             f"{about_loss.removesuffix('.')}.{rounding}"
         )
-    if len(equivalence.steps) > 1 and sharded_optimizer_cause(facts):
-        return f"Step 1 was equal, so the gradients are correct. {sharded_optimizer_cause(facts)}{rounding}"
+    if len(equivalence.steps) > 1 and sharded_optimizer_cause(run):
+        return f"Step 1 was equal, so the gradients are correct. {sharded_optimizer_cause(run)}{rounding}"
     shares = "even if a single process computes each local batch with that worker's random state"
     return (
         f"The difference remains {shares}. The task may use random numbers or data that the seeds of torch, numpy and "

@@ -1,16 +1,18 @@
-"""The layouts among which ``--pattern auto`` chooses, and the ``Config`` of a run before and after that choice."""
+"""The layouts that ``--pattern auto`` and the plan's advice consider, and the ``Config`` of a run in each one."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import contextlib
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
 from weft.codecs.spec import NONE
 from weft.config import AutoLayout, Config
+from weft.engine.facts import Facts
 from weft.engine.pattern import Pattern
-from weft.errors import ConfigError, Incompatible
+from weft.errors import ConfigError, Incompatible, WeftError
 from weft.job import validation
 from weft.job.fitted_settings import without_fitted
 from weft.patterns import registry
@@ -18,6 +20,7 @@ from weft.utils.shell_commands import format_arguments
 
 ALLREDUCE = "allreduce"
 ONE_HOST = "allreduce on one host"
+DEGREES = ("degree", "stages", "replicas", "data", "pipeline", "sharded", "tensor")  # options that count workers
 
 
 class Layout(NamedTuple):
@@ -54,6 +57,63 @@ def layouts_for(hosts: Sequence[int]) -> list[Layout]:
 def _sharded(name: str, workers: int, options: Mapping[str, Any]) -> list[Layout]:
     gathered_once = Layout(f"{name}, reshard=false", "sharded", workers, {**options, "reshard": False})
     return [gathered_once, Layout(name, "sharded", workers, options, slower_than=gathered_once.name)]
+
+
+def alternative_layouts(pattern: Pattern, facts: Facts, config: Config) -> list[Layout]:
+    """Return the layouts with which the plan compares a run. A single process comes first."""
+    alone = Layout(ALLREDUCE, ALLREDUCE, workers=1)
+    if config.workers == 1:
+        return []
+    if not pattern.capabilities.splits_model:
+        return [alone, *_fewer_on_one_host(pattern, facts, config)]
+    if not pattern.capabilities.is_synchronous:
+        return []
+    return [alone, *_half_as_many(pattern, config), Layout(ALLREDUCE, ALLREDUCE, config.workers)]
+
+
+def _fewer_on_one_host(pattern: Pattern, facts: Facts, config: Config) -> Iterator[Layout]:
+    """Yield the same pattern with one worker per core, and with half, a quarter, ... of the run's workers."""
+    machines = facts.machines
+    most = machines.on_host(config.workers - 1)
+    counts = {int(machines.cores), most, *(config.workers >> k for k in range(config.workers.bit_length()))}
+    for workers in sorted(n for n in counts if 1 < n <= min(most, machines.cores)):
+        layout = Layout(pattern.name, config.pattern, workers)
+        with contextlib.suppress(WeftError):  # islands, graphs or spare workers may require more workers
+            fewer = config_for(layout, config)
+            validation.check(fewer)
+            pattern.check(facts, fewer)
+            yield layout
+
+
+def _half_as_many(pattern: Pattern, config: Config) -> Iterator[Layout]:
+    """Yield each way to split the model like ``pattern`` among half as many workers, if those are at least two."""
+    if config.workers % 2 or config.workers < 4:
+        return
+    options = registry.options_of(pattern)
+    halved = [{name: n // 2} for name, n in options.items() if name in DEGREES and n and n % 2 == 0]
+    for change in [{}, *halved]:
+        # Reset the options of an axis that is no longer in use.
+        if change.get("tensor") == 1 and options["sequence"]:
+            change["sequence"] = False
+        if change.get("pipeline") == 1:
+            change["trial"] = "auto"
+            if options["outermost"] == "pipeline":
+                change["outermost"] = "data"
+        layout = Layout(pattern.name, config.pattern, config.workers // 2, change)
+        with contextlib.suppress(ConfigError):
+            registry.pattern_of(config_for(layout, config)).roles(layout.workers)
+            yield layout
+
+
+def config_for(layout: Layout, config: Config) -> Config:
+    """Return ``config`` in one of its ``alternative_layouts``."""
+    options = config.pattern_options
+    if layout.workers == 1 or layout.pattern != config.pattern:
+        own = registry.pattern_of(config)
+        options = {} if own.capabilities.splits_model else {"accumulate": own.step_options.accumulate}
+    return replace(
+        config, pattern=layout.pattern, workers=layout.workers, pattern_options={**options, **layout.options}
+    )
 
 
 def in_layout(config: Config, layout: Layout, hosts: Sequence[int]) -> Config:

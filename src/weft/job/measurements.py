@@ -10,6 +10,7 @@ import msgspec
 
 from weft.config import Config, PipelineChoice
 from weft.engine.facts import Facts
+from weft.engine.machines import Machines
 
 MIN_TURNS = 4  # turns before a candidate can be eliminated
 ELIMINATION_Z = 2.5  # standard errors by which a candidate must trail to be eliminated
@@ -23,11 +24,16 @@ class ScheduleRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
 
     config: Config
     facts: Facts
-    contenders: list[PipelineChoice | None]  # None stands for the run as ``facts`` describes it
+    contenders: list[PipelineChoice | None]  # None stands for the run as ``config`` describes it
     total_steps: int
     steps: int
     turns: int
     seconds: float
+
+    @property
+    def configs(self) -> list[Config]:
+        """The config of each candidate."""
+        return [self.config.with_pipeline_choice(each) if each else self.config for each in self.contenders]
 
 
 def trial_group_name(contender: int, name: str, aside: bool) -> str:
@@ -70,24 +76,19 @@ def remaining_candidates(timings: Sequence[Sequence[float]], turns: int) -> list
     return left if len(left) > 1 else []
 
 
-def with_settled(facts: Facts, settled: PipelineChoice | None) -> Facts:
-    if settled is None:
-        return facts
-    assert facts.pipeline is not None
-    return msgspec.structs.replace(facts, pipeline=msgspec.structs.replace(facts.pipeline, settled=settled))
-
-
 class MeasureRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The settings sent to the temporary workers that measure links and codecs.
 
     Attributes:
+        facts: The model whose gradients the codecs are timed on, or None before the preflight has ended.
         codecs: The codecs to time.
         pairs: The pairs of ranks whose connections are measured separately.
         hosts: The number of workers on each host, if the link is hierarchical.
     """
 
     config: Config
-    facts: Facts
+    machines: Machines
+    facts: Facts | None
     transport: str
     codecs: list[str]
     pairs: list[tuple[int, int]] = []

@@ -79,34 +79,34 @@ class Saving:
 
 def host_share(config: Config, facts: Facts, pattern: Pattern) -> float:
     """Return the largest share of the model that one host holds."""
-    if len(facts.hosts) < 2 or not pattern.capabilities.splits_model:
+    if len(facts.machines.hosts) < 2 or not pattern.capabilities.splits_model:
         return 1.0
     held: float = pattern.costs.worker_memory(facts, config.workers, config.link)["parameters"]
-    return min(1.0, max(map(len, facts.hosts)) * held / facts.param_bytes)
+    return min(1.0, max(map(len, facts.machines.hosts)) * held / facts.model.param_bytes)
 
 
 def worker_share(config: Config, facts: Facts, pattern: Pattern) -> float:
     """Return the largest share of the model that one worker saves."""
     if not pattern.capabilities.splits_model:
         return 1 / pattern.recovery.num_writers(facts)
-    return host_share(config, facts, pattern) / max(map(len, facts.hosts), default=config.workers)
+    return host_share(config, facts, pattern) / max(map(len, facts.machines.hosts), default=config.workers)
 
 
 def frozen_bytes(facts: Facts) -> int:
-    return sum(p.nbytes for p in facts.params if not p.trainable)
+    return sum(p.nbytes for p in facts.model.params if not p.trainable)
 
 
 def bytes_per_worker(config: Config, facts: Facts, pattern: Pattern, nbytes: int, copies: int) -> int:
     """Return the most that one worker writes each time of ``nbytes``, which include ``copies`` optimizer states."""
     if not pattern.capabilities.splits_model:
-        nbytes = facts.param_bytes + (nbytes - facts.param_bytes) // copies
+        nbytes = facts.model.param_bytes + (nbytes - facts.model.param_bytes) // copies
     return round((nbytes - frozen_bytes(facts)) * worker_share(config, facts, pattern))
 
 
 def snapshot_bytes(config: Config, facts: Facts, pattern: Pattern, nbytes: int) -> int:
     """Return the memory for the snapshots on one host, if a whole checkpoint has ``nbytes``."""
     frozen = frozen_bytes(facts)  # all snapshots share one copy
-    if len(facts.hosts) < 2:
+    if len(facts.machines.hosts) < 2:
         return frozen + 2 * (nbytes - frozen)
     share = host_share(config, facts, pattern)
     mirrored = min(share, 1 - share)  # a host has up to three snapshots, and another host's part of two
@@ -117,16 +117,16 @@ def choose_saving(config: Config, facts: Facts, pattern: Pattern, total_steps: i
     """Choose the way to save. ``used_bytes`` is the memory that the run's processes are predicted to need."""
     recovery = pattern.recovery
     copies = recovery.saved_copies(config.workers)
-    nbytes = facts.param_bytes + sum(each.nbytes for each in facts.buffers)
+    nbytes = facts.model.param_bytes + sum(each.nbytes for each in facts.model.buffers)
     nbytes += copies * facts.optimizer.state_bytes
     if copies > 1:
-        nbytes += copies * recovery.local_tensors * sum(facts.gradient_bytes.values())
+        nbytes += copies * recovery.local_tensors * sum(facts.model.gradient_bytes.values())
     host_bytes = snapshot_bytes(config, facts, pattern, nbytes)
     has_launcher = config.cluster != "inprocess"  # which outlives the workers
-    room = min((facts.memory_left or math.inf) - used_bytes, facts.limits.snapshot_bytes or math.inf)
+    room = min((facts.machines.memory_left or math.inf) - used_bytes, facts.machines.limits.snapshot_bytes or math.inf)
     in_memory = has_launcher and host_bytes <= room
     worker_bytes = bytes_per_worker(config, facts, pattern, nbytes, copies)
-    hash_speed = GPU_HASH_SPEED if facts.device == "cuda" else CPU_HASH_SPEED
+    hash_speed = GPU_HASH_SPEED if facts.machines.device == "cuda" else CPU_HASH_SPEED
     hash_s = frozen_bytes(facts) * worker_share(config, facts, pattern) / hash_speed
     sizes = (nbytes, host_bytes, worker_bytes, hash_s)
     if config.save_every is not None:
@@ -142,6 +142,6 @@ def choose_saving(config: Config, facts: Facts, pattern: Pattern, total_steps: i
     if recovery.pause_period(facts, config):
         every = 0
     # A second snapshot must fit even if the host keeps only one, because it is needed while the disk fails.
-    if in_memory and len(facts.hosts) < 2 and host_bytes - nbytes > SECOND_SHARE * room:
+    if in_memory and len(facts.machines.hosts) < 2 and host_bytes - nbytes > SECOND_SHARE * room:
         return Saving(every, True, in_memory, nbytes, nbytes, worker_bytes, hash_s, is_single=True)
     return Saving(every, True, in_memory, *sizes)

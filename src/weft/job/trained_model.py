@@ -102,7 +102,7 @@ def new_model(folder: RunFolder, task: Task | TaskRef, seed: int, loaded: Checkp
         model = task.model()
 
     # The model may keep the progress, which the task's next model must not change.
-    epoch = loaded.step if workload.is_federated else position.get("epoch", 0)
+    epoch = loaded.step if workload.has_rounds else position.get("epoch", 0)
     set_progress(task, is_training=False, step=loaded.step, epoch=epoch)
     del vars(task)[PROGRESS_ATTR]
     return model

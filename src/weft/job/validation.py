@@ -38,7 +38,7 @@ def check(config: Config) -> None:
     _check_timeouts(config)
 
     # Settings that depend on the pattern.
-    pattern = registry.build(config.pattern, config.pattern_options)
+    pattern = registry.pattern_of(config)
     _check_processes(config, pattern)
     for feature in pattern.torch_features(config.workers):
         feature.check_version()
@@ -320,8 +320,8 @@ def _check_loading(config: Config, pattern: Pattern) -> None:
     why = why_no_loaders(config, pattern)
     if config.loaders and why:
         raise Incompatible(f"--loaders {config.loaders} is not supported, because {why}. Remove --loaders.")
-    has_clients = pattern.workload.is_federated
-    if config.partition == DIVIDED and (has_clients or pattern.capabilities.is_elastic or config.check_equivalence):
+    reads_unevenly = pattern.workload.forms_own_batches or pattern.capabilities.is_elastic
+    if config.partition == DIVIDED and (reads_unevenly or config.check_equivalence):
         what = "--check-equivalence" if config.check_equivalence else f"pattern {config.pattern_name!r}"
         raise Incompatible(
             f"--partition {DIVIDED} does not support {what}, because all workers must agree at each step on whether "
@@ -394,7 +394,7 @@ def _at_least(name: str, value: int, minimum: int) -> None:
 
 
 def check_copyable(config: Config) -> None:
-    if registry.build(config.pattern, config.pattern_options).common_options.privacy:
+    if registry.pattern_of(config).common_options.privacy:
         raise Incompatible(
             "--checkpoint-copy and --run-dir URL are not supported under differential privacy, because a run resumed "
             "from the copy would not know how much of the budget has been spent since. Use only a local run folder."

@@ -6,7 +6,7 @@ import dataclasses
 from collections.abc import Mapping
 from typing import Any
 
-from weft.config import is_reference
+from weft.config import Config, is_reference
 from weft.engine.pattern import Pattern
 from weft.engine.step_options import STEP_OPTION_NAMES, StepOptions
 from weft.errors import ConfigError, Incompatible, UnknownName
@@ -55,6 +55,11 @@ def build(name: str, options: Mapping[str, Any]) -> Pattern:
     If an option is itself a pattern, its value may be a built-in name or a dict of the form {"kind": name, **options}.
     """
     return _construct(class_of(name), options)
+
+
+def pattern_of(config: Config) -> Pattern:
+    """Create a run's pattern, with the choices that its config has recorded."""
+    return build(config.pattern, config.pattern_options).for_run(config)
 
 
 def stand_in_for(pattern: Pattern) -> dict[str, Any]:

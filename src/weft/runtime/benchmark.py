@@ -23,8 +23,9 @@ from weft.comm.link import WORLD, Link, all_gather_object
 from weft.config import Config, Measurements
 from weft.cost import LinkSpeed, all_reduce_bytes
 from weft.engine.context import SafePoint
-from weft.engine.facts import Facts, OptimizerFacts, ParamFact
+from weft.engine.facts import Facts, ModelFacts, OptimizerFacts, ParamFact
 from weft.engine.gradients.compression_plan import CompressionPlan
+from weft.engine.machines import Machines
 from weft.engine.model.devices import choose_device, gpu_uuid, worker_device
 from weft.job.measurements import (
     MeasureRequest,
@@ -32,7 +33,6 @@ from weft.job.measurements import (
     pair_name,
     remaining_candidates,
     trial_group_name,
-    with_settled,
 )
 from weft.job.task_loading import load_task
 from weft.machine.linux import run_queue_time_s
@@ -54,7 +54,7 @@ def measure(handle: ProcessHandle) -> None:
     config = request.config
     rank = handle.spec.member
     torch.set_num_threads(config.threads)
-    device = worker_device(request.facts, rank)
+    device = worker_device(request.machines, rank)
     effort = link_benchmark.THOROUGH if request.thorough else link_benchmark.QUICK
     with contextlib.ExitStack() as at_end:
         world = at_end.enter_context(open_links(handle, config, [WORLD]))[WORLD]
@@ -107,22 +107,22 @@ def time_candidates(handle: ProcessHandle) -> None:
     begun = time.monotonic()
     config = request.config
     rank = handle.spec.member
-    among = [with_settled(request.facts, one) for one in request.contenders]
+    among = request.configs
     names = [
         {
             group.name: trial_group_name(k, group.name, group.is_background)
-            for group in groups_of_rank(config, facts, rank)
+            for group in groups_of_rank(variant, request.facts, rank)
         }
-        for k, facts in enumerate(among)
+        for k, variant in enumerate(among)
     ]
     with contextlib.ExitStack() as at_end:
         links = at_end.enter_context(
             open_links(handle, config, dict.fromkeys(at for link_names in names for at in link_names.values()))
         )
-        if request.facts.device == "cuda":  # import the task before CUDA starts, as a worker does
-            when_cuda_starts(lambda: worker_device(request.facts, rank))
+        if request.facts.machines.device == "cuda":  # import the task before CUDA starts, as a worker does
+            when_cuda_starts(lambda: worker_device(request.facts.machines, rank))
             load_task(config.task)
-        device = worker_device(request.facts, rank)
+        device = worker_device(request.facts.machines, rank)
 
         def room() -> int:
             return memory_left() if device.type == "cpu" else torch.cuda.mem_get_info(device)[0]
@@ -138,10 +138,12 @@ def time_candidates(handle: ProcessHandle) -> None:
         def in_time() -> bool:
             return time.monotonic() - begun < request.seconds
 
-        for k, (facts, link_names) in enumerate(zip(among, names, strict=True)):
+        for k, (variant, link_names) in enumerate(zip(among, names, strict=True)):
             say({"first": k})
             own_links = {name: links[at] for name, at in link_names.items()}
-            runs.append(at_end.enter_context(first_steps(handle, own_links, config, facts, request.total_steps)))
+            runs.append(
+                at_end.enter_context(first_steps(handle, own_links, variant, request.facts, request.total_steps))
+            )
             timings.append([])
             next(runs[-1])  # a warm-up step
             each = (left - room()) / len(runs)
@@ -182,18 +184,11 @@ def report_default_facts(handle: ProcessHandle) -> None:
     payload = handle.spec.payload
     device, why = choose_device(config, None, payload["per_host"], payload["shares_gpus"])
     params = [ParamFact(f"matrix {k}", (1024, 1024), "float32", 4 << 20, True, False) for k in range(6)]
+    gpus = torch.cuda.device_count() if device.type == "cuda" else 0
     facts = Facts(
-        params=params,
-        buffers=[],
-        train_examples=None,
-        test_examples=0,
-        activation_bytes=0,
-        sums={},
-        notes={},
-        device=device.type,
-        why_device=why,
-        gpus=torch.cuda.device_count() if device.type == "cuda" else 0,
-        optimizer=OptimizerFacts(state_bytes=0, name="AdamW", momentum=(0.9, True)),
+        model=ModelFacts(params=params),
+        machines=Machines(device=device.type, why_device=why, gpus=gpus),
+        optimizer=OptimizerFacts(name="AdamW", momentum=(0.9, True)),
     )
     handle.send({"config": msgspec.to_builtins(config), "facts": msgspec.to_builtins(facts)})
 
@@ -214,6 +209,7 @@ def measure_codec(
     """
     config = request.config
     facts = request.facts
+    assert facts is not None
     world = request.config.workers
     pattern = registry.build(config.pattern, {**config.pattern_options, "compress": compress})
 
@@ -227,9 +223,9 @@ def measure_codec(
         ExchangeOption, compress=compress, bytes_sent=bytes_sent, overlap_share=overlap_share, overlap_s=overlap_s
     )
     buckets = pattern.costs.buckets(facts, config, request.transport)
-    if compress == NONE or not (plan := CompressionPlan(compress, facts)).large:
+    if compress == NONE or not (plan := CompressionPlan.of_gradients(compress, facts, config)).large:
         count = max(1, len(buckets))
-        return option(rounds=rounds(request, [sum(facts.gradient_bytes.values()) // count] * count))
+        return option(rounds=rounds(request, [sum(facts.model.gradient_bytes.values()) // count] * count))
     large = [(p.name, p.shape) for p in plan.large]
     segments = benchmark.sample_segments(large, MAX_NUMEL[request.thorough] if device.type == "cpu" else GPU_NUMEL)
     share = sum(math.prod(shape) for _, shape in large) / sum(shape.numel() for _, shape in segments)
@@ -244,10 +240,10 @@ def measure_codec(
         compress,
         segments,
         world,
-        dtype=getattr(torch, facts.casting.dtype),
+        dtype=getattr(torch, facts.model.casting.dtype),
         device=device,
         momentum=Momentum(*facts.optimizer.momentum) if facts.optimizer.momentum else None,
-        steps=config.total_steps(facts.train_examples),
+        steps=config.total_steps(facts.data.train_examples),
         reduces_chunks=bool(scattered),
         budget_s=BUDGET_S[request.thorough],
         agree=agree,

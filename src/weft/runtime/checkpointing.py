@@ -61,10 +61,10 @@ class Saver:
         self.reporter = reporter
         self.member = member
         self.verifier = Verifier(reporter.send)
-        self.writer = DelegatingWriter(frozen=[p.name for p in job.facts.params if not p.trainable])
+        self.writer = DelegatingWriter(frozen=[p.name for p in job.facts.model.params if not p.trainable])
         saving = job.saving
         # On CPUs, a mapping copies only a little faster than write(), which repays its setup for large snapshots.
-        is_mapped = saving.in_memory and (saving.is_single or job.facts.device == "cuda")
+        is_mapped = saving.in_memory and (saving.is_single or job.facts.machines.device == "cuda")
         self.mapped = MappedFiles() if is_mapped else None
         self.timer: SaveTimer | None = None
         if saving.is_adaptive:
@@ -73,7 +73,7 @@ class Saver:
             )
         self.links: list[Link] = []  # all of this process's links
         self._has_warned = False  # about the disk, since it last worked
-        self._export_warnings = {"", *job.facts.warnings}  # those that need not be sent
+        self._export_warnings = {"", *job.facts.findings.warnings}  # those that need not be sent
 
     def is_snapshot_due(self) -> bool:
         """Return True on the leader if it is time for an adaptive save. The exchange tells the other ranks."""

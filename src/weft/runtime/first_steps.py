@@ -27,7 +27,7 @@ from weft.task import Task
 
 def groups_of_rank(config: Config, facts: Facts, rank: int) -> list[CommGroup]:
     """Return the communication groups that contain ``rank``."""
-    pattern = registry.build(config.pattern, config.pattern_options)
+    pattern = registry.pattern_of(config)
     return [group for group in pattern.groups(facts, config.workers) if rank in group.members]
 
 
@@ -66,12 +66,12 @@ def first_steps(
         watch: Called in each step with the exchanged gradients, before the optimizer step.
     """
     torch.set_num_threads(config.threads)
-    pattern = registry.build(config.pattern, config.pattern_options)
+    pattern = registry.pattern_of(config)
     rank = handle.spec.member
     role = next(r for r in pattern.roles(config.workers) if r.name == handle.spec.role)
     task = load(config.task)
     inject_task_faults(task, [fault for fault in permanent_faults(config) if fault.rank == rank], step=lambda: 0)
-    device = worker_device(facts, rank)
+    device = worker_device(facts.machines, rank)
     links[WORLD].check_nccl()
     context = Context(
         task=task,
@@ -88,7 +88,7 @@ def first_steps(
         watch=watch,
     )
     with (
-        autocasting_grouped_products(facts.casts_grouped_products),
+        autocasting_grouped_products(facts.model.casts_grouped_products),
         contextlib.closing(resolve(role.entry)(context)) as points,
     ):
         yield points

@@ -8,7 +8,7 @@ import platform
 import re
 import secrets
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +22,7 @@ from weft.data.shards import Index
 from weft.engine.context import Context, ElasticContext, Resume
 from weft.engine.facts import DataCost, Facts
 from weft.engine.inspection.rng_state import seed_cpu
+from weft.engine.machines import WorkerResources
 from weft.engine.model.devices import joiner_device, worker_device
 from weft.engine.model.grouped_products import autocasting_grouped_products
 from weft.engine.model.task_device import explaining_device_errors
@@ -103,9 +104,10 @@ def use_gpu_of(job: Job) -> None:
 
 def with_gpu_memory(facts: Facts) -> Facts:
     """Add the GPU's free memory. What this process has reserved is free again before the workers start."""
-    if facts.device != "cuda":
+    if facts.machines.device != "cuda":
         return facts
-    return msgspec.structs.replace(facts, gpu_memory_left=GpuMemory.read().room)
+    worker = WorkerResources(memory_bytes=GpuMemory.read().room)
+    return msgspec.structs.replace(facts, machines=msgspec.structs.replace(facts.machines, workers=[worker]))
 
 
 def inspect_task(job: Job, on_built: Callable[[DataCost], None] = lambda cost: None) -> tuple[Config, Facts]:
@@ -114,7 +116,7 @@ def inspect_task(job: Job, on_built: Callable[[DataCost], None] = lambda cost: N
     config, why = apply_task_defaults(job.config, task)
     validation.check(config)
     pattern = pattern_of(config)
-    known = job.facts.indexes if job.facts else known_indexes(job.run_dir)
+    known = job.facts.data.indexes if job.facts else known_indexes(job.run_dir)
     options = unpinned = {}
     if config.task.target or not pattern.workload.has_private_data:  # an instance's attributes may hold examples
         options = recorded_settings(task_options(task, config.task, config.pinned_options))
@@ -140,16 +142,16 @@ def inspect_task(job: Job, on_built: Callable[[DataCost], None] = lambda cost: N
         raise ConfigError(f"The task does not fit on the GPU. {type(error).__name__}: {error}") from error
     config = adopt_sampling(config, facts, job.config.batch)
     facts = with_gpu_memory(facts)
-    record = msgspec.structs.replace(facts.record, task_options=options, task_defaults=plain_value(task.defaults))
-    facts = msgspec.structs.replace(facts, record=record, unpinned_options=unpinned)
+    record = msgspec.structs.replace(facts.task.record, task_options=options, task_defaults=plain_value(task.defaults))
+    facts = facts.with_task(record=record, unpinned_options=unpinned)
     if why:
-        facts = msgspec.structs.replace(facts, about_data=[why, *facts.about_data])
+        facts = facts.with_findings(about_data=[why, *facts.findings.about_data])
     return config, facts
 
 
 def pattern_of(config: Config) -> Pattern:
     """Build the run's pattern. Raise Incompatible if this process's torch lacks a name that the pattern needs."""
-    pattern = registry.build(config.pattern, config.pattern_options)
+    pattern = registry.pattern_of(config)
     for feature in pattern.torch_features(config.workers):
         feature.require()
     return pattern
@@ -253,11 +255,11 @@ def work(handle: ProcessHandle) -> None:
         process = RoleProcess(handle, job, early)
         reporter = process.reporter
         process.load_state()
-        cleanup.enter_context(warning_of_own_calls(process.task, process.facts.hooks, process.reporter))
+        cleanup.enter_context(warning_of_own_calls(process.task, process.facts.task.hooks, process.reporter))
         mark_start("connecting")
         connections = process.connect(cleanup)
         ctx = process.make_context(connections)
-        cleanup.enter_context(autocasting_grouped_products(process.facts.casts_grouped_products))
+        cleanup.enter_context(autocasting_grouped_products(process.facts.model.casts_grouped_products))
 
         # Run the role, which yields at every safe point. For most workers, it is ``train`` in engine/training/loop.py.
         try:
@@ -308,7 +310,7 @@ class RoleProcess:
         self.device = device_of(handle.spec, job)
         reporter.usage = Usage(self.device)
         self.unread: dict[int, Any] = {}
-        if self.rank and self.facts.samples:
+        if self.rank and self.facts.data.samples:
             self._check_data()
 
         self.role = next(role for role in self.pattern.roles(config.workers) if role.name == handle.spec.role)
@@ -393,7 +395,9 @@ class RoleProcess:
         )
 
 
-def warning_of_own_calls(task: Task, hooks: list[str], reporter: Reporter) -> contextlib.AbstractContextManager[None]:
+def warning_of_own_calls(
+    task: Task, hooks: Sequence[str], reporter: Reporter
+) -> contextlib.AbstractContextManager[None]:
     """Return a context that warns if the task calls ``after_update`` although that is one of the run's ``hooks``."""
     unreported = set(hooks)
 
@@ -408,15 +412,15 @@ def warning_of_own_calls(task: Task, hooks: list[str], reporter: Reporter) -> co
 def device_of(spec: MemberSpec, job: Job) -> torch.device:
     assert job.facts is not None
     if job.joins is None:
-        return worker_device(job.facts, spec.member) if spec.uses_gpu else torch.device("cpu")
+        return worker_device(job.facts.machines, spec.member) if spec.uses_gpu else torch.device("cpu")
     servers = sum(role.count for role in pattern_of(job.config).roles(job.config.workers) if not role.uses_gpu)
-    return joiner_device(job.facts, job.config, spec.member - servers)
+    return joiner_device(job.facts.machines, job.config, spec.member - servers)
 
 
 def scoreboard_of(job: Job, pattern: Pattern, resume: Resume | None) -> Scoreboard:
     assert job.facts is not None
     best, stop = criteria_of(job.config, pattern.metric_goals(job.facts))
-    if not (best or stop or job.facts.schedule_metric):
+    if not (best or stop or job.facts.task.schedule_metric):
         return Scoreboard()
     board = Scoreboard(best, stop, job.config.eval_every, job.total_steps)
     if job.joins is not None:

@@ -84,7 +84,7 @@ def load_checkpoint(job: Job, pattern: Pattern, rank: int) -> Resume:
         only = None
         if is_same_layout or (was_split and INNER not in lost):
             only = (COMMON_PART, part_of(writer))
-        tables = job.facts.sharding.sliced_tables if job.facts else []
+        tables = list(job.facts.model.build.sliced_tables) if job.facts else []
         is_lazy = pattern.capabilities.splits_model or bool(tables) or (was_split and INNER in lost)
         lazy = checkpoint.LARGE_STATE if is_lazy else (TASK_STATE,)
         loaded = load(only=only, lazy=(*lazy, HOST_RANDOM))

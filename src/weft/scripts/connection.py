@@ -72,9 +72,9 @@ EXTRA_BYTES = 1 << 20  # link capacity for data other than gradients
 
 def open_model_link(rendezvous: Rendezvous, config: Config, facts: Facts, device: torch.device) -> Link:
     """Open the link that carries a model's gradients or parameters."""
-    nbytes = sum(p.nbytes for p in facts.params if p.trainable and config.pattern != "sharded")
+    nbytes = sum(p.nbytes for p in facts.model.params if p.trainable and config.pattern != "sharded")
     messages = config.pattern == "gossip" or config.pattern_options.get("overlap") == "on"
-    link = rendezvous.link(device, EXTRA_BYTES + facts.running_bytes + nbytes, messages)
+    link = rendezvous.link(device, EXTRA_BYTES + facts.model.running_bytes + nbytes, messages)
     if link.queue is not None:
         with torch.cuda.device(device):
             link.queue.check()

@@ -18,7 +18,7 @@ from weft.config import Config
 from weft.cost import BETWEEN_HOSTS, HIERARCHICAL, all_reduce_bytes
 from weft.engine.context import StepReport
 from weft.engine.facts import Facts
-from weft.engine.gradients.compression_plan import IN_COLLECTIVES, TOO_SMALL, CompressionPlan, traffic_warnings
+from weft.engine.gradients.compression_plan import TOO_SMALL, CompressionPlan, traffic_warnings
 from weft.errors import RunFolderError
 from weft.events import Event
 from weft.machine.resource_usage import Usage
@@ -202,19 +202,19 @@ def changed_options(config: Config) -> dict[str, Any]:
 
 def codec_warnings(config: Config, facts: Facts, transport: str) -> list[str]:
     """Return a warning if the run's codec has no effect or increases the traffic."""
-    if not any(p.trainable and is_compressed(p.shape) for p in facts.params):
+    if not any(p.trainable and is_compressed(p.shape) for p in facts.model.params):
         return [f"{describe_pattern(config)}: {TOO_SMALL}."]
-    facts = msgspec.structs.replace(facts, reduces_chunks=config.reduces_chunks)
-    plan = CompressionPlan(changed_options(config)["compress"], facts, of_gradients=False)  # as there is no warm-up
+    # A script's codec has no warm-up.
+    plan = CompressionPlan.of_deltas(changed_options(config)["compress"], facts, config.reduces_chunks)
     setting = f"compress={plan.compress}"
-    plain = sum(facts.gradient_bytes.values())
-    if config.pattern not in IN_COLLECTIVES:
+    plain = sum(facts.model.gradient_bytes.values())
+    if registry.pattern_of(config).capabilities.compresses == "messages":
         return traffic_warnings(setting, plan.payload_bytes(), plain, "per message")
     unit = "per worker and exchange"
-    if transport == HIERARCHICAL and len(facts.hosts) > 1:
+    if transport == HIERARCHICAL and len(facts.machines.hosts) > 1:
         transport = BETWEEN_HOSTS
         unit = f"between hosts {unit}"
-    bytes_for = partial(all_reduce_bytes, transport, hosts=[len(ranks) for ranks in facts.hosts])
+    bytes_for = partial(all_reduce_bytes, transport, hosts=[len(ranks) for ranks in facts.machines.hosts])
     sent = plan.bytes_sent(0, config.workers, bytes_for, transport)
     return traffic_warnings(setting, sent, bytes_for(plain, config.workers), unit)
 
@@ -235,7 +235,7 @@ def plan_of(config: Config, facts: Facts, transport: str, is_complete: bool, is_
         is_complete: False if only worker 0 reports its measurements.
         is_attached: Whether the script uses ``weft.attach``, and therefore saves with ``run.save()``.
     """
-    pattern = registry.build(config.pattern, config.pattern_options)
+    pattern = registry.pattern_of(config)
     does = pattern.roles(config.workers)[0].does
     examples = config.batch // config.workers
     notes = []
@@ -252,14 +252,19 @@ def plan_of(config: Config, facts: Facts, transport: str, is_complete: bool, is_
         steps=0,
         epochs=None,
         batch=config.batch,
-        num_parameters=sum(math.prod(p.shape) for p in facts.params),
-        num_trainable=sum(math.prod(p.shape) for p in facts.params if p.trainable),
+        num_parameters=sum(math.prod(p.shape) for p in facts.model.params),
+        num_trainable=sum(math.prod(p.shape) for p in facts.model.params if p.trainable),
         train_examples=None,
         test_examples=0,
-        dtype=facts.params[0].dtype,
+        dtype=facts.model.params[0].dtype,
         members=[
             MemberPlan(
-                role="worker", member=rank, device=facts.device, does=does, examples_per_step=examples, memory={}
+                role="worker",
+                member=rank,
+                device=facts.machines.device,
+                does=does,
+                examples_per_step=examples,
+                memory={},
             )
             for rank in range(config.workers)
         ],

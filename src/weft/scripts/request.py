@@ -134,7 +134,7 @@ def check_options(pattern: Pattern) -> None:
 
 def has_settings(config: Config) -> bool:
     """Return True if several workers train with something other than plain ``allreduce``."""
-    pattern = registry.build(config.pattern, config.pattern_options)
+    pattern = registry.pattern_of(config)
     return config.workers > 1 and pattern != registry.build("allreduce", {})
 
 

@@ -15,8 +15,9 @@ from torch.optim import Optimizer
 from weft.comm.link import Link
 from weft.config import Config
 from weft.engine.context import Context, StepReport
-from weft.engine.facts import BufferFact, Facts, OptimizerFacts, ParamFact
+from weft.engine.facts import BufferFact, Facts, ModelFacts, OptimizerFacts, ParamFact
 from weft.engine.gradients.collected_gradients import collect_gradients
+from weft.engine.machines import Machines
 from weft.engine.model.running_buffers import saved_buffers
 from weft.engine.optimizers.optimizer_state import dtype_name
 from weft.engine.update import Update
@@ -39,7 +40,7 @@ def facts_of(model: nn.Module, config: Config, hosts: list[list[int]], checks: b
     statistics = {id(b) for each in model.modules() if isinstance(each, _NormBase) for b in each.buffers()}
     # gossip peers cannot add buffers to the exchange later
     settled = saved_buffers(model) if config.pattern == "gossip" else ()
-    facts = Facts(
+    described = ModelFacts(
         params=[
             ParamFact(n, tuple(p.shape), dtype_name(p), p.numel() * p.element_size(), p.requires_grad, id(p) in sparse)
             for n, p in model.named_parameters()
@@ -48,17 +49,14 @@ def facts_of(model: nn.Module, config: Config, hosts: list[list[int]], checks: b
             BufferFact(n, dtype_name(b), b.nbytes, id(b) in statistics or n in settled)
             for n, b in model.named_buffers()
         ],
-        train_examples=0,
-        test_examples=0,
-        activation_bytes=0,
-        sums={},
-        notes={},
-        device=next((p.device.type for p in model.parameters()), "cpu"),
-        hosts=hosts,
-        between_hosts=len(hosts) > 1,
-        optimizer=OptimizerFacts(state_bytes=0, name="optimizer", why_no_momentum="it is the script's own"),
     )
-    pattern = registry.build(config.pattern, config.pattern_options)
+    device = next((p.device.type for p in model.parameters()), "cpu")
+    facts = Facts(
+        model=described,
+        machines=Machines(device=device, hosts=hosts, between_hosts=len(hosts) > 1),
+        optimizer=OptimizerFacts(name="optimizer", why_no_momentum="it is the script's own"),
+    )
+    pattern = registry.pattern_of(config)
     if checks and not pattern.capabilities.splits_model:
         pattern.check(facts, msgspec.structs.replace(config, steps=1, batch=config.workers))
     return facts
@@ -96,7 +94,7 @@ class ScriptModel(PeerModel):
     ) -> None:
         ctx = Context(
             task=cast(Any, None),  # exchanges never use the task
-            pattern=registry.build(config.pattern, config.pattern_options),
+            pattern=registry.pattern_of(config),
             config=config,
             facts=facts,
             rank=link.rank,

@@ -61,7 +61,7 @@ def serve(ctx: Context) -> Iterator[SafePoint]:
         warn=lambda text: ctx.emit("warning", text=with_page(text, "sites")),
         quorum=pattern.sites.quorum,
         roster=roster,
-        schedule_metric=ctx.facts.schedule_metric,
+        schedule_metric=ctx.facts.task.schedule_metric,
         casts_grouped_products=config.casts_grouped_products,
     )
     hub = Hub(federation, pattern.sites.timeout_s, ctx.emit, ctx.stop_requested)
@@ -99,7 +99,7 @@ class ServedRun:
         self.failed = 0
         self.why_ended = ""
         criteria = [each.metric for each in (ctx.scoreboard.keep, ctx.scoreboard.stop) if each]
-        self.monitored = {*criteria, ctx.facts.schedule_metric} - {""}
+        self.monitored = {*criteria, ctx.facts.task.schedule_metric} - {""}
         self.scored_sites = set[str]()  # those behind the evaluations that are compared with each other
         if ctx.resume is not None:
             self._load(ctx.resume)

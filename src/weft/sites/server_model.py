@@ -10,8 +10,9 @@ from torch import nn
 
 from weft.comm.identity import Identity, read_roster
 from weft.config import Config
-from weft.engine.facts import BufferFact, Casting, Facts, FederatedFacts, NoisePlan, ParamFact
+from weft.engine.facts import BufferFact, Casting, Facts, ModelFacts, ParamFact, TaskFacts
 from weft.engine.inspection.fingerprints import GOLDEN, sampled
+from weft.engine.machines import Machines
 from weft.engine.metric_goals import KNOWN_GOALS, goals_of
 from weft.engine.model.batch_placement import enter_training, place_model
 from weft.engine.optimizers.combined_optimizer import build_optimizer
@@ -26,6 +27,7 @@ from weft.errors import ConfigError, TaskError
 from weft.job.task_digest import MAIN
 from weft.job.validation import join_address
 from weft.patterns.federated.deployed import DeployedFederated, quorum_of
+from weft.patterns.federated.facts import FederatedFacts, NoisePlan
 from weft.resilience.scoreboard import KEEP_BEST, STOP_EARLY, parse_criterion
 from weft.sites.messages import TensorInfo
 from weft.task import Parameters, Task
@@ -114,24 +116,23 @@ def facts_without_data(task: Task, pattern: DeployedFederated, config: Config) -
         noise = [NoisePlan(*mechanism, pattern.rounds)]
     length = RunLength(pattern.rounds, ROUNDS)
     rates, warning = forecast_rates(task, Parameters(params), length, scheduler_of(schedule), largest_rate(optimizer))
-    return Facts(
-        params=[
-            ParamFact(n, tuple(p.shape), dtype_name(p), p.nbytes, n in params, False)
-            for n, p in model.named_parameters()
-        ],
-        buffers=[BufferFact(n, dtype_name(b), b.nbytes, False) for n, b in model.named_buffers()],
-        train_examples=None,
-        test_examples=0,
-        activation_bytes=0,
-        sums={},
-        metric_goals=goals,
-        schedule_metric=monitored_metric(task, mode, goals),
-        notes={},
-        learning_rate=rates,
-        warnings=[with_page(warning, "recipes")] if warning else [],
-        record=record_hyperparameters(optimizer, schedule),
-        device="cpu",
-        why_device="the server only aggregates",
-        casting=Casting(dtype=dtype_name(next(iter(params.values())))),
-        federated=FederatedFacts(sites=sites, noise=noise),
+    facts = Facts(
+        model=ModelFacts(
+            params=[
+                ParamFact(n, tuple(p.shape), dtype_name(p), p.nbytes, n in params, False)
+                for n, p in model.named_parameters()
+            ],
+            buffers=[BufferFact(n, dtype_name(b), b.nbytes, False) for n, b in model.named_buffers()],
+            casting=Casting(dtype=dtype_name(next(iter(params.values())))),
+        ),
+        machines=Machines(why_device="the server only aggregates"),
+        task=TaskFacts(
+            metric_goals=goals,
+            schedule_metric=monitored_metric(task, mode, goals),
+            learning_rate=rates,
+            record=record_hyperparameters(optimizer, schedule),
+        ),
     )
+    if warning:
+        facts = facts.with_warnings(with_page(warning, "recipes"))
+    return facts.with_family(FederatedFacts(sites=sites, noise=noise))

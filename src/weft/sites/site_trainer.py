@@ -48,6 +48,7 @@ from weft.patterns.federated.client.local_training import ClientTrainer, count_m
 from weft.patterns.federated.client.upload import UploadChain
 from weft.patterns.federated.client_updates import ClientUpdates
 from weft.patterns.federated.compression import make_compression
+from weft.patterns.federated.facts import FederatedFacts
 from weft.patterns.federated.global_model import GlobalModel
 from weft.patterns.federated.pattern import Federated
 from weft.patterns.federated.privacy_options import MIN_SECURE_CLIENTS
@@ -93,26 +94,30 @@ class SiteTrainer:
         self.pattern = pattern
         self.offer = offer
         self.facts = facts = self._preflight(ref, load_site_data(ref, data_seed, file))
-        free_models(facts.param_bytes)
+        free_models(facts.model.param_bytes)
         data = load_site_data(ref, data_seed, file)
         task, train, test, self.schemas = data
         self.task = task
         set_progress(task, total_steps=pattern.rounds, total_epochs=pattern.rounds)
         seed_model(offer.seed)
-        device = torch.device(facts.device)
+        device = torch.device(facts.machines.device)
         name = type(task).__name__
-        self.model = build_model(task, device, facts.casting)
+        self.model = build_model(task, device, facts.model.casting)
         self.params = trainable(self.model)
-        running = [buffer.name for buffer in facts.running]
+        running = [buffer.name for buffer in facts.model.running]
         self._check_model(running)
         self.agreement = self._compare_encodings(data)
         options = pattern.step_options
         wrap_blocks(task, self.model, options.block_options)
         self.withheld = self._withheld_tensors(running)
-        self.batches = (PrivateBatchLoader if pattern.privacy else BatchLoader)(train, task, device, facts.casting)
+        self.batches = (PrivateBatchLoader if pattern.privacy else BatchLoader)(
+            train, task, device, facts.model.casting
+        )
         self._epoch_warnings: list[str] = []
         self.epochs = Epochs(train, task, offer.seed, self._epoch_warnings.append, bool(pattern.privacy))
-        self.test_batches = {key: BatchLoader(each, task, device, facts.casting) for key, each in sets_of(test).items()}
+        self.test_batches = {
+            key: BatchLoader(each, task, device, facts.model.casting) for key, each in sets_of(test).items()
+        }
         self.examples = len(train)
         self.first = 0
         self.steps = pattern.steps_of(self.examples, offer.batch)
@@ -122,10 +127,12 @@ class SiteTrainer:
                 "the server with a larger --batch or more local steps, or lower the site's min_update_examples."
             )
         names = sorted({*file.share_metrics} - {TRAIN_LOSS})
-        logged = [each.removeprefix(PREFIX) for each in names if each not in facts.metric_goals]
+        logged = [each.removeprefix(PREFIX) for each in names if each not in facts.task.metric_goals]
         self.logged = [] if pattern.privacy else logged
-        shared = [each for each in names if each in facts.metric_goals and self._examples_of(each) >= file.min_examples]
-        self.metrics = SharedMetrics.probe(load_task(ref), task, facts.sums, shared)
+        shared = [
+            each for each in names if each in facts.task.metric_goals and self._examples_of(each) >= file.min_examples
+        ]
+        self.metrics = SharedMetrics.probe(load_task(ref), task, facts.task.sums, shared)
         if pattern.privacy:
             self.metrics.drop_unused_sums()
         self.buffers = ModelBuffers(self.model, running, name)
@@ -155,13 +162,13 @@ class SiteTrainer:
             accumulate=options.accumulate,
             precision=precision_for(options.autocast, device),
             seed=offer.seed,
-            least_examples=facts.least_examples,
+            least_examples=facts.findings.least_examples,
             check_writes=self._check_writes,
         )
         self.mechanism: Mechanism | None = None
         if pattern.privacy.level == "example":
             rate = example_rate(self.examples, offer.batch)
-            method = facts.federated.per_example_method
+            method = FederatedFacts.of(facts).per_example_method
             self.mechanism = mechanism = pattern.privacy.budget.calibrate(rate, pattern.rounds * self.steps)
             self.training = with_dp_sgd(self.training, pattern.privacy.clip, method, lambda _: mechanism)
 
@@ -190,9 +197,9 @@ class SiteTrainer:
         check_no_after_update(task)
         with TaskLog().recording(0.0 if self.pattern.privacy else 1.0) as log:
             facts = preflight(PreflightRequest(task, Federated(clients=1, stack="off", **pattern_options), config))
-        reject_per_example(task, facts.sums, "at a real site")
+        reject_per_example(task, facts.task.sums, "at a real site")
         self._logged_in_trial = {name for name, _, _ in log.entries}
-        known = [*facts.metric_goals, TRAIN_LOSS, *(PREFIX + name for name in sorted(self._logged_in_trial))]
+        known = [*facts.task.metric_goals, TRAIN_LOSS, *(PREFIX + name for name in sorted(self._logged_in_trial))]
         for metric in file.share_metrics:
             if metric not in known and not metric.startswith(PREFIX):  # a later step may log further names
                 raise UnknownName.of("metric in share_metrics:", metric, known)
@@ -265,7 +272,7 @@ class SiteTrainer:
 
     def warnings(self) -> Iterator[str]:
         """Yield what the site's operator should know about this run."""
-        yield from self.facts.warnings
+        yield from self.facts.findings.warnings
         yield from self.agreement.warnings()
         yield from self._epoch_warnings
         if find_hook(self.task, "state_dict") is not None:
@@ -310,7 +317,7 @@ class SiteTrainer:
         client = Client(number, self.first + np.arange(self.examples), self.training, self.upload)
         local_options = options_of(self.training.optimizer)
         options = [_merged(mine, theirs) for mine, theirs in zip(local_options, request.options, strict=True)]
-        with autocasting_grouped_products(self.facts.casts_grouped_products):
+        with autocasting_grouped_products(self.facts.model.casts_grouped_products):
             sent = client.reply(RoundRequest(request.round, self.steps, options, self.pattern.prox))
         set_progress(self.task, step=request.round + 1, epoch=request.round + 1)
         if not sent.clients:
@@ -325,8 +332,8 @@ class SiteTrainer:
         """Return the validation metrics of the received model that the site shares."""
         if not self.metrics.inputs:
             return Metrics({})
-        totals = MetricTotals(self.task, self.facts.sums)
-        with autocasting_grouped_products(self.facts.casts_grouped_products):
+        totals = MetricTotals(self.task, self.facts.task.sums)
+        with autocasting_grouped_products(self.facts.model.casts_grouped_products):
             for set_name, batches in self.test_batches.items():
                 examples = np.arange(len(batches.dataset))
                 for sums, _ in evaluate_examples(self.training, self.facts, self.buffers, batches, examples):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Sequence
 
 
@@ -26,3 +27,8 @@ def format_ranges(numbers: Iterable[int]) -> str:
         else:
             ranges.append([number, number])
     return ", ".join(f"{first}" if first == last else f"{first}-{last}" for first, last in ranges)
+
+
+def summarize_names(names: Iterable[str]) -> str:
+    """Join module names and collapse their indices, as in "blocks.*.up, blocks.*.down"."""
+    return ", ".join(dict.fromkeys(re.sub(r"^\d+(?=\.)|(?<=\.)\d+(?=\.|$)", "*", name) for name in names))

@@ -76,9 +76,9 @@ def test_slow_network_advice_needs_a_measurement_and_enough_memory() -> None:
         return advised(facts, transport="tcp", cluster="torchrun")
 
     slow = LinkSpeed(1e-3, 1e7)
-    assert over(speed=slow).endswith("use --workers 1 in a single process.")
+    assert over(link=slow).endswith("use --workers 1 in a single process.")
     assert over() == ""
-    assert over(speed=slow, memory_left=900 * MB) == "", "320 MB of state, and 4 x 160 MB of activations"
+    assert over(link=slow, memory_left=900 * MB) == "", "320 MB of state, and 4 x 160 MB of activations"
 
 
 @pytest.mark.parametrize(

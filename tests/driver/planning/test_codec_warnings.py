@@ -32,8 +32,10 @@ from weft.driver.planning.transport import TransportChoice
 )
 def test_warning_on_32_workers(pattern, transport, per_host, reduces_chunks, expected):
     hosts = [list(range(first, first + per_host)) for first in range(0, 32, per_host)]
-    facts = facts_of(hosts=hosts, reduces_chunks=reduces_chunks)
-    config = Config(task=TaskRef("none"), pattern=pattern.name, workers=32, batch=64, steps=1000)
+    facts = facts_of(hosts=hosts)
+    config = Config(
+        task=TaskRef("none"), pattern=pattern.name, workers=32, batch=64, steps=1000, reduces_chunks=reduces_chunks
+    )
     specs = TransportChoice(transport, "", config, hosts).links(pattern, facts)
     warnings = codec_warnings(pattern, facts, config, specs)
     assert len(warnings) == bool(expected)

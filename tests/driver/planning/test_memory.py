@@ -18,8 +18,7 @@ from typing import Any, cast
 
 import pytest
 import torch
-from msgspec.structs import replace
-from tests.support.facts import facts_of, limit_free_memory
+from tests.support.facts import changed, facts_of, limit_free_memory
 from tests.support.reference import Regression
 from torch import Tensor, nn
 from torch.multiprocessing.reductions import StorageWeakRef
@@ -29,13 +28,14 @@ from weft import ParameterServer
 from weft.cli import main
 from weft.driver.planning.memory import shortage_of
 from weft.driver.request import make_config
-from weft.engine.facts import OptimizerFacts, ParamFact, ShardingFacts
+from weft.engine.facts import BuildFacts, OptimizerFacts, ParamFact
 from weft.errors import ConfigError, MemberFailed
 from weft.job.saving import choose_saving
 from weft.machine.resource_limits import MemoryLimits
 from weft.machine.resource_usage import PeakMemory
 from weft.patterns import registry
 from weft.patterns.model_parallel.pattern import Sharded
+from weft.patterns.model_parallel.planning.facts import ShardingFacts
 from weft.tasks.codelm import CodeLM
 
 MB = 1_000_000
@@ -164,11 +164,12 @@ def planned(pattern: str, blocks: int = 24, frozen: int = 0, why: str = "", **ch
     facts = facts_of(
         params=params,
         optimizer=OptimizerFacts(state_bytes=(blocks - frozen) * 100 * MB),
-        sharding=ShardingFacts(block_bytes={f"blocks.{k}": 50 * MB for k in range(blocks)}, why_not_deferred=why),
+        sharding=ShardingFacts(block_bytes={f"blocks.{k}": 50 * MB for k in range(blocks)}),
+        build=BuildFacts(why_not_deferred=why),
         **changes,
     )
     config = make_config("digits", pattern, "local", {}, {}, 8, 4, partition="shuffle")
-    return registry.build(pattern, {}), replace(facts, hosts=[[0, 1, 2, 3]]), config
+    return registry.build(pattern, {}), changed(facts, hosts=[[0, 1, 2, 3]]), config
 
 
 FROZEN_4_GB = {"blocks": 80, "frozen": 79}

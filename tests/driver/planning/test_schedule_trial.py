@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from tests.support.facts import MB, facts_of
+from tests.support.facts import MB, changed, facts_of
 from tests.support.reference import Regression
 from torch import Tensor, nn
 
@@ -34,7 +34,6 @@ from weft.patterns.model_parallel.planning.schedule_choice import (
     MAX_SLOWDOWN,
     ScheduleInputs,
     _rank,
-    contenders,
 )
 from weft.report.exporters import SilentObserver
 from weft.storage.run_folder import RunFolder
@@ -54,14 +53,13 @@ class Watching(SilentObserver):
 
 
 def resolved_of(pattern: Pipeline, facts: Facts | None = None) -> Resolved:
-    facts = pattern.placement.choose(facts or facts_of(microbatches=8), 2, None)
-    assert facts.pipeline is not None
-    measured = Measurements(world=2, transport="shm", pipeline=facts.pipeline.settled)
+    facts = facts or facts_of(microbatches=8)
+    measured = Measurements(world=2, transport="shm", pipeline=pattern.placement.choose(facts, 2))
     config = Config(task=TaskRef("none"), pattern="pipeline", workers=2, batch=24, measured=measured)
-    return Resolved(config, facts, pattern, None)
+    return Resolved(config, facts, pattern.for_run(config))
 
 
-def links_of(pattern: Any, facts: Facts, speed: Any = None) -> list[LinkSpec]:
+def links_of(pattern: Any, facts: Facts) -> list[LinkSpec]:
     return [LinkSpec("shm", 2, 60.0)]
 
 
@@ -110,9 +108,11 @@ def decided(
 
 
 def settled_in(resolved: Resolved) -> PipelineChoice:
-    assert resolved.facts.pipeline is not None
-    assert resolved.facts.pipeline.settled is not None
-    return resolved.facts.pipeline.settled
+    """Return the recorded choice, which the pattern must also follow."""
+    choice = resolved.config.pipeline_choice
+    chosen = resolved.pattern.chosen(resolved.facts, 2)
+    assert (chosen.program.schedule, [len(items) for items in chosen.stages]) == (choice.schedule, choice.items)
+    return choice
 
 
 # -- which, and when
@@ -123,10 +123,9 @@ def test_candidates_are_the_fastest_predicted_and_the_simplest(workers: int, out
     pattern, facts = Pipeline(), facts_of(microbatches=8, output_bytes=output_mb * MB)
     ranked = _rank(ScheduleInputs(facts, pattern.pipelined), pattern.pipelined, workers)
     found = pattern.placement.candidates(facts, workers)
-    chosen = pattern.placement.choose(facts, workers, None).pipeline
+    chosen = pattern.placement.choose(facts, workers)
     assert chosen is not None
-    assert chosen.settled is not None
-    assert (found[0].schedule, found[0].items) == (chosen.settled.schedule, chosen.settled.items)
+    assert (found[0].schedule, found[0].items) == (chosen.schedule, chosen.items)
     step_s = {(one.schedule.name, one.stages_per_rank): one.step_s for one in ranked}
     near = [
         one
@@ -143,7 +142,7 @@ def test_candidates_are_the_fastest_predicted_and_the_simplest(workers: int, out
         out >= max(others, default=0.0) or out <= step_s[found[0].schedule, found[0].stages_per_worker]
         for out in left_out
     )
-    assert {one.of for one in found} == {pattern.placement.key(facts, workers)}
+    assert {one.key for one in found} == {pattern.placement.key(facts, workers)}
 
 
 def test_schedules_that_do_not_fit_are_not_tried() -> None:
@@ -155,8 +154,8 @@ def test_schedules_that_do_not_fit_are_not_tried() -> None:
 def test_equivalent_schedules_are_tried_once() -> None:
     """With one micro-batch, one stage per worker and an unsplit backward pass, gpipe equals 1f1b."""
     facts = facts_of(microbatches=1)
-    facts = msgspec.structs.replace(facts, pipeline=msgspec.structs.replace(facts.pipeline, unsplit="as it is"))  # type: ignore[type-var]
-    found = contenders(facts, Pipeline(stages_per_worker=1).pipelined, 2, "")
+    facts = changed(facts, pipeline=msgspec.structs.replace(facts.pipeline, unsplit="as it is"))
+    found = Pipeline(stages_per_worker=1).placement.candidates(facts, 2)
     assert [one.schedule for one in found] == ["1f1b"]
 
 

@@ -1,14 +1,14 @@
 """The comparison that admits hosts and joiners."""
 
 import pytest
-from msgspec.structs import replace
+from tests.support.facts import changed, make_facts
 
 from weft.driver.supervision.admission import Noise, compare, noise_between
-from weft.engine.facts import DatasetFact, Facts, LoadingFacts, ParamFact
+from weft.engine.facts import DatasetFact, LoadingFacts, ParamFact
 from weft.utils.run_origin import Sample
 from weft.utils.run_record import CodeVersion, RunRecord
 
-RUN = Facts(
+RUN = make_facts(
     params=[ParamFact("weight", (2,), "float32", 8, True, False)],
     buffers=[],
     train_examples=100,
@@ -47,7 +47,7 @@ OTHER_VALIDATION = {"validation_sets": {"news": DatasetFact(10, [Sample("c")])}}
     ],
 )
 def test_a_difference_is_named(changes, error, warning):
-    verdict = compare("b", RUN, replace(RUN, **changes), Noise(rounding=1e-3))
+    verdict = compare("b", RUN, changed(RUN, **changes), Noise(rounding=1e-3))
     assert (bool(verdict.error), bool(verdict.warning)) == (bool(error), bool(warning))
     assert error in str(verdict.error)
     assert warning in verdict.warning
@@ -55,13 +55,13 @@ def test_a_difference_is_named(changes, error, warning):
 
 def test_what_is_random_on_one_machine_may_differ_on_another():
     for changes in (OTHER_LOSS, OTHER_VALIDATION, {"samples": [Sample("c")]}):
-        other = replace(RUN, **changes)
+        other = changed(RUN, **changes)
         assert compare("b", RUN, other, noise_between(RUN, other)).error is None
-    live = replace(RUN, loading=LoadingFacts(is_unrepeatable=True))
-    assert compare("b", live, replace(live, samples=[Sample("c")], first_loss=2.0), Noise()).error is None
+    live = changed(RUN, loading=LoadingFacts(is_unrepeatable=True))
+    assert compare("b", live, changed(live, samples=[Sample("c")], first_loss=2.0), Noise()).error is None
 
 
 def test_only_a_joiner_may_build_other_initial_weights():
-    other = replace(RUN, first_loss=2.0, initial_values={"weight": "other"})
+    other = changed(RUN, first_loss=2.0, initial_values={"weight": "other"})
     assert compare("b", RUN, other, Noise()).error
     assert compare("b", RUN, other, Noise(), is_joiner=True).why_unchecked

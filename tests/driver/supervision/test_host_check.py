@@ -6,12 +6,12 @@ from unittest.mock import Mock
 
 import msgspec
 import pytest
+from tests.support.facts import changed, make_facts
 
 from weft.clusters.agents.session import Node
 from weft.clusters.base import Exited, Message
 from weft.config import Config
 from weft.driver.supervision import host_check
-from weft.engine.facts import Facts
 from weft.errors import TaskError
 
 pytestmark = pytest.mark.unit
@@ -20,7 +20,9 @@ HANGS = None
 
 def facts_with(loss):
     sizes = {"train_examples": 1, "test_examples": 0, "activation_bytes": 0}
-    return Facts(params=[], buffers=[], sums={}, notes={}, device="cuda", first_loss=loss, loss_rounding=1e-3, **sizes)
+    return make_facts(
+        params=[], buffers=[], sums={}, notes={}, device="cuda", first_loss=loss, loss_rounding=1e-3, **sizes
+    )
 
 
 @pytest.mark.parametrize(
@@ -79,7 +81,7 @@ def test_an_early_check_is_repeated_unless_it_has_reproduced_the_preflight(chang
         node.check_events = [Message(-2, {"facts": msgspec.to_builtins(facts), "seconds": 0}), Exited(-2, 0, 0)]
 
     nodes = [Node(0, 0, "a", 1), Node(1, 1, "b", 1)]
-    reply(nodes[1], msgspec.structs.replace(facts_with(1), loss_rounding=0, **changes))
+    reply(nodes[1], changed(facts_with(1), loss_rounding=0, **changes))
     session = Mock(
         nodes=nodes, hosts=[[0], [1]], node_of=nodes.__getitem__, is_task_checked=False, setup_s=0, poll=lambda _: []
     )

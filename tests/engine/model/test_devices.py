@@ -20,6 +20,7 @@ from weft.config import Config, TaskRef
 from weft.driver.planning import facts as driver_facts
 from weft.engine.aspects import Capabilities
 from weft.engine.facts import ParamFact
+from weft.engine.machines import Machines
 from weft.engine.model import devices
 from weft.engine.model.devices import choose_device, gpu_uuid, worker_device
 from weft.errors import ConfigError
@@ -75,22 +76,20 @@ def test_a_pattern_that_sends_from_host_memory_needs_no_nccl(show: Any, monkeypa
 
 
 def test_the_transfer_buffers_of_a_ps_worker_do_not_count_toward_its_gpu() -> None:
-    facts = msgspec.structs.replace(
-        facts_of(), device="cuda", params=[ParamFact("w", (8,), "float32", 32, True, False)]
-    )
+    facts = facts_of(device="cuda", params=[ParamFact("w", (8,), "float32", 32, True, False)])
     memory = weft.ParameterServer(servers=2).costs.worker_memory(facts, 2, "shm")
     assert (memory["parameters"], memory["gradients"], memory["pushed"]) == (32, 32, 0)
 
 
 def test_workers_that_join_take_the_gpus_in_turn(show: Any) -> None:
-    facts = msgspec.structs.replace(facts_of(), device="cuda")
+    machines = Machines(device="cuda")
     show(4)
-    assert [devices.joiner_device(facts, config_of(), number).index for number in (2, 3, 4)] == [2, 3, 0]
-    assert devices.joiner_device(facts_of(), config_of(), 2).type == "cpu"
+    assert [devices.joiner_device(machines, config_of(), number).index for number in (2, 3, 4)] == [2, 3, 0]
+    assert devices.joiner_device(Machines(), config_of(), 2).type == "cpu"
     show(0)
-    assert devices.joiner_device(facts, config_of(), 2).type == "cpu"
+    assert devices.joiner_device(machines, config_of(), 2).type == "cpu"
     with pytest.raises(ConfigError, match="started with --device cuda, but torch sees no GPU here"):
-        devices.joiner_device(facts, config_of(device="cuda"), 2)
+        devices.joiner_device(machines, config_of(device="cuda"), 2)
 
 
 class OnlyOnCpus(weft.AllReduce):
@@ -129,16 +128,14 @@ def test_missing_nccl_is_reported_or_falls_back_to_the_cpu(show: Any, monkeypatc
 
 
 def test_a_worker_uses_the_gpu_of_its_local_rank(show: Any) -> None:
-    facts = msgspec.structs.replace(
-        facts_of(), device="cuda", hosts=[[0, 1], [2, 3, 4]], gpus=3, worker_gpus=(0, 1, 0, 1, 2)
-    )
+    machines = Machines(device="cuda", gpus=3).placed([[0, 1], [2, 3, 4]], between_hosts=True, gpus=(0, 1, 0, 1, 2))
     show(3)
-    assert [worker_device(facts, rank).index for rank in range(5)] == [0, 1, 0, 1, 2]
+    assert [worker_device(machines, rank).index for rank in range(5)] == [0, 1, 0, 1, 2]
     show(2)
     with pytest.raises(ConfigError, match=r"Worker 4 needs GPU cuda:2, but torch sees 2 GPUs on its host"):
-        worker_device(facts, 4)
+        worker_device(machines, 4)
     show(1)  # a launcher shows each process its own
-    assert {worker_device(msgspec.structs.replace(facts, gpus=1), rank).index for rank in range(5)} == {0}
+    assert {worker_device(msgspec.structs.replace(machines, gpus=1), rank).index for rank in range(5)} == {0}
 
 
 @pytest.mark.parametrize("apart", [True, False])
@@ -152,7 +149,7 @@ def test_torchrun_workers_detect_whether_they_share_a_gpu(
     def call(session: Any, observer: Any, entry: str, job: dict[str, Any], **_) -> dict[str, Any]:
         show(1)
         device, why = choose_device(config, None, job["per_host"], job["shares_gpus"])
-        found = msgspec.structs.replace(facts_of(), device=device.type, why_device=why, gpus=1)
+        found = facts_of(device=device.type, why_device=why, gpus=1)
         return {"config": msgspec.to_builtins(config), "facts": msgspec.to_builtins(found)}
 
     def call_all(session: Any, observer: Any, entry: str, payload: Any, links: Any, hear: Any, doing: str) -> None:
@@ -279,4 +276,4 @@ def test_a_gpu_without_room_for_a_context_is_a_setup_error(show: Any, monkeypatc
     monkeypatch.setattr(torch.cuda, "set_device", set_device)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,6")
     with pytest.raises(ConfigError, match="GPU 6 is too full.*CUDA_VISIBLE_DEVICES"):
-        worker_device(facts_of(device="cuda"), 1)
+        worker_device(Machines(device="cuda"), 1)

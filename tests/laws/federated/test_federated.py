@@ -25,10 +25,10 @@ from weft.codecs.spec import parse as parse_codec
 from weft.config import Config
 from weft.data.partition import parse
 from weft.data.seeding import key_int
-from weft.engine.feed.client_data import validation_indices
 from weft.errors import ConfigError, Incompatible, MemberFailed, TaskError
 from weft.events import read_events
 from weft.finished_run.difference import final_parameters
+from weft.patterns.federated.client_data import validation_indices
 from weft.patterns.federated.compression import ClientCompression
 from weft.patterns.federated.device_simulation import Fleet
 from weft.patterns.federated.rounds import draw_clients, draw_round

@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 import pytest
 import torch
-from tests.support.facts import facts_of
+from tests.support.facts import changed, facts_of
 from tests.support.patterns.split import Compressible, CompressibleNet, train
 from tests.support.reference import distance, train_reference
 from torch import nn
@@ -145,7 +145,7 @@ def test_duplicated_parameters_are_sent_uncompressed() -> None:
     assert facts.pipeline is not None
     tensor = msgspec.structs.replace(facts.tensor, parameters=[p.name for p in facts.params[1:]])
     pipeline = msgspec.structs.replace(facts.pipeline, uses=facts.pipeline.uses | {"blocks.7.weight": [0, 7]})
-    facts = msgspec.structs.replace(facts, tensor=tensor, pipeline=pipeline)
+    facts = changed(facts, tensor=tensor, pipeline=pipeline)
     for pattern, several in (
         (Mesh(data=2, tensor=2), {"blocks.0.weight"}),
         (Mesh(data=2, pipeline=2), {"blocks.7.weight"}),

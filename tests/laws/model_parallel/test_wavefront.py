@@ -18,7 +18,6 @@ from tests.support.reference import distance
 from tests.support.tiers import rest_soak
 from torch import Tensor, nn
 
-from weft.engine.facts import PipelineFacts
 from weft.engine.model.blocks import find_blocks
 from weft.errors import ConfigError, Incompatible, TaskError
 from weft.patterns.model_parallel.pattern import Mesh, Pipeline
@@ -26,6 +25,7 @@ from weft.patterns.model_parallel.pipeline.preflight import learn as learn_stage
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel
 from weft.patterns.model_parallel.pipeline.tape import Boundary
 from weft.patterns.model_parallel.pipeline.time_chunks import Wave, learn
+from weft.patterns.model_parallel.planning.facts import PipelineFacts
 from weft.patterns.model_parallel.planning.schedule.schedules import program
 
 pytestmark = pytest.mark.usefixtures("split_finely")

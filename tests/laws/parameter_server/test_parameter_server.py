@@ -20,7 +20,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.support.data.streaming import write_shards
 from tests.support.data.streaming_task import Watched
-from tests.support.facts import facts_of
+from tests.support.facts import changed, facts_of
 from tests.support.patterns.parameter_server import EQUAL, STEPS, Constant, LargeTensors, Normed, train, train_under
 from tests.support.reference import Augmented, Regression, distance, train_extrapolated, train_reference
 from tests.support.tiers import rest_full, rest_soak
@@ -367,7 +367,7 @@ def test_staleness_defaults_depend_on_the_optimizer(
 ) -> None:
     """Setting any of these options disables the automatic choice of the others."""
     config = Config(task=TaskRef(name="t"), pattern="ps", workers=2, batch=8, steps=120)
-    found = ParameterServer(**options).resolver.resolved(msgspec.structs.replace(facts_of(), **facts), config)
+    found = ParameterServer(**options).resolver.resolved(changed(facts_of(), **facts), config)
     assert (found.correction, found.start, found.patience, found.ahead) == chosen
 
 

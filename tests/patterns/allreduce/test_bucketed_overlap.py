@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 import torch
-from tests.support.facts import facts_of
+from tests.support.facts import facts_of, make_facts
 from tests.support.reference import Odd, Ragged, Regression, distance, train_reference
 from tests.support.tiers import rest_soak
 from tests.support.training import EQUAL, STEPS, train
@@ -23,7 +23,7 @@ from weft.comm.async_all_reduce import AsyncAllReduce
 from weft.comm.link import DEADLINE_S, SoloLink
 from weft.comm.trace_spans import SECOND_THREAD
 from weft.config import Config, TaskRef
-from weft.engine.facts import Facts, OptimizerFacts, ParamFact
+from weft.engine.facts import OptimizerFacts, ParamFact
 from weft.errors import Incompatible, MemberFailed, PeerLost
 from weft.events import read_events
 from weft.testing import kill
@@ -300,7 +300,7 @@ def test_unsupported_overlap_is_rejected(cluster: str, transport: str, compress:
 )
 def test_auto_is_on_between_hosts(between_hosts: bool, size: int, why: str) -> None:
     params = [ParamFact(name, (size // 4,), "float32", size, True, False) for name in ("a", "b")]
-    facts = Facts(
+    facts = make_facts(
         params=params,
         buffers=[],
         train_examples=1,

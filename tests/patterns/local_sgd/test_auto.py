@@ -3,7 +3,6 @@
 import json
 
 import pytest
-from msgspec.structs import replace
 from tests.support.facts import facts_of
 from tests.support.reference import Regression, distance
 from tests.support.training import train
@@ -25,7 +24,7 @@ from weft.testing import raise_error
 def choose(mbit, latency_s=0.001, steps=1000, optimizer="AdamW", pattern="localsgd", step_s=1.0, eval_every=0, **given):
     """Return the options for a model of 84 MB."""
     speed = LinkSpeed(latency_s, mbit * 1e6 / 8) if mbit else None
-    facts = replace(facts_of(), step_s=step_s, speed=speed, optimizer=OptimizerFacts(name=optimizer))
+    facts = facts_of(step_s=step_s, link=speed, optimizer=OptimizerFacts(name=optimizer))
     name, given = name_pattern(pattern, {"every": "auto"} | given if pattern == "localsgd" else {})
     config = Config(
         task=TaskRef(name="task"), pattern=name, pattern_options=given, workers=2, steps=steps, eval_every=eval_every
@@ -111,7 +110,7 @@ def test_the_choice_is_recorded_and_a_resume_keeps_it(tmp_path):
     [(100_000, {}, "none", "100000.0"), (100_000, {"delay_steps": 2}, "sign", "10.0")],
 )
 def test_overlapped_rounds_on_gpus_are_planned_with_the_speed_of_tcp(nccl_mbit, given, compress, rate):
-    speeds = {"speed": LinkSpeed(1e-5, nccl_mbit * 1e6 / 8), "link_speeds": {"rounds": LinkSpeed(1e-3, 10e6 / 8)}}
+    speeds = {"link": LinkSpeed(1e-5, nccl_mbit * 1e6 / 8), "named_links": {"rounds": LinkSpeed(1e-3, 10e6 / 8)}}
     facts = facts_of(device="cuda", step_s=2.0, **speeds)
     given = {"every": "auto"} | given
     config = Config(task=TaskRef(name="task"), pattern="localsgd", pattern_options=given, workers=2, steps=1000)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from tests.support.facts import MB, facts_of
+from tests.support.facts import MB, changed, facts_of
 from tests.support.machines.ssh_hosts import ssh_hosts
 from tests.support.machines.ssh_runs import TASK, Run, assert_equals_one_host
 from tests.support.machines.torchrun import finished, on_two_hosts
@@ -67,7 +67,7 @@ def test_the_plan_suggests_the_order_that_sends_less_between_hosts(name: str) ->
 def test_the_plan_counts_the_gradients_of_tied_parameters() -> None:
     facts = facts_of(microbatches=8, per_host=2, between_hosts=True)
     uses = facts.pipeline.uses | {"blocks.0.weight": [0, 7]}
-    facts = msgspec.structs.replace(facts, pipeline=msgspec.structs.replace(facts.pipeline, uses=uses))
+    facts = changed(facts, pipeline=msgspec.structs.replace(facts.pipeline, uses=uses))
     pattern = dataclasses.replace(BETWEEN, schedule="1f1b")
     links = pattern.costs.traffic(facts, config_of(4), ring_all_reduce_bytes, "hierarchical")
     (tied,) = [link for link in links if "stages share" in link.what]

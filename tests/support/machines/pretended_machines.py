@@ -4,14 +4,16 @@ from contextlib import ExitStack, contextmanager
 from unittest import mock
 
 from msgspec.structs import replace
+from tests.support.facts import changed
 from tests.support.machines.between_hosts import as_between_hosts
 
 from weft.clusters.agents.session import CHECK, LocalSession
 from weft.codecs.selection import LinkRow
 from weft.driver.planning.auto_choices import MeasureResults, keys_of
 from weft.driver.planning.facts import learn_facts
-from weft.driver.planning.fitting.situation import pattern_of
-from weft.patterns.model_parallel.planning import step_time_model
+from weft.patterns.model_parallel.planning import forecast
+from weft.patterns.model_parallel.planning.facts import PipelineFacts
+from weft.patterns.registry import pattern_of
 
 EXAMPLE_S = 100.0  # so long that the real time of a preflight does not matter
 FAST = 1e9
@@ -19,14 +21,14 @@ FAST = 1e9
 
 def with_timings(config, facts, optimizer_s, **changes):
     local_batch = config.batch / pattern_of(config).workload.num_local_batches(config.workers)
-    if (pipeline := facts.pipeline) is not None:
+    if (pipeline := PipelineFacts.find(facts)) is not None:
         third_s = EXAMPLE_S * pipeline.examples / (len(pipeline.items) - 1) / 3
         times = {"forward_s": third_s, "input_gradient_s": third_s, "weight_gradient_s": third_s, "split_s": 0.0}
         items = [replace(item, **times) for item in pipeline.items[:-1]]
         items.append(replace(pipeline.items[-1], **dict.fromkeys(times, 0.0)))
         changes["pipeline"] = replace(pipeline, items=items)
     step_s = EXAMPLE_S * local_batch + optimizer_s
-    return replace(facts, step_s=step_s, optimizer_s=optimizer_s, step_cost=None, loading_s=0.0, cores=64, **changes)
+    return changed(facts, step_s=step_s, optimizer_s=optimizer_s, step_cost=None, loading_s=0.0, cores=64, **changes)
 
 
 @contextmanager
@@ -71,5 +73,5 @@ def pretended_machines(per_host=1, bytes_per_s=FAST, optimizer_s=0.0, **changes)
         patches.enter_context(mock.patch("weft.driver.planning.prepare.learn_facts", learn))
         patches.enter_context(mock.patch("weft.driver.planning.auto_choices.measure", measure))
         patches.enter_context(mock.patch("weft.driver.request.GRAIN_BYTES", 0))
-        patches.enter_context(mock.patch.object(step_time_model, "PIPELINE_SLOWDOWN", 1.0))
+        patches.enter_context(mock.patch.object(forecast, "PIPELINE_SLOWDOWN", 1.0))
         yield preflights

@@ -7,9 +7,10 @@ import math
 
 from weft.codecs.selection import format_time
 from weft.config import Config
-from weft.driver.planning import replica_forecast
+from weft.driver.planning.alternatives import alternatives, step_seconds
 from weft.driver.resume_request import MULTI_WORKER_DEFAULTS
 from weft.engine.facts import Facts
+from weft.engine.machines import Machines
 from weft.engine.pattern import Pattern
 from weft.engine.step_options import STEP_OPTION_NAMES
 from weft.plan import Alternative, StepPlan
@@ -28,13 +29,15 @@ def advise(pattern: Pattern, facts: Facts, config: Config, transport: str, steps
     if step is not None and pattern.capabilities.splits_model:
         step_s = step.tried_s or step.whole_s
         others = step.alternatives
-    elif facts.step_cost is not None:
-        step_s = replica_forecast.step_seconds(pattern, facts, config, transport)
-        others = replica_forecast.alternatives(pattern, facts, config, transport)
+    elif facts.profile.step_cost is not None:
+        step_s = step_seconds(pattern, facts, config, transport)
+        others = alternatives(pattern, facts, config, transport)
     else:
         return ""
-    here = facts.per_host or config.workers
-    others = [each for each in others if each.bytes_on_host <= (facts.room_for(min(each.workers, here)) or math.inf)]
+    here = facts.machines.per_host or config.workers
+    others = [
+        each for each in others if each.bytes_on_host <= (facts.machines.room_for(min(each.workers, here)) or math.inf)
+    ]
     enough_s = min(step_s / MIN_SPEEDUP, step_s - MIN_SAVED_S / steps)
     fewer = [other for other in others if other.workers < config.workers and other.step_s <= enough_s]
     if not fewer:
@@ -45,7 +48,8 @@ def advise(pattern: Pattern, facts: Facts, config: Config, transport: str, steps
     subject = "One worker is" if best.workers == 1 else f"{best.workers} workers are"
     text = (
         f"{subject} predicted to be faster than {config.workers}: {format_time(best.step_s)} per step instead of "
-        f"{format_time(step_s)}, because {cause(facts, config)}. For a faster run, use {flags(best, pattern, config)}"
+        f"{format_time(step_s)}, because {cause(facts.machines, config)}. "
+        f"For a faster run, use {flags(best, pattern, config)}"
     )
     quickest = min(others, key=lambda other: other.step_s)
     if MIN_SPEEDUP * quickest.step_s <= best.step_s:
@@ -59,16 +63,16 @@ def needs_its_workers(pattern: Pattern, config: Config) -> bool:
     That is the case for federated or partitioned data, elastic runs, robust aggregation, simulated attacks, injected
     faults and the equivalence check.
     """
-    has_own_data = pattern.workload.is_federated or config.partition != "shuffle"
+    has_own_data = pattern.workload.forms_own_batches or config.partition != "shuffle"
     outvotes = pattern.common_options.aggregates_robustly
     is_tested = config.attackers or config.faults or config.check_equivalence
     return bool(has_own_data or config.max_workers or config.min_workers > 1 or outvotes or is_tested)
 
 
-def cause(facts: Facts, config: Config) -> str:
-    here = facts.per_host or config.workers
-    if here > facts.cores:
-        return f"{here} workers share a host with only {facts.cores:.3g} core(s)"
+def cause(machines: Machines, config: Config) -> str:
+    here = machines.per_host or config.workers
+    if here > machines.cores:
+        return f"{here} workers share a host with only {machines.cores:.3g} core(s)"
     return "per-worker overhead and communication cost more time than splitting the step saves"
 
 

@@ -27,6 +27,7 @@ from weft.driver.planning.facts import learn_facts
 from weft.driver.planning.placement import place_processes
 from weft.driver.planning.transport import pick_transport
 from weft.engine.facts import Facts
+from weft.engine.machines import Machines
 from weft.engine.pattern import Pattern
 from weft.errors import ConfigError
 from weft.job.measurements import MeasureRequest, pair_name
@@ -130,7 +131,6 @@ class Resolved:
     config: Config
     facts: Facts
     pattern: Pattern
-    speed: LinkSpeed | None
     choices: dict[str, str] = dataclasses.field(default_factory=dict)
     new_measurements: dict[str, Any] | None = None
     is_new: bool = False  # the pipeline schedule was chosen now rather than restored
@@ -161,7 +161,8 @@ def resolve(
 
     # Reuse what a resumed run has saved.
     same_link = config.measured is not None and (saved.world, saved.transport) == (link.world, link.transport)
-    if saved.pipeline and saved.pipeline.of == pattern.placement.key(facts, config.workers):
+    key = pattern.placement.key(facts, config.workers)
+    if key and saved.pipeline and saved.pipeline.key == key:
         if same_link:
             return _apply_measured(config, facts, link, saved, "as recorded")
         if pattern.recovery.extra_state(config.workers):
@@ -173,12 +174,12 @@ def resolve(
         return _apply_measured(config, facts, link, saved, "as recorded")
 
     # Skip the measurement if nothing depends on it.
-    benchmark = Benchmark(config, facts, pattern, link, saved, neighbours)
+    benchmark = Benchmark(config, facts.machines, pattern, link, saved, neighbours)
     if not benchmark.is_needed():
         return _apply_measured(config, facts, link, benchmark.skip())
 
     # Measure, and record everything for a later resume.
-    measured, results = benchmark.run(session, observer, early)
+    measured, results = benchmark.run(facts, session, observer, early)
     how = ""
     if config.measured:
         how = f"measured again for {link.world} workers over {link.transport}"
@@ -193,7 +194,7 @@ class Benchmark:
     """The measurement of a run's links and codecs, and the choice of codec that follows from it."""
 
     config: Config
-    facts: Facts
+    machines: Machines
     pattern: Pattern
     link: LinkSpec
     saved: Measurements  # empty for a new run
@@ -220,7 +221,7 @@ class Benchmark:
             or self.config.auto is not None
             or self.pattern.resolver.needs_speed
             or (len(self.link.hosts) > 1 and self.config.collective == AUTO)  # to choose the all-reduce algorithm
-            or (self.pattern.capabilities.splits_model and self.facts.between_hosts)  # to predict the step time
+            or (self.pattern.capabilities.splits_model and self.machines.between_hosts)  # to predict the step time
             or self.saved.bytes_per_s > 0
         )
 
@@ -242,7 +243,9 @@ class Benchmark:
         leaders = [ranks[0] for ranks in self.link.hosts] if self.link.transport == HIERARCHICAL else []
         return list(itertools.pairwise(leaders))
 
-    def plan(self, session: Session, candidates: Sequence[str] = ()) -> tuple[MeasureRequest, list[LinkSpec]]:
+    def plan(
+        self, session: Session, facts: Facts | None = None, candidates: Sequence[str] = ()
+    ) -> tuple[MeasureRequest, list[LinkSpec]]:
         """Select the links between hosts and between pipeline stages. ``candidates`` are the codecs to time."""
         link = self.link
         transport_of = background_transport if self.pattern.resolver.needs_speed else stage_transport
@@ -250,27 +253,27 @@ class Benchmark:
         pairs = set(self.leader_pairs)
         if link.world > 2 or pair_transport != link.transport:
             neighbours = self.neighbours
-            if self.config.auto and self.facts.between_hosts:  # for the other layouts too
+            if self.config.auto and self.machines.between_hosts:  # for the other layouts too
                 neighbours = {**neighbours, "ring": ring_of(link.world)}
             pairs.update(representative_pairs(neighbours, session.hosts).values())
         if self.pattern.resolver.needs_speed and link.transport == "gloo":  # the background link has less latency
             link = dataclasses.replace(link, transport=pair_transport)
-        return self._request(candidates, sorted(pairs)), links_to_time(link, sorted(pairs), pair_transport)
+        return self._request(facts, candidates, sorted(pairs)), links_to_time(link, sorted(pairs), pair_transport)
 
     def run(
-        self, session: Session, observer: Observer, early: MeasureResults | None
+        self, facts: Facts, session: Session, observer: Observer, early: MeasureResults | None
     ) -> tuple[Measurements, MeasureResults]:
         """Measure in temporary workers. Return the link speeds with the chosen codec, and all results."""
         link = self.link
-        candidates, exclusions = candidates_of(self.pattern, self.facts) if self.is_codec_auto else ([], [])
-        request, links = self.plan(session, candidates)
+        candidates, exclusions = candidates_of(self.pattern, facts) if self.is_codec_auto else ([], [])
+        request, links = self.plan(session, facts, candidates)
         results = early
         if results is None or request.codecs or not keys_of(links) <= results.keys:
             results = measure(request, links, session, observer)
 
         proxies = representative_pairs(self.neighbours, session.hosts)
         speed = results.among(self.leader_pairs)
-        choice = self._choose_codec(results.ways, speed)
+        choice = self._choose_codec(facts, results.ways, speed)
         measured = Measurements(
             world=link.world,
             transport=link.transport,
@@ -284,23 +287,24 @@ class Benchmark:
         )
         return measured, results
 
-    def _request(self, candidates: Sequence[str], pairs: list[tuple[int, int]]) -> MeasureRequest:
+    def _request(self, facts: Facts | None, candidates: Sequence[str], pairs: list[tuple[int, int]]) -> MeasureRequest:
         return MeasureRequest(
             config=with_compress(self.config, self.kept_codec or NONE) if self.is_codec_auto else self.config,
-            facts=self.facts,
+            machines=self.machines,
+            facts=facts,
             transport=self.link.transport,
             codecs=[NONE, *candidates] if self.is_codec_auto and not self.kept_codec else [],
             pairs=pairs,
             hosts=[len(ranks) for ranks in self.link.hosts],
         )
 
-    def _choose_codec(self, timings: list[ExchangeOption], speed: LinkSpeed) -> CodecChoice:
-        interval_s = self.facts.step_s / self.pattern.costs.exchanges_per_step(self.facts, self.config)
+    def _choose_codec(self, facts: Facts, timings: list[ExchangeOption], speed: LinkSpeed) -> CodecChoice:
+        interval_s = facts.profile.step_s / self.pattern.costs.exchanges_per_step(facts, self.config)
         if self.kept_codec:
             return CodecChoice(self.kept_codec, WHY_KEPT)
         if not self.is_codec_auto:
             return CodecChoice("", "")
-        return choose(timings[0], timings[1:], speed, sum(self.facts.gradient_bytes.values()), interval_s)
+        return choose(timings[0], timings[1:], speed, sum(facts.model.gradient_bytes.values()), interval_s)
 
 
 def representative_pairs(
@@ -351,33 +355,27 @@ def _apply_measured(
         config = with_compress(config, measured.compress)
         origin = f"auto, {how}" if how else "auto"
         choices["compress"] = f"{measured.compress} ({origin}: {measured.why})"
-    pattern = registry.build(config.pattern, config.pattern_options)
-    speed = None
-    if measured and measured.bytes_per_s:
-        speed = LinkSpeed(measured.latency_s, measured.bytes_per_s)
-    facts = replace(facts, speed=speed, link_speeds=measured.neighbours if measured else {})
+    pattern = registry.pattern_of(config)
+    if measured:
+        facts = replace(facts, machines=replace(facts.machines, link=measured.speed, named_links=measured.neighbours))
     if pattern.resolver.needs_speed:
         options, why = pattern.resolver.options_for_speed(facts, config)
         config = replace(config, pattern_options=config.pattern_options | options)
-        pattern = registry.build(config.pattern, config.pattern_options)
+        pattern = registry.pattern_of(config)
         choices = {name: str(getattr(pattern, name)) for name in options}
         choices[next(iter(choices))] += f" (auto: {why})"
 
-    # Choose the pipeline schedule, or restore the saved one.
+    # Choose the pipeline schedule, unless the run keeps the saved one.
     new_measurements = None
-    if facts.pipeline is not None:
-        measured = measured or Measurements(world=link.world, transport=link.transport)
-        pipeline = replace(facts.pipeline, speeds=measured.neighbours)
-        facts = pattern.placement.choose(replace(facts, pipeline=pipeline), link.world, measured.pipeline)
-        assert facts.pipeline is not None
-        if facts.pipeline.settled != measured.pipeline:
-            measured = replace(measured, pipeline=facts.pipeline.settled)
-            new_measurements = msgspec.to_builtins(measured)
+    is_kept = measured is not None and measured.pipeline is not None
+    if not is_kept and (choice := pattern.placement.choose(facts, link.world)):
+        measured = replace(measured or Measurements(world=link.world, transport=link.transport), pipeline=choice)
+        new_measurements = msgspec.to_builtins(measured)
+    config = replace(config, measured=measured)
     return Resolved(
-        config=replace(config, measured=measured),
+        config=config,
         facts=facts,
-        pattern=pattern,
-        speed=speed,
+        pattern=pattern.for_run(config),
         choices=choices,
         new_measurements=new_measurements,
         is_new=new_measurements is not None,
@@ -429,13 +427,14 @@ def survey(config: Config, session: Session, observer: Observer, progress: Calla
         what = "25 MB of matrices"
 
     # Measure the links, and time every codec.
-    transport, _ = pick_transport(config, session, config.workers, facts.device)
+    transport, _ = pick_transport(config, session, config.workers, facts.machines.device)
     hosts = hosts_of(range(config.workers), session.hosts) if transport == HIERARCHICAL else ()
-    link = LinkSpec(transport, config.workers, config.deadline_s, device=facts.device, hosts=hosts)
-    pattern = registry.build(config.pattern, config.pattern_options)
+    link = LinkSpec(transport, config.workers, config.deadline_s, device=facts.machines.device, hosts=hosts)
+    pattern = registry.pattern_of(config)
     candidates, _ = candidates_of(pattern, facts)
     request = MeasureRequest(
         config=config,
+        machines=facts.machines,
         facts=facts,
         transport=transport,
         codecs=[NONE, *PROBED_CODECS],
@@ -446,21 +445,23 @@ def survey(config: Config, session: Session, observer: Observer, progress: Calla
     results = measure(request, links_to_time(link, request.pairs, transport), session, observer, progress)
 
     # Recommend one of the codecs that "auto" may choose.
-    nbytes = sum(facts.gradient_bytes.values())
+    nbytes = sum(facts.model.gradient_bytes.values())
     uncompressed, *ways = results.ways
     allowed = [option for codec in candidates for option in ways if option.compress == codec]
     if transport in SAME_MEMORY:
         choice = CodecChoice(NONE, "compression does not help on one host")
     else:
-        choice = choose(uncompressed, allowed, results.links[-1].speed, nbytes, facts.step_s)
+        choice = choose(uncompressed, allowed, results.links[-1].speed, nbytes, facts.profile.step_s)
     return Probe(
         world=config.workers,
         transport=transport,
         links=results.links,
         what=what,
         nbytes=nbytes,
-        compressible=sum(p.nbytes for p in facts.params if p.trainable and not p.sparse and is_compressed(p.shape)),
-        step_s=facts.step_s,
+        compressible=sum(
+            p.nbytes for p in facts.model.params if p.trainable and not p.sparse and is_compressed(p.shape)
+        ),
+        step_s=facts.profile.step_s,
         ways=results.ways,
         choice=choice,
     )

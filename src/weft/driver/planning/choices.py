@@ -63,7 +63,7 @@ def choose(
         times_schedules: False if the caller may call ``with_timed_schedules`` later.
     """
     validation.check(config)
-    pattern = registry.build(config.pattern, config.pattern_options)
+    pattern = registry.pattern_of(config)
     if checkpoint:
         check_pattern_switch(checkpoint, pattern)
 

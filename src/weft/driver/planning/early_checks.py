@@ -104,7 +104,7 @@ class EarlyChecks:
 
     @property
     def _pattern(self) -> Pattern:
-        return registry.build(self.config.pattern, self.config.pattern_options)
+        return registry.pattern_of(self.config)
 
     def _load_data(self, node: Node, cost: DataCost) -> None:
         """Start a host's workers, whose caches its own check has filled."""

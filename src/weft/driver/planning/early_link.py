@@ -12,7 +12,7 @@ from weft.config import Config, Measurements
 from weft.cost import HIERARCHICAL
 from weft.driver.planning.auto_choices import MEASURE, Benchmark, MeasureResults, keys_of, ring_of
 from weft.driver.planning.transport import pick_transport
-from weft.engine.facts import Facts
+from weft.engine.machines import Machines
 from weft.errors import Incompatible
 from weft.patterns import registry
 from weft.utils.start_timeline import record_phase
@@ -73,21 +73,11 @@ class EarlyLink:
 
 def expected_benchmark(config: Config, session: AgentSession) -> Benchmark:
     """Return the measurement that a run is likely to need, before anything is known about its task."""
-    pattern = registry.build(config.pattern, config.pattern_options)
+    pattern = registry.pattern_of(config)
     workers = config.workers
     transport, _ = pick_transport(config, session, workers, "cpu")
     hosts = hosts_of(range(workers), session.hosts) if transport == HIERARCHICAL else ()
     link = LinkSpec(transport, workers, config.deadline_s, collective=config.collective, hosts=hosts)
-    facts = Facts(
-        params=[],
-        buffers=[],
-        train_examples=None,
-        test_examples=0,
-        activation_bytes=0,
-        sums={},
-        notes={},
-        device="cpu",
-        between_hosts=True,
-    )
     neighbours = {"ring": ring_of(workers)} if pattern.workload.num_stages(workers) > 1 else {}
-    return Benchmark(config, facts, pattern, link, Measurements(world=workers, transport=transport), neighbours)
+    saved = Measurements(world=workers, transport=transport)
+    return Benchmark(config, Machines(between_hosts=True), pattern, link, saved, neighbours)

@@ -24,11 +24,11 @@ def with_evaluations(config: Config, facts: Facts, pattern: Pattern, total: int)
     """
     asked = {KEEP_BEST: config.keep_best, STOP_EARLY: config.stop_early, "--eval-every": config.eval_every}
     for flag, value in asked.items():
-        if value and not (facts.test_examples or pattern.workload.has_remote_data):
+        if value and not (facts.data.test_examples or pattern.workload.has_remote_data):
             raise ConfigError(f"{flag} needs validation metrics, but {NO_VALIDATION}. Return one, or remove {flag}.")
 
     keep, stop = criteria_of(config, pattern.metric_goals(facts))
-    if not (keep or stop or facts.schedule_metric):
+    if not (keep or stop or facts.task.schedule_metric):
         return config, []
     every = config.eval_every or eval_interval(config, facts, pattern, total)
     how = "" if config.eval_every else ", chosen for this run's length; change it with --eval-every"
@@ -41,9 +41,9 @@ def with_evaluations(config: Config, facts: Facts, pattern: Pattern, total: int)
         rows["early stopping"] = describe_early_stopping(stop, (total - 1) // every)
         if not keep:
             rows["early stopping"] += f"; {KEEP_BEST} {stop.metric} would keep the best model"
-    if facts.schedule_metric:
+    if facts.task.schedule_metric:
         rows["learning rate"] = (
-            f"the scheduler steps after each evaluation, using the validation {facts.schedule_metric}"
+            f"the scheduler steps after each evaluation, using the validation {facts.task.schedule_metric}"
         )
     return msgspec.structs.replace(config, eval_every=every), [f"{what}: {text}" for what, text in rows.items()]
 
@@ -54,9 +54,9 @@ def eval_interval(config: Config, facts: Facts, pattern: Pattern, total: int) ->
     The result is a multiple of the pattern's synchronization period, so that evaluating does not affect training.
     """
     every = total / EVALUATIONS
-    if facts.train_examples:
+    if facts.data.train_examples:
         epoch = (
-            config.steps_per_epoch(facts.train_examples)
+            config.steps_per_epoch(facts.data.train_examples)
             * config.batch
             / pattern.workload.examples_per_update(facts, config)
         )

@@ -12,6 +12,7 @@ from weft.clusters.base import LinkSpec, Session
 from weft.clusters.temporary_workers import call, call_all
 from weft.config import Config
 from weft.engine.facts import Facts
+from weft.patterns import registry
 from weft.report.exporters import Observer
 from weft.utils.start_timeline import mark_start, record_phase
 from weft.utils.status import show_status
@@ -50,21 +51,16 @@ def learn_facts(
         completed = msgspec.convert(reply["config"], Config, strict=False)
         completed = msgspec.structs.replace(completed, task=config.task, key=config.key)  # not another host's paths
         facts = msgspec.convert(reply["facts"], Facts, strict=False)
-        if completed.gradient_order is None:
-            completed = msgspec.structs.replace(completed, gradient_order=facts.allreduce.gradient_order or None)
+        completed = registry.pattern_of(completed).resolver.completed(facts, completed)
         if completed.fixes_validation_batches is None:
-            completed = msgspec.structs.replace(completed, fixes_validation_batches=facts.needs_fixed_validation)
-        facts = msgspec.structs.replace(
-            facts,
-            between_hosts=session.spans_hosts or session.is_virtual_network,
-            hosts=hosts,
-            reduces_chunks=config.reduces_chunks,
-            spreads_tables=config.spreads_tables,
-            worker_gpus=session.gpus,
-        )
-        for purpose, seconds in facts.pass_seconds.items():
+            completed = msgspec.structs.replace(
+                completed, fixes_validation_batches=facts.findings.needs_fixed_validation
+            )
+        machines = facts.machines.placed(hosts, session.spans_hosts or session.is_virtual_network, session.gpus)
+        facts = msgspec.structs.replace(facts, machines=machines)
+        for purpose, seconds in facts.profile.pass_seconds.items():
             logger.debug("The preflight's %d passes for %s took %.3f s", len(seconds), purpose, sum(seconds))
-        is_unsure = facts.device == "cuda" and facts.gpus < facts.per_host and not shares_gpus
+        is_unsure = machines.device == "cuda" and machines.gpus < machines.per_host and not shares_gpus
         if not is_unsure or have_own_gpus(session, observer, completed, hosts):
             return completed, facts
         shares_gpus = True  # the next preflight raises an error or falls back to the CPU

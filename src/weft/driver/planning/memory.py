@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from weft.clusters.base import Session
 from weft.config import Config
-from weft.engine.facts import Facts
+from weft.engine.facts import Facts, ModelFacts
 from weft.engine.pattern import Pattern, enumerate_processes
 from weft.report.formatting import format_bytes
 
@@ -29,7 +29,7 @@ def memory_of(pattern: Pattern, facts: Facts, config: Config, transport: str) ->
     beyond_activations = step_bytes(memory, facts) - memory.get("activations", 0)  # which are freed before the step
     if beyond_activations > 0:
         memory = memory | {STEP: beyond_activations}
-    if training := facts.indexes.get("training"):
+    if training := facts.data.indexes.get("training"):
         memory = memory | {"data": min(training.buffer_bytes, sum(file.size for file in training.files))}
     return memory
 
@@ -38,7 +38,7 @@ def step_bytes(memory: Mapping[str, int], facts: Facts) -> int:
     """Return the temporaries of the optimizer's step, in a worker that holds ``memory`` for other purposes."""
     optimizer = facts.optimizer
     stepped = memory.get("optimizer", 0) / optimizer.state_bytes if optimizer.state_bytes else 0.0
-    return round(optimizer.temporaries.copies * stepped * facts.trainable_bytes)
+    return round(optimizer.temporaries.copies * stepped * facts.model.trainable_bytes)
 
 
 def lean_step_advice(nbytes: int, option: str) -> str:
@@ -64,23 +64,23 @@ def _local_servers(
 
 
 def _local_workers(facts: Facts, config: Config) -> int:
-    return len(facts.hosts[0]) if facts.hosts else config.workers
+    return len(facts.machines.hosts[0]) if facts.machines.hosts else config.workers
 
 
-def _staged_bytes(pattern: Pattern, facts: Facts) -> int:
+def _staged_bytes(pattern: Pattern, model: ModelFacts) -> int:
     """Return the most bytes of full parameters that a worker has in main memory while it builds or saves the model."""
-    if facts.sharding.why_not_deferred:
-        return facts.param_bytes
+    if model.build.why_not_deferred:
+        return model.param_bytes
     if not pattern.capabilities.splits_model:
-        return facts.param_bytes - facts.sliced_bytes
-    return max(p.nbytes for p in facts.params)
+        return model.param_bytes - model.sliced_bytes
+    return max(p.nbytes for p in model.params)
 
 
 def _main_memory(pattern: Pattern, facts: Facts, config: Config, transport: str) -> dict[str, int]:
     """Return one worker's part of ``host_memory_of``."""
     each = memory_of(pattern, facts, config, transport)
-    staged = _staged_bytes(pattern, facts)
-    if facts.device != "cpu":
+    staged = _staged_bytes(pattern, facts.model)
+    if facts.machines.device != "cpu":
         transfers = 0 if transport == "nccl" else 2 * each.get("gradients", 0)  # a send and a receive buffer
         return {"data": each.get("data", 0), "staging for GPUs": max(staged, transfers)}
     # Saving writes straight from the tensors. Building is over before the gradients and the optimizer state exist.
@@ -92,12 +92,12 @@ def _main_memory(pattern: Pattern, facts: Facts, config: Config, transport: str)
 
 def worker_room(facts: Facts, config: Config) -> tuple[int, str]:
     """Return the bytes that a worker has for its tensors, or 0 if that is unknown, and words that name the limit."""
-    if facts.device != "cpu":
-        return facts.gpu_memory_left, "free on its GPU"
+    if facts.machines.device != "cpu":
+        return facts.machines.gpu_memory_left, "free on its GPU"
     workers = _local_workers(facts, config)
     rooms = [
-        ((facts.memory_left - LIBRARY_BYTES) // workers - PROCESS_BYTES, "of its machine's free memory"),
-        (facts.limits.process_bytes - facts.limits.used_bytes, "left under ulimit -d"),
+        ((facts.machines.memory_left - LIBRARY_BYTES) // workers - PROCESS_BYTES, "of its machine's free memory"),
+        (facts.machines.limits.process_bytes - facts.machines.limits.used_bytes, "left under ulimit -d"),
     ]
     return min((room for room in rooms if room[0] > 0), default=(0, ""))
 
@@ -107,15 +107,15 @@ def _table_shortage(
 ) -> Shortage | None:
     """Return the shortage of the first host's servers if they hold sliced tables, or None."""
     servers = _local_servers(pattern, facts, config, transport, session)
-    if not (facts.sliced_bytes and servers):
+    if not (facts.model.sliced_bytes and servers):
         return None
     least = min(each["parameters"] + each["optimizer"] for each in servers)
     peak = max(sum(each.values()) for each in servers) + PROCESS_BYTES
-    under_limit = facts.limits.process_bytes - facts.limits.used_bytes
+    under_limit = facts.machines.limits.process_bytes - facts.machines.limits.used_bytes
     budgets = [
         (
             len(servers),
-            facts.memory_left,
+            facts.machines.memory_left,
             "this machine",
             "of memory is free",
             ", each on its own such machine (--hosts)",
@@ -145,26 +145,40 @@ def shortage_of(pattern: Pattern, facts: Facts, config: Config, transport: str, 
     # Only lower bounds may reject a run.
     state = sum(each.get(purpose, 0) for purpose in ("parameters", "gradients", "optimizer"))
     in_process = on_host = 0
-    if facts.device == "cpu":
+    if facts.machines.device == "cpu":
         shared = each.get("gradients", 0) // 2 if transport == "shm" else 0  # RLIMIT_DATA ignores shared buffers
-        in_process = max(state - shared, _staged_bytes(pattern, facts))
+        in_process = max(state - shared, _staged_bytes(pattern, facts.model))
         on_host = workers * state
-        if facts.pipeline:  # ``state`` is that of the largest stage
+        if pattern.workload.num_stages(config.workers) > 1:  # ``state`` is that of the largest stage
             on_host = facts.training_state_bytes * workers // config.workers
 
     gpu_peak = sum(each.values()) - each.get("data", 0)
     process_peak = LIBRARY_BYTES + PROCESS_BYTES + sum(_main_memory(pattern, facts, config, transport).values())
     host_peak = sum(host_memory_of(pattern, facts, config, transport, session).values())
     budgets = [
-        ("a worker", state, gpu_peak, facts.gpu_memory_left, "of its GPU's memory is free", "more GPUs"),
-        ("a worker", in_process, process_peak, facts.limits.process_bytes, "is allowed by ulimit -d", "a higher limit"),
-        ("this machine's processes", on_host, host_peak, facts.memory_left, "of memory is free", "more machines"),
+        ("a worker", state, gpu_peak, facts.machines.gpu_memory_left, "of its GPU's memory is free", "more GPUs"),
+        (
+            "a worker",
+            in_process,
+            process_peak,
+            facts.machines.limits.process_bytes,
+            "is allowed by ulimit -d",
+            "a higher limit",
+        ),
+        (
+            "this machine's processes",
+            on_host,
+            host_peak,
+            facts.machines.memory_left,
+            "of memory is free",
+            "more machines",
+        ),
     ]
 
     sharded = "" if pattern.capabilities.splits_model else "--pattern sharded (each worker holds one shard), "
     why = ""
-    if facts.sharding.why_not_deferred:
-        why = f" Each worker first builds the full model ({facts.sharding.why_not_deferred})."
+    if facts.model.build.why_not_deferred:
+        why = f" Each worker first builds the full model ({facts.model.build.why_not_deferred})."
     warning = None
     for consumer, least, peak, left, limit, remedy in budgets:
         problem = f"but only {format_bytes(left)} {limit}.{why}"

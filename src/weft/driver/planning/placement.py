@@ -15,7 +15,7 @@ MAX_HOST_NOTES = 8
 
 def place_processes(config: Config, session: Session) -> tuple[list[str], list[str]]:
     """Tell ``session`` which processes the run has. Return notes and warnings for the plan."""
-    pattern = registry.build(config.pattern, config.pattern_options)
+    pattern = registry.pattern_of(config)
     workers, *others = roles = pattern.roles(config.workers)
     servers = sum(role.count for role in others)
     names, warnings = session.place(workers.count, servers, max(r.replicas for r in roles), config.is_on_one_host)

@@ -12,6 +12,7 @@ from weft.clusters.base import LinkSpec, all_reduce_bytes_fn
 from weft.comm.link import WORLD
 from weft.config import Config
 from weft.driver.planning.advice import advise
+from weft.driver.planning.alternatives import alternatives
 from weft.driver.planning.memory import memory_of
 from weft.engine.facts import Facts
 from weft.engine.pattern import Pattern, enumerate_processes
@@ -44,11 +45,11 @@ def make_plan(
     transport = specs[0].transport
     bytes_for = all_reduce_bytes_fn(specs)
     step = None
-    knows_link = facts.speed is not None or not facts.between_hosts
-    # Other predictions are too optimistic to show, except as advice.
-    if pattern.capabilities.splits_model or (pattern.name == "allreduce" and knows_link):
+    if pattern.costs.shows_step_time(facts):
         step = pattern.costs.step_time(facts, config, bytes_for, transport, tried_s)
-    choices = {"link": f"{transport} ({why})", "device": f"{facts.device} ({facts.why_device})"}
+    if step is not None and pattern.capabilities.splits_model:
+        step = msgspec.structs.replace(step, alternatives=alternatives(pattern, facts, config, transport))
+    choices = {"link": f"{transport} ({why})", "device": f"{facts.machines.device} ({facts.machines.why_device})"}
     if config.auto:
         choices["pattern"] = f"{config.auto.name} (auto, chosen for these machines)"
     choices |= describe_collectives(specs)
@@ -70,29 +71,29 @@ def make_plan(
         answers=pattern.answers,
         cluster=config.cluster,
         steps=total_steps,
-        epochs=pattern.workload.epochs_in(total_steps, facts.train_examples, facts, config)
-        if facts.train_examples
+        epochs=pattern.workload.epochs_in(total_steps, facts.data.train_examples, facts, config)
+        if facts.data.train_examples
         else None,
         batch=round(pattern.workload.examples_per_update(facts, config)),
-        num_parameters=sum(math.prod(p.shape) for p in facts.params),
-        num_trainable=sum(math.prod(p.shape) for p in facts.params if p.trainable),
-        train_examples=facts.train_examples,
-        test_examples=facts.test_examples,
-        dtype=facts.casting.dtype,
+        num_parameters=sum(math.prod(p.shape) for p in facts.model.params),
+        num_trainable=sum(math.prod(p.shape) for p in facts.model.params if p.trainable),
+        train_examples=facts.data.train_examples,
+        test_examples=facts.data.test_examples,
+        dtype=facts.model.casting.dtype,
         period=pattern.recovery.sync_period(facts, config),
         fitting=pattern.resolver.suggested_options(facts, config),
-        metric_goals=facts.metric_goals,
+        metric_goals=dict(facts.task.metric_goals),
         members=plan_members(config, facts, pattern, transport),
         links=pattern.costs.traffic(facts, config, bytes_for, transport),
         step=step,
         advice=advise(pattern, facts, config, transport, total_steps, step),
         checkpoints=checkpoints,
-        learning_rate=facts.learning_rate,
+        learning_rate=facts.task.learning_rate,
         choices=choices | pattern.resolver.choices(facts, config, transport),
         notes=[
             *pattern.notes(facts, config),
-            *([facts.unsaved] if facts.unsaved else []),
-            *facts.about_data,
+            *([facts.findings.unsaved] if facts.findings.unsaved else []),
+            *facts.findings.about_data,
             *([f"data: partition {config.partition}"] if config.partition != "shuffle" else []),
             *more_notes,
         ],
@@ -101,7 +102,7 @@ def make_plan(
 
 
 def task_features(facts: Facts) -> list[str]:
-    features = list(facts.hooks)
+    features = list(facts.task.hooks)
     if facts.global_batch.gathers:
         features.append("weft.gather")
     if facts.global_batch.batch_norm == "global":
@@ -125,7 +126,7 @@ def plan_members(config: Config, facts: Facts, pattern: Pattern, transport: str)
         MemberPlan(
             role=role.name,
             member=m,
-            device=facts.device if role.uses_gpu else "cpu",
+            device=facts.machines.device if role.uses_gpu else "cpu",
             does=role.does,
             examples_per_step=examples[m] if m < len(examples) else 0,
             memory=memory
@@ -137,10 +138,10 @@ def plan_members(config: Config, facts: Facts, pattern: Pattern, transport: str)
 
 
 def examples_by_worker(config: Config, facts: Facts, pattern: Pattern) -> list[int]:
-    """Return each worker's local batch size, or an empty list for federated runs, where it depends on the clients."""
-    if facts.owned:
-        return [round(config.batch * owned / sum(facts.owned)) for owned in facts.owned]
-    if facts.federated.client_examples or facts.federated.sites:
+    """Return each worker's local batch size, or an empty list if the pattern forms its own batches."""
+    if facts.data.owned:
+        return [round(config.batch * owned / sum(facts.data.owned)) for owned in facts.data.owned]
+    if pattern.workload.forms_own_batches:
         return []
     num = pattern.workload.num_local_batches(config.workers)
     shares = (pattern.workload.local_batch_of(rank, config.workers) for rank in range(config.workers))

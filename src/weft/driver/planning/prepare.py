@@ -190,7 +190,7 @@ def inspect_and_choose(
 
 
 def _checkpoint_bytes(facts: Facts) -> int:
-    model_bytes = facts.param_bytes + sum(each.nbytes for each in facts.buffers)
+    model_bytes = facts.model.param_bytes + sum(each.nbytes for each in facts.model.buffers)
     return model_bytes + facts.optimizer.state_bytes
 
 
@@ -199,7 +199,8 @@ def _disk_warnings(prepared: Prepared, folder: RunFolder) -> list[str]:
     config = prepared.config
     count = config.keep + bool(config.keep_best) + 1
     stored = len(current_checkpoints(folder.checkpoints))
-    frozen = sum(each.nbytes for each in prepared.facts.params if not each.trainable)  # all checkpoints share them
+    # All checkpoints share them.
+    frozen = sum(each.nbytes for each in prepared.facts.model.params if not each.trainable)
     needed = max(1, count - stored) * (prepared.saving.nbytes - frozen) + (0 if stored else frozen)
     free = free_bytes(folder.checkpoints)
     if needed <= free:
@@ -251,7 +252,7 @@ def add_resume_notes(
     if folder is None:
         return notes, []
     notes += changed_metric_notes(folder.config(), config, resolved.pattern.metric_goals(resolved.facts))
-    data_warning = changed_data_warning(folder.origin().samples, resolved.facts.samples, config.cluster)
+    data_warning = changed_data_warning(folder.origin().samples, resolved.facts.data.samples, config.cluster)
     if data_warning:
         return [data_warning, *notes], [data_warning]
     return notes, []
@@ -267,7 +268,7 @@ def plan(choices: Choices, shown: Mapping[str, str], notes: Sequence[str], warni
     config = resolved.config
     facts = resolved.facts
     pattern = resolved.pattern
-    links = choices.transport.links(pattern, facts, resolved.speed)
+    links = choices.transport.links(pattern, facts)
 
     # Choose how to save, given the memory that training leaves free.
     saving = choose_saving(config, facts, pattern, total, sum(choices.host_memory.values()))
@@ -276,7 +277,9 @@ def plan(choices: Choices, shown: Mapping[str, str], notes: Sequence[str], warni
     notes = [*notes, *choices.notes]
     plan = make_plan(config, facts, pattern, links, total, saving, choices.transport.why, notes, resolved.tried_s)
     plan.host_memory.update(choices.host_memory)
-    if saving.in_memory and (saving.is_adaptive or len(facts.hosts) > 1):  # hosts also pass checkpoints on as snapshots
+    if saving.in_memory and (
+        saving.is_adaptive or len(facts.machines.hosts) > 1
+    ):  # hosts also pass checkpoints on as snapshots
         plan.host_memory["snapshots"] = saving.host_bytes
     if choices.shortage:
         plan.notes.insert(0, choices.shortage.text)
@@ -295,7 +298,7 @@ def plan(choices: Choices, shown: Mapping[str, str], notes: Sequence[str], warni
             warnings.append(with_page(text, "gossip"))
     warnings += pattern.resolver.warnings(facts, config)
     warnings += codec_warnings(pattern, facts, config, links)
-    warnings += facts.warnings
+    warnings += facts.findings.warnings
     return Prepared(
         config=config,
         pattern=pattern,

@@ -22,7 +22,6 @@ from weft.clusters.base import LinkSpec, Session, all_reduce_bytes_fn
 from weft.clusters.temporary_workers import call_all
 from weft.codecs.selection import format_time
 from weft.config import PipelineChoice
-from weft.cost import LinkSpeed
 from weft.driver.planning.auto_choices import Resolved
 from weft.engine.facts import Facts
 from weft.engine.pattern import Pattern
@@ -33,7 +32,6 @@ from weft.job.measurements import (
     ScheduleRequest,
     logs_of,
     trial_group_name,
-    with_settled,
 )
 from weft.report.exporters import Observer, SilentObserver
 from weft.utils.manual_pages import with_page
@@ -45,13 +43,13 @@ TRIAL_FRACTION = 0.05  # the fraction of the predicted remaining run time that a
 NO_END_S = 1e9
 PROGRESS_S = 10.0  # report progress at this interval even if no candidate was eliminated
 
-#: Returns the links of a pattern's groups. The speed, if known, applies to the first link.
-LinksOf = Callable[[Pattern, Facts, LinkSpeed | None], list[LinkSpec]]
+#: Returns the links of a pattern's groups.
+LinksOf = Callable[[Pattern, Facts], list[LinkSpec]]
 
 
 def predicted_s(resolved: Resolved, links_of: LinksOf) -> float:
     """Return the predicted seconds per step, or 0 if the pattern makes no prediction."""
-    links = links_of(resolved.pattern, resolved.facts, resolved.speed)
+    links = links_of(resolved.pattern, resolved.facts)
     step = resolved.pattern.costs.step_time(
         resolved.facts, resolved.config, all_reduce_bytes_fn(links), links[0].transport
     )
@@ -200,8 +198,8 @@ def trial_links(resolved: Resolved, request: ScheduleRequest, links_of: LinksOf)
     communication (``aside``) are not shared.
     """
     links: dict[Any, LinkSpec] = {}
-    for k, one in enumerate(request.contenders):
-        for link in links_of(resolved.pattern, with_settled(request.facts, one), resolved.speed):
+    for k, config in enumerate(request.configs):
+        for link in links_of(resolved.pattern.for_run(config), request.facts):
             name = trial_group_name(k, link.group, link.aside)
             before = links.get((name, link.members))
             nbytes = link.nbytes + (before.nbytes if before else 0)
@@ -228,14 +226,11 @@ def with_choice(resolved: Resolved, contenders: Sequence[PipelineChoice], second
     ]
     first = contenders[request[0]]
     why = f"step time in a trial before the run: {'; '.join(descriptions)}; {first.why}"
-    settled = msgspec.structs.replace(first, why=why)
-    measured = resolved.config.measured
-    assert measured is not None  # a chosen pipeline is always recorded
-    measured = msgspec.structs.replace(measured, pipeline=settled)
+    config = resolved.config.with_pipeline_choice(msgspec.structs.replace(first, why=why))
     return dataclasses.replace(
         resolved,
-        config=msgspec.structs.replace(resolved.config, measured=measured),
-        facts=with_settled(resolved.facts, settled),
-        new_measurements={**(resolved.new_measurements or {}), **msgspec.to_builtins(measured)},
+        config=config,
+        pattern=resolved.pattern.for_run(config),
+        new_measurements={**(resolved.new_measurements or {}), **msgspec.to_builtins(config.measured)},
         tried_s=seconds[request[0]],
     )

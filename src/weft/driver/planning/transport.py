@@ -27,13 +27,14 @@ class TransportChoice:
     config: Config
     hosts: Sequence[Sequence[int]]
 
-    def links(self, pattern: Pattern, facts: Facts, speed: cost.LinkSpeed | None = None) -> list[LinkSpec]:
+    def links(self, pattern: Pattern, facts: Facts) -> list[LinkSpec]:
         """Return a ``LinkSpec`` for each of the pattern's process groups.
 
-        ``speed`` is the measured speed of the first link, which connects all workers. A pipelined link among all
-        workers gets it too, so that both sum in the same order.
+        The first link connects all workers, and gets the measured speed. A pipelined link among all workers gets
+        it too, so that both sum in the same order.
         """
         config = self.config
+        speed = facts.machines.link
         aside = cost.background_transport(self.name, config.link)
         pipelined = cost.pipelined_transport(self.name, config.link)
         return [
@@ -50,7 +51,7 @@ class TransportChoice:
                 key=config.key,
                 open_from=max(group.members) + 1 if config.max_workers and group.uses_endpoint else None,
                 port=config.port if group.name == WORLD else 0,
-                device=facts.device,
+                device=facts.machines.device,
                 group=group.name,
                 members=group.members,
                 collective=config.collective,
@@ -101,7 +102,7 @@ def pick_transport(
 def choose_transport(config: Config, facts: Facts, pattern: Pattern, session: Session) -> TransportChoice:
     processes = len(enumerate_processes(pattern.roles(config.workers)))
     comes_and_goes = any(group.uses_endpoint for group in pattern.groups(facts, config.workers))
-    device = "cpu" if pattern.capabilities.sends_from_host else facts.device
+    device = "cpu" if pattern.capabilities.sends_from_host else facts.machines.device
     transport, why = pick_transport(config, session, processes, device, comes_and_goes)
     if comes_and_goes and config.link == cost.AUTO:
         transport = cost.endpoint_transport(transport)

@@ -48,9 +48,11 @@ class Verdict(NamedTuple):
 def noise_between(first: Facts, again: Facts) -> Noise:
     """Return the noise that two preflights of one machine show."""
     random = set(_data_differences(first, again))
-    if not math.isclose(first.first_loss, again.first_loss, rel_tol=max(TOLERANCE / 10, again.loss_rounding)):
+    if not math.isclose(
+        first.profile.first_loss, again.profile.first_loss, rel_tol=max(TOLERANCE / 10, again.profile.loss_rounding)
+    ):
         random.add(LOSS)
-    return Noise(frozenset(random), again.loss_rounding)
+    return Noise(frozenset(random), again.profile.loss_rounding)
 
 
 def compare(host: str, expected: Facts, found: Facts, noise: Noise, is_joiner: bool = False) -> Verdict:
@@ -65,17 +67,17 @@ def compare(host: str, expected: Facts, found: Facts, noise: Noise, is_joiner: b
         remedy = "Every machine needs the same data, so copy it again, and sort any directory listings."
         return Verdict(DataError(f"On host {host}, {'; '.join(problems)}. {remedy}"))
 
-    shapes = {(param.name, param.shape) for param in expected.params}
-    shapes ^= {(param.name, param.shape) for param in found.params}
+    shapes = {(param.name, param.shape) for param in expected.model.params}
+    shapes ^= {(param.name, param.shape) for param in found.model.params}
     if shapes:
         names = abbreviate_names(sorted({name for name, _ in shapes}))
         text = f"Host {host} builds a different model, in {names}. Use the same task code on every machine."
         return Verdict(Incompatible(text))
 
     code = ""
-    if found.record.code.source_hash not in ("", expected.record.code.source_hash):
+    if found.task.record.code.source_hash not in ("", expected.task.record.code.source_hash):
         code = (
-            f"Host {host} has other code than the run, in {found.record.code.file} or a module that it imports, "
+            f"Host {host} has other code than the run, in {found.task.record.code.file} or a module that it imports, "
             "so use the same version on every machine."
         )
     if TRAINING in data:
@@ -85,15 +87,15 @@ def compare(host: str, expected: Facts, found: Facts, noise: Noise, is_joiner: b
 
 def _compare_losses(host: str, expected: Facts, found: Facts, noise: Noise, is_joiner: bool, code: str) -> Verdict:
     """Compare the first losses. ``code`` describes a difference in the code, if there is one."""
-    if not expected.first_loss and not found.first_loss:
+    if not expected.profile.first_loss and not found.profile.first_loss:
         return Verdict(warning=code, why_unchecked="The loss is zero, or the data is private.")
-    if math.isclose(found.first_loss, expected.first_loss, rel_tol=TOLERANCE):
+    if math.isclose(found.profile.first_loss, expected.profile.first_loss, rel_tol=TOLERANCE):
         return Verdict(warning=code)
     if LOSS in noise.random:
         return Verdict(warning=code, why_unchecked="A host has not computed the same loss twice.")
-    if found.loss_examples != expected.loss_examples:
+    if found.profile.loss_examples != expected.profile.loss_examples:
         return Verdict(warning=code, why_unchecked="The hosts have tried batches of different sizes.")
-    if math.isclose(found.first_loss, expected.first_loss, rel_tol=noise.rounding):
+    if math.isclose(found.profile.first_loss, expected.profile.first_loss, rel_tol=noise.rounding):
         return Verdict(warning=code, why_unchecked="The hosts' losses differ, but rounding can change them as much.")
 
     cause = code or (
@@ -101,21 +103,23 @@ def _compare_losses(host: str, expected: Facts, found: Facts, noise: Noise, is_j
         "or library version that differs, or a faulty device."
     )
     text = (
-        f"Host {host} computes a loss of {found.first_loss:.7g} on examples for which the first host computes "
-        f"{expected.first_loss:.7g}. {cause}"
+        f"Host {host} computes a loss of {found.profile.first_loss:.7g} on examples for which the first host computes "
+        f"{expected.profile.first_loss:.7g}. {cause}"
     )
-    trained = [param.name for param in expected.params if param.trainable]
-    if found.processor != expected.processor:
-        warning = f"{text} Training continues, because it has another processor ({found.processor})."
+    trained = [param.name for param in expected.model.params if param.trainable]
+    if found.machines.processor != expected.machines.processor:
+        warning = f"{text} Training continues, because it has another processor ({found.machines.processor})."
         return Verdict(warning=warning, why_unchecked="The hosts' losses differ, but so do their processors.")
-    if is_joiner and any(found.initial_values.get(name) != expected.initial_values.get(name) for name in trained):
+    if is_joiner and any(
+        found.model.initial_values.get(name) != expected.model.initial_values.get(name) for name in trained
+    ):
         return Verdict(warning=code, why_unchecked="A worker that joined builds its model with other initial weights.")
     return Verdict(Incompatible(text) if is_joiner else TaskError(text))
 
 
 def _datasets(facts: Facts) -> dict[str, DatasetFact]:
-    named = {f"validation set {name}".rstrip(): each for name, each in facts.validation_sets.items()}
-    return {TRAINING: DatasetFact(facts.train_examples, facts.samples), **named}
+    named = {f"validation set {name}".rstrip(): each for name, each in facts.data.validation_sets.items()}
+    return {TRAINING: DatasetFact(facts.data.train_examples, facts.data.samples), **named}
 
 
 def _data_differences(expected: Facts, found: Facts) -> dict[str, str]:

@@ -112,9 +112,9 @@ class Attempt:
         if number == 0 and known_peers(run.folder):
             run.broken_checks[Check.ONE_MODEL.value] = RESUMED_ALONE
             Verifier(run.log.emit).skipped(Check.ONE_MODEL, RESUMED_ALONE)
-        facts = msgspec.structs.replace(prepared.facts, unchecked=prepared.facts.unchecked | run.broken_checks)
+        facts = prepared.facts.with_unchecked(run.broken_checks)
         if Check.DIVIDED_BATCH in run.broken_checks:
-            facts = msgspec.structs.replace(facts, division=None)
+            facts = facts.with_findings(division=None)
         self.job = Job(
             config=config if number == run.attempt_with_faults else msgspec.structs.replace(config, faults=[]),
             run_dir=str(run.folder.path),

@@ -42,7 +42,8 @@ class HostCheck:
         """Check hosts with the settings of ``prepared``, against the findings of its preflight."""
         self.expected = prepared.facts
         self.expected_early = prepared.early_facts or prepared.facts
-        config = msgspec.structs.replace(prepared.config, device=prepared.facts.device)  # "auto" may hide a lost GPU
+        # "auto" may hide a lost GPU.
+        config = msgspec.structs.replace(prepared.config, device=prepared.facts.machines.device)
         self.job = Job(
             config=config, run_dir=str(self.log.folder.path), is_checked=True, is_timed=False, measures_rounding=True
         )
@@ -63,11 +64,15 @@ class HostCheck:
     def _admit_early(self, nodes: list[Node]) -> bool:
         """Admit the hosts if all have reproduced the preflight while it ran, which also shows that it is not random."""
         expected = self.expected_early
-        noise = Noise(rounding=expected.loss_rounding)
+        noise = Noise(rounding=expected.profile.loss_rounding)
         verdicts = []
         for node in nodes:
             facts = self._outcome(node)
-            if not isinstance(facts, Facts) or facts.device != expected.device or noise_between(expected, facts).random:
+            if (
+                not isinstance(facts, Facts)
+                or facts.machines.device != expected.machines.device
+                or noise_between(expected, facts).random
+            ):
                 return False
             verdicts.append(compare(node.name, expected, facts, noise))
         if any(verdict.error for verdict in verdicts):

@@ -236,7 +236,7 @@ class JoinServer:
         if present >= self.most:
             return Refusal(f"the run already has the maximum of {self.most} workers (--max-workers {self.most}).")
         facts = self.offer.job.facts
-        index = facts.indexes.get("training") if facts else None
+        index = facts.data.indexes.get("training") if facts else None
         if self.offer.swarm and index and present >= len(index.shards()):
             return Refusal(f"each peer needs a shard of its own, and the run's data has only {len(index.shards())}.")
         config = self.offer.job.config
@@ -309,8 +309,8 @@ def offer_of(
     origin = folder.origin()
     environment = origin.surroundings
     assert job.facts is not None
-    record = msgspec.structs.replace(job.facts.record, code=origin.record.code)  # for the admission check
-    job = msgspec.structs.replace(job, facts=msgspec.structs.replace(job.facts, record=record))
+    record = msgspec.structs.replace(job.facts.task.record, code=origin.record.code)  # for the admission check
+    job = msgspec.structs.replace(job, facts=job.facts.with_task(record=record))
     job = msgspec.structs.replace(job, config=config, run_dir="", resume_from="", joins=begun, surroundings=environment)
     addresses = {member: address for member, address in listens.items() if member in meets}
     return JoinOffer(job, addresses, len(members), role, folder.path.name, lambda: count(role))

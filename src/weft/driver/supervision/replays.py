@@ -46,10 +46,12 @@ class Replays:
             self.log.folder.write_config(config)
 
         # Other processors and parallel kernels round differently, and training soon amplifies the difference.
-        is_exact = is_restart and self.session.is_local and prepared.facts.device == "cpu" and config.threads == 1
+        is_exact = (
+            is_restart and self.session.is_local and prepared.facts.machines.device == "cpu" and config.threads == 1
+        )
         self.is_exact = is_exact
-        dtypes = [prepared.pattern.step_options.autocast_dtype, *(param.dtype for param in prepared.facts.params)]
-        if prepared.facts.device == "cuda" and "float32" in dtypes:
+        dtypes = [prepared.pattern.step_options.autocast_dtype, *(param.dtype for param in prepared.facts.model.params)]
+        if prepared.facts.machines.device == "cuda" and "float32" in dtypes:
             dtypes.append("float16")  # TF32 has the same precision
         self.dtype = least_precise(dtypes)
         self.expected = {step: loss for step, loss in totals.logged.items() if is_exact or step <= totals.step + 2}

@@ -38,7 +38,7 @@ def result_of(prepared: Prepared, totals: RunTotals, folder: RunFolder, seconds:
         world=prepared.config.workers,
         run_dir=str(folder.location),
         bottleneck=bottleneck_of(prepared, totals).text,
-        notes=prepared.facts.notes,
+        notes=dict(prepared.facts.task.notes),
         equivalence=totals.latest_values.get("equivalence", {}).get("text", ""),
         resumed_at=resumed_at,
         whole_seconds=totals.earlier_s + seconds,
@@ -74,7 +74,7 @@ def bottleneck_of(prepared: Prepared, totals: RunTotals) -> Diagnosis:
         transport=prepared.links[0].transport,
         cores=max(1, int(usable_cores())),
         threads=config.threads,
-        uses_gpus=prepared.facts.device == "cuda",
+        uses_gpus=prepared.facts.machines.device == "cuda",
         servers=sum(role.count for role in prepared.pattern.roles(config.workers) if role.name != "worker"),
         batch=config.batch,
         pattern=prepared.pattern.name,
@@ -91,5 +91,5 @@ def bottleneck_of(prepared: Prepared, totals: RunTotals) -> Diagnosis:
 def can_use_auto(prepared: Prepared) -> bool:
     """Return True if ``--pattern auto`` could replace the pattern of a run between hosts."""
     config, facts = prepared.config, prepared.facts
-    is_bound = needs_its_workers(prepared.pattern, replace(config, faults=[])) or facts.sliced_bytes
-    return facts.between_hosts and not (config.auto or is_bound or prepared.pattern.common_options.protection)
+    is_bound = needs_its_workers(prepared.pattern, replace(config, faults=[])) or facts.model.sliced_bytes
+    return facts.machines.between_hosts and not (config.auto or is_bound or prepared.pattern.common_options.protection)

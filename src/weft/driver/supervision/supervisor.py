@@ -146,13 +146,13 @@ def log_plan(prepared: Prepared, log: RunLog) -> None:
 def log_preflight_checks(prepared: Prepared, log: RunLog) -> None:
     verifier = Verifier(log.emit)
     facts = prepared.facts
-    if facts.is_divisible and Check.DIVIDED_BATCH not in facts.unchecked:
+    if facts.findings.is_divisible and Check.DIVIDED_BATCH not in facts.findings.unchecked:
         verifier.passed(Check.DIVIDED_BATCH)
-    elif facts.warns_of_loss:  # the log does not repeat that warning
-        verifier.mismatch(Check.DIVIDED_BATCH, facts.about_loss)
-    if facts.about_validation:
-        verifier.mismatch(Check.VALIDATION_BATCHES, facts.about_validation)
-    for name, why in facts.unchecked.items():
+    elif facts.findings.warns_of_loss:  # the log does not repeat that warning
+        verifier.mismatch(Check.DIVIDED_BATCH, facts.findings.about_loss)
+    if facts.findings.about_validation:
+        verifier.mismatch(Check.VALIDATION_BATCHES, facts.findings.about_validation)
+    for name, why in facts.findings.unchecked.items():
         verifier.skipped(Check(name), why)
 
 
@@ -190,8 +190,8 @@ def run_attempts(run: SupervisedRun, checkpoint: NewestCheckpoint | None) -> Sup
                 checkpoint = roll_back(run, "another host was lost with its part of the snapshot")
 
         # Start the processes, and wait until they have exited.
-        if number and checkpoint and run.prepared.facts.unsaved:
-            text = f"The restart may change the result. {first_sentences(run.prepared.facts.unsaved, 2)}"
+        if number and checkpoint and run.prepared.facts.findings.unsaved:
+            text = f"The restart may change the result. {first_sentences(run.prepared.facts.findings.unsaved, 2)}"
             run.log.emit("warning", text=with_page(text, "resume"))
         run.replays.begin_attempt(run.prepared, is_restart=number > 0)
         attempt = Attempt(run, number, checkpoint, failed_s=failed.at_s if failed else None)
@@ -349,7 +349,7 @@ def prepare_restart(run: SupervisedRun, failed: FailedAttempt) -> NewestCheckpoi
         failed.culprit,
         step=run.saver.newest_step(),
         session=run.session,
-        uses_gpus=run.prepared.facts.device == "cuda",
+        uses_gpus=run.prepared.facts.machines.device == "cuda",
         fits=lambda most: resizer is not None and resizer.largest(most),
         is_stopping=run.interrupts.count > 0,
     )

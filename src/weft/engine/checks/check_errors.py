@@ -24,7 +24,7 @@ def containing_errors(ctx: Context, check: Check, is_joint: bool) -> Iterator[No
 
     Args:
         is_joint: Whether the block runs collectives. The other ranks may then be waiting in one, so this rank raises
-            BrokenCheck, and the launcher restarts the workers with the check in ``Facts.unchecked``.
+            BrokenCheck, and the launcher restarts the workers with the check in ``Findings.unchecked``.
     """
     expected = (WeftError,) if is_joint else (CommError, StepAbandoned, FATAL.get(check, CommError))
     try:

@@ -40,7 +40,7 @@ def way_around(ctx: Context) -> str:
     is_fitted = is_division_fitted(ctx.config)
     if facts.grouping and (is_fitted or not facts.grouping.limits.tokens):
         return "remove example_length"
-    if facts.pipeline and facts.pipeline.microbatches > 1:
+    if (ctx.pattern.workload.stage_microbatches(facts) or 1) > 1:
         is_chosen = is_fitted or ctx.pattern.workload.chooses_microbatches(ctx.world)
         return "use -o microbatches=1" if is_chosen else ""
     return "use -o accumulate=1, and save memory with -o recompute=true or more workers" if is_fitted else ""
@@ -84,7 +84,7 @@ class DivisionRecheck:
         Args:
             memory: Measures the peak of the first steps, which must not include the comparison.
         """
-        facts = self.ctx.facts.division
+        facts = self.ctx.facts.findings.division
         if facts is None or not self.remedy or not self.ctx.run_dir:  # temporary workers have no folder
             return
         step = self.passes.worker.step + 1
@@ -147,7 +147,7 @@ class DivisionRecheck:
         wanted = min(len(indices), facts.examples)
         for size in halving_sizes(wanted):
             try:
-                with within_free_memory(ctx.config, ctx.device.type, ctx.facts.per_host):
+                with within_free_memory(ctx.config, ctx.device.type, ctx.facts.machines.per_host):
                     finding = self._compare(facts, indices, size)
             except Exception as error:
                 if passes.is_joint or size == 2 or not is_out_of_memory(error):

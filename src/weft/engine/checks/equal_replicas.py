@@ -36,8 +36,8 @@ class ReplicaComparison:
         self.weights = torch.arange(1, SAMPLES + 1, dtype=torch.float64, device="cpu").square().sin()
 
         facts = worker.ctx.facts
-        names = saved_buffers(worker.model) | {p.name for p in facts.params if not p.trainable}
-        if "after_update" not in facts.hooks:
+        names = saved_buffers(worker.model) | {p.name for p in facts.model.params if not p.trainable}
+        if "after_update" not in facts.task.hooks:
             names -= worker.running.keys()  # the step has just synchronized them
         elif shard_copies is not None:
             names |= set(worker.names)  # DivergenceCheck does not sample a split model

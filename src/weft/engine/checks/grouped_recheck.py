@@ -36,11 +36,11 @@ def recheck_grouping(passes: RecheckPasses, grouping: GroupingFacts, indices: In
     """Check the loss on examples of the coming step, if that is due. All ranks call this before each step."""
     ctx = passes.ctx
     step = passes.worker.step + 1
-    why_not = ctx.facts.unchecked.get(Check.GROUPED_LOSS) or grouping.why_unchecked
+    why_not = ctx.facts.findings.unchecked.get(Check.GROUPED_LOSS) or grouping.why_unchecked
     if why_not:
         ctx.verifier.skipped(Check.GROUPED_LOSS, why_not)
         return
-    if ctx.facts.is_divisible:
+    if ctx.facts.findings.is_divisible:
         ctx.verifier.passed(Check.GROUPED_LOSS)  # the preflight's outcome, which a recheck may qualify
     if not is_due(step, ctx.total_steps):
         return
@@ -63,9 +63,9 @@ def measure(passes: RecheckPasses, grouping: GroupingFacts, indices: Indices) ->
     ctx = passes.ctx
     facts = ctx.facts
     why_not = passes.why_unfair()
-    if grouping.has_dropout and declares_no_loss(facts.sums):
+    if grouping.has_dropout and declares_no_loss(facts.task.sums):
         why_not = "The check needs eval mode, in which the task has no loss."
-    elif grouping.has_dropout and facts.pipeline is not None and not facts.pipeline.runs_in_eval_mode:
+    elif grouping.has_dropout and not ctx.pattern.workload.runs_in_eval_mode(facts):
         why_not = "The check needs eval mode, but no validation set has shown that the stages can run in it."
 
     # The ranks of a split model run the loss only if all of them have their batches.
@@ -77,6 +77,6 @@ def measure(passes: RecheckPasses, grouping: GroupingFacts, indices: Indices) ->
         return why_not or f"At step {step}, a worker had no two examples that fit in one micro-batch."
 
     mode = evaluating(passes.worker.model, gradients=True) if grouping.has_dropout else nullcontext()
-    with passes.trying(facts.evaluates_with_gradients), mode:
+    with passes.trying(facts.task.evaluates_with_gradients), mode:
         error = passes.compare(batches, grouping.dtype).confirmed_error()
     return as_sentence(error) if isinstance(error, str) else error

@@ -99,8 +99,10 @@ class SplitCheck:
         self.must_pass = self.is_split and ctx.config.auto is not None
         self.link: Link = ctx.link if self.is_split else SoloLink()
         self.seed = key_int(ctx.config.seed, "split") >> 1
-        has_gpu_stages = ctx.facts.pipeline is not None and ctx.device.type == "cuda"  # the GPUs may differ
-        self.keeps_kernels = not ("compile" in self.options or ctx.facts.tensor or has_gpu_stages)
+        self.has_stages = ctx.pattern.workload.num_stages(ctx.world) > 1
+        splits_layers = ctx.pattern.workload.splits_layers(ctx.world)
+        has_gpu_stages = self.has_stages and ctx.device.type == "cuda"  # the GPUs may differ
+        self.keeps_kernels = not ("compile" in self.options or splits_layers or has_gpu_stages)
         self._batch: Any = None
         self._expected = math.nan
         self._dtype = ""
@@ -121,7 +123,11 @@ class SplitCheck:
         if not self.is_due:
             return
         mark_start("computing the reference for split_loss")
-        why_not = self.ctx.facts.unchecked.get(Check.SPLIT_LOSS) or why_not_repeatable(self.ctx) or self._load_batch()
+        why_not = (
+            self.ctx.facts.findings.unchecked.get(Check.SPLIT_LOSS)
+            or why_not_repeatable(self.ctx)
+            or self._load_batch()
+        )
         if not why_not and self.link.rank == 0:
             why_not = self._run_reference(model, running)
             self._share(1, self._expected, DTYPES.index(self._dtype))
@@ -162,14 +168,14 @@ class SplitCheck:
         if isinstance(dataset, IterableDataset | Shards) or ctx.facts.loading.why_in_worker:
             if validation_set is None:
                 return "It cannot take examples from this training set, and the task has no validation set."
-            dataset = first_set(open_shards(validation_set, ctx.facts.indexes, partial(report_once, ctx)))
+            dataset = first_set(open_shards(validation_set, ctx.facts.data.indexes, partial(report_once, ctx)))
             name = "validation"
 
         size = math.ceil(ctx.config.batch / ctx.pattern.workload.num_local_batches(ctx.world) / self.microbatches)
         # The preflight has tried only a few training examples. With compile, training reuses a real batch's graph.
         if name == "training" and "compile" not in self.options:
-            size = min(size, ctx.facts.few_examples or size)
-        size = max(size, MIN_BATCH_WITH_STATISTICS if ctx.facts.running else ctx.facts.least_examples)
+            size = min(size, ctx.facts.findings.few_examples or size)
+        size = max(size, MIN_BATCH_WITH_STATISTICS if ctx.facts.model.running else ctx.facts.findings.least_examples)
         why_not = ""
         digest = -1
         try:
@@ -179,8 +185,8 @@ class SplitCheck:
                 seed_everything(self.seed)
                 batches = make_batch_loader(dataset, ctx, name)
                 indices = np.arange(size) % len(dataset)
-                if ctx.facts.sampled and name == "training":
-                    indices = np.resize(ctx.facts.sampled, size)
+                if ctx.facts.data.sampled and name == "training":
+                    indices = np.resize(ctx.facts.data.sampled, size)
                 if ctx.facts.grouping is not None:
                     lengths = lengths_of(ctx.task, batches.examples(indices))
                     indices = indices[group(lengths, ctx.facts.grouping.limits)[0]]
@@ -200,8 +206,8 @@ class SplitCheck:
         if ctx.device.type == "cuda" and not self.keeps_kernels:
             dtypes.names.add("float16")  # TF32 has the same precision
         place_modules(ctx.task, model, ctx.device)
-        generators = own_generators(ctx.task, model) if ctx.facts.pipeline is not None else []
-        running_slots = buffer_slots(model, {buffer.name for buffer in ctx.facts.running})
+        generators = own_generators(ctx.task, model) if self.has_stages else []
+        running_slots = buffer_slots(model, {buffer.name for buffer in ctx.facts.model.running})
         try:
             batch = copy.deepcopy(self._batch)
             with (

@@ -95,7 +95,7 @@ def recording_witness(replica: WitnessSource, feed: Feed) -> Iterator[None]:
     that neither its side effects nor its failure can affect the result.
     """
     ctx = replica.ctx
-    if ctx.pattern.workload.has_private_data or Check.WITNESS_LOSS in ctx.facts.unchecked:
+    if ctx.pattern.workload.has_private_data or Check.WITNESS_LOSS in ctx.facts.findings.unchecked:
         yield
         return
     witness, batch = load_examples(replica, feed)
@@ -125,8 +125,8 @@ def verify_witness(replica: WitnessSource, feed: Feed, resume: Resume) -> bool:
     before = msgspec.convert(resume.witness, Witness | None)
     if ctx.pattern.workload.has_private_data:
         why = "Nothing about private data is stored."
-    elif Check.WITNESS_LOSS in ctx.facts.unchecked:
-        why = ctx.facts.unchecked[Check.WITNESS_LOSS]
+    elif Check.WITNESS_LOSS in ctx.facts.findings.unchecked:
+        why = ctx.facts.findings.unchecked[Check.WITNESS_LOSS]
     elif before is None:
         why = "No witness was recorded with this checkpoint."
     elif resume.is_task_changed:
@@ -149,7 +149,7 @@ def watching_length(ctx: Context, before: Witness) -> Iterator[Callable[[], bool
 
     def uses_new_length() -> bool:
         has_read_stored = len(uses.unused) < len(stored)
-        may_have_derived = bool(stored) and "state_dict" in ctx.facts.hooks  # load_state_dict has already run
+        may_have_derived = bool(stored) and "state_dict" in ctx.facts.task.hooks  # load_state_dict has already run
         return is_changed and (has_read_stored or may_have_derived or bool(LENGTH_FIELDS & read_fields(task)))
 
     with contextlib.closing(FirstUses()) as uses:
@@ -266,13 +266,15 @@ def load_examples(replica: WitnessSource, feed: Feed) -> tuple[Witness, Any]:
     """Return a witness without its loss, and the batch for that loss, which is None if there is none."""
     ctx = replica.ctx
     config = ctx.config
-    numerics = [config.pattern, config.pattern_options, config.workers, config.threads, ctx.facts.processor]
+    numerics = [config.pattern, config.pattern_options, config.workers, config.threads, ctx.facts.machines.processor]
     sampling = [ctx.pattern.capabilities.workers_run_optimizer, replica.data.num_local_batches, config.balance]
     witness = Witness(
         step=replica.step,
         sampling=repr(sampling),
         numerics=fingerprint(numerics, default=repr),
-        dtype=least_precise([ctx.pattern.step_options.autocast_dtype, *(param.dtype for param in ctx.facts.params)]),
+        dtype=least_precise(
+            [ctx.pattern.step_options.autocast_dtype, *(param.dtype for param in ctx.facts.model.params)]
+        ),
         is_full_precision=True,
     )
     validation = replica.validation.batches
@@ -310,7 +312,7 @@ def batch_size(replica: WitnessSource) -> int:
         return 1
     data = replica.data
     microbatch = math.ceil(replica.ctx.config.batch / data.num_local_batches / data.num_microbatches)
-    return max(replica.ctx.facts.least_examples, min(SPARE_BATCH_SIZE, microbatch))
+    return max(replica.ctx.facts.findings.least_examples, min(SPARE_BATCH_SIZE, microbatch))
 
 
 @contextlib.contextmanager

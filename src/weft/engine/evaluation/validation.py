@@ -53,9 +53,9 @@ class ValidationSet:
     def __init__(self, ctx: Context, name: str, dataset: Any) -> None:
         self.name = name
         self.size = len(dataset)
-        largest = max(ctx.facts.least_examples, ctx.config.eval_batch or SPARE_BATCH_SIZE)
+        largest = max(ctx.facts.findings.least_examples, ctx.config.eval_batch or SPARE_BATCH_SIZE)
         self.filler_size = min(SPARE_BATCH_SIZE, self.size, largest)
-        self.is_in_files = index_key(name) in ctx.facts.indexes
+        self.is_in_files = index_key(name) in ctx.facts.data.indexes
         self.batches = make_batch_loader(dataset, ctx, "validation")
         self.loaders = Loaders(ctx, "validation", validation=dataset, collate=ctx.task.collate)
 
@@ -108,9 +108,9 @@ class Validation:
         self.worker = worker
         self.ctx = ctx
         self.precision = precision
-        self.dataset = open_shards(dataset, ctx.facts.indexes, partial(report_once, ctx))
+        self.dataset = open_shards(dataset, ctx.facts.data.indexes, partial(report_once, ctx))
         datasets = sets_of(self.dataset)
-        names = by_set(ctx.facts.sums)  # in the same order on all ranks
+        names = by_set(ctx.facts.task.sums)  # in the same order on all ranks
         if names.keys() != datasets.keys():
             raise TaskError(
                 f"{type(ctx.task).__name__}.data returned the validation sets {list(datasets)} on rank {ctx.rank}, but "
@@ -122,7 +122,7 @@ class Validation:
         self._part, self._num_parts = self.own_part()
         microbatch_size = math.ceil(ctx.config.batch / self._num_parts / num_microbatches)
         batch_size = validation_batch_size(ctx.config.fixed_eval_batch, microbatch_size)
-        self._batch_size = max(ctx.facts.least_examples, batch_size)
+        self._batch_size = max(ctx.facts.findings.least_examples, batch_size)
 
     def own_part(self) -> tuple[int, int]:
         """Return which part of the validation set this rank evaluates, and the number of parts."""
@@ -136,7 +136,7 @@ class Validation:
         link = self.worker.link
         link.barrier()  # let rank 0 finish saving before the task's evaluation can raise
         metrics: dict[str, float] = {}
-        shapes = by_set(self.ctx.facts.sums)
+        shapes = by_set(self.ctx.facts.task.sums)
         if not self.sets:
             self.draw()
         for data in self.sets:
@@ -164,7 +164,7 @@ class Validation:
     @in_phase("validation")
     def evaluate_part(self, part: int, num_parts: int) -> MetricTotals:
         """Split each validation set into ``num_parts`` parts, and return the metric totals of one of them."""
-        totals = MetricTotals(self.ctx.task, self.ctx.facts.sums)
+        totals = MetricTotals(self.ctx.task, self.ctx.facts.task.sums)
         for data in self.sets:
             self._evaluate_set(data, part, num_parts, totals)
         return totals
@@ -201,7 +201,7 @@ class Validation:
         seed_torch(key_int(worker.seed, "evaluate"))
         with (
             discard_writes(worker.buffers.running_places),
-            evaluating(worker.model, ctx.facts.evaluates_with_gradients, self._switched_optimizer),
+            evaluating(worker.model, ctx.facts.task.evaluates_with_gradients, self._switched_optimizer),
         ):
             yield
 
@@ -238,7 +238,8 @@ class Validation:
 
     def _divide(self, data: ValidationSet, part: int, num_parts: int) -> Part:
         """Return the batches of one part, followed by fillers if all ranks need the same number."""
-        min_batch = self.ctx.facts.least_examples  # BatchNorm without running statistics needs them in eval mode too
+        # BatchNorm without running statistics needs them in eval mode too.
+        min_batch = self.ctx.facts.findings.least_examples
         num_parts = min(num_parts, max(1, data.size // min_batch))
         indices = data.select(data.size, part, num_parts) if part < num_parts else range(0)
         num_batches, examples = self._in_batches(indices)
@@ -250,7 +251,7 @@ class Validation:
     def _in_batches(self, indices: range) -> tuple[int, Callable[[int], range]]:
         """Return the number of batches in ``indices``, and a function that returns the examples of each."""
         # A remainder that is too small stays in the last batch.
-        end = len(indices) - self.ctx.facts.least_examples + 1
+        end = len(indices) - self.ctx.facts.findings.least_examples + 1
         starts = range(0, end, self._batch_size) or range(min(1, len(indices)))
 
         def examples(number: int) -> range:

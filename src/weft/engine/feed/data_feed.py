@@ -380,7 +380,7 @@ def make_feed(
         epochs: The ``Epochs`` of another feed that reads the same map-style dataset.
     """
     config = ctx.config
-    index = ctx.facts.indexes.get("training")
+    index = ctx.facts.data.indexes.get("training")
     workload = ctx.pattern.workload
     where = (config.batch, workload.local_batch_of(ctx.rank, ctx.world), workload.num_local_batches(ctx.world))
     dataset = as_indexable(train if relabeled is None else relabeled, index, partial(report_once, ctx))
@@ -405,8 +405,8 @@ def make_feed(
         assert index is not None
         sampler = ShardSampler(index, *where, config.seed)
     else:
-        # With clients, the partition has already been applied to them.
-        partitioner = Random() if workload.is_federated else parse_partitioner(config.partition)
+        # A pattern that forms its own batches has already applied the partition.
+        partitioner = Random() if workload.forms_own_batches else parse_partitioner(config.partition)
         labels, keys = groups_of(train, ctx.task, partitioner)
         sampler = Sampler(len(train), *where, config.seed, partitioner, labels, keys, config.computes_order)
     kind = SampledFeed if config.sampling else IndexedFeed

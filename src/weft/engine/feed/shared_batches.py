@@ -82,7 +82,7 @@ class SharedBatches:
             return
         self.is_sending = True
         self._own = batch
-        self._place = BatchPlacer(self._ctx.device, self._ctx.facts.casting)
+        self._place = BatchPlacer(self._ctx.device, self._ctx.facts.model.casting)
         self._ctx.verifier.repaired(
             Check.SHARED_BATCHES,
             f"The workers that split the model loaded different batches for step {step}. From that step on, one of "

@@ -43,7 +43,7 @@ def map_sets(convert: Callable[[str, Any], Any], validation: Any) -> Any:
 
 
 def index_key(name: str) -> str:
-    """Return a validation set's key in ``Facts.indexes``."""
+    """Return a validation set's key in ``DataFacts.indexes``."""
     return f"held-out/{name}" if name else "held-out"
 
 

@@ -15,10 +15,10 @@ from weft.cost import all_gather_bytes, all_to_all_bytes, ring_all_reduce_bytes
 from weft.utils.manual_pages import with_page
 
 if TYPE_CHECKING:
-    from weft.engine.facts import Facts, ParamFact
+    from weft.config import Config
+    from weft.engine.facts import Facts, OptimizerFacts, ParamFact
 
 TOO_SMALL = "no tensor of this model is large enough to compress, so all are sent uncompressed"
-IN_COLLECTIVES = ("allreduce", "localsgd", "mesh", "sharded")  # the patterns that sum payloads over a group
 
 
 class Collectives(NamedTuple):
@@ -45,28 +45,44 @@ class CompressionPlan:
 
     Args:
         compress: The codec specification. It must not be "none".
-        facts: The results of the preflight.
-        of_gradients: Whether the codec compresses gradients. If False, it compresses parameter deltas, so the optimizer
-            keeps its momentum and there is no warm-up.
+        params: The tensors that one worker sends.
+        optimizer: The optimizer whose gradients are compressed. Without one, the codec compresses parameters or their
+            deltas, so there is no momentum and no warm-up.
+        hosts: The ranks that exchange the tensors, by host.
+        reduces_chunks: See ``COMPATIBILITY_FLAGS``.
     """
 
-    def __init__(self, compress: str, facts: Facts, of_gradients: bool = True) -> None:
+    def __init__(
+        self,
+        compress: str,
+        params: Sequence[ParamFact],
+        optimizer: OptimizerFacts | None = None,
+        hosts: Sequence[Sequence[int]] = (),
+        reduces_chunks: bool = False,
+    ) -> None:
         self.compress = compress
-        self.facts = facts
-        self.of_gradients = of_gradients
         self.spec = parse(compress)
+        self.dense = [p for p in params if p.trainable and not p.sparse]
+        self.optimizer = optimizer
+        self.hosts = hosts
+        self.reduces_chunks = reduces_chunks and self.spec.choice.is_quantizer
+
+    @classmethod
+    def of_gradients(cls, compress: str, facts: Facts, config: Config) -> CompressionPlan:
+        """Return the plan for the gradients of the full model, which all workers exchange."""
+        return cls(compress, facts.model.params, facts.optimizer, facts.machines.hosts, config.reduces_chunks)
+
+    @classmethod
+    def of_deltas(cls, compress: str, facts: Facts, reduces_chunks: bool) -> CompressionPlan:
+        return cls(compress, facts.model.params, hosts=facts.machines.hosts, reduces_chunks=reduces_chunks)
 
     @cached_property
     def large(self) -> list[ParamFact]:
-        return [p for p in self.facts.params if p.trainable and not p.sparse and is_compressed(p.shape)]
+        return [p for p in self.dense if is_compressed(p.shape)]
 
     @property
     def takes_momentum(self) -> bool:
-        return self.of_gradients and self.facts.optimizer.momentum is not None and self.spec.takes_momentum
-
-    @property
-    def reduces_chunks(self) -> bool:
-        return self.facts.reduces_chunks and self.spec.choice.is_quantizer
+        return self.optimizer is not None and self.optimizer.momentum is not None and self.spec.takes_momentum
 
     def collectives(self, workers: int = 1, steps: int = 0, buckets: Sequence[Collection[str]] = ()) -> Collectives:
         """Return the collectives of one exchange among ``workers``.
@@ -81,7 +97,7 @@ class CompressionPlan:
         from weft.codecs.chunked_sum import chunked_if_smaller
         from weft.codecs.factory import build_codec
 
-        rounds = [sum(self.facts.gradient_bytes.values()) - sum(p.nbytes for p in self.large)]
+        rounds = [sum(p.nbytes for p in self.dense) - sum(p.nbytes for p in self.large)]
         early = list[int]()
         gathered = list[int]()
         scattered: list[int] = []
@@ -123,11 +139,11 @@ class CompressionPlan:
             buckets: The names of the parameters in each bucket.
             on_host: The additional bytes that are never on a GPU.
         """
-        sums, gathered, scattered = self.collectives(workers, steps if self.of_gradients else 0, buckets)
-        if transport == "nccl" and self.of_gradients:  # the link's queue sends no headers
+        sums, gathered, scattered = self.collectives(workers, steps if self.optimizer else 0, buckets)
+        if transport == "nccl" and self.optimizer:  # the link's queue sends no headers
             result = ring_all_reduce_bytes(sum(sums) + beside, workers) + (workers - 1) * sum(gathered + scattered)
             return result + (bytes_for(on_host, workers) if on_host else 0)
-        hosts = [len(ranks) for ranks in self.facts.hosts]
+        hosts = [len(ranks) for ranks in self.hosts]
         if sum(hosts) != workers:  # a forecast for another number of workers
             hosts = []
         result = sum(bytes_for(n, workers) for n in (sums[0] + beside + on_host, *sums[1:]))
@@ -149,9 +165,9 @@ class CompressionPlan:
         if not self.large:
             return [f"{name}: {TOO_SMALL}."]
         result = []
-        optimizer = self.facts.optimizer
+        optimizer = self.optimizer
         compressed = self.payload_bytes()
-        uncompressed = sum(self.facts.gradient_bytes.values())
+        uncompressed = sum(p.nbytes for p in self.dense)
         if compressed >= uncompressed:
             result.append(
                 f"{name} sends {compressed:,} bytes, compared with {uncompressed:,} without compression. Remove it, or "
@@ -159,13 +175,14 @@ class CompressionPlan:
             )
         if self.collectives(workers).scattered:
             result.append(f"{name}: each of {workers} workers sums one chunk and compresses it again.")
-        if self.takes_momentum:
-            assert optimizer.momentum is not None
+        if optimizer is None or not self.spec.takes_momentum:
+            return result
+        if optimizer.momentum is not None:
             result.append(
                 f"{optimizer.name}'s momentum of {optimizer.momentum[0]:g} is applied before {self.spec.name}, "
                 "not after it."
             )
-        elif self.of_gradients and self.spec.takes_momentum:
+        else:
             result.append(
                 f"{name} works better with momentum applied before compression, but that is not possible with "
                 f"{optimizer.name}: {optimizer.why_no_momentum}."

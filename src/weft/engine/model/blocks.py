@@ -7,9 +7,9 @@ from typing import Any
 
 from torch import nn
 
-from weft.engine.facts import summarize_names
 from weft.errors import TaskError
 from weft.task import Task
+from weft.utils.name_lists import summarize_names
 
 EXAMPLE = """    def blocks(self, model):
         return list(model.layers)  # submodules of the model, in execution order"""

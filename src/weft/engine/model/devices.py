@@ -13,7 +13,7 @@ import torch
 from weft.comm.torch_distributed import has_nccl
 from weft.config import Config
 from weft.cost import HIERARCHICAL
-from weft.engine.facts import Facts
+from weft.engine.machines import Machines
 from weft.engine.pattern import Pattern
 from weft.errors import ConfigError, GpuSetupError
 from weft.machine.gpu_memory import gpu_name
@@ -142,13 +142,13 @@ def _gpus(num: int) -> str:
     return "1 GPU" if num == 1 else f"{num} GPUs"
 
 
-def worker_device(facts: Facts, rank: int) -> torch.device:
+def worker_device(machines: Machines, rank: int) -> torch.device:
     """Return the device of worker ``rank``. A GPU is chosen by the worker's local rank and made the current device."""
-    if facts.device != "cuda":
-        return torch.device(facts.device)
-    place = facts.worker_gpus[rank] if rank < len(facts.worker_gpus) else rank
+    if machines.device != "cuda":
+        return torch.device(machines.device)
+    place = machines.workers[rank].gpu if rank < len(machines.workers) else rank
     num = torch.cuda.device_count()
-    if place >= num and (not num or facts.gpus >= facts.per_host):  # otherwise each process sees only its own GPU
+    if place >= num and (not num or machines.gpus >= machines.per_host):  # otherwise each process sees only its own GPU
         raise ConfigError(
             f"Worker {rank} needs GPU cuda:{place}, but torch sees {_gpus(num)} on its host. Start at most one worker "
             "per GPU on each host, or use --device cpu."
@@ -169,12 +169,12 @@ def _select_gpu(index: int) -> torch.device:
     return device
 
 
-def joiner_device(facts: Facts, config: Config, number: int) -> torch.device:
+def joiner_device(machines: Machines, config: Config, number: int) -> torch.device:
     """Return the device of a worker that joins a run as its ``number``-th worker, counted from 0.
 
     In a run on GPUs, workers take the GPUs that they see in turn. Without any, they use the CPU if the device is auto.
     """
-    num = torch.cuda.device_count() if facts.device == "cuda" and torch.cuda.is_available() else 0
+    num = torch.cuda.device_count() if machines.device == "cuda" and torch.cuda.is_available() else 0
     if not num and config.device == "cuda":
         raise ConfigError(
             "The run was started with --device cuda, but torch sees no GPU here. Join from a machine with a GPU, or "

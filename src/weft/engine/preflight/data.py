@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 from collections.abc import Mapping
 from itertools import islice
 from typing import Any, NamedTuple
@@ -17,9 +18,8 @@ from weft.data.sampler import has_computed_order
 from weft.data.shard_sampler import ShardSampler
 from weft.data.shards import MB, Index, Shards, scanned_schemas
 from weft.data.train_test_overlap import count_leaked
-from weft.engine.facts import LoadingFacts
+from weft.engine.facts import FamilyFacts, LoadingFacts
 from weft.engine.feed.batches import check_map_style, groups_of
-from weft.engine.feed.client_data import clients_of, small_clients_warning, validation_indices
 from weft.engine.feed.data_feed import as_indexable
 from weft.engine.feed.loading.stream_libraries import (
     HUGGING_FACE_SLICES,
@@ -32,7 +32,6 @@ from weft.engine.feed.loading.stream_libraries import (
 )
 from weft.engine.feed.validation_sets import (
     check_sets,
-    first_set,
     has_names,
     index_key,
     open_shards,
@@ -45,7 +44,6 @@ from weft.engine.task_setup import call_data
 from weft.errors import ConfigError, DataError, Incompatible, TaskError
 from weft.task import Task
 from weft.task_support.progress import LENGTH_FIELDS, read_fields
-from weft.utils.manual_pages import with_page
 
 ASSIGNMENT_BYTES = 24  # the least memory per example while the examples are assigned to their owners
 INFERRED_TYPES = (
@@ -63,10 +61,10 @@ class Data(NamedTuple):
     indexes: dict[str, Index]
     notes: list[str]
     owned: list[int]
-    clients: list[int]
-    evaluated_clients: int
     sampled: list[Indices]  # some global batches of the task's sampler, starting with one of typical size
     warnings: list[str] = []
+    family: tuple[FamilyFacts, ...] = ()  # from a pattern that forms its own batches
+    has_lone_examples: bool = False  # some of its batches would have only one example
 
     @property
     def validation_sets(self) -> dict[str, Any]:
@@ -104,7 +102,7 @@ def load_data(task: Task, pattern: Pattern, config: Config, known: Mapping[str, 
     test = open_shards(test, indexes, warn)
     first: list[Any] | None = None
     if isinstance(train, IterableDataset):
-        if pattern.workload.is_federated:
+        if pattern.workload.forms_own_batches:
             raise Incompatible(
                 f"Pattern {pattern.name!r} reads each client's examples by index, but the training set of {name} is "
                 "a stream. Use a dataset with len() and [i]."
@@ -130,8 +128,6 @@ def load_data(task: Task, pattern: Pattern, config: Config, known: Mapping[str, 
         indexes,
         notes=[],
         owned=[],
-        clients=[],
-        evaluated_clients=0,
         sampled=[],
         warnings=warnings,
     )
@@ -158,10 +154,10 @@ def check_data_call(task: Task, pair: Any) -> None:
 
 
 def prepare_partition(data: Data, name: str, pattern: Pattern, config: Config) -> Data:
-    """Check that ``--partition`` and ``--balance`` suit the training set. For clients, open shards by index."""
+    """Check that ``--partition`` and ``--balance`` suit the training set. Open shards by index if needed."""
     partitioner = parse_partitioner(config.partition)
     streams = ""
-    if "training" in data.indexes and pattern.workload.is_federated:
+    if "training" in data.indexes and pattern.workload.forms_own_batches:
         data = data._replace(train=data.train.for_random_access())
     elif "training" in data.indexes:
         streams = "a Shards dataset"
@@ -184,12 +180,18 @@ def prepare_partition(data: Data, name: str, pattern: Pattern, config: Config) -
     return data
 
 
-def assign_examples(data: Data, task: Task, pattern: Pattern, config: Config) -> Data:
-    """Try assigning the examples to their owners. Add the sizes of the clients, or of the workers' shards."""
-    if pattern.workload.num_clients is not None:
+def assign_examples(data: Data, task: Task, pattern: Pattern, config: Config, min_batch: int = 1) -> Data:
+    """Try assigning the examples to their owners, and add how many each one has.
+
+    Args:
+        min_batch: The fewest examples that the task accepts in a batch.
+    """
+    if pattern.workload.forms_own_batches:
         check_assignable(len(data.train), f"Pattern {pattern.name!r}", "Use a subset of the data, or another pattern.")
-        clients, judged = count_clients(data.train, data.test, task, config, pattern.workload.num_clients)
-        return data._replace(clients=clients, evaluated_clients=judged)
+        assigned: Data = importlib.import_module(pattern.preflight).assign_examples(
+            pattern, data, task, config, min_batch
+        )
+        return assigned
     if "training" in data.indexes:
         owned = ShardSampler(data.indexes["training"], config.batch, 0, config.workers, config.seed).owned()
         return data._replace(owned=owned)
@@ -225,32 +227,6 @@ def check_assignable(num_examples: int, subject: str, remedy: str) -> None:
             f"{subject} stores the owner of each of the {num_examples:,} training examples, which takes at least "
             f"{needed / 1e9:,.1f} GB per worker, but this host has {memory / 1e9:,.1f} GB. {remedy}"
         )
-
-
-def count_clients(
-    train: Any, test: Any, task: Task, config: Config, number: int, least: int = 1
-) -> tuple[list[int], int]:
-    """Return the training set size of each client, and the number of clients that have validation data.
-
-    Clients with fewer than ``least`` training examples are excluded.
-    """
-    dealt = clients_of(train, task, config, number, least)
-    judged = sum(
-        len(indices) > 0 for indices in validation_indices(train, first_set(test), task, config, number, dealt)
-    )
-    return [len(indices) for indices in dealt], judged
-
-
-def drop_small_clients(data: Data, task: Task, config: Config, pattern: Pattern, least: int) -> Data:
-    """Exclude the clients that have fewer than ``least`` examples, and add a warning about them."""
-    assert pattern.workload.num_clients is not None
-    if not (warning := small_clients_warning(data.train, task, config, pattern.workload.num_clients, least)):
-        return data
-    if pattern.workload.has_private_data:  # do not name them
-        warning = "Clients with a single example are excluded, because BatchNorm cannot normalize it. Use GroupNorm."
-    clients, judged = count_clients(data.train, data.test, task, config, pattern.workload.num_clients, least)
-    warning = with_page(warning, "federated")
-    return data._replace(clients=clients, evaluated_clients=judged, warnings=[*data.warnings, warning])
 
 
 def check_stream(dataset: Any, task: Task, config: Config) -> tuple[int | None, list[Any]]:

@@ -56,7 +56,7 @@ def require_same_data(task: Task, facts: Facts, rank: int, shares_first_batch: b
             now = samples_of(train) if hasattr(train, "__getitem__") else []
             if rewind is not None:
                 rewind()
-        others, compared = differing(facts.samples, now)
+        others, compared = differing(facts.data.samples, now)
         if others:
             raise DataError(
                 f"{type(task).__name__}.data returns different examples on rank {rank} than on rank 0 ({others} of "

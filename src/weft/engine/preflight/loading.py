@@ -61,7 +61,7 @@ def probe_loading(task: Task, data: Data, pattern: Pattern, config: Config, limi
     if read_fields(task):
         facts["why_in_worker"] = "loading reads the task's progress"
     read_fields(task).update(read_by_training)
-    if pattern.workload.is_federated:  # clients have no loaders, and are seeded by round
+    if pattern.workload.forms_own_batches:  # it has no loaders, and does its own seeding
         facts.pop("why_in_worker", None)
         return LoadingFacts(**facts)
     if data.first is not None:

@@ -16,7 +16,7 @@ from torch.nn.parameter import is_lazy
 
 from weft.config import Config
 from weft.engine.checks.trial_pass import passes_for
-from weft.engine.facts import Casting, ShardingFacts
+from weft.engine.facts import BuildFacts, Casting, FamilyFacts
 from weft.engine.model.batch_placement import place_model
 from weft.engine.model.device_map import check_device_map
 from weft.engine.model.quantized_layers import check_not_cast, quantized_layers
@@ -65,8 +65,12 @@ class ModelBuilder:
         place_modules(task, model, device)
         return place_model(model, device, casting)
 
-    def sharding_facts(self, task: Task, model: nn.Module, casting: Casting) -> ShardingFacts:
-        return ShardingFacts()
+    def build_facts(self, task: Task, model: nn.Module, casting: Casting) -> BuildFacts:
+        return BuildFacts()
+
+    def family_facts(self) -> list[FamilyFacts]:
+        """Return what building the model has shown, as far as only the pattern reads it."""
+        return []
 
     def fall_back(self, error: Exception) -> bool:
         """Return True if the preflight should start again after ``error``, with the model built in another way."""

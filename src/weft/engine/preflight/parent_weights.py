@@ -8,10 +8,10 @@ from collections.abc import Collection, Iterable, Mapping
 from torch import Tensor, nn
 
 from weft.engine.attributes.extra_state import tensors_of
-from weft.engine.facts import summarize_names
 from weft.engine.state.model_state import first_names, matching_state
 from weft.errors import CheckpointError
 from weft.resilience.checkpoint import describe_differences
+from weft.utils.name_lists import summarize_names
 
 
 def check_parent(saved: Mapping[str, Tensor], model: nn.Module, only_matching: bool) -> list[str]:

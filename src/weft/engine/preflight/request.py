@@ -60,7 +60,7 @@ class PreflightRequest(RequestedRun):
         is_checked: Whether to skip the slow checks that only lead to warnings, because an earlier run has made them.
         is_timed: Whether a plan is based on the facts. Otherwise they are only compared with those of another
             preflight, which needs no timings and no checks.
-        measures_rounding: Whether to measure ``Facts.loss_rounding``.
+        measures_rounding: Whether to measure ``StepProfile.loss_rounding``.
         resume_step: The step of the checkpoint to resume from.
         recorded: The results of an earlier preflight of the same code.
         on_built: Called once ``data()`` and ``model()`` have returned, unless other hosts need the shards' indexes.

@@ -99,7 +99,7 @@ def probe_sampler(task: Task, data: Data, pattern: Pattern, config: Config, has_
 
 
 def check_settings(source: TaskSampler, data: Data, pattern: Pattern, config: Config) -> None:
-    if pattern.workload.is_federated:
+    if pattern.workload.forms_own_batches:
         raise no_global_batch_error(source.task)
     if data.first is not None or "training" in data.indexes:
         kind = "a Shards dataset" if data.first is None else "a stream"
@@ -163,7 +163,7 @@ def format_range(values: list[int]) -> str:
 
 def adopt_sampling(config: Config, facts: Facts, requested_batch: int) -> Config:
     """Return the run's config with the preflight's findings. ``requested_batch`` is the user's --batch, or 0."""
-    sampling = facts.sampling
+    sampling = facts.data.sampling
     if sampling is None:
         return msgspec.structs.replace(config, sampling=None)
     is_stored = config.sampling is not None and requested_batch == config.sampling.batch

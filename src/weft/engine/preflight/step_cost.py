@@ -12,14 +12,13 @@ LIGHT_BYTES = 32 << 20  # with parameters and global batch activations up to thi
 
 def is_light(facts: Facts, shares: int) -> bool:
     """Return True if even a global batch, which has ``shares`` local batches, takes negligible memory and time."""
-    return shares * facts.activation_bytes + facts.param_bytes <= LIGHT_BYTES
+    return shares * facts.profile.activation_bytes + facts.model.param_bytes <= LIGHT_BYTES
 
 
 def needs_step_cost(facts: Facts, config: Config, shares: int) -> bool:
-    """Return False for short, GPU, federated and in-process runs, and if a step has only one local batch."""
-    is_short = config.total_steps(facts.train_examples) < MIN_STEPS
-    is_simulated = bool(facts.federated.client_examples) or config.cluster == "inprocess"
-    return shares > 1 and facts.device == "cpu" and not (is_short or is_simulated)
+    """Return False for short, GPU and in-process runs, and if a step has only one local batch."""
+    is_short = config.total_steps(facts.data.train_examples) < MIN_STEPS
+    return shares > 1 and facts.machines.device == "cpu" and not is_short and config.cluster != "inprocess"
 
 
 def fitted(seconds: dict[int, float], optimizer_s: float) -> StepCost:

@@ -12,8 +12,6 @@ from contextlib import ExitStack
 from functools import partial
 from typing import cast
 
-import msgspec
-
 from weft.config import Config
 from weft.engine.checks.trial_pass import recording_passes
 from weft.engine.facts import Facts
@@ -59,7 +57,7 @@ def preflight(request: PreflightRequest) -> Facts:
         return cast(Facts, importlib.import_module(pattern.preflight).facts_without_data(task, pattern, config))
     with recording_passes() as durations:
         facts = run_phases(collect_facts, request, builder_for(pattern, config))
-    return msgspec.structs.replace(facts, pass_seconds=dict(durations))
+    return facts.with_profile(pass_seconds=dict(durations))
 
 
 def run_phases(
@@ -81,8 +79,7 @@ def run_phases(
                 ExitStack() as stack,
             ):
                 facts = phases(request, open_workspace(request, builder, stack))
-            facts.warnings.extend(warnings)
-            return msgspec.structs.replace(facts, casts_grouped_products=casts_products)
+            return facts.with_warnings(*warnings).with_model(casts_grouped_products=casts_products)
         except Exception as error:
             if not builder.fall_back(error):
                 if not has_cast.is_set() or isinstance(error, Incompatible) or is_out_of_memory(error):
@@ -115,7 +112,7 @@ def collect_facts(request: PreflightRequest, workspace: Workspace) -> Facts:
     new_model = partial(workspace.builder.rebuild, request.task, workspace.device, model.casting)
     checks = CheckRunner(trial, request.is_checked, new_model, model.group_queries, group_queries)
     # The pattern may correct the facts of a partial model, or fall back to the full one.
-    is_partial = bool(model.sharding.skipped_blocks or model.sharding.sliced_tables)
+    is_partial = bool(model.build.skipped_blocks or model.build.sliced_tables)
     is_only_compared = not (request.is_timed or request.is_private or is_partial)
     division = NOT_PROBED
     if not is_only_compared:
@@ -141,8 +138,8 @@ def collect_facts(request: PreflightRequest, workspace: Workspace) -> Facts:
         mark_start("timing a step")
         facts = add_timings(trial, training.stepper, facts)
     facts = add_resumed_lr(trial, setup, facts, request.resume_step)
-    facts.warnings.extend(checks.run(trial, DESTRUCTIVE_CHECKS))
-    facts.unchecked.update(checks.unchecked())
+    facts = facts.with_warnings(*checks.run(trial, DESTRUCTIVE_CHECKS))
+    facts = facts.with_unchecked(checks.unchecked())
     return add_learning_rate(trial, setup, facts)
 
 

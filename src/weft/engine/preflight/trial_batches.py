@@ -90,7 +90,7 @@ class TrialBatches:
         pattern = self.run.pattern
         available = (data.num_train or examples) if data.first is None else len(data.first)
         num = min(available, examples)
-        stride = available // num if pattern.workload.is_federated else 1  # for clients, sample across the dataset
+        stride = available // num if pattern.workload.forms_own_batches else 1  # sample across all owners
         starts = range(0, available - (num - 1) * stride, num)
         if from_end:
             starts = starts[::-1]

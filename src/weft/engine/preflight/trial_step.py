@@ -110,8 +110,8 @@ class TrialStep:
 
         self.before = snapshot(params)
         self.frozen = {n: (p, p._version, p.data_ptr()) for n, p in model.named_parameters() if n not in params}
-        # Clients get a fresh optimizer in each round, so its attributes are not tracked.
-        self.attributes = AttributeState(task, model, None if pattern.workload.is_federated else optimizer)
+        # The attributes of an optimizer that is created again for each update are not tracked.
+        self.attributes = AttributeState(task, model, None if pattern.workload.trains_copies else optimizer)
         self.watcher = ParameterWatcher(model, params, self.name)
         self.options = options_of(optimizer)
         self.trained = [n for n, p in params.items() if p.requires_grad]  # optimizer() may have frozen some
@@ -214,7 +214,7 @@ class TrialStep:
                 f"{self.name}.loss calls backward() itself, so autocast=fp16 cannot scale those gradients. Return "
                 "the sum of all losses, and let Weft call backward()."
             )
-        if calls_backward and self.pattern.workload.is_federated and self.pattern.step_options.accumulates:
+        if calls_backward and self.pattern.workload.trains_copies and self.pattern.step_options.accumulates:
             raise Incompatible(
                 f"{self.name}.loss calls backward() itself, so those gradients are not weighted correctly across "
                 "micro-batches. Return the sum of all losses and let Weft call backward(), or use accumulate=1."

@@ -37,7 +37,7 @@ class ModelState:
 
     def evaluated_state(self) -> dict[str, Any]:
         """Return copies of the tensors with the optimizer in eval mode, except for the frozen parameters."""
-        frozen = {param.name for param in self.worker.ctx.facts.params if not param.trainable}
+        frozen = {param.name for param in self.worker.ctx.facts.model.params if not param.trainable}
         with evaluation_weights(self.worker.optimizer):
             tensors = {
                 name: value

@@ -62,9 +62,9 @@ class TaskHooks:
         ctx = worker.ctx
         self.worker = worker
         self.ctx = ctx
-        self.hooks: dict[str, Any] = {name: find_hook(ctx.task, name) for name in ctx.facts.hooks}
+        self.hooks: dict[str, Any] = {name: find_hook(ctx.task, name) for name in ctx.facts.task.hooks}
         self.has_state = "state_dict" in self.hooks
-        self.saves_per_worker = ctx.facts.saves_task_state
+        self.saves_per_worker = ctx.facts.task.saves_state
         self.lost_state = LostStateCheck(ctx, worker.model)
         self.settings = Settings(ctx.task, worker.model) if "after_update" in self.hooks else None
 
@@ -100,7 +100,7 @@ class TaskHooks:
         settings = {} if self.settings is None else {"settings": self.settings.changes()}
         if not self.has_state:
             return settings
-        entry = self.saved_form() | settings | {"initial": self.ctx.facts.initial_state}
+        entry = self.saved_form() | settings | {"initial": self.ctx.facts.task.initial_state}
         try:
             encode(f"{type(self.ctx.task).__name__}.state_dict()", entry["state"])
         except CheckpointError as error:
@@ -138,7 +138,7 @@ class TaskHooks:
             return
 
         # A changed task may start with another state. That applies unless training has changed the state too.
-        if resume.is_task_changed and entry["initial"] != self.ctx.facts.initial_state:
+        if resume.is_task_changed and entry["initial"] != self.ctx.facts.task.initial_state:
             if digest_of(materialize(entry["state"])) == entry["initial"]:
                 return
             self.ctx.emit(

@@ -80,7 +80,7 @@ class TrainingState:
             "chain": chain_state(self.chain),
             "stream": self.data.feed.stream_state(),
         }
-        if self.worker.ctx.facts.saves_task_state:
+        if self.worker.ctx.facts.task.saves_state:
             state[TASK_STATE] = self.hooks.state()
         return state | self.worker.scaler.state() | self.worker.own_state()
 
@@ -162,10 +162,10 @@ class TrainingState:
 def rng_streams(ctx: Context, world: int) -> list[int]:
     """Return a list that identifies, for each rank, which seed its Python and NumPy generators use.
 
-    Ranks that work on the same local batch get the same ID. In federated runs, every rank has its own.
+    Ranks that work on the same local batch get the same ID. Without a global batch, every rank has its own.
     """
     workload = ctx.pattern.workload
-    if workload.is_federated:
+    if workload.forms_own_batches:
         return list(range(world))
     return [workload.local_batch_of(rank, world) for rank in range(world)]
 

@@ -42,7 +42,7 @@ def needs_exact_weights(ctx: Context) -> bool:
     Otherwise they are divided by the number of examples, and the sum is corrected afterward, which saves a collective.
     If the task counts tokens or pixels, that sum is many times the mean, and overflows in float16.
     """
-    if any(p.trainable and p.dtype == "float16" for p in ctx.facts.params):
+    if any(p.trainable and p.dtype == "float16" for p in ctx.facts.model.params):
         return True
     has_own_count = isinstance(ctx.task, Task) and type(ctx.task).num_examples is not Task.num_examples
     return has_own_count and (ctx.pattern.step_options.scales_loss or ctx.pattern.common_options.compress == "fp16")
@@ -91,8 +91,8 @@ class WorkerModel:
         """Attach ``model``. ``who`` is the name of the task or script, for use in error messages."""
         self.model = model
         self.params = trainable(model)
-        self.sparse = frozenset(p.name for p in self.ctx.facts.params if p.sparse)
-        running = {b.name for b in self.ctx.facts.running}
+        self.sparse = frozenset(p.name for p in self.ctx.facts.model.params if p.sparse)
+        running = {b.name for b in self.ctx.facts.model.running}
         self.running = {n: b for n, b in model.named_buffers() if n in running}
         self.buffers = ModelBuffers(model, running, who)
 

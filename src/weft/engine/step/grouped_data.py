@@ -34,7 +34,10 @@ class GroupedTrainingData(TrainingData):
 
     @cached_property
     def grouper(self) -> Grouper:
-        return Grouper(self._ctx.task, self._ctx.facts, self.local_batch, self.num_local_batches)
+        ctx = self._ctx
+        assert ctx.facts.grouping is not None
+        lockstep = ctx.pattern.workload.stage_microbatches(ctx.facts)
+        return Grouper(ctx.task, ctx.facts.grouping, self.local_batch, self.num_local_batches, lockstep)
 
     def _draw(self) -> Draw:
         draw = self.feed.next()

@@ -31,7 +31,7 @@ class JointTrainingData(TrainingData):
         return draw
 
     def _load(self, indices: Indices) -> tuple[Any, float]:
-        min_size = self._ctx.facts.least_examples
+        min_size = self._ctx.facts.findings.least_examples
         if len(indices):
             return weighted_batch(self.feed, indices, self._ctx.task, min_size)
         if self._filler is not None:

@@ -56,9 +56,9 @@ class TrainingData:
         self.local_batch = workload.local_batch_of(ctx.rank, ctx.world)
         self.num_local_batches = workload.num_local_batches(ctx.world)
 
-        # Clients read their examples in any order.
-        if isinstance(dataset, Shards) and workload.is_federated:
-            reader = as_indexable(dataset, ctx.facts.indexes["training"], partial(report_once, ctx))
+        # A pattern that forms its own batches reads the examples in any order.
+        if isinstance(dataset, Shards) and workload.forms_own_batches:
+            reader = as_indexable(dataset, ctx.facts.data.indexes["training"], partial(report_once, ctx))
             dataset = reader.for_random_access()
         self.dataset = dataset
         self.assign(make_feed(dataset, ctx, relabel(dataset), self.split), self.local_batch)
@@ -70,7 +70,7 @@ class TrainingData:
         self._is_due = False
         self._reported_count = 0
         is_divided = self.num_local_batches > 1 and type(self.feed) not in (StreamFeed, SampledFeed)
-        self._reports_batches = is_divided and not workload.is_federated and not workload.has_private_data
+        self._reports_batches = is_divided and not workload.forms_own_batches and not workload.has_private_data
 
     def _make_balancer(self) -> Balancer | None:
         config = self._ctx.config
@@ -78,7 +78,7 @@ class TrainingData:
             return None
         min_size = 1
         even_size = config.batch // self.num_local_batches
-        if self._ctx.facts.couples_examples:
+        if self._ctx.facts.findings.couples_examples:
             min_size = even_size
         elif self._worker.running:  # statistics such as BatchNorm's need enough examples
             min_size = max(MIN_BATCH_WITH_STATISTICS, even_size // 4)
@@ -113,7 +113,7 @@ class TrainingData:
 
     def split(self, indices: Indices) -> list[Indices]:
         """Divide any local batch into the parts that are loaded at once, some of which may be empty."""
-        min_size = self._ctx.facts.least_examples
+        min_size = self._ctx.facts.findings.least_examples
         if self._worker.running:
             min_size = MIN_BATCH_WITH_STATISTICS
         return split_microbatches(indices, self.num_microbatches, min_size)
@@ -145,7 +145,7 @@ class TrainingData:
         return batch, 0.0
 
     def _weighted(self, indices: Indices) -> tuple[Any, float]:
-        return weighted_batch(self.feed, indices, self._ctx.task, self._ctx.facts.least_examples)
+        return weighted_batch(self.feed, indices, self._ctx.task, self._ctx.facts.findings.least_examples)
 
     def _spares(self) -> Iterator[Any]:
         return self.feed.spares()

@@ -111,14 +111,14 @@ class Replica(WorkerModel):
         self.scaler = LossScaler(ctx.link, enabled=autocast == "fp16")
         self.batch_group = BatchGroup(ctx.facts.global_batch, self._batch_links())
         self.epoch = 0  # the number of completed epochs
-        self._has_rounds = ctx.pattern.workload.is_federated  # clients have no common epoch
+        self._has_rounds = ctx.pattern.workload.has_rounds  # clients have no common epoch
         self._local_update = Update()  # its entries alias the parameters' gradients
         if ctx.device.type == "cuda":
             self.timer = GpuStepTimer(ctx.spans, ctx.device, ctx.link)
 
         # Open the datasets.
         mark_start("loading the data")
-        total_epochs = ctx.pattern.workload.total_epochs(ctx.total_steps, ctx.facts.train_examples, ctx.config)
+        total_epochs = ctx.pattern.workload.total_epochs(ctx.total_steps, ctx.facts.data.train_examples, ctx.config)
         begin_setup(task, ctx.device, total_steps=ctx.total_steps, total_epochs=total_epochs)
         training_set, validation_set = ctx.data or call_data(task, self.seed)
         validation_set = read_streams(validation_set, self.seed)
@@ -199,7 +199,7 @@ class Replica(WorkerModel):
     def _make_model(self) -> ModelState:
         """Build the model and call ``set_model``."""
         facts = self.ctx.facts
-        model = adapt_model(self.task, self.task.model(), self.ctx.device, facts.casting, facts.global_batch)
+        model = adapt_model(self.task, self.task.model(), self.ctx.device, facts.model.casting, facts.global_batch)
         self.split_check.measure_reference(model)
         self.set_model(model, type(self.task).__name__)
         return ModelState(self, first_names(model))
@@ -216,8 +216,10 @@ class Replica(WorkerModel):
 
     def _make_schedule(self) -> Any:
         ctx = self.ctx
-        completed_epochs = None if ctx.pattern.workload.is_federated else lambda: self.epoch
-        return make_schedule(self.task, self.optimizer, ctx.total_steps, ctx.facts.schedule_metric, completed_epochs)
+        completed_epochs = None if ctx.pattern.workload.has_rounds else lambda: self.epoch
+        return make_schedule(
+            self.task, self.optimizer, ctx.total_steps, ctx.facts.task.schedule_metric, completed_epochs
+        )
 
     def _make_passes(self, precision: Precision) -> ForwardBackward:
         return ForwardBackward(self, precision)

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from weft.config import Config
-    from weft.engine.facts import Facts, ParamFact
+    from weft.engine.facts import Facts, ModelFacts, ParamFact
 
 DDP_BUCKET_BYTES = 25 << 20  # the default of DistributedDataParallel
 DDP_FIRST_BUCKET_BYTES = 1 << 20  # so that sending starts early
@@ -23,7 +23,7 @@ TAPER = 8  # the size of a full bucket, over that of the first and last ones
 
 def encode_order(names: Sequence[str], facts: Facts) -> str:
     """Return the parameters ``names`` in the format of ``Config.gradient_order``."""
-    index_of = {p.name: k for k, p in enumerate(facts.params)}
+    index_of = {p.name: k for k, p in enumerate(facts.model.params)}
     runs: list[list[int]] = []
     for index in (index_of[name] for name in names):
         if runs and runs[-1][-1] == index + 1:
@@ -39,34 +39,37 @@ def in_ready_order(names: Collection[str], facts: Facts, order: str) -> list[str
     for run in order.split():
         first, _, last = run.partition("-")
         indices += range(int(first), int(last or first) - 1, -1)
-    recorded = [facts.params[k].name for k in indices if k < len(facts.params)]
+    recorded = [facts.model.params[k].name for k in indices if k < len(facts.model.params)]
     return [name for name in dict.fromkeys([*recorded, *reversed(list(names))]) if name in names]
 
 
 def is_pipelined(facts: Facts, config: Config, compress: str) -> bool:
     """Return True if several buckets are in flight at once on a CPU, so that latency does not leave the link idle."""
-    return bool(config.gradient_order) and (facts.device, compress, config.collective) == ("cpu", NONE, cost.AUTO)
+    return bool(config.gradient_order) and (facts.machines.device, compress, config.collective) == (
+        "cpu",
+        NONE,
+        cost.AUTO,
+    )
 
 
 def plain_bucket_bytes(config: Config, device: str) -> int:
     """Return the size of a bucket without compression."""
     if device == "cuda":
         return DDP_BUCKET_BYTES
-    measured = config.measured  # saved with the run, so a resumed run uses the same buckets
-    speed = cost.GIGABIT
-    if measured and measured.bytes_per_s > 0:
-        speed = cost.LinkSpeed(measured.latency_s, measured.bytes_per_s)
-    return cost.bucket_bytes(config.workers, speed)
+    speed = config.measured.speed if config.measured else None  # saved, so a resumed run uses the same buckets
+    return cost.bucket_bytes(config.workers, speed or cost.GIGABIT)
 
 
-def scale_for_codec(nbytes: int, facts: Facts, compress: str) -> int:
+def scale_for_codec(nbytes: int, model: ModelFacts, compress: str) -> int:
     """Return the uncompressed bucket size whose payload has about ``nbytes`` bytes.
 
     Buckets grow only up to DDP's size, because a strong codec would otherwise put the whole model into one.
     """
     if compress == NONE:
         return nbytes
-    scaled = nbytes * sum(facts.gradient_bytes.values()) // max(1, CompressionPlan(compress, facts).payload_bytes())
+    scaled = (
+        nbytes * sum(model.gradient_bytes.values()) // max(1, CompressionPlan(compress, model.params).payload_bytes())
+    )
     return max(nbytes, min(scaled, DDP_BUCKET_BYTES))
 
 
@@ -98,13 +101,13 @@ def assign_buckets(
     skipped = [name for name, p in params.items() if compress != NONE and not is_compressed(p.shape)]
     included = {name: p for name, p in params.items() if compress == NONE or is_compressed(p.shape)}
     names = in_ready_order(included, facts, config.gradient_order or "")[::-1]
-    nbytes = scale_for_codec(plain_bucket_bytes(config, facts.device), facts, compress)
+    nbytes = scale_for_codec(plain_bucket_bytes(config, facts.machines.device), facts.model, compress)
     sizes = [params[name].nbytes for name in names]
     parts = cost.split_buckets(sizes, nbytes)
-    if facts.device == "cuda" and compress == NONE and sum(sizes) > nbytes:
+    if facts.machines.device == "cuda" and compress == NONE and sum(sizes) > nbytes:
         first = cost.split_buckets(sizes, DDP_FIRST_BUCKET_BYTES)[0]
         parts = [first, *cost.split_buckets(sizes[: min(first)], nbytes)]
-    elif facts.device == "cpu" and config.gradient_order:
+    elif facts.machines.device == "cpu" and config.gradient_order:
         if is_pipelined(facts, config, compress):  # the buckets in flight hide each other's latency
             nbytes = min(nbytes, max(PIPELINED_BUCKET_BYTES, round(cost.LATENCY_FRACTION * nbytes)))
         parts = tapered_buckets(sizes, nbytes)

@@ -6,15 +6,30 @@ all-reduce carries each rank's loss, weight and stop flag, so that all ranks agr
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import ClassVar, Literal
 
+import msgspec
+
 from weft.aggregate.combine import Combine
+from weft.codecs.selection import format_rate
 from weft.codecs.spec import AUTO, NONE, parse, usages
 from weft.config import Config
-from weft.cost import HIERARCHICAL, BytesFor, all_gather_bytes, ring_all_reduce_bytes
+from weft.cost import (
+    ADD_BYTES_PER_S,
+    BETWEEN_HOSTS,
+    HIERARCHICAL,
+    SAME_MEMORY,
+    UNMEASURED,
+    BytesFor,
+    all_gather_bytes,
+    all_reduce_bytes,
+    ring_all_reduce_bytes,
+)
 from weft.engine.aspects import (
+    EXCHANGE_S,
     EXCHANGE_STATE,
     Capabilities,
     CostModel,
@@ -36,8 +51,8 @@ from weft.engine.pattern import CommGroup, Pattern, Role
 from weft.engine.step_options import AUTOCAST, BLOCK_OPTIONS, MICRO_TOKENS
 from weft.errors import ConfigError, Incompatible
 from weft.patterns.allreduce.buckets import assign_buckets, is_pipelined
-from weft.patterns.allreduce.step_time import step_plan
-from weft.plan import LinkPlan, StepPlan
+from weft.patterns.allreduce.facts import AllReduceFacts
+from weft.plan import LinkPlan
 from weft.utils.fields import option_field
 from weft.utils.manual_pages import with_page
 
@@ -106,6 +121,7 @@ class AllReduce(Pattern):
     preflight: ClassVar[str] = "weft.patterns.allreduce.preflight"
     tier: ClassVar[Literal["stable"]] = "stable"
     capabilities: ClassVar[Capabilities] = Capabilities(
+        compresses="sums",
         is_synchronous=True,
         supports_balancing=True,
         groups_by_length=True,
@@ -191,7 +207,7 @@ class AllReduce(Pattern):
                 f"combine={self.combine} needs at least {max(3, self.combine.least)} workers, but the run has "
                 f"{config.workers}. Increase --workers{alternative}."
             )
-        if (self.combine.robust or config.attackers) and (sparse := [p.name for p in facts.params if p.sparse]):
+        if (self.combine.robust or config.attackers) and (sparse := [p.name for p in facts.model.params if p.sparse]):
             option = f"combine={self.combine.rule}" if self.combine.robust else f"attack={config.attack}"
             raise Incompatible(
                 f"{option} requires dense gradients, but the gradient of {sparse[0]!r} is sparse. Create its layer "
@@ -226,7 +242,7 @@ class AllReduce(Pattern):
             return f"combine={self.combine.rule} needs each worker's gradient separately"
         if self.autocast == "fp16":
             return "autocast=fp16 may skip the optimizer step"
-        return facts.allreduce.why_not_shared_step
+        return AllReduceFacts.of(facts).why_not_shared_step
 
     def why_not_overlapped(self, facts: Facts, config: Config, transport: str) -> str:
         """Explain why the all-reduce does not overlap with the backward pass, or return "" if it does."""
@@ -248,7 +264,7 @@ class AllReduce(Pattern):
             return "autocast=fp16 must first check all gradients for an overflow"
         if self.overlap == "on" or transport == "nccl":
             return ""
-        if not facts.between_hosts:
+        if not facts.machines.between_hosts:
             return "all workers run on one host, where it gains nothing"
         if transport == HIERARCHICAL and not config.gradient_order:
             return "no order of the gradients was recorded"
@@ -260,12 +276,13 @@ class AllReduce(Pattern):
 
     def buckets(self, facts: Facts, config: Config) -> list[list[str]]:
         """Return the parameter names of each bucket, in sending order."""
-        dense = {p.name: p for p in facts.params if p.trainable and not p.sparse}
+        dense = {p.name: p for p in facts.model.params if p.trainable and not p.sparse}
         return assign_buckets(dense, facts, config, self.compress)
 
     def group_traffic(
         self,
         facts: Facts,
+        config: Config,
         workers: int,
         bytes_for: BytesFor,
         transport: str,
@@ -282,11 +299,11 @@ class AllReduce(Pattern):
         """
         if workers == 1:
             return None
-        gradients = facts.gradient_bytes
-        running = facts.running_bytes
-        tail = 8 * tail_numel(workers, sum(p.trainable for p in facts.params))
+        gradients = facts.model.gradient_bytes
+        running = facts.model.running_bytes
+        tail = 8 * tail_numel(workers, sum(p.trainable for p in facts.model.params))
         what = ", ".join(f"gradients ({dtype})" for dtype in gradients) + (", running buffers" if running else "")
-        integers = sum(b.nbytes for b in facts.running if not b.dtype.startswith(("float", "bfloat")))
+        integers = sum(b.nbytes for b in facts.model.running if not b.dtype.startswith(("float", "bfloat")))
         if self.combine.robust:
             nbytes = all_gather_bytes(transport, sum(gradients.values()), workers) + bytes_for(running + tail, workers)
             what += f", all-gathered and combined by {self.combine}"
@@ -298,17 +315,17 @@ class AllReduce(Pattern):
             nbytes = ring_all_reduce_bytes(sum(gradients.values()), workers)
             nbytes += bytes_for(running - integers + tail, workers)
         elif self.compress == NONE:
-            sizes = {p.name: p.nbytes for p in facts.params}
+            sizes = {p.name: p.nbytes for p in facts.model.params}
             early = [sum(sizes[name] for name in names) for names in buckets[:-1]]
             nbytes = sum(bytes_for(n, workers) for n in early)
             nbytes += bytes_for(sum(gradients.values()) - sum(early) + running - integers + tail, workers)
         else:
-            plan = CompressionPlan(self.compress, facts)
+            plan = CompressionPlan.of_gradients(self.compress, facts, config)
             nbytes = plan.bytes_sent(running - integers, workers, bytes_for, transport, steps, buckets, on_host=tail)
             what += f", compressed by {self.compress} except for small tensors"
         if integers:
             nbytes += (ring_all_reduce_bytes if transport == "nccl" else bytes_for)(integers, workers)
-        if any(p.sparse for p in facts.params):
+        if any(p.sparse for p in facts.model.params):
             what += "; plus the touched rows of sparse parameters (not counted)"
         return LinkPlan(members=f"{workers} workers", transport=transport, bytes_per_step=nbytes, what=what)
 
@@ -317,10 +334,12 @@ class AllReduce(Pattern):
 
         Each worker reads every worker's gradients for its own slice, and writes that slice of the parameters.
         """
-        (dtype, gradients), *_ = facts.gradient_bytes.items()
-        running = facts.running
+        (dtype, gradients), *_ = facts.model.gradient_bytes.items()
+        running = facts.model.running
         integers = sum(b.nbytes for b in running if not b.dtype.startswith(("float", "bfloat")))
-        extra_bytes = facts.running_bytes - integers + 8 * tail_numel(workers, sum(p.trainable for p in facts.params))
+        extra_bytes = (
+            facts.model.running_bytes - integers + 8 * tail_numel(workers, sum(p.trainable for p in facts.model.params))
+        )
         nbytes = gradients + bytes_for(extra_bytes, workers)
         nbytes += bytes_for(integers, workers) if integers else 0
         nbytes += bytes_for(8, workers) if self.clip_norm is not None else 0
@@ -332,26 +351,26 @@ class AllReduce(Pattern):
 
     def groups(self, facts: Facts, workers: int) -> list[CommGroup]:
         (group,) = super().groups(facts, workers)
-        if self.shared_step == "off" or self.compress != NONE or facts.allreduce.why_not_shared_step:
+        if self.shared_step == "off" or self.compress != NONE or AllReduceFacts.of(facts).why_not_shared_step:
             return [group]
-        trained = [p for p in facts.params if p.trainable]
+        trained = [p for p in facts.model.params if p.trainable]
         return [
             replace(group, nbytes=group.nbytes + sum(p.nbytes for p in trained) + 2 * CACHE_LINE_BYTES * len(trained))
         ]
 
     def notes(self, facts: Facts, config: Config) -> list[str]:
         result = []
-        if facts.running:
+        if facts.model.running:
             result.append(
                 "Running buffers (BatchNorm): each worker normalizes over its local batch. The statistics are "
                 "averaged at every step, weighted by examples. Integer buffers take the maximum."
             )
-        if sparse := [p.name for p in facts.params if p.sparse]:
+        if sparse := [p.name for p in facts.model.params if p.sparse]:
             result.append(
                 f"Sparse gradients ({', '.join(sparse)}): only the touched rows are sent, with an all-gather."
             )
         if self.compress != NONE:
-            result += CompressionPlan(self.compress, facts).notes(config.workers)
+            result += CompressionPlan.of_gradients(self.compress, facts, config).notes(config.workers)
         if self.combine.robust and config.workers > 1:
             result.append(
                 (
@@ -365,7 +384,7 @@ class AllReduce(Pattern):
                     f"({facts.optimizer.why_no_momentum})."
                 )
             )
-        if self.combine.robust and (config.sampling or (facts.train_examples or 0) % config.batch):
+        if self.combine.robust and (config.sampling or (facts.data.train_examples or 0) % config.batch):
             batch = "a batch of train_sampler" if config.sampling else "the last batch of an epoch"
             result.append(
                 f"combine={self.combine.rule}: if {batch} has examples for too few workers, that step uses a zero "
@@ -374,7 +393,7 @@ class AllReduce(Pattern):
         for option in ("shared_step", "overlap"):
             if getattr(self, option) == "on" and config.workers == 1:
                 result.append(f"{option}=on has no effect with one worker.")
-        if frozen := sum(not p.trainable for p in facts.params):
+        if frozen := sum(not p.trainable for p in facts.model.params):
             result.append(f"{frozen} frozen parameter tensor(s) are neither exchanged nor optimized.")
         return result
 
@@ -397,9 +416,9 @@ class AllReduceCosts(CostModel[AllReduce]):
         if not pattern.why_not_shared(facts, config.workers, transport):
             return [pattern.shared_link(facts, config.workers, bytes_for, transport)]
         buckets = self.buckets(facts, config, transport)
-        steps = config.total_steps(facts.train_examples)
+        steps = config.total_steps(facts.data.train_examples)
         pipelines = is_pipelined(facts, config, pattern.compress)
-        plan = pattern.group_traffic(facts, config.workers, bytes_for, transport, steps, buckets, pipelines)
+        plan = pattern.group_traffic(facts, config, config.workers, bytes_for, transport, steps, buckets, pipelines)
         return [plan] if plan else []
 
     def buckets(self, facts: Facts, config: Config, transport: str) -> list[list[str]]:
@@ -414,14 +433,51 @@ class AllReduceCosts(CostModel[AllReduce]):
         passes = facts.passes_per_step(self.pattern.accumulate)
         share = early
         if transport == "nccl" and self.pattern.compress != NONE:
-            if CompressionPlan(self.pattern.compress, facts).collectives(config.workers).scattered:
+            if CompressionPlan.of_gradients(self.pattern.compress, facts, config).collectives(config.workers).scattered:
                 share /= 2  # the all-gathers follow the backward pass
-        return share, early * BACKWARD_SHARE * (facts.step_s - facts.optimizer_s) / passes
+        passes_s, _ = self.local_seconds(facts, config)
+        return share, early * BACKWARD_SHARE * passes_s / passes
 
-    def step_time(
-        self, facts: Facts, config: Config, bytes_for: BytesFor, transport: str, tried_s: float = 0.0
-    ) -> StepPlan | None:
-        return step_plan(self, facts, config, bytes_for, transport, tried_s)
+    def can_predict_time(self, facts: Facts, config: Config) -> bool:
+        return facts.profile.is_timed
+
+    def shows_step_time(self, facts: Facts) -> bool:
+        return facts.machines.link is not None or not facts.machines.between_hosts
+
+    def exchange_s(
+        self, facts: Facts, config: Config, bytes_for: BytesFor, transport: str, seconds: Mapping[str, float]
+    ) -> float:
+        machines = facts.machines
+        nbytes = sum(link.bytes_per_step for link in self.traffic(facts, config, bytes_for, transport))
+        cpu_s = EXCHANGE_S + (nbytes / ADD_BYTES_PER_S if machines.device == "cpu" else 0.0)
+        cpu_s *= machines.slowdown(config.workers)
+        return cpu_s if transport in SAME_MEMORY else cpu_s + self._network_s(facts, config, nbytes, transport)
+
+    def _network_s(self, facts: Facts, config: Config, nbytes: float, transport: str) -> float:
+        """Return the time by which the link delays a step, in which a worker sends ``nbytes``."""
+        machines = facts.machines
+        ends = config.workers
+        if transport == HIERARCHICAL:  # one worker of each host sends for all
+            sizes = [len(ranks) for ranks in machines.hosts]
+            ends = len(sizes)
+            links = self.traffic(facts, config, partial(all_reduce_bytes, BETWEEN_HOSTS, hosts=sizes), transport)
+            nbytes = sum(link.bytes_per_step for link in links) * config.workers / ends
+
+        speed = machines.link or UNMEASURED
+        share, window_s = self.overlap(facts, config, transport)
+        window_s *= machines.slowdown(config.workers)
+        hidden_s = max(0.0, min(share * nbytes / speed.bytes_per_s, window_s) - machines.socket_s(nbytes))
+
+        rings = len(self.buckets(facts, config, transport)) or 1
+        if is_pipelined(facts, config, self.pattern.compress):
+            rings = 1
+        return speed.seconds(nbytes, messages=2 * (ends - 1) * rings + 1) - hidden_s
+
+    def describe_link(self, facts: Facts, config: Config, transport: str) -> str:
+        if config.workers == 1 or transport in SAME_MEMORY:
+            return ""
+        link = facts.machines.link
+        return f"link {format_rate((link or UNMEASURED).bytes_per_s)} {'measured' if link else 'assumed'}"
 
     def optimizer_shards(self, facts: Facts, workers: int, transport: str) -> int:
         return 1 if self.pattern.why_not_shared(facts, workers, transport) else workers
@@ -429,20 +485,24 @@ class AllReduceCosts(CostModel[AllReduce]):
     def worker_memory(self, facts: Facts, workers: int, transport: str) -> dict[str, int]:
         pattern = self.pattern
         parts = self.optimizer_shards(facts, workers, transport)
-        trained = facts.trainable_bytes
+        trained = facts.model.trainable_bytes
         compressed = pattern.compress != NONE and workers > 1
         is_in_place = workers == 1 or (transport == "nccl" and not compressed)
         copies = 1 if is_in_place else 2  # autograd's gradients and the flat buffers
-        kept = {"error feedback": CompressionPlan(pattern.compress, facts).kept_bytes()} if compressed else {}
+        kept = (
+            {"error feedback": CompressionPlan(pattern.compress, facts.model.params, facts.optimizer).kept_bytes()}
+            if compressed
+            else {}
+        )
         return (
             kept
             | {
-                "parameters": facts.param_bytes - trained + trained // parts,
+                "parameters": facts.model.param_bytes - trained + trained // parts,
                 "gradients": copies * trained,
                 "optimizer": facts.optimizer.state_bytes // parts,
-                "activations": (facts.activation_bytes + facts.recomputed_bytes)
+                "activations": (facts.profile.activation_bytes + facts.profile.recomputed_bytes)
                 // facts.memory_parts(pattern.accumulate),
-                "buffers": sum(b.nbytes for b in facts.buffers),
+                "buffers": facts.model.buffer_bytes,
             }
             | ({"each worker's gradient": 3 * workers * trained} if pattern.combine.robust and workers > 1 else {})
         )
@@ -482,6 +542,11 @@ class AllReduceResolver(OptionResolver[AllReduce]):
         if pattern.combine.robust or pattern.compress == AUTO:
             return True
         return pattern.compress != NONE and parse(pattern.compress).takes_momentum
+
+    def completed(self, facts: Facts, config: Config) -> Config:
+        if config.gradient_order is not None:
+            return config
+        return msgspec.structs.replace(config, gradient_order=AllReduceFacts.of(facts).gradient_order or None)
 
     def resolved(self, facts: Facts, config: Config) -> AllReduce:
         """Return the pattern to run, with ``shared_step`` and ``overlap`` turned off if the run simulates attackers."""

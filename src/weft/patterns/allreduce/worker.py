@@ -28,7 +28,7 @@ class IdenticalReplica(Replica):
         state = super().state()
         if self.saves_slices:
             ranks = range(self.link.world)
-            state["model"] = as_slices(state["model"], {p.name for p in self.ctx.facts.params}, "model", ranks)
+            state["model"] = as_slices(state["model"], {p.name for p in self.ctx.facts.model.params}, "model", ranks)
             states = state["optimizer"]["state"]
             for name, param_state in states.items():
                 states[name] = as_slices(param_state, param_state, f"optimizer.{name}", ranks)
@@ -55,7 +55,7 @@ def divides_saving(ctx: Context, pattern: AllReduce) -> bool:
     link = ctx.link
     has_copy = needs_robust_mean(ctx, pattern) or bool(pattern.why_not_shared(facts, link.world, link.transport))
     is_identical = facts.optimizer.is_elementwise and not facts.side_effects.writes_parameter
-    return has_copy and is_identical and link.world > 1 and facts.param_bytes >= MIN_DIVIDED_BYTES
+    return has_copy and is_identical and link.world > 1 and facts.model.param_bytes >= MIN_DIVIDED_BYTES
 
 
 def needs_robust_mean(ctx: Context, pattern: AllReduce) -> bool:

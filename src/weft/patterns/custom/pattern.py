@@ -113,7 +113,7 @@ class CustomPattern(Pattern):
     def check(self, facts: Facts, config: Config) -> None:
         if not isinstance(self.period, int) or self.period < 1:
             raise ConfigError(f"{self.name}.period is {self.period!r}. Make it an integer of 1 or more.")
-        for param in facts.params:
+        for param in facts.model.params:
             if param.sparse:
                 raise Incompatible(
                     f"The gradient of {param.name!r} is sparse, but a custom pattern gets dense gradients. Create its "
@@ -147,18 +147,18 @@ class CustomCosts(CostModel[CustomPattern]):
         link = LinkPlan(
             members=f"all {config.workers} workers",
             transport=transport,
-            bytes_per_step=bytes_for(facts.trainable_bytes, config.workers) // self.pattern.period,
+            bytes_per_step=bytes_for(facts.model.trainable_bytes, config.workers) // self.pattern.period,
             what="assumed: one all-reduce of the model's size per period",
         )
         return [link]
 
     def worker_memory(self, facts: Facts, workers: int, transport: str) -> dict[str, int]:
         return {
-            "parameters": facts.param_bytes,
-            "gradients": facts.trainable_bytes,
+            "parameters": facts.model.param_bytes,
+            "gradients": facts.model.trainable_bytes,
             "optimizer": facts.optimizer.state_bytes,
-            "activations": facts.activation_bytes + facts.recomputed_bytes,
-            "local model": facts.trainable_bytes,  # during an evaluation or a save
+            "activations": facts.profile.activation_bytes + facts.profile.recomputed_bytes,
+            "local model": facts.model.trainable_bytes,  # during an evaluation or a save
         }
 
     def exchanges_per_step(self, facts: Facts, config: Config) -> float:

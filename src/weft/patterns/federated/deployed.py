@@ -9,13 +9,14 @@ from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from weft.config import Config
-from weft.engine.aspects import CostModel, OptionResolver, Workload
+from weft.engine.aspects import CostModel, OptionResolver
 from weft.engine.facts import Facts
 from weft.engine.pattern import Role
 from weft.engine.report_sections import ReportTable, Section
 from weft.errors import ConfigError, Incompatible, reject_urls
 from weft.patterns.federated import privacy_plan
-from weft.patterns.federated.pattern import Federated, FederatedRecovery
+from weft.patterns.federated.facts import FederatedFacts, num_sites
+from weft.patterns.federated.pattern import ClientWorkload, Federated, FederatedRecovery
 from weft.patterns.federated.report import about_privacy
 from weft.patterns.federated.rounds import client_traffic
 from weft.patterns.federated.settings import PRIVATE_EPOCHS, FederatedOptions
@@ -112,13 +113,13 @@ class DeployedFederated(Federated):
             if (value := getattr(config, name)) != getattr(Config(task=config.task, pattern=""), name):
                 raise Incompatible(f"{name}={value} applies only to a simulation, not to real sites. Remove it.")
         self._check_step_options(config)
-        quorum_of(self, len(facts.federated.sites), self.sites.quorum)
+        quorum_of(self, num_sites(facts), self.sites.quorum)
 
     def notes(self, facts: Facts, config: Config) -> list[str]:
         options = (
             "The -t options set the server's model and the optimizer's settings. Each site has its own for the rest."
         )
-        notes = privacy_plan.notes(self, facts.federated.noise, len(facts.federated.sites))
+        notes = privacy_plan.notes(self, FederatedFacts.of(facts).noise, num_sites(facts))
         return [*notes, options] if config.task.options else notes
 
     def report_sections(self, events: Iterable[Event]) -> Sequence[Section]:
@@ -149,24 +150,19 @@ class DeployedCosts(CostModel[DeployedFederated]):
     def traffic(
         self, facts: Facts, config: Config, bytes_for: Callable[[int, int], int], transport: str
     ) -> list[LinkPlan]:
-        sites = self.pattern.invited(len(facts.federated.sites))
+        sites = self.pattern.invited(num_sites(facts))
         nbytes = sites * client_traffic(self.pattern, facts, sites)[0]
         return [LinkPlan(members=f"server -> {sites} sites", transport="gRPC", bytes_per_step=nbytes, what="the model")]
 
     def worker_memory(self, facts: Facts, workers: int, transport: str) -> dict[str, int]:
-        trained = sum(facts.gradient_bytes.values())
-        sites = len(facts.federated.sites)
-        return {"parameters": facts.param_bytes + 2 * trained, "messages": 2 * sites * trained}
+        trained = sum(facts.model.gradient_bytes.values())
+        sites = num_sites(facts)
+        return {"parameters": facts.model.param_bytes + 2 * trained, "messages": 2 * sites * trained}
 
 
-class DeployedWorkload(Workload[DeployedFederated]):
-    num_clients = 0
+class DeployedWorkload(ClientWorkload):
     has_private_data = True
     has_remote_data = True
-
-    @property
-    def fixed_updates(self) -> int | None:
-        return self.pattern.rounds or None
 
 
 class DeployedRecovery(FederatedRecovery):
@@ -189,11 +185,11 @@ class DeployedResolver(OptionResolver[DeployedFederated]):
 
     def choices(self, facts: Facts, config: Config, transport: str) -> dict[str, str]:
         pattern = self.pattern
-        names = facts.federated.sites
+        names = FederatedFacts.of(facts).sites
         quorum = quorum_of(pattern, len(names), pattern.sites.quorum)
         rule = f"{quorum} (a round ends when all connected sites have replied, or after {pattern.sites.timeout_s:g} s)"
         return {"algorithm": pattern.algorithm, "sites": " ".join(names), "quorum": rule}
 
     def warnings(self, facts: Facts, config: Config) -> list[str]:
         pattern = self.pattern
-        return privacy_plan.warnings(pattern, facts, config, len(facts.federated.sites)) if pattern.privacy else []
+        return privacy_plan.warnings(pattern, facts, config, num_sites(facts)) if pattern.privacy else []

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from weft.engine.facts import Facts
 from weft.errors import ConfigError
 from weft.patterns.federated.device_simulation import Round, RoundStats, format_simulated_time
+from weft.patterns.federated.facts import num_clients
 from weft.patterns.federated.rounds import client_traffic, iter_rounds
 from weft.patterns.federated.settings import FederatedOptions
 
@@ -23,6 +24,7 @@ def forecast(options: FederatedOptions, facts: Facts, config: Config) -> str:
     number = options.workload.total_updates(facts, config)
     stats, seconds = simulate_rounds(options, facts, config)
     part = number / stats.rounds
+    clients = num_clients(facts)
     dropped = stats.dropped
     asked = stats.reported + dropped.total()
     most = stats.times.max() * part * client_traffic(options, facts)[1] / 1e6
@@ -30,11 +32,11 @@ def forecast(options: FederatedOptions, facts: Facts, config: Config) -> str:
         f"{options.devices.kind}: {number:,} rounds take {format_simulated_time(stats.seconds * part)}, with a median "
         f"round of {format_simulated_time(seconds)}; {dropped['gone'] / asked:.0%} of selected clients disconnect and "
         f"{dropped['late'] / asked:.0%} are too late; {(stats.times > 0).sum()} of "
-        f"{len(facts.federated.client_examples)} clients participate, and each uploads at most {most:.3g} MB in total"
+        f"{clients} clients participate, and each uploads at most {most:.3g} MB in total"
     )
     if options.buffer:
         return text + f"; the mean staleness is {stats.staleness:.2g} server steps"
-    drawn = options.clients_per_round(len(facts.federated.client_examples))
+    drawn = options.clients_per_round(clients)
     try:
         other, _ = simulate_rounds(replace(options, buffer=drawn), facts, config)
     except ConfigError:  # the asynchronous alternative is infeasible, but the user did not request it
@@ -57,7 +59,7 @@ def first_rounds(options: FederatedOptions, facts: Facts, config: Config) -> lis
 def simulate_rounds(options: FederatedOptions, facts: Facts, config: Config) -> tuple[RoundStats, float]:
     """Simulate the first rounds, and return their statistics and the median round duration in seconds."""
     rounds = first_rounds(options, facts, config)
-    stats = RoundStats(len(facts.federated.client_examples))
+    stats = RoundStats(num_clients(facts))
     for each in rounds:
         stats.add(each)
     return stats, sorted(each.seconds for each in rounds)[len(rounds) // 2]

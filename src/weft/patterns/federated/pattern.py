@@ -54,6 +54,7 @@ from weft.engine.pattern import CommGroup, Role
 from weft.engine.report_sections import Section
 from weft.errors import ConfigError, Incompatible, TaskError
 from weft.patterns.federated import privacy_plan
+from weft.patterns.federated.facts import FederatedFacts, num_clients
 from weft.patterns.federated.forecast import first_rounds, forecast
 from weft.patterns.federated.report import sections
 from weft.patterns.federated.rounds import client_traffic, mean_stragglers
@@ -116,7 +117,7 @@ class Federated(FederatedOptions):
     preflight: ClassVar[str] = "weft.patterns.federated.preflight"
     tier: ClassVar[Literal["beta"]] = "beta"
     capabilities: ClassVar[Capabilities] = Capabilities(
-        step_may_read=("calls", "loss"), supports_robust_aggregation=True
+        compresses="messages", step_may_read=("calls", "loss"), supports_robust_aggregation=True
     )
     summary: ClassVar[str] = (
         "simulated federated learning: clients train locally, a server aggregates; for data that cannot be shared"
@@ -134,16 +135,18 @@ class Federated(FederatedOptions):
         return (self.worker_role(workers, does),)
 
     def metric_goals(self, facts: Facts) -> dict[str, str]:
-        prefixes = ["worst_"] if facts.federated.evaluated_clients else []
-        if facts.federated.evaluated_clients and self.personal.rule != "none" and not self.personal.parts:
+        prefixes = ["worst_"] if FederatedFacts.of(facts).evaluated_clients else []
+        if FederatedFacts.of(facts).evaluated_clients and self.personal.rule != "none" and not self.personal.parts:
             prefixes += ["personal_", "personal_worst_"]
-        of_clients = of_first_set(facts.metric_goals, facts.sums)
+        of_clients = of_first_set(facts.task.metric_goals, facts.task.sums)
         if not ranking_metric(of_clients):
             prefixes = [prefix for prefix in prefixes if "worst" not in prefix]
-        return facts.metric_goals | {prefix + name: goal for prefix in prefixes for name, goal in of_clients.items()}
+        return super().metric_goals(facts) | {
+            prefix + name: goal for prefix in prefixes for name, goal in of_clients.items()
+        }
 
     def check(self, facts: Facts, config: Config) -> None:
-        num = len(facts.federated.client_examples)
+        num = num_clients(facts)
         if facts.side_effects.sets_optimizer_option:
             raise Incompatible(
                 f"{facts.side_effects.sets_optimizer_option}, but each client starts its round with a fresh "
@@ -152,7 +155,7 @@ class Federated(FederatedOptions):
         self._check_step_options(config)
         self._check_round_size(facts, config)
         self._check_attackers(config, num)
-        if sparse := [p.name for p in facts.params if p.sparse]:
+        if sparse := [p.name for p in facts.model.params if p.sparse]:
             raise Incompatible(
                 f"Parameter {sparse[0]!r} has sparse gradients, but federated training supports only dense gradients. "
                 "Create its layer with sparse=False."
@@ -182,7 +185,7 @@ class Federated(FederatedOptions):
 
     def _check_round_size(self, facts: Facts, config: Config) -> None:
         """Check that the task has enough clients for a round, and that enough of them report."""
-        num = len(facts.federated.client_examples)
+        num = num_clients(facts)
         if self.sample > num:
             raise ConfigError(f"sample={self.sample} exceeds the task's {counted(num, 'client')}. Use at most {num}.")
         if self.buffer > num:
@@ -202,11 +205,11 @@ class Federated(FederatedOptions):
                 f"have only {least}. Sample more clients, or choose a rule that needs fewer."
             )
 
-    def _check_attackers(self, config: Config, num_clients: int) -> None:
-        if config.attackers >= num_clients:
+    def _check_attackers(self, config: Config, clients: int) -> None:
+        if config.attackers >= clients:
             raise ConfigError(
                 f"attackers={config.attackers} leaves no honest client. Use fewer attackers than the number of "
-                f"clients ({num_clients})."
+                f"clients ({clients})."
             )
         if config.attackers and (other := next((n for n in ("buffer", "control", "dynamic") if getattr(self, n)), "")):
             raise Incompatible(
@@ -216,13 +219,13 @@ class Federated(FederatedOptions):
 
     def _check_personal_evaluation(self, facts: Facts) -> None:
         """Check that personalized models can be evaluated on their clients' validation examples."""
-        num_sets = len(by_set(facts.sums))
-        if (self.personal.rule != "none" and not facts.test_examples) or (self.personal.parts and num_sets > 1):
+        num_sets = len(by_set(facts.task.sums))
+        if (self.personal.rule != "none" and not facts.data.test_examples) or (self.personal.parts and num_sets > 1):
             raise Incompatible(
                 f"personal={self.personal.rule} is evaluated on each client's part of one validation set, but the "
                 f"task has {num_sets} such sets. Return one from data(), or remove the option."
             )
-        if self.personal.rule != "none" and not facts.federated.evaluated_clients:
+        if self.personal.rule != "none" and not FederatedFacts.of(facts).evaluated_clients:
             raise TaskError(
                 f"personal={self.personal.rule} is evaluated on each client's validation examples, but the task does "
                 "not assign them to clients. Add this method:\n"
@@ -253,40 +256,40 @@ class Federated(FederatedOptions):
             return "DP-SGD computes per-example gradients on one client at a time"
         if not facts.optimizer.is_elementwise:
             return f"{facts.optimizer.name} is not known to be an elementwise optimizer"
-        if facts.running:
+        if facts.model.running:
             return "the model has running buffers that each client updates"
-        if not facts.federated.is_tensor_dataset:
+        if not FederatedFacts.of(facts).is_tensor_dataset:
             return "the training set is not a TensorDataset, so its examples may change between reads"
-        if facts.federated.why_not_vectorized:
-            return facts.federated.why_not_vectorized
-        few = rounds * self.clients_per_round(len(facts.federated.client_examples)) < MIN_VECTORIZED_CLIENTS
+        if FederatedFacts.of(facts).why_not_vectorized:
+            return FederatedFacts.of(facts).why_not_vectorized
+        few = rounds * self.clients_per_round(num_clients(facts)) < MIN_VECTORIZED_CLIENTS
         return "too few clients to benefit" if self.stack == "auto" and few else ""
 
     def max_stacked_clients(self, facts: Facts) -> int:
         """Return the maximum number of clients that are trained in one vectorized group."""
-        each = facts.trainable_bytes + facts.activation_bytes
-        return max(1, min(self.clients_per_round(len(facts.federated.client_examples)), STACK_BYTES // max(1, each)))
+        each = facts.model.trainable_bytes + facts.profile.activation_bytes
+        return max(1, min(self.clients_per_round(num_clients(facts)), STACK_BYTES // max(1, each)))
 
     def notes(self, facts: Facts, config: Config) -> list[str]:
         received, sent = client_traffic(self, facts)
         result = [f"In a deployment, each client would receive {received:,} bytes and send {sent:,} bytes per round."]
         for name, by in (("compress", self.compress), ("compress_values", self.compress_values)):
-            if by != NONE and not CompressionPlan(by, facts).large:
+            if by != NONE and not CompressionPlan(by, facts.model.params).large:
                 result.append(f"{name}={by}: {TOO_SMALL}.")
-        result[:0] = privacy_plan.notes(self, facts.federated.noise, len(facts.federated.client_examples))
-        if facts.test_examples and not facts.federated.evaluated_clients and not self.privacy:
+        result[:0] = privacy_plan.notes(self, FederatedFacts.of(facts).noise, num_clients(facts))
+        if facts.data.test_examples and not FederatedFacts.of(facts).evaluated_clients and not self.privacy:
             result.append("Per-client metrics are not reported, because the task has no held_out_client_of.")
-        if facts.federated.evaluated_clients and (
-            worst := describe_worst(of_first_set(facts.metric_goals, facts.sums))
+        if FederatedFacts.of(facts).evaluated_clients and (
+            worst := describe_worst(of_first_set(facts.task.metric_goals, facts.task.sums))
         ):
             result.append(worst)
-        if facts.running and self.personal.rule != "norms":
+        if facts.model.running and self.personal.rule != "norms":
             rounding = ", and rounds the mean of integer buffers" if self.secure else ""
             result.append(
                 "Running buffers (BatchNorm): each client normalizes with its own batches, and the server averages "
                 f"the statistics{rounding}."
             )
-        if frozen := sum(not p.trainable for p in facts.params):
+        if frozen := sum(not p.trainable for p in facts.model.params):
             result.append(f"{frozen} frozen parameter tensor(s) are neither sent nor trained.")
         return result
 
@@ -317,16 +320,18 @@ class FederatedCosts(CostModel[Federated]):
         pattern = self.pattern
         if config.workers == 1:
             return []
-        trained = sum(facts.gradient_bytes.values())
-        tail = 8 * tail_numel(config.workers, sum(p.trainable for p in facts.params))
-        each = trained * pattern.clients_per_round(len(facts.federated.client_examples)) * pattern.combine.robust
-        nbytes = bytes_for(trained * (1 + pattern.corrects_drift) + facts.running_bytes + tail + each, config.workers)
+        trained = sum(facts.model.gradient_bytes.values())
+        tail = 8 * tail_numel(config.workers, sum(p.trainable for p in facts.model.params))
+        each = trained * pattern.clients_per_round(num_clients(facts)) * pattern.combine.robust
+        nbytes = bytes_for(
+            trained * (1 + pattern.corrects_drift) + facts.model.running_bytes + tail + each, config.workers
+        )
         what = "the sum of each worker's client updates" + " and corrections" * pattern.corrects_drift
         return [LinkPlan(members=f"{config.workers} workers", transport=transport, bytes_per_step=nbytes, what=what)]
 
     def worker_memory(self, facts: Facts, workers: int, transport: str) -> dict[str, int]:
         pattern = self.pattern
-        trained = facts.trainable_bytes
+        trained = facts.model.trainable_bytes
         kept = 2 if pattern.server.rule != "sgd" else int(pattern.server.momentum > 0)
         stacked = (
             1
@@ -334,51 +339,60 @@ class FederatedCosts(CostModel[Federated]):
             else -(-pattern.max_stacked_clients(facts) // workers)
         )
         client_bytes = 2 * trained if stacked > 1 else trained
-        activations = (facts.activation_bytes + facts.recomputed_bytes) // pattern.step_options.accumulate
+        activations = (
+            facts.profile.activation_bytes + facts.profile.recomputed_bytes
+        ) // pattern.step_options.accumulate
         result = {
-            "parameters": facts.param_bytes + trained,  # the model and the starting point
+            "parameters": facts.model.param_bytes + trained,  # the model and the starting point
             "gradients": 2 * trained if workers > 1 else trained,  # this worker's sum and the all-reduced sum
             "optimizer": kept * trained,
             "clients": stacked * (client_bytes + facts.optimizer.state_bytes),
             "activations": stacked * activations,
-            "buffers": 2 * sum(b.nbytes for b in facts.buffers),
+            "buffers": 2 * sum(b.nbytes for b in facts.model.buffers),
         }
         if pattern.combine.robust:
-            result["client updates"] = 3 * trained * pattern.clients_per_round(len(facts.federated.client_examples))
-        clients_per_worker = -(-len(facts.federated.client_examples) // workers)
+            result["client updates"] = 3 * trained * pattern.clients_per_round(num_clients(facts))
+        clients_per_worker = -(-num_clients(facts) // workers)
         if pattern.buffer:  # model versions that stale clients still need
-            concurrency = pattern.concurrency(len(facts.federated.client_examples))
+            concurrency = pattern.concurrency(num_clients(facts))
             result["versions"] = trained * min(concurrency, 3 * -(-concurrency // pattern.buffer))
         if pattern.corrects_drift:
             result["corrections"] = trained * (3 + 2 * stacked) + min(trained * clients_per_worker, IN_MEMORY_BYTES)
         if pattern.uses_error_feedback:
-            large = sum(p.nbytes for p in facts.params if p.trainable and is_compressed(p.shape))
+            large = sum(p.nbytes for p in facts.model.params if p.trainable and is_compressed(p.shape))
             result["unsent"] = min(large * clients_per_worker, IN_MEMORY_BYTES)
         if pattern.personal.has_personal_params:
             personal_bytes = (
-                sum(p.nbytes for p in facts.params if p.name in facts.federated.personal_params)
+                sum(p.nbytes for p in facts.model.params if p.name in FederatedFacts.of(facts).personal_params)
                 if pattern.personal.parts
                 else trained
             )
-            result["clients' own"] = min((personal_bytes + facts.running_bytes) * clients_per_worker, IN_MEMORY_BYTES)
+            result["clients' own"] = min(
+                (personal_bytes + facts.model.running_bytes) * clients_per_worker, IN_MEMORY_BYTES
+            )
         return result
 
 
-class FederatedWorkload(Workload[Federated]):
+class ClientWorkload(Workload[Federated]):
+    """What simulated clients and real sites have in common."""
+
+    has_rounds = True
+    forms_own_batches = True
+    trains_copies = True
+    why_no_loaders = "federated clients load their own batches"
+
+    @property
+    def fixed_updates(self) -> int | None:
+        return self.pattern.rounds or None
+
+
+class FederatedWorkload(ClientWorkload):
     def num_local_batches(self, workers: int) -> int:
         """Return 1, because a client's batch is never split across workers."""
         return 1
 
     def local_batch_of(self, rank: int, workers: int) -> int:
         return 0
-
-    @property
-    def num_clients(self) -> int | None:
-        return self.pattern.clients
-
-    @property
-    def fixed_updates(self) -> int | None:
-        return self.pattern.rounds or None
 
     @property
     def has_private_data(self) -> bool:
@@ -389,7 +403,7 @@ class FederatedWorkload(Workload[Federated]):
         return {"epochs": PRIVATE_EPOCHS} if is_long else of_task
 
     def examples_per_update(self, facts: Facts, config: Config) -> float:
-        each = [self.pattern.examples_of(n, config.batch) for n in facts.federated.client_examples]
+        each = [self.pattern.examples_of(n, config.batch) for n in FederatedFacts.of(facts).client_examples]
         return self.pattern.clients_per_round(len(each)) * sum(each) / len(each)
 
     def epochs_in(self, updates: int, examples: int, facts: Facts, config: Config) -> float:
@@ -421,7 +435,7 @@ class FederatedRecovery(Recovery[Federated]):
         before = None
         if saved is not None:
             before = saved if isinstance(saved, Federated) else Federated()
-        privacy_plan.open_ledger(self.pattern, folder, facts.federated.client_examples, before)
+        privacy_plan.open_ledger(self.pattern, folder, FederatedFacts.of(facts).client_examples, before)
 
     def writer_for(self, rank: int) -> int:
         return rank if self.pattern.has_client_state else 0
@@ -466,7 +480,7 @@ class FederatedResolver(OptionResolver[Federated]):
 
     def choices(self, facts: Facts, config: Config, transport: str) -> dict[str, str]:
         pattern = self.pattern
-        sizes = sorted(facts.federated.client_examples)
+        sizes = sorted(FederatedFacts.of(facts).client_examples)
         of = f"examples: {sizes[0]} to {sizes[-1]}, median {sizes[len(sizes) // 2]}"
         why_sequential = pattern.why_sequential(facts, pattern.workload.total_updates(facts, config))
         if why_sequential and pattern.stack == "on":
@@ -476,7 +490,7 @@ class FederatedResolver(OptionResolver[Federated]):
             )
         optional_rows = {}
         if pattern.personal.parts:
-            optional_rows["personal"] = f"{pattern.personal}: {', '.join(facts.federated.personal_params)}"
+            optional_rows["personal"] = f"{pattern.personal}: {', '.join(FederatedFacts.of(facts).personal_params)}"
         if pattern.devices:
             optional_rows["devices"] = forecast(pattern, facts, config)
         name = (
@@ -493,19 +507,15 @@ class FederatedResolver(OptionResolver[Federated]):
         }
 
     def warnings(self, facts: Facts, config: Config) -> list[str]:
-        return (
-            privacy_plan.warnings(self.pattern, facts, config, len(facts.federated.client_examples))
-            if self.pattern.privacy
-            else []
-        )
+        return privacy_plan.warnings(self.pattern, facts, config, num_clients(facts)) if self.pattern.privacy else []
 
     def suggested_options(self, facts: Facts, config: Config) -> dict[str, Any]:
         """Sample fewer clients if the run has few rounds, because progress depends mostly on the number of rounds."""
         pattern = self.pattern
-        clients = len(facts.federated.client_examples)
+        clients = num_clients(facts)
         if (rounds := pattern.workload.total_updates(facts, config)) >= WANTED_ROUNDS:
             return {}
-        batches = config.total_steps(facts.train_examples)
+        batches = config.total_steps(facts.data.train_examples)
         most = pattern.clients_per_round(clients)
         sample = min(most, max(MIN_SAMPLE, config.workers, most * rounds // WANTED_ROUNDS))
         drawn: dict[str, Any] = {"sample": sample} if sample < clients else {}

@@ -5,17 +5,22 @@ from __future__ import annotations
 import numpy as np
 from msgspec.structs import replace
 
+from weft.config import Config
 from weft.engine.attributes.attribute_state import AttributeState
 from weft.engine.checks.trial_pass import trial_pass
 from weft.engine.facts import Facts
 from weft.engine.feed.batches import count_examples
+from weft.engine.feed.validation_sets import first_set
 from weft.engine.optimizers.combined_optimizer import build_optimizer
 from weft.engine.optimizers.parameter_replacement import optimizer_parameters
+from weft.engine.preflight.data import Data
 from weft.engine.preflight.probes.private_data import mixes_examples
 from weft.engine.preflight.tried_task import TriedTask
 from weft.errors import Incompatible
 from weft.patterns.federated.client.clipped_gradients import PROBE_EXAMPLES, ClippedGradients, fastest_method
 from weft.patterns.federated.client.personalization import personal_parameter_names
+from weft.patterns.federated.client_data import clients_of, small_clients_warning, validation_indices
+from weft.patterns.federated.facts import FederatedFacts
 from weft.patterns.federated.pattern import MIN_VECTORIZED_CLIENTS, Federated
 from weft.patterns.federated.privacy_plan import plan_noise
 from weft.task import Task
@@ -33,13 +38,33 @@ IGNORED_WEIGHTS = (
 )
 
 
+def assign_examples(pattern: Federated, data: Data, task: Task, config: Config, min_batch: int) -> Data:
+    """Add the number of examples of each client. Clients with fewer than ``min_batch`` are excluded with a warning."""
+    warning = small_clients_warning(data.train, task, config, pattern.clients, min_batch) if min_batch > 1 else ""
+    if warning and pattern.privacy:  # do not name them
+        warning = "Clients with a single example are excluded, because BatchNorm cannot normalize it. Use GroupNorm."
+    if warning:
+        data = data._replace(warnings=[*data.warnings, with_page(warning, "federated")])
+
+    clients = clients_of(data.train, task, config, pattern.clients, min_batch)
+    validation = validation_indices(data.train, first_set(data.test), task, config, pattern.clients, clients)
+    counted = FederatedFacts(
+        client_examples=[len(indices) for indices in clients],
+        evaluated_clients=sum(len(indices) > 0 for indices in validation),
+        why_not_vectorized="it was not checked",
+    )
+    return data._replace(family=(counted,), has_lone_examples=1 in counted.client_examples)
+
+
 def learn(pattern: Federated, tried: TriedTask, facts: Facts) -> Facts:
     """Check the task against the options, and return ``facts`` with the federated ones filled in."""
     task = tried.task
     model = tried.model
     if pattern.normalise:
         check_same_momentum(tried)
-    learned = facts.federated
+    is_tensor_dataset = tried.batches.train.tensors is not None
+    learned = replace(FederatedFacts.of(facts), is_tensor_dataset=is_tensor_dataset, why_not_vectorized="")
+    facts = facts.with_family(learned)
     if pattern.personal.parts:
         learned = replace(learned, personal_params=personal_parameter_names(model, pattern.personal.rule))
     if pattern.secure and not pattern.privacy:
@@ -52,11 +77,11 @@ def learn(pattern: Federated, tried: TriedTask, facts: Facts) -> Facts:
         facts = redacted(pattern, task, facts)
     # Code that draws random numbers for a whole batch could mix its examples only now and then.
     if pattern.privacy.level == "example" and not tried.loader.is_random():
-        method = fastest_method(task, model, tried.load, facts.train_examples or 0)
+        method = fastest_method(task, model, tried.load, facts.data.train_examples or 0)
         learned = replace(learned, per_example_method=method)
     played = pattern.rounds * pattern.clients_per_round(pattern.clients)
     wanted = pattern.stack == "on" or (pattern.stack == "auto" and not 0 < played < MIN_VECTORIZED_CLIENTS)
-    if "after_update" in facts.hooks or read_fields(task):
+    if "after_update" in facts.task.hooks or read_fields(task):
         learned = replace(
             learned, why_not_vectorized="the loss is traced only once, but may change with the task's progress or state"
         )
@@ -65,7 +90,7 @@ def learn(pattern: Federated, tried: TriedTask, facts: Facts) -> Facts:
         from weft.patterns.federated.client.vectorized import why_not_vectorizable
 
         learned = replace(learned, why_not_vectorized=why_not_vectorizable(task, model, tried.batches.of_size))
-    return replace(facts, federated=learned)
+    return facts.with_family(learned)
 
 
 def check_same_momentum(tried: TriedTask) -> None:
@@ -83,13 +108,15 @@ def check_same_momentum(tried: TriedTask) -> None:
 
 def redacted(pattern: Federated, task: Task, facts: Facts) -> Facts:
     """Return ``facts`` without the details that would reveal private data, and with the warnings for privacy."""
-    about_loss = check_warning(facts.about_loss)  # it quotes data
-    warnings = [with_page(UNEQUAL_WEIGHTS, "privacy") if text == about_loss else text for text in facts.warnings]
+    about_loss = check_warning(facts.findings.about_loss)  # it quotes data
+    warnings = [
+        with_page(UNEQUAL_WEIGHTS, "privacy") if text == about_loss else text for text in facts.findings.warnings
+    ]
     if pattern.privacy.level == "example" and type(task).num_examples is not Task.num_examples:
         warnings.append(with_page(IGNORED_WEIGHTS, "privacy"))
-    facts = replace(facts, notes={}, warnings=warnings)  # the notes are computed from the data
+    facts = facts.with_findings(warnings=warnings).with_task(notes={})  # the notes are computed from the data
     # The exact size would reveal the length of the longest example in the trial batch.
-    return replace(facts, activation_bytes=2 ** facts.activation_bytes.bit_length() // 2)
+    return facts.with_profile(activation_bytes=2 ** facts.profile.activation_bytes.bit_length() // 2)
 
 
 def check_for_privacy(pattern: Federated, tried: TriedTask, facts: Facts) -> None:
@@ -109,7 +136,7 @@ def check_for_privacy(pattern: Federated, tried: TriedTask, facts: Facts) -> Non
         )
     if pattern.privacy.level != "example":
         return
-    examples = facts.train_examples or 0
+    examples = facts.data.train_examples or 0
     if mixes_examples(task, model, load, examples):
         raise Incompatible(
             f"privacy=example computes a gradient for each example separately, but {name}.loss or collate mixes the "

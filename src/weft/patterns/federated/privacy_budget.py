@@ -10,7 +10,7 @@ from pathlib import Path
 from weft.comm.link import all_gather_object
 from weft.config import COMMON_PART
 from weft.engine.context import Context
-from weft.engine.facts import NoisePlan
+from weft.patterns.federated.facts import FederatedFacts, NoisePlan
 from weft.patterns.federated.pattern import Federated
 from weft.patterns.federated.privacy_plan import NOT_COVERED, example_rate, guarantee
 from weft.privacy.accounting import Mechanism
@@ -32,7 +32,7 @@ class RunBudget:
         self.ctx = ctx
         self.pattern = pattern
         self.budget = pattern.privacy.budget
-        self.plans = {plan.rate: plan for plan in ctx.facts.federated.noise}
+        self.plans = {plan.rate: plan for plan in FederatedFacts.of(ctx.facts).noise}
         self.ledger: Ledger | None = None
         self._report_at = 0.0
         if ctx.rank == 0:
@@ -42,8 +42,10 @@ class RunBudget:
     def plan_of(self, client: int) -> NoisePlan:
         """Return the planned noise for this client's data."""
         if self.pattern.privacy.level == "client":
-            return self.ctx.facts.federated.noise[0]
-        return self.plans[example_rate(self.ctx.facts.federated.client_examples[client], self.ctx.config.batch)]
+            return FederatedFacts.of(self.ctx.facts).noise[0]
+        return self.plans[
+            example_rate(FederatedFacts.of(self.ctx.facts).client_examples[client], self.ctx.config.batch)
+        ]
 
     def charge(self, steps: Mapping[int, int]) -> None:
         """Record a round in which each client takes these ``steps``."""

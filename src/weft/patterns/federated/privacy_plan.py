@@ -9,8 +9,9 @@ from pathlib import Path
 from typing import Any
 
 from weft.config import Config
-from weft.engine.facts import Facts, NoisePlan
+from weft.engine.facts import Facts
 from weft.errors import ConfigError, Incompatible
+from weft.patterns.federated.facts import FederatedFacts, NoisePlan
 from weft.patterns.federated.rounds import iter_rounds, mean_stragglers, steps_in
 from weft.patterns.federated.settings import FederatedOptions
 from weft.privacy.ledger import Ledger
@@ -27,7 +28,7 @@ NOT_COVERED = (
 
 def check_task(options: FederatedOptions, facts: Facts, config: Config) -> None:
     """Raise ConfigError if this task cannot be trained with the requested privacy or secure aggregation."""
-    sizes = facts.federated.client_examples
+    sizes = FederatedFacts.of(facts).client_examples
     if config.attackers and (options.privacy or options.secure):
         raise Incompatible(
             f"attack={config.attack} is not supported with {options.protection}, because attacks are simulated on "
@@ -55,12 +56,12 @@ def check_task(options: FederatedOptions, facts: Facts, config: Config) -> None:
 def check_model(options: FederatedOptions, facts: Facts) -> None:
     """Raise Incompatible if training the model would release information that the noise does not cover."""
     privacy = f"privacy={options.privacy}"
-    if facts.running:
+    if running := facts.model.running:
         raise Incompatible(
             f"{privacy} is not supported for a model with running buffers, such as those of BatchNorm, because "
-            f"{facts.running[0].name!r} would be computed from the data without noise. Use GroupNorm or LayerNorm."
+            f"{running[0].name!r} would be computed from the data without noise. Use GroupNorm or LayerNorm."
         )
-    if narrow := next((p for p in facts.params if p.trainable and p.dtype not in ("float32", "float64")), None):
+    if narrow := next((p for p in facts.model.params if p.trainable and p.dtype not in ("float32", "float64")), None):
         raise Incompatible(
             f"{privacy} needs float32 or float64 parameters, because rounding could exceed the clipping norm, but "
             f"{narrow.name!r} is {narrow.dtype}. Use --dtype float32."
@@ -69,17 +70,17 @@ def check_model(options: FederatedOptions, facts: Facts) -> None:
         raise Incompatible(f"{writes}, which bypasses the clipping of {privacy}. Let only the optimizer change it.")
     if freezes := facts.side_effects.freezes_parameter:
         raise Incompatible(f"{freezes}, but {privacy} would still add noise to it. Freeze it in model() instead.")
-    if options.privacy.level == "example" and facts.about_loss:
+    if options.privacy.level == "example" and facts.findings.about_loss:
         raise Incompatible(
             f"{privacy} computes a gradient for each example separately, but the task's loss mixes the examples of a "
             "batch, so it would train something else. Make the loss a mean of per-example losses, or use "
-            f"privacy=client. The preflight found: {facts.about_loss}"
+            f"privacy=client. The preflight found: {facts.findings.about_loss}"
         )
 
 
 def plan_noise(options: FederatedOptions, facts: Facts, config: Config) -> list[NoisePlan]:
     """Calibrate the noise for each sampling rate in the run, so that the busiest client stays within the budget."""
-    sizes = facts.federated.client_examples
+    sizes = FederatedFacts.of(facts).client_examples
     rounds = options.workload.total_updates(facts, config)
     planned = {options.client_rate(len(sizes)): rounds}
     if options.privacy.level == "example":
@@ -140,16 +141,16 @@ def warnings(options: FederatedOptions, facts: Facts, config: Config, clients: i
     chosen = {
         "--keep-best": config.keep_best,
         "--stop-early": config.stop_early,
-        "the scheduler": facts.schedule_metric,
+        "the scheduler": facts.task.schedule_metric,
     }
     if users := [name for name, metric in chosen.items() if metric]:
         result.append(
             f"Validation metrics are computed without noise and used by {' and '.join(users)}. The reported epsilon "
             "does not cover that, so the validation examples are not protected."
         )
-    if options.privacy.level == "client" and facts.federated.noise:
+    if options.privacy.level == "client" and FederatedFacts.of(facts).noise:
         clients = options.clients_per_round(clients)
-        if (multiplier := facts.federated.noise[0].noise_multiplier) > clients:
+        if (multiplier := FederatedFacts.of(facts).noise[0].noise_multiplier) > clients:
             result.append(
                 f"With only {counted(clients, 'client')} per round, the noise in each parameter "
                 f"(multiplier {multiplier:.3g}) "

@@ -27,7 +27,6 @@ from torch import Tensor
 from weft.data.partition import Indices
 from weft.engine.context import Context
 from weft.engine.evaluation.validation import Validation
-from weft.engine.feed.client_data import clients_of, validation_indices
 from weft.engine.feed.data_feed import IndexedFeed
 from weft.engine.gradients.byzantine import LABEL_FLIP, ByzantineWorkers
 from weft.engine.inspection.rng_state import seed_everything
@@ -46,9 +45,11 @@ from weft.patterns.federated.client.local_training import ClientTrainer
 from weft.patterns.federated.client.personalization import PersonalModels
 from weft.patterns.federated.client.sequential import SequentialClients
 from weft.patterns.federated.client.upload import UploadChain
+from weft.patterns.federated.client_data import clients_of, validation_indices
 from weft.patterns.federated.client_selection import ClientSelection
 from weft.patterns.federated.compression import make_compression
 from weft.patterns.federated.device_simulation import HOUR_S, Round
+from weft.patterns.federated.facts import FederatedFacts
 from weft.patterns.federated.global_model import GlobalModel
 from weft.patterns.federated.pattern import Federated
 from weft.patterns.federated.privacy_budget import RunBudget, mechanism_of
@@ -61,7 +62,7 @@ from weft.utils.manual_pages import with_page
 
 def client_examples(ctx: Context, train: Any) -> Sequence[Indices]:
     clients = cast(Federated, ctx.pattern).clients
-    return clients_of(train, ctx.task, ctx.config, clients, ctx.facts.least_examples)
+    return clients_of(train, ctx.task, ctx.config, clients, ctx.facts.findings.least_examples)
 
 
 def flip_attackers_labels(ctx: Context, train: Any) -> Any:
@@ -133,7 +134,7 @@ class FederatedReplica(Replica):
         compression = partial(
             make_compression,
             params=self.params,
-            excluded=facts.federated.personal_params,
+            excluded=FederatedFacts.of(facts).personal_params,
             seed=self.seed,
         )
         download = compression(pattern.compress_values)
@@ -187,7 +188,7 @@ class FederatedReplica(Replica):
                 pattern,
                 global_model,
                 num_clients,
-                unit=facts.federated.weight_per_example,
+                unit=FederatedFacts.of(facts).weight_per_example,
             )
             self.secure = SecureSimulation(updates, ctx.link, sequential)
         self.is_abandoned = False  # the current round of secure aggregation failed
@@ -219,7 +220,7 @@ class FederatedReplica(Replica):
             accumulate=self.pattern.step_options.accumulate,
             precision=self.passes.precision,
             seed=self.seed,
-            least_examples=self.ctx.facts.least_examples,
+            least_examples=self.ctx.facts.findings.least_examples,
             check_writes=self.check_task_writes,
         )
         budget = self.budget
@@ -228,7 +229,7 @@ class FederatedReplica(Replica):
         return with_dp_sgd(
             training,
             clip=self.pattern.privacy.clip,
-            method=self.ctx.facts.federated.per_example_method,
+            method=FederatedFacts.of(self.ctx.facts).per_example_method,
             mechanism_of=lambda client: mechanism_of(budget.plan_of(client)),
         )
 
@@ -361,7 +362,7 @@ class FederatedReplica(Replica):
     def _add_round_metrics(self, metrics: dict[str, float]) -> dict[str, float]:
         if self.budget is not None:
             self.budget.report(precise=True)
-        if self.ctx.facts.federated.evaluated_clients:
+        if FederatedFacts.of(self.ctx.facts).evaluated_clients:
             metrics |= self.evaluation.evaluate(list(metrics))
         stats = self.selection.stats
         if self.pattern.devices:

@@ -8,13 +8,12 @@ import math
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-import msgspec
-
 from weft.codecs.spec import NONE
 from weft.data.seeding import keyed
 from weft.engine.facts import Facts
 from weft.engine.gradients.compression_plan import CompressionPlan
 from weft.patterns.federated.device_simulation import Fleet, Round
+from weft.patterns.federated.facts import FederatedFacts, num_clients
 from weft.patterns.federated.settings import FederatedOptions
 
 if TYPE_CHECKING:
@@ -44,9 +43,7 @@ def iter_rounds(options: FederatedOptions, facts: Facts, config: Config) -> Iter
     """Return an infinite iterator over the rounds, from the device simulation or from uniform sampling."""
     if options.devices:
         return fleet(options, facts, config).rounds()
-    return (
-        draw_round(options, config.seed, number, len(facts.federated.client_examples)) for number in itertools.count()
-    )
+    return (draw_round(options, config.seed, number, num_clients(facts)) for number in itertools.count())
 
 
 def draw_round(options: FederatedOptions, seed: int, number: int, clients: int) -> Round:
@@ -75,7 +72,7 @@ def mean_stragglers(options: FederatedOptions, clients: int) -> float:
 
 
 def fleet(options: FederatedOptions, facts: Facts, config: Config) -> Fleet:
-    examples = [options.examples_of(n, config.batch) for n in facts.federated.client_examples]
+    examples = [options.examples_of(n, config.batch) for n in FederatedFacts.of(facts).client_examples]
     needed = options.clients_per_round(len(examples))
     concurrency = options.concurrency(len(examples)) if options.buffer > 0 else 0
     return Fleet(options.devices, examples, sum(client_traffic(options, facts)), needed, config.seed, concurrency)
@@ -83,18 +80,17 @@ def fleet(options: FederatedOptions, facts: Facts, config: Config) -> Fleet:
 
 def client_traffic(options: FederatedOptions, facts: Facts, clients: int = 0) -> tuple[int, int]:
     """Return the bytes that a client receives and the bytes that it sends in one round."""
-    running = 0 if options.personal.rule == "norms" else facts.running_bytes
-    shared = msgspec.structs.replace(
-        facts, params=[p for p in facts.params if p.trainable and p.name not in facts.federated.personal_params]
-    )
-    shared_bytes = sum(p.nbytes for p in shared.params)
+    running = 0 if options.personal.rule == "norms" else facts.model.running_bytes
+    personal = FederatedFacts.of(facts).personal_params
+    shared = [p for p in facts.model.params if p.trainable and p.name not in personal]
+    shared_bytes = sum(p.nbytes for p in shared)
     received, sent = (
-        shared_bytes if by == NONE else CompressionPlan(by, shared, of_gradients=False).payload_bytes()
+        shared_bytes if by == NONE else CompressionPlan(by, shared).payload_bytes()
         for by in (options.compress_values, options.compress)
     )
     if options.secure:  # 32 bits per parameter, 64 per buffer element, and keys and shares for each other client
-        sent = sum(4 * math.prod(p.shape) for p in facts.params if p.trainable) + facts.running_bytes
-        sent += SECURE_BYTES_PER_PEER * options.invited(clients or len(facts.federated.client_examples))
+        sent = sum(4 * math.prod(p.shape) for p in facts.model.params if p.trainable) + facts.model.running_bytes
+        sent += SECURE_BYTES_PER_PEER * options.invited(clients or num_clients(facts))
     corrections = shared_bytes if options.control else 0
     return running + received + corrections, running + sent + corrections
 

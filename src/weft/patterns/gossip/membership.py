@@ -215,8 +215,8 @@ class Membership:
             )
             ctx.verifier.skipped(Check.ONE_MODEL, text)
             ctx.emit("warning", text=with_page(text, "peers"), once=True, local=True)
-        elif Check.ONE_MODEL in ctx.facts.unchecked:
-            ctx.verifier.skipped(Check.ONE_MODEL, ctx.facts.unchecked[Check.ONE_MODEL])
+        elif Check.ONE_MODEL in ctx.facts.findings.unchecked:
+            ctx.verifier.skipped(Check.ONE_MODEL, ctx.facts.findings.unchecked[Check.ONE_MODEL])
         elif ctx.config.max_workers:
             ctx.verifier.passed(Check.ONE_MODEL)
 

@@ -103,6 +103,7 @@ class Gossip(Pattern):
     worker: ClassVar[str] = "weft.patterns.gossip.worker"
     tier: ClassVar[Literal["beta"]] = "beta"
     capabilities: ClassVar[Capabilities] = Capabilities(
+        compresses="messages",
         step_may_write=("model",),
         step_may_read=("calls", "loss"),
         saves_attributes=True,
@@ -305,10 +306,10 @@ class Gossip(Pattern):
 
     def mixed_bytes(self, facts: Facts) -> int:
         """Return the bytes that a peer sends to one neighbor per round."""
-        trained = facts.trainable_bytes
+        trained = facts.model.trainable_bytes
         if self.compress != NONE:
-            trained = CompressionPlan(self.compress, facts, of_gradients=False).payload_bytes()
-        return trained * (2 if self.rule == "tracking" else 1) + facts.running_bytes
+            trained = CompressionPlan(self.compress, facts.model.params).payload_bytes()
+        return trained * (2 if self.rule == "tracking" else 1) + facts.model.running_bytes
 
     def report_sections(self, events: Iterable[Event]) -> Sequence[Section]:
         return about_peers(self.chosen_graph, events)
@@ -344,7 +345,7 @@ class Gossip(Pattern):
                 f"Simulation: a message takes {self.delay:g} s on average. The simulated_s metric reports how long "
                 "the run would take."
             )
-        if facts.running:
+        if facts.model.running:
             result.append(
                 "Running buffers (BatchNorm) are mixed like parameters. For integer buffers, the maximum is saved."
             )
@@ -397,8 +398,10 @@ class GossipCosts(CostModel[Gossip]):
                 f"parameters, {nbytes:,} bytes to a neighbor whenever both are ready; a global average at evaluations "
                 "and checkpoints"
             )
-        total = config.total_steps(facts.train_examples)
-        full = nbytes if pattern.compress == NONE else sum(facts.gradient_bytes.values()) + facts.running_bytes
+        total = config.total_steps(facts.data.train_examples)
+        full = (
+            nbytes if pattern.compress == NONE else sum(facts.model.gradient_bytes.values()) + facts.model.running_bytes
+        )
         means = 1 + sum((total - 1) // every for every in (config.eval_every, config.save_every or 0) if every)
         return [
             LinkPlan(
@@ -414,12 +417,12 @@ class GossipCosts(CostModel[Gossip]):
 
     def worker_memory(self, facts: Facts, workers: int, transport: str) -> dict[str, int]:
         pattern = self.pattern
-        trained = facts.trainable_bytes
+        trained = facts.model.trainable_bytes
         result = {
-            "parameters": facts.param_bytes,
+            "parameters": facts.model.param_bytes,
             "gradients": trained,
             "optimizer": facts.optimizer.state_bytes,
-            "activations": (facts.activation_bytes + facts.recomputed_bytes) // pattern.accumulate,
+            "activations": (facts.profile.activation_bytes + facts.profile.recomputed_bytes) // pattern.accumulate,
         }
         if workers > 1:
             copies = {"atc": 1, "dpsgd": 1, "tracking": 3, "push-sum": 2, "adpsgd": 3}[pattern.rule]

@@ -5,7 +5,8 @@ from __future__ import annotations
 import dataclasses
 import itertools
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from typing import Any, NamedTuple
 
 from weft.codecs.spec import NONE, delays_updates
@@ -28,6 +29,10 @@ ADAM = ("Adam", "AdamW")
 FRAGMENTS = (2, 4, 1)  # more take less bandwidth each, but each has the link's latency
 MARGIN = 1.25  # for errors in the measurements
 MAX_OVERHEAD = 0.1  # the share of a step that rounds may add, for the sake of milder options
+
+
+#: Returns the time to average one fragment, given the codec, the number of fragments and the link.
+TimeRound = Callable[[str, int, LinkSpeed], float]
 
 
 class CodecTraits(NamedTuple):
@@ -53,30 +58,38 @@ class Schedule(NamedTuple):
 
 
 def choose_options(
-    given: Mapping[str, Any], facts: Facts, steps: int, workers: int, islands: int, pause_every: int
+    given: Mapping[str, Any],
+    facts: Facts,
+    steps: int,
+    workers: int,
+    islands: int,
+    pause_every: int,
+    reduces_chunks: bool = True,
 ) -> tuple[dict[str, Any], str]:
     """Return the mildest options with which rounds add little to a step, and the reason.
 
     Args:
         given: The options that the user has set. They are kept.
-        facts: The results of the preflight. ``facts.speed`` is None on one host.
+        facts: The results of the preflight. Its machines have no link on one host.
         steps: The number of local steps in the run.
         workers: The number of full models' deltas in a round.
         islands: The number of models that train independently.
         pause_every: The steps between evaluations or saves, each of which adds a round unless rounds overlap.
+        reduces_chunks: See ``COMPATIBILITY_FLAGS``.
     """
     preferred = LONG_PERIOD if suits_diloco(facts.optimizer, steps) else min(PERIOD, steps // MIN_ROUNDS)
     every = max(preferred, MIN_PERIOD, given.get("fragments", 1), given.get("delay_steps", 0) + 1)
     options: dict[str, Any] = {"every": every, "compress": NONE}
     why = "rounds on one host are too fast to be worth hiding"
-    if speed := facts.speed:
-        allowed_s = MAX_OVERHEAD * facts.step_s
-        candidates = schedules(every, pause_every, given, facts, workers, speed)
+    if speed := facts.machines.link:
+        allowed_s = MAX_OVERHEAD * facts.profile.step_s
+        time_round = partial(round_seconds, facts, workers, reduces_chunks)
+        candidates = schedules(every, pause_every, given, facts, time_round, speed)
         # Take the first candidate within the allowed overhead, or else the cheapest.
         options, round_s, overhead_s, speed = min(candidates, key=lambda each: max(each.overhead_s, allowed_s))
         why = (
             f"at {8e-6 * speed.bytes_per_s:.1f} Mbit/s, a round takes {1e3 * round_s:.1f} ms and a step "
-            f"{1e3 * facts.step_s:.1f} ms"
+            f"{1e3 * facts.profile.step_s:.1f} ms"
         )
         if overhead_s > allowed_s:
             why += ", so workers may still wait; a longer period and delay would hide more, but raise the loss"
@@ -119,20 +132,27 @@ def choose_outer(inner: OptimizerFacts, islands: int, steps: int, every: int, is
 
 
 def schedules(
-    shortest: int, pause_every: int, given: Mapping[str, Any], facts: Facts, workers: int, speed: LinkSpeed
+    shortest: int, pause_every: int, given: Mapping[str, Any], facts: Facts, time_round: TimeRound, speed: LinkSpeed
 ) -> Iterator[Schedule]:
     """Yield the candidates, mildest first."""
-    codecs = [codec for codec in CODECS if facts.device == "cpu" or "topk" not in codec]  # it is packed on the CPU
+    # Top-k is packed on the CPU.
+    codecs = [codec for codec in CODECS if facts.machines.device == "cpu" or "topk" not in codec]
     for every in sorted({shortest, max(shortest, PERIOD), max(shortest, LONG_PERIOD)}):
         if "alpha" not in given and every <= pause_every:
             for codec in (codec for codec in codecs if CODECS[codec].is_near_lossless):
-                yield rate_schedule(every, codec, 1, {"delay_steps": 0, **given}, facts, workers, speed)
+                yield rate_schedule(every, codec, 1, {"delay_steps": 0, **given}, facts, time_round, speed)
         for codec, fragments in itertools.product(codecs, FRAGMENTS):
-            yield rate_schedule(every, codec, fragments, given, facts, workers, speed)
+            yield rate_schedule(every, codec, fragments, given, facts, time_round, speed)
 
 
 def rate_schedule(
-    every: int, codec: str, fragments: int, given: Mapping[str, Any], facts: Facts, workers: int, speed: LinkSpeed
+    every: int,
+    codec: str,
+    fragments: int,
+    given: Mapping[str, Any],
+    facts: Facts,
+    time_round: TimeRound,
+    speed: LinkSpeed,
 ) -> Schedule:
     """Choose a candidate's delay, and predict its cost.
 
@@ -140,27 +160,30 @@ def rate_schedule(
         every: The averaging period in steps.
         given: The options that override the codec, fragments and delay.
     """
-    fragments = given.get("fragments", min(fragments, sum(p.trainable for p in facts.params)))
+    fragments = given.get("fragments", min(fragments, sum(p.trainable for p in facts.model.params)))
     if fragments > 1 or given.get("delay_steps") != 0:
-        speed = facts.link_speeds.get(ROUNDS, speed)
-    round_s = round_seconds(given.get("compress", codec), fragments, facts, workers, speed)
-    needed = math.ceil(MARGIN * round_s / facts.step_s) + 1  # a spare step absorbs the workers' jitter
+        speed = facts.machines.named_links.get(ROUNDS, speed)
+    round_s = time_round(given.get("compress", codec), fragments, speed)
+    needed = math.ceil(MARGIN * round_s / facts.profile.step_s) + 1  # a spare step absorbs the workers' jitter
     delay = given.get("delay_steps", min(needed, math.ceil(CODECS[codec].max_delay * every)))
-    hidden_s = min(delay, every / fragments) * facts.step_s
+    hidden_s = min(delay, every / fragments) * facts.profile.step_s
     period_overhead_s = max(0.0, MARGIN * round_s - hidden_s) * fragments
-    if facts.device == "cpu" and "compress" not in given:  # encoding competes with training for the cores
-        period_overhead_s += CODECS[codec].s_per_byte * facts.trainable_bytes
+    if facts.machines.device == "cpu" and "compress" not in given:  # encoding competes with training for the cores
+        period_overhead_s += CODECS[codec].s_per_byte * facts.model.trainable_bytes
     options = {"every": every, "fragments": fragments, "delay_steps": delay, "compress": codec}
     return Schedule(options, round_s, period_overhead_s / every, speed)
 
 
-def round_seconds(codec: str, fragments: int, facts: Facts, workers: int, speed: LinkSpeed) -> float:
+def round_seconds(
+    facts: Facts, workers: int, reduces_chunks: bool, codec: str, fragments: int, speed: LinkSpeed
+) -> float:
     """Predict the time to average one fragment."""
-    sums = [facts.trainable_bytes]
+    sums = [facts.model.trainable_bytes]
     direct: list[int] = []  # the payloads that a worker sends to each other one
     if codec != NONE:
-        sums, gathered, scattered = CompressionPlan(codec, facts, of_gradients=False).collectives(workers)
+        sums, gathered, scattered = CompressionPlan.of_deltas(codec, facts, reduces_chunks).collectives(workers)
         direct = gathered + scattered
     nbytes = (workers - 1) * (2 * sum(sums) / workers + sum(direct))
-    largest = max(p.nbytes for p in facts.params if p.trainable) / facts.trainable_bytes  # tensors are not split
+    # Tensors are not split.
+    largest = max(p.nbytes for p in facts.model.params if p.trainable) / facts.model.trainable_bytes
     return len(sums + direct) * speed.latency_s + max(1 / fragments, largest) * nbytes / speed.bytes_per_s

@@ -21,13 +21,13 @@ ROUNDS = "rounds"  # the group in which overlapped rounds communicate
 
 class LocalSGDCosts(CostModel[LocalSGDOptions]):
     def exchanges_per_step(self, facts: Facts, config: Config) -> float:
-        return self.pattern.rounds(facts, config) / config.total_steps(facts.train_examples)
+        return self.pattern.rounds(facts, config) / config.total_steps(facts.data.train_examples)
 
     def traffic(self, facts: Facts, config: Config, bytes_for: BytesFor, transport: str) -> list[LinkPlan]:
         pattern = self.pattern
         result: list[LinkPlan] = []
         workers = config.workers
-        total = config.total_steps(facts.train_examples)
+        total = config.total_steps(facts.data.train_examples)
         members = f"all {workers} workers"
         group = WORLD
         if pattern.is_sharded:
@@ -41,7 +41,7 @@ class LocalSGDCosts(CostModel[LocalSGDOptions]):
             members = f"{workers} workers that hold the same shard"
             group = DATA
         elif pattern.island > 1 and (
-            inside := pattern.inner.group_traffic(facts, pattern.island, bytes_for, transport)
+            inside := pattern.inner.group_traffic(facts, config, pattern.island, bytes_for, transport)
         ):
             islands = [f"{first}-{first + pattern.island - 1}" for first in range(0, workers, pattern.island)]
             label = f"within each of {len(islands)} islands (workers {', '.join(islands)})"
@@ -49,14 +49,14 @@ class LocalSGDCosts(CostModel[LocalSGDOptions]):
             result.append(replace(inside, members=label, group=ISLAND, bytes_per_step=per_step))
         if workers == 1:
             return result
-        extra_bytes = facts.running_bytes + 8 * round_header_numel(workers)
-        round_bytes = bytes_for(facts.trainable_bytes + extra_bytes, workers)
+        extra_bytes = facts.model.running_bytes + 8 * round_header_numel(workers)
+        round_bytes = bytes_for(facts.model.trainable_bytes + extra_bytes, workers)
         rounds = pattern.rounds(facts, config)
         if pattern.compress != NONE:
-            round_bytes = CompressionPlan(pattern.compress, facts, of_gradients=False).bytes_sent(
+            round_bytes = CompressionPlan.of_deltas(pattern.compress, facts, config.reduces_chunks).bytes_sent(
                 extra_bytes, workers, bytes_for, transport
             )
-        dtypes = ", ".join(dict.fromkeys(p.dtype for p in facts.params if p.trainable))
+        dtypes = ", ".join(dict.fromkeys(p.dtype for p in facts.model.params if p.trainable))
         how = f", compressed by {pattern.compress} except for small tensors" if pattern.compress != NONE else ""
         what = f"parameter deltas ({dtypes}){how}, {round_bytes:,} bytes in each of {rounds} averaging rounds"
         sent = round_bytes * rounds
@@ -64,7 +64,7 @@ class LocalSGDCosts(CostModel[LocalSGDOptions]):
             group = ROUNDS
             what += f", as {pattern.fragments} fragment(s) that have {pattern.delay_steps} steps to arrive"
         if (start := pattern.local_start_step(facts)) and (
-            warmup := pattern.inner.group_traffic(facts, workers, bytes_for, transport)
+            warmup := pattern.inner.group_traffic(facts, config, workers, bytes_for, transport)
         ):
             if pattern.is_streaming:  # these steps use another group than the rounds
                 per_step = round(warmup.bytes_per_step * start / total)
@@ -76,7 +76,7 @@ class LocalSGDCosts(CostModel[LocalSGDOptions]):
                 sent += warmup.bytes_per_step * start
         if pattern.is_streaming:
             transport = background_transport(transport, config.link)
-            if facts.device == "cuda":
+            if facts.machines.device == "cuda":
                 what += ", through main memory"
         return [
             *result,
@@ -88,9 +88,9 @@ class LocalSGDCosts(CostModel[LocalSGDOptions]):
         within = pattern.within if pattern.is_sharded else pattern.inner.alone()
         result = within.costs.worker_memory(facts, pattern.island, transport)
         facts, workers = pattern.averaged_part(facts, workers)
-        trained = facts.trainable_bytes
+        trained = facts.model.trainable_bytes
         if pattern.compress != NONE and workers > 1:
-            result["error feedback"] = CompressionPlan(pattern.compress, facts, of_gradients=False).kept_bytes()
+            result["error feedback"] = CompressionPlan(pattern.compress, facts.model.params).kept_bytes()
         if pattern.start and workers > 1:
             result["gradients"] += trained  # flat buffers for the global all-reduce, in addition to the island's
         if pattern.is_streaming:  # during an evaluation or a save

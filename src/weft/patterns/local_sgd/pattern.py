@@ -79,6 +79,7 @@ class LocalSGD(LocalSGDOptions):
     worker: ClassVar[str] = "weft.patterns.local_sgd.worker"
     tier: ClassVar[Literal["stable"]] = "stable"
     capabilities: ClassVar[Capabilities] = Capabilities(
+        compresses="sums",
         step_may_write=("model",),
         step_may_read=("calls", "loss"),
         saves_attributes=True,
@@ -162,20 +163,20 @@ class LocalSGD(LocalSGDOptions):
         self.num_islands(config.workers)
         within = self.sharded(config.workers) if self.is_sharded else self.within
         within.check(facts, config)
-        if self.is_streaming and (config.stop_early or facts.schedule_metric):
+        if self.is_streaming and (config.stop_early or facts.task.schedule_metric):
             if 0 < config.eval_every * self.fragments < self.recovery.sync_period(facts, config):
                 raise Incompatible(
                     f"--eval-every {config.eval_every} would validate the same averages several times, which early "
                     f"stopping or the scheduler would take for a plateau. Use {self.every} or more, or omit the option."
                 )
-        tensors = sum(p.trainable for p in facts.params)
+        tensors = sum(p.trainable for p in facts.model.params)
         if self.fragments > tensors:
             raise ConfigError(
                 f"fragments={self.fragments} is too many, because the model has only {tensors} trainable tensors. Use "
                 f"at most {tensors}."
             )
-        total = config.total_steps(facts.train_examples)
-        if self.every == "epoch" and facts.train_examples is None:
+        total = config.total_steps(facts.data.train_examples)
+        if self.every == "epoch" and facts.data.train_examples is None:
             raise ConfigError(
                 "every=epoch needs a training set of known length, but this stream has no length. Set every to a "
                 "number of steps."
@@ -202,9 +203,9 @@ class LocalSGD(LocalSGDOptions):
             if self.is_streaming:
                 result += [replace(group, name=ROUNDS, is_background=True) for group in result if group.name == DATA]
             return result
-        running = facts.running_bytes
-        trained = facts.trainable_bytes
-        gradients = sum(facts.gradient_bytes.values()) + running
+        running = facts.model.running_bytes
+        trained = facts.model.trainable_bytes
+        gradients = sum(facts.model.gradient_bytes.values()) + running
         result = [CommGroup(WORLD, tuple(range(workers)), trained + running + (gradients if self.start else 0))]
         if self.is_streaming and workers > 1:
             result.append(CommGroup(ROUNDS, tuple(range(workers)), trained, is_background=True))
@@ -222,17 +223,17 @@ class LocalSGD(LocalSGDOptions):
             result.append(f"Workers all-reduce gradients until step {start}{why}, and then train independently.")
         if self.step_options.scales_loss and self.island < config.workers:
             result.append("With autocast=fp16, all workers exchange an overflow flag in every step, and wait for it.")
-        if facts.running and self.is_streaming:
+        if facts.model.running and self.is_streaming:
             result.append("Running buffers (BatchNorm) are averaged once per period, for which the workers wait.")
-        elif facts.running:
+        elif facts.model.running:
             result.append("Running buffers (BatchNorm) are averaged in each averaging round, weighted by examples.")
-        if any(p.sparse for p in facts.params):
+        if any(p.sparse for p in facts.model.params):
             result.append("Sparse parameters are sent in full in each averaging round, like dense ones.")
-        if frozen := sum(not p.trainable for p in facts.params):
+        if frozen := sum(not p.trainable for p in facts.model.params):
             result.append(f"{frozen} frozen parameter tensor(s) are neither exchanged nor optimized.")
         if self.compress != NONE:
             part, senders = self.averaged_part(facts, config.workers)
-            result += CompressionPlan(self.compress, part, of_gradients=False).notes(senders)
+            result += CompressionPlan.of_deltas(self.compress, part, config.reduces_chunks).notes(senders)
         if self.island == config.workers and self.outer == Outer.presets["average"]:
             result.append(
                 f"All workers are in one island, so averaging changes nothing. --pattern {self.within} gives the same "
@@ -246,7 +247,7 @@ class LocalSGD(LocalSGDOptions):
             return ["Validations and checkpoints use the latest averages, and do not affect the result."]
         result = []
         period = self.recovery.sync_period(facts, config)
-        total = config.total_steps(facts.train_examples)
+        total = config.total_steps(facts.data.train_examples)
         if self.local_start_step(facts) + period > total:
             long = f" ({period} steps)" if self.every == "epoch" else ""
             result.append(
@@ -337,7 +338,7 @@ class LocalSGDRecovery(Recovery[LocalSGD]):
     def sync_period(self, facts: Facts, config: Config) -> int:
         every = self.pattern.every
         if every == "epoch":
-            return config.steps_per_epoch(facts.train_examples or 1)
+            return config.steps_per_epoch(facts.data.train_examples or 1)
         return 1 if every == "auto" else every
 
     def pause_period(self, facts: Facts, config: Config) -> int:
@@ -349,7 +350,7 @@ class LocalSGDRecovery(Recovery[LocalSGD]):
             return 1
         period = self.sync_period(facts, config)
         shifts = self.pattern.start or any((every or 0) % period for every in (config.save_every, config.eval_every))
-        return 0 if shifts or (self.pattern.every == "epoch" and facts.train_examples is None) else period
+        return 0 if shifts or (self.pattern.every == "epoch" and facts.data.train_examples is None) else period
 
     @property
     def local_tensors(self) -> int:
@@ -394,7 +395,7 @@ class LocalSGDRecovery(Recovery[LocalSGD]):
 class LocalSGDPlacement(Placement[LocalSGD]):
     def links_to_measure(self, facts: Facts, config: Config) -> dict[str, list[tuple[int, int]]]:
         """On GPUs, ``every=auto`` also needs the speed of overlapped rounds, which cannot use NCCL."""
-        if facts.device == "cpu" or config.workers == 1 or not self.pattern.resolver.needs_speed:
+        if facts.machines.device == "cpu" or config.workers == 1 or not self.pattern.resolver.needs_speed:
             return {}
         return {ROUNDS: list(pairwise(range(config.workers)))}
 
@@ -418,15 +419,16 @@ class LocalSGDResolver(OptionResolver[LocalSGD]):
         if len(given) == len(fields(pattern)):  # an instance lists all options, also those that were not passed
             given = {name: value for name, value in given.items() if value != getattr(LocalSGD, name)}
         given = {name: value for name, value in given.items() if value != AUTO}
-        steps = config.total_steps(facts.train_examples) - pattern.local_start_step(facts)
+        steps = config.total_steps(facts.data.train_examples) - pattern.local_start_step(facts)
         part, workers = pattern.averaged_part(facts, config.workers)
         pause_every = min(config.eval_every or steps, config.save_every or steps)
-        return choose_options(given, part, steps, workers, pattern.num_islands(config.workers), pause_every)
+        islands = pattern.num_islands(config.workers)
+        return choose_options(given, part, steps, workers, islands, pause_every, config.reduces_chunks)
 
     def suggested_options(self, facts: Facts, config: Config) -> dict[str, Any]:
         if self.pattern.is_streaming or self.needs_speed:
             return {}
-        total = config.total_steps(facts.train_examples)
+        total = config.total_steps(facts.data.train_examples)
         return (
             {"every": max(1, total // MIN_ROUNDS)}
             if total < MIN_ROUNDS * self.pattern.recovery.sync_period(facts, config)

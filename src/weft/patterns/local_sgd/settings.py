@@ -84,14 +84,15 @@ class LocalSGDOptions(Pattern):
         if not self.is_sharded:
             return facts, workers
         split = self.sharded(workers).split(facts, workers)
-        parts = [split.held_part(p) for p in facts.params]
-        return msgspec.structs.replace(facts, params=parts, hosts=split.replica_hosts), split.layout.data
+        parts = [split.held_part(p) for p in facts.model.params]
+        machines = msgspec.structs.replace(facts.machines, hosts=split.replica_hosts)
+        return msgspec.structs.replace(facts.with_model(params=parts), machines=machines), split.layout.data
 
     def fragment_names(self, facts: Facts) -> list[list[str]]:
         """Deal the parameters, largest first, to the smallest fragment. That spreads each over the model's depth."""
         names: list[list[str]] = [[] for _ in range(self.fragments)]
         sizes = [0] * self.fragments
-        for param in sorted((p for p in facts.params if p.trainable), key=lambda p: -p.nbytes):
+        for param in sorted((p for p in facts.model.params if p.trainable), key=lambda p: -p.nbytes):
             smallest = sizes.index(min(sizes))
             names[smallest].append(param.name)
             sizes[smallest] += max(1, param.nbytes)
@@ -106,7 +107,7 @@ class LocalSGDOptions(Pattern):
 
         Workers average after each period and at the end. Without streaming, they also do to validate or save.
         """
-        total = config.total_steps(facts.train_examples)
+        total = config.total_steps(facts.data.train_examples)
         period = self.recovery.sync_period(facts, config)
         if self.is_streaming:
             return -(-(total - self.local_start_step(facts)) // period)

@@ -6,17 +6,17 @@ Each pattern turns its options into a ``ModelSplit``, which records which worker
 
 from __future__ import annotations
 
-import contextlib
+import copy
 import dataclasses
 from abc import abstractmethod
-from collections.abc import Iterator
+from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import ClassVar, Literal
+from typing import ClassVar, Literal, Self
 
-import msgspec
+from msgspec.structs import replace
 
 from weft.codecs.spec import NONE, parse
-from weft.config import Config, PipelineChoice
+from weft.config import Config, PipelineChoice, PipelineKey
 from weft.cost import BytesFor
 from weft.data.partition import parse as parse_partitioner
 from weft.engine.aspects import (
@@ -37,9 +37,9 @@ from weft.engine.step_options import AUTOCAST, BLOCK_OPTIONS, MICRO_TOKENS
 from weft.errors import ConfigError
 from weft.internals.feature import Feature
 from weft.internals.model_parallel import PIPELINING, SEVERAL_AXES, SHARDING, SPLITTING, TENSOR_PARALLELISM
-from weft.patterns.model_parallel.layout import AXES, DATA, PIPELINE, TENSOR, MeshLayout
-from weft.patterns.model_parallel.planning import compatibility, plan_notes
-from weft.patterns.model_parallel.planning.memory_forecast import worker_memory
+from weft.patterns.model_parallel.layout import AXES, PIPELINE, MeshLayout
+from weft.patterns.model_parallel.planning import compatibility, forecast, plan_notes
+from weft.patterns.model_parallel.planning.facts import PipelineFacts, ShardingFacts, TensorFacts
 from weft.patterns.model_parallel.planning.model_split import ModelSplit
 from weft.patterns.model_parallel.planning.schedule.choose import describe_schedule
 from weft.patterns.model_parallel.planning.schedule.schedules import find
@@ -48,18 +48,10 @@ from weft.patterns.model_parallel.planning.schedule_choice import (
     MICROBATCHES_PER_WORKER,
     ChosenPipeline,
     PipelineOptions,
-    choose,
-    contenders,
-    goes_by_link,
     pair_name,
     pairs_of,
 )
-from weft.patterns.model_parallel.planning.step_time_model import step_plan
-from weft.patterns.model_parallel.planning.step_traffic import link_plans, network_bytes
-from weft.patterns.model_parallel.planning.worker_groups import groups
-from weft.plan import LinkPlan, StepPlan
-
-DEGREES = ("degree", "stages", "replicas", *AXES)  # options that count workers
+from weft.plan import LinkPlan
 
 
 @dataclass(frozen=True)
@@ -67,7 +59,12 @@ class SplitPattern(Pattern):
     worker: ClassVar[str] = "weft.patterns.model_parallel.worker"
     preflight: ClassVar[str] = "weft.patterns.model_parallel.preflight.learn"
     tier: ClassVar[Literal["beta"]] = "beta"
-    capabilities: ClassVar[Capabilities] = Capabilities(splits_model=True, is_synchronous=True, groups_by_length=True)
+    capabilities: ClassVar[Capabilities] = Capabilities(
+        compresses="sums", splits_model=True, is_synchronous=True, groups_by_length=True
+    )
+
+    #: ``for_run`` takes it from the config, for the methods that get none. It is no option, so it is no field.
+    pipeline_choice: ClassVar[PipelineChoice | None] = None
 
     accumulate: int = field(
         default=1,
@@ -127,17 +124,36 @@ class SplitPattern(Pattern):
     def trial_mode(self) -> Trials:
         return "never"
 
+    def for_run(self, config: Config) -> Self:
+        bound = copy.copy(self)
+        vars(bound).update(pipeline_choice=config.pipeline_choice)
+        return bound
+
     def split(self, facts: Facts, workers: int) -> ModelSplit:
-        layout = self.layout(workers)
-        return ModelSplit(facts, layout, self.pipelined, self.codec, self.reshard_after_forward, self.accumulate)
+        choice = self.pipeline_choice
+        if choice and choice.key != self.placement.key(facts, workers):  # it was made for an earlier layout
+            choice = None
+        return ModelSplit(
+            facts,
+            self.layout(workers),
+            pipelined=self.pipelined,
+            codec=self.codec,
+            reshard_after_forward=self.reshard_after_forward,
+            accumulate=self.accumulate,
+            choice=choice,
+        )
+
+    def split_for(self, facts: Facts, config: Config) -> ModelSplit:
+        split = self.for_run(config).split(facts, config.workers)
+        return dataclasses.replace(split, reduces_chunks=config.reduces_chunks)
 
     def roles(self, workers: int) -> tuple[Role, ...]:
         layout = self.layout(workers)
-        holds = "its part of the model" if layout.world > layout.data else "the full model"
+        holds = "its part of the model" if layout.splits_model else "the full model"
         return (self.worker_role(workers, f"holds {holds}, trains on its local batch"),)
 
     def groups(self, facts: Facts, workers: int) -> list[CommGroup]:
-        return groups(self.split(facts, workers))
+        return forecast.groups(self.split(facts, workers))
 
     def chosen(self, facts: Facts, workers: int) -> ChosenPipeline | None:
         """Return the chosen pipeline schedule and stages, or None if there is no pipeline."""
@@ -157,31 +173,10 @@ class SplitPattern(Pattern):
         return [*super().torch_features(workers), SPLITTING, *filter(is_used.get, is_used)]
 
     def check(self, facts: Facts, config: Config) -> None:
-        compatibility.check(self.split(facts, config.workers), config, self.name, self.autocast)
-
-    def _halves(self, workers: int) -> Iterator[tuple[SplitPattern, list[str]]]:
-        """Yield variants of this pattern that run on half as many workers, for the plan to suggest as alternatives.
-
-        Each variant comes with the changed options, as ``name=value`` strings. Nothing is yielded if ``workers`` is odd
-        or less than 4.
-        """
-        if workers % 2 or workers < 4:
-            return
-        changes = [{}, *({name: n // 2} for name, n in vars(self).items() if name in DEGREES and n and n % 2 == 0)]
-        for change in changes:
-            if change.get(TENSOR) == 1 and self.sequence_parallel:
-                change = {**change, "sequence": False}
-            if change.get(PIPELINE) == 1:
-                change = {**change, "trial": "auto"}
-                if self.layout(workers).outermost == PIPELINE:
-                    change["outermost"] = DATA
-            with contextlib.suppress(ConfigError):
-                pattern = dataclasses.replace(self, **change)
-                pattern.layout(workers // 2)
-                yield pattern, [f"{name}={str(value).lower()}" for name, value in change.items()]
+        compatibility.check(self.split_for(facts, config), config, self.name, self.autocast)
 
     def notes(self, facts: Facts, config: Config) -> list[str]:
-        notes = plan_notes.notes(self.split(facts, config.workers))
+        notes = plan_notes.notes(self.split_for(facts, config))
         if parse_partitioner(config.partition).fixed and self.workload.num_local_batches(config.workers) == 1:
             notes.append(f"--partition {config.partition} makes a single shard, which all workers train on together.")
         return notes
@@ -209,25 +204,57 @@ class SplitPattern(Pattern):
 
 class SplitCosts(CostModel[SplitPattern]):
     def traffic(self, facts: Facts, config: Config, bytes_for: BytesFor, transport: str) -> list[LinkPlan]:
-        return link_plans(self.pattern.split(facts, config.workers), config, bytes_for, transport)
+        return forecast.link_plans(self.pattern.split_for(facts, config), config, bytes_for, transport)
 
     def worker_memory(self, facts: Facts, workers: int, transport: str) -> dict[str, int]:
-        return worker_memory(self.pattern.split(facts, workers), transport)
+        return forecast.worker_memory(self.pattern.split(facts, workers), transport)
 
     def least_network_bytes(self, facts: Facts, workers: int) -> int:
         layout = self.pattern.layout(workers)
-        return 0 if layout.pipeline * layout.tensor > 1 else network_bytes(self.pattern.split(facts, workers))
+        return 0 if layout.pipeline * layout.tensor > 1 else forecast.network_bytes(self.pattern.split(facts, workers))
 
-    def step_time(
-        self, facts: Facts, config: Config, bytes_for: BytesFor, transport: str, tried_s: float = 0.0
-    ) -> StepPlan | None:
-        pattern = self.pattern
-        if not facts.step_s or (facts.device != "cpu" and not config.auto):  # the model is untested on GPUs
-            return None
-        halves = (
-            (half.split(facts, config.workers // 2), pattern.name, use) for half, use in pattern._halves(config.workers)
-        )
-        return step_plan(pattern.split(facts, config.workers), halves, bytes_for, transport, tried_s)
+    def state_memory(self, facts: Facts, workers: int, transport: str) -> dict[str, int]:
+        if self.pattern.layout(workers).pipeline > 1 and PipelineFacts.find(facts) is None:
+            # The preflight has not reached the stages, so assume that they divide the model evenly.
+            memory = forecast.worker_memory(ModelSplit(facts, MeshLayout(sharded=workers)), transport)
+            del memory["activations"]
+        else:
+            memory = super().state_memory(facts, workers, transport)
+        if not ShardingFacts.of(facts).block_bytes:  # the preflight may not have reached the blocks
+            del memory["gathered"]
+        return memory
+
+    def activation_bytes(self, facts: Facts) -> int:
+        return (TensorFacts.find(facts) or facts.profile).activation_bytes
+
+    def drawback(self, facts: Facts) -> str:
+        pipeline = PipelineFacts.find(facts)
+        if pipeline and pipeline.why_not_staged and facts.machines.between_hosts:
+            return "Each forward pass of its validation would send the whole model over the network."
+        return ""
+
+    def rescaled(self, facts: Facts, ratio: float) -> Facts:
+        measured = (TensorFacts.find(facts), PipelineFacts.find(facts))
+        return super().rescaled(facts, ratio).with_family(*(each.scaled(ratio) for each in measured if each))
+
+    def can_predict_time(self, facts: Facts, config: Config) -> bool:
+        is_wanted = facts.machines.device == "cpu" or config.auto is not None  # the model is untested on GPUs
+        return is_wanted and facts.profile.step_s > 0
+
+    def pass_seconds(self, facts: Facts, config: Config, unsplit_s: float) -> dict[str, float]:
+        return forecast.pass_seconds(self.pattern.split_for(facts, config), unsplit_s)
+
+    def optimizer_share(self, facts: Facts, config: Config, transport: str) -> float:
+        return self.pattern.split_for(facts, config).held_trainable_bytes / facts.model.trainable_bytes
+
+    def exchange_s(
+        self, facts: Facts, config: Config, bytes_for: BytesFor, transport: str, seconds: Mapping[str, float]
+    ) -> float:
+        split = self.pattern.split_for(facts, config)
+        return forecast.exchange_s(split, bytes_for, transport, seconds["computing"])
+
+    def describe_link(self, facts: Facts, config: Config, transport: str) -> str:
+        return facts.machines.describe_link()
 
 
 class SplitWorkload(Workload[SplitPattern]):
@@ -260,7 +287,30 @@ class SplitWorkload(Workload[SplitPattern]):
         return asked.microbatches or (most if is_large else 1)
 
     def has_microbatches(self, facts: Facts) -> bool:
-        return super().has_microbatches(facts) or (facts.pipeline is not None and facts.pipeline.microbatches > 1)
+        return super().has_microbatches(facts) or (self.stage_microbatches(facts) or 1) > 1
+
+    def stage_microbatches(self, facts: Facts) -> int | None:
+        pipeline = PipelineFacts.find(facts)
+        return pipeline.microbatches if pipeline else None
+
+    def splits_layers(self, workers: int) -> bool:
+        return self.pattern.layout(workers).tensor > 1
+
+    def shards_parameters(self, workers: int) -> bool:
+        return self.pattern.layout(workers).shards_parameters
+
+    def runs_in_eval_mode(self, facts: Facts) -> bool:
+        pipeline = PipelineFacts.find(facts)
+        return pipeline is None or pipeline.runs_in_eval_mode
+
+    def why_random_numbers_differ(self, facts: Facts) -> str:
+        pipeline = PipelineFacts.find(facts)
+        if not (pipeline and pipeline.chunks):
+            return ""
+        return (
+            "The task uses random numbers (dropout), and each pipeline stage draws its own for every time chunk, "
+            "which a single process cannot reproduce. Compare without randomness, or with chunks=1."
+        )
 
     def local_batch_of(self, rank: int, workers: int) -> int:
         return self.pattern.layout(workers).local_batch_of(rank)
@@ -283,13 +333,13 @@ class SplitRecovery(Recovery[SplitPattern]):
 
 class SplitResolver(OptionResolver[SplitPattern]):
     def choices(self, facts: Facts, config: Config, transport: str) -> dict[str, str]:
-        if (chosen := self.pattern.chosen(facts, config.workers)) is None:
+        if (chosen := self.pattern.split_for(facts, config).chosen) is None:
             return {}
         how = "auto" if self.pattern.pipelined.schedule == AUTO else "requested"
         return {"schedule": f"{chosen.words} ({how}: {chosen.why})"}
 
     def warnings(self, facts: Facts, config: Config) -> list[str]:
-        return plan_notes.warnings(self.pattern.split(facts, config.workers))
+        return plan_notes.warnings(self.pattern.split_for(facts, config))
 
 
 class SplitPlacement(Placement[SplitPattern]):
@@ -298,47 +348,42 @@ class SplitPlacement(Placement[SplitPattern]):
         return self.pattern.trial_mode
 
     def links_to_measure(self, facts: Facts, config: Config) -> dict[str, list[tuple[int, int]]]:
-        layout = self.pattern.layout(config.workers)
-        asked = self.pattern.pipelined
-        far = facts.between_hosts or any(fault.get("step") is None for fault in config.faults)
-        if layout.pipeline == 1 or not ((config.auto and far) or goes_by_link(facts, asked, layout.pipeline, far)):
+        split = self.pattern.split_for(facts, config)
+        if split.layout.pipeline == 1:
             return {}
-        rows = layout.groups(PIPELINE)
-        return {pair_name(a, b): [(row[a], row[b]) for row in rows] for a, b in pairs_of(layout.pipeline)}
+        may_be_slow = facts.machines.between_hosts or any(fault.get("step") is None for fault in config.faults)
+        if not (config.auto and may_be_slow) and not split.planner.depends_on_link(may_be_slow):
+            return {}
+        rows = split.layout.groups(PIPELINE)
+        return {pair_name(a, b): [(row[a], row[b]) for row in rows] for a, b in pairs_of(split.layout.pipeline)}
 
-    def key(self, facts: Facts, workers: int) -> str:
-        if facts.pipeline is None:
-            return ""
+    def key(self, facts: Facts, workers: int) -> PipelineKey | None:
+        pipeline = PipelineFacts.find(facts)
+        if pipeline is None:
+            return None
         asked = self.pattern.pipelined
-        pipeline = facts.pipeline
-        is_whole = self.pattern.step_options.block_options or pipeline.is_split_wrong
-        return (
-            f"{self.pattern.layout(workers)}, {len(pipeline.items)} parts, "
-            f"{pipeline.microbatches} micro-batches{' by size' if pipeline.is_by_size else ''}, "
-            f"{'whole backward passes, ' if is_whole else ''}"
-            f"schedule={asked.schedule}, stages_per_worker={asked.per_worker}, chunks={asked.chunks}"
+        return PipelineKey(
+            layout=str(self.pattern.layout(workers)),
+            num_items=len(pipeline.items),
+            microbatches=pipeline.microbatches,
+            is_by_size=pipeline.is_by_size,
+            has_whole_backward=bool(self.pattern.step_options.block_options) or pipeline.is_split_wrong,
+            schedule=asked.schedule,
+            stages_per_worker=asked.per_worker,
+            chunks=asked.chunks,
         )
 
-    def choose(self, facts: Facts, workers: int, kept: PipelineChoice | None) -> Facts:
-        if facts.pipeline is None:
-            return facts
-        if kept is None:
-            chosen = choose(facts, self.pattern.pipelined, self.pattern.layout(workers).pipeline)
-            kept = PipelineChoice(
-                of=self.key(facts, workers),
-                schedule=chosen.program.schedule,
-                stages_per_worker=chosen.program.stages_per_rank,
-                items=[len(items) for items in chosen.stages],
-                why=chosen.why,
-            )
-        return msgspec.structs.replace(facts, pipeline=msgspec.structs.replace(facts.pipeline, settled=kept))
+    def choose(self, facts: Facts, workers: int) -> PipelineChoice | None:
+        key = self.key(facts, workers)
+        if key is None:
+            return None
+        return replace(self.pattern.split(facts, workers).planner.best(), key=key)
 
     def candidates(self, facts: Facts, workers: int) -> list[PipelineChoice]:
-        if facts.pipeline is None or self.trial_mode == "never":
+        key = self.key(facts, workers)
+        if key is None or self.trial_mode == "never":
             return []
-        return contenders(
-            facts, self.pattern.pipelined, self.pattern.layout(workers).pipeline, self.key(facts, workers)
-        )
+        return [replace(each, key=key) for each in self.pattern.split(facts, workers).planner.contenders()]
 
     def describe(self, contender: PipelineChoice) -> str:
         return describe_schedule(find(contender.schedule), contender.stages_per_worker)

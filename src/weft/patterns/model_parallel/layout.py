@@ -62,6 +62,16 @@ class MeshLayout:
     def shares(self) -> int:
         return self.data * self.sharded
 
+    @property
+    def splits_model(self) -> bool:
+        """Whether a worker holds only a part of the model."""
+        return self.world > self.data
+
+    @property
+    def shards_parameters(self) -> bool:
+        """Whether a worker holds only a part of a parameter."""
+        return self.sharded * self.tensor > 1
+
     def place(self, rank: int) -> dict[str, int]:
         """Return the coordinate of ``rank`` on each axis."""
         places = {}

@@ -5,6 +5,7 @@ from __future__ import annotations
 from weft.comm.link import Link, SoloLink
 from weft.engine.context import Context
 from weft.patterns.model_parallel.layout import PIPELINE, TENSOR, MeshLayout
+from weft.patterns.model_parallel.planning.facts import PipelineFacts
 from weft.patterns.model_parallel.planning.schedule_choice import ChosenPipeline
 
 
@@ -28,7 +29,7 @@ class MeshPosition:
         self.link = ctx.link
         self.groups = ctx.groups
         self.device = ctx.device
-        self.uses = ctx.facts.pipeline.uses if ctx.facts.pipeline is not None else {}
+        self.uses = PipelineFacts.of(ctx.facts).uses if PipelineFacts.find(ctx.facts) is not None else {}
 
     @property
     def reports(self) -> bool:

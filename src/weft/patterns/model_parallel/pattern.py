@@ -20,7 +20,7 @@ from weft.engine.aspects import Capabilities, Trials
 from weft.errors import ConfigError, Incompatible
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.layout import AXES, DATA, SEQUENCE, MeshLayout
-from weft.patterns.model_parallel.planning.replica_compression import COMPRESS, check_codec
+from weft.patterns.model_parallel.planning.data_axis import COMPRESS, check_codec
 from weft.patterns.model_parallel.planning.schedule_choice import (
     CHUNKS,
     MICROBATCHES,
@@ -323,8 +323,8 @@ class Mesh(SplitPattern):
             )
         if self.pipeline > 1 and self.sharded > 1:
             raise Incompatible(
-                f"pipeline={self.pipeline} is not supported with sharded={self.sharded}, because each stage would "
-                "have to all-gather its parameters for every micro-batch. Combine pipeline with the data axis, or "
+                f"pipeline={self.pipeline} is not supported with sharded={self.sharded}, because Weft does not yet "
+                "shard the parameters of a stage. Combine pipeline with the data axis, or "
                 "sharded with the tensor axis."
             )
 

@@ -137,5 +137,5 @@ def shard_compressors(ctx: Context, compress: str, layouts: Sequence[ShardLayout
     """Return one compressor per shard, or an empty list if compression is disabled."""
     if compress == NONE:
         return []
-    shapes = {p.name: p.shape for p in ctx.facts.params}
+    shapes = {p.name: p.shape for p in ctx.facts.model.params}
     return [ShardCompressor(layout, shapes, parse(compress), ctx.total_steps, ctx.config.seed) for layout in layouts]

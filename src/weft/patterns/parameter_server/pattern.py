@@ -36,6 +36,7 @@ from weft.errors import ConfigError, Incompatible
 from weft.internals.feature import Feature
 from weft.internals.training import REMOTE_TABLES
 from weft.patterns.parameter_server import sharding
+from weft.patterns.parameter_server.facts import TableFacts
 from weft.patterns.parameter_server.report import staleness_sections
 from weft.patterns.parameter_server.settings import ParameterServerOptions
 from weft.patterns.parameter_server.sharding import Piece, Size
@@ -102,7 +103,7 @@ class ParameterServer(ParameterServerOptions):
     tier: ClassVar[Literal["beta"]] = "beta"
     preflight: ClassVar[str] = "weft.patterns.parameter_server.tables.preflight"
     capabilities: ClassVar[Capabilities] = Capabilities(
-        is_elastic=True, sends_from_host=True, workers_run_optimizer=False
+        compresses="messages", is_elastic=True, sends_from_host=True, workers_run_optimizer=False
     )
     summary: ClassVar[str] = (
         "parameter server: servers hold and update the parameters; for many, uneven or changing workers"
@@ -152,7 +153,7 @@ class ParameterServer(ParameterServerOptions):
                 f"{shares}. Use at most {shares - 1}."
             )
         check_accumulate(self.accumulate, config.batch, shares)
-        sparse = [p.name for p in facts.params if p.sparse]
+        sparse = [p.name for p in facts.model.params if p.sparse]
         for asked, option in ((self.correction == "dc", "correction=dc"), (self.predicts, f"ahead={self.ahead}")):
             if asked and sparse:
                 raise Incompatible(
@@ -170,9 +171,9 @@ class ParameterServer(ParameterServerOptions):
         for asked, why in (
             (bool(sparse), "workers do not hold the sparse parameters"),
             (config.max_workers > 0, "a worker that joins has missed the earlier updates"),
-            (facts.sampling is not None, "the server's copy of train_sampler would not see its changes"),
+            (facts.data.sampling is not None, "the server's copy of train_sampler would not see its changes"),
         ):
-            if asked and "after_update" in facts.hooks:
+            if asked and "after_update" in facts.task.hooks:
                 raise Incompatible(
                     f"Pattern 'ps' cannot call after_update in this run, because {why}. Compute schedules from "
                     "self.progress, or use --pattern allreduce."
@@ -211,13 +212,13 @@ class ParameterServer(ParameterServerOptions):
         """Return the size of each trainable parameter, in rows if it is sparse and in elements otherwise."""
         return {
             p.name: Size(num := p.shape[0] if p.sparse else math.prod(p.shape), p.nbytes // num if num else 1)
-            for p in facts.params
+            for p in facts.model.params
             if p.trainable
         }
 
     def borrows(self, facts: Facts) -> bool:
         """Return True if workers on a server's host may use the parameters directly from its shared memory."""
-        return facts.device == "cpu" and not (self.runs_ahead or facts.side_effects.writes_parameter)
+        return facts.machines.device == "cpu" and not (self.runs_ahead or facts.side_effects.writes_parameter)
 
     def borrowed_bytes(self, facts: Facts) -> int:
         """Return the size in bytes of the parameters that a worker reads from shared memory without copying them.
@@ -227,13 +228,15 @@ class ParameterServer(ParameterServerOptions):
         if not self.borrows(facts):
             return 0
         sizes = self.sizes(facts)
-        sparse = {p.name for p in facts.params if p.sparse}
+        sparse = {p.name for p in facts.model.params if p.sparse}
         held = (piece for pieces in self.pieces(facts) for piece in pieces if piece.name not in sparse)
         return sum(sizes[p.name].nbytes for p in held if p.size == sizes[p.name].numel)
 
     def cuts(self, facts: Facts) -> bool:
         """Return True if a parameter may be split across servers."""
-        return facts.optimizer.is_elementwise or facts.optimizer.name in ROWWISE or bool(facts.sharding.sliced_tables)
+        return (
+            facts.optimizer.is_elementwise or facts.optimizer.name in ROWWISE or bool(facts.model.build.sliced_tables)
+        )
 
     def pieces(self, facts: Facts) -> list[list[Piece]]:
         """Return the parameter slices that each server holds.
@@ -243,8 +246,7 @@ class ParameterServer(ParameterServerOptions):
         sizes = self.sizes(facts)
         if not self.cuts(facts):
             return sharding.whole(sizes, self.servers)
-        tables = [p.name for p in facts.params if p.sparse and p.trainable] if facts.spreads_tables else []
-        return sharding.cut(sizes, self.servers, tables)
+        return sharding.cut(sizes, self.servers, TableFacts.of(facts).spread_tables)
 
     def groups(self, facts: Facts, workers: int) -> list[CommGroup]:
         return [
@@ -259,7 +261,7 @@ class ParameterServer(ParameterServerOptions):
         """
         dense = dense_bytes(facts)
         versions = 2 + workers + (3 if self.predicts else 0)
-        rows = SHM_ROW_BYTES + self.push_slots * dense // ROW_ROOM if any(p.sparse for p in facts.params) else 0
+        rows = SHM_ROW_BYTES + self.push_slots * dense // ROW_ROOM if any(p.sparse for p in facts.model.params) else 0
         return max(self.push_slots * dense, versions * -(-dense // self.servers)) + rows
 
     @property
@@ -276,22 +278,22 @@ class ParameterServer(ParameterServerOptions):
 
     def notes(self, facts: Facts, config: Config) -> list[str]:
         result = []
-        if facts.device != "cpu":
+        if facts.machines.device != "cpu":
             result.append(
                 "Workers compute gradients on GPUs. Servers hold the parameters and run the optimizer on CPUs."
             )
-        if facts.running:
+        if facts.model.running:
             result.append(
                 "Running buffers (BatchNorm): each worker normalizes with its local batch, and the first server "
                 "averages the statistics, weighted by examples."
             )
-        if sparse := [p.name for p in facts.params if p.sparse]:
+        if sparse := [p.name for p in facts.model.params if p.sparse]:
             result.append(f"Sparse gradients ({', '.join(sparse)}): workers pull and push only the rows that they use.")
-        for name, line in facts.sharding.read_tables.items():
+        for name, line in TableFacts.of(facts).read_tables.items():
             result.append(f"{line or 'The task'} reads all of {name}, so a worker then pulls the whole table.")
-        if why := facts.sharding.why_not_deferred:
+        if why := facts.model.build.why_not_deferred:
             result.append(f"Each process first builds the whole tables ({why}).")
-        if why := facts.sharding.why_not_abridged:
+        if why := TableFacts.of(facts).why_not_sliced:
             result.append(f"Each process builds the whole tables, and servers keep them for saving ({why}).")
         if not self.cuts(facts) and self.servers > 1:
             result.append(
@@ -325,12 +327,12 @@ class ParameterServerCosts(CostModel[ParameterServer]):
         self, facts: Facts, config: Config, bytes_for: Callable[[int, int], int], transport: str
     ) -> list[LinkPlan]:
         pattern = self.pattern
-        up = sum(facts.gradient_bytes.values())
-        running = facts.running_bytes
-        kinds = [f"gradients ({dtype})" for dtype in facts.gradient_bytes]
+        up = sum(facts.model.gradient_bytes.values())
+        running = facts.model.running_bytes
+        kinds = [f"gradients ({dtype})" for dtype in facts.model.gradient_bytes]
         if running:
             kinds.append("running buffers")
-        if any(p.sparse for p in facts.params):
+        if any(p.sparse for p in facts.model.params):
             kinds.append("used rows of sparse parameters (not counted)")
         what = ", ".join(kinds)
         if pattern.compress != NONE:
@@ -349,30 +351,30 @@ class ParameterServerCosts(CostModel[ParameterServer]):
 
     def worker_memory(self, facts: Facts, workers: int, transport: str) -> dict[str, int]:
         pattern = self.pattern
-        dense = dense_bytes(facts) if facts.device == "cpu" else 0  # the transfer buffers take no GPU memory
+        dense = dense_bytes(facts) if facts.machines.device == "cpu" else 0  # the transfer buffers take no GPU memory
         lent = transport == "shm"
         is_read_in_place = lent and pattern.compress_values == NONE
         comes_apart = pattern.servers > 1 and not is_read_in_place  # shards are then assembled in the model's memory
         slots = pattern.push_slots if lent and pattern.compress == NONE else 1
         with_server = pattern.borrowed_bytes(facts) if is_read_in_place else 0
-        tables = {p.name: p.nbytes for p in facts.params if p.sparse}  # the rows in use count as activations
-        remote = sum(nbytes for name, nbytes in tables.items() if name not in facts.sharding.read_tables)
+        tables = {p.name: p.nbytes for p in facts.model.params if p.sparse}  # the rows in use count as activations
+        remote = sum(nbytes for name, nbytes in tables.items() if name not in TableFacts.of(facts).read_tables)
         return {
-            "parameters": facts.param_bytes - remote + dense * comes_apart - with_server,
-            "gradients": facts.trainable_bytes - sum(tables.values()) + dense,  # autograd's and the send buffer
+            "parameters": facts.model.param_bytes - remote + dense * comes_apart - with_server,
+            "gradients": facts.model.trainable_bytes - sum(tables.values()) + dense,  # autograd's and the send buffer
             "pushed": (slots - 1) * dense,  # pending pushes that servers read in place
-            "activations": (facts.activation_bytes + facts.recomputed_bytes) // pattern.accumulate,
-            "buffers": sum(b.nbytes for b in facts.buffers),
+            "activations": (facts.profile.activation_bytes + facts.profile.recomputed_bytes) // pattern.accumulate,
+            "buffers": sum(b.nbytes for b in facts.model.buffers),
         }
 
     def process_memory(self, role: str, member: int, facts: Facts, workers: int, transport: str) -> dict[str, int]:
         pattern = self.pattern
         if role != SERVER:
             return self.worker_memory(facts, workers, transport)
-        model_bytes = facts.param_bytes - facts.sliced_bytes
-        trained = facts.trainable_bytes - facts.sliced_bytes
+        model_bytes = facts.model.param_bytes - facts.model.sliced_bytes
+        trained = facts.model.trainable_bytes - facts.model.sliced_bytes
         part = trained // pattern.servers
-        optimizer = facts.optimizer.state_bytes * trained // max(1, facts.trainable_bytes)
+        optimizer = facts.optimizer.state_bytes * trained // max(1, facts.model.trainable_bytes)
         # The number of versions still in use by workers, and of gradients that wait for their batch.
         late = 0 if pattern.staleness == 0 else workers
         # Uncompressed pushes over shared memory stay in the workers' buffers.
@@ -386,10 +388,10 @@ class ParameterServerCosts(CostModel[ParameterServer]):
             "pushed": came * part,
             "optimizer": pattern.replicas * facts.optimizer.state_bytes // pattern.servers,
         }
-        if facts.sliced_bytes:
-            result["parameters"] += pattern.replicas * facts.sliced_bytes // pattern.servers
+        if facts.model.sliced_bytes:
+            result["parameters"] += pattern.replicas * facts.model.sliced_bytes // pattern.servers
             if 1 < pattern.replicas < pattern.servers:  # it may take over a shard of a failed server
-                result["failover"] = (facts.sliced_bytes + facts.optimizer.state_bytes) // pattern.servers
+                result["failover"] = (facts.model.sliced_bytes + facts.optimizer.state_bytes) // pattern.servers
         if member == pattern.leader(workers) and pattern.servers > 1:
             result["saving"] = other + max(other and (trained + optimizer) // pattern.servers, optimizer)
         return result
@@ -424,7 +426,7 @@ class ParameterServerRecovery(Recovery[ParameterServer]):
     replays_bad_steps = is_reproducible
 
     def num_writers(self, facts: Facts) -> int:
-        return self.pattern.servers if facts.sharding.sliced_tables else 1
+        return self.pattern.servers if facts.model.build.sliced_tables else 1
 
     def elastic_options(self, workers: int) -> dict[str, Any]:
         return {"num_shares": workers}
@@ -437,7 +439,7 @@ class ParameterServerResolver(OptionResolver[ParameterServer]):
             return pattern
         if pattern.staleness == 0 or pattern.start or pattern.patience or pattern.ahead:
             return replace(pattern, correction="none")
-        keeps_earlier_values = not any(p.sparse for p in facts.params)  # `dc` and `ahead` need them
+        keeps_earlier_values = not any(p.sparse for p in facts.model.params)  # `dc` and `ahead` need them
         if keeps_earlier_values and not facts.optimizer.has_momentum:
             return replace(pattern, correction="dc", patience=PATIENCE)
         start = int(SYNC_FRACTION * pattern.workload.total_updates(facts, config))
@@ -452,11 +454,11 @@ class ParameterServerResolver(OptionResolver[ParameterServer]):
             return {"correction": "none (auto: start, patience or ahead is set)"}
         options = [f"{name}={value:g}" for name in ("start", "patience", "ahead") if (value := getattr(pattern, name))]
         why = f"{facts.optimizer.name} {'has' if facts.optimizer.has_momentum else 'has no'} momentum"
-        if any(p.sparse for p in facts.params):
+        if any(p.sparse for p in facts.model.params):
             why += ", and earlier values of sparse parameters are not kept"
         return {"correction": f"{', '.join([pattern.correction, *options])} (auto: {why})"}
 
 
 def dense_bytes(facts: Facts) -> int:
     """Return the bytes of the dense parameters and running buffers, which are sent in full in both directions."""
-    return sum(p.nbytes for p in facts.params if p.trainable and not p.sparse) + facts.running_bytes
+    return sum(p.nbytes for p in facts.model.params if p.trainable and not p.sparse) + facts.model.running_bytes

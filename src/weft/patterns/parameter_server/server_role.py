@@ -43,7 +43,7 @@ def serve(ctx: Context) -> Iterator[SafePoint]:
             f"{type(ctx.task).__name__} uses a GPU on a parameter server, but servers run on the CPU. Use self.device "
             "instead of .cuda() or 'cuda' in data(), model() and optimizer()."
         ) from error
-    if ctx.facts.sharding.sliced_tables and ctx.config.cluster != "inprocess":
+    if ctx.facts.model.build.sliced_tables and ctx.config.cluster != "inprocess":
         reuse_memory_between_steps("cpu", ctx.pattern.name)
     yield from process.run()
 

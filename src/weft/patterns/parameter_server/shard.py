@@ -52,8 +52,8 @@ def describe(model: nn.Module) -> list[tuple[str, list[int], str]]:
 
 def untrained(model: nn.Module, facts: Facts) -> list[Tensor]:
     """Return the tensors that training does not change: frozen parameters and constant buffers."""
-    running = {b.name for b in facts.running}
-    trained = {p.name for p in facts.params if p.trainable}
+    running = {b.name for b in facts.model.running}
+    trained = {p.name for p in facts.model.params if p.trainable}
     # Use the facts and not requires_grad, because optimizer() may freeze more parameters on the servers only.
     frozen = [p for n, p in model.named_parameters() if n not in trained]
     return [t.detach() for t in (*frozen, *scales_of(model))] + [
@@ -71,7 +71,7 @@ class FullModel:
     def __init__(self, ctx: Context) -> None:
         #: Whether each worker divides its gradients by its own weight, because it cannot know those of the others.
         self.receives_means = needs_exact_weights(ctx)
-        self.sums_rows_in_order = ctx.facts.spreads_tables
+        self.sums_rows_in_order = ctx.config.spreads_tables
         assert ctx.elastic.endpoint is not None
         self.task = ctx.task
         self.total_steps = ctx.total_steps
@@ -79,16 +79,16 @@ class FullModel:
         config = ctx.config
         self.seed = config.seed
         self.step_draws = ctx.facts.optimizer.is_random
-        self.schedule_metric = ctx.facts.schedule_metric
-        self.steps_per_epoch = config.steps_per_epoch(ctx.facts.train_examples or 1)
-        total_epochs = ctx.pattern.workload.total_epochs(ctx.total_steps, ctx.facts.train_examples, config)
+        self.schedule_metric = ctx.facts.task.schedule_metric
+        self.steps_per_epoch = config.steps_per_epoch(ctx.facts.data.train_examples or 1)
+        total_epochs = ctx.pattern.workload.total_epochs(ctx.total_steps, ctx.facts.data.train_examples, config)
         set_progress(self.task, step=0, epoch=0, total_steps=ctx.total_steps, total_epochs=total_epochs)
         self.train, _ = call_data(self.task, config.seed)  # as on workers, because model() may depend on it
         seed_model(config.seed)
         self.model, init = build_model(ctx)
         for layer in quantized_layers(self.model).values():
             layer.to(ctx.device)  # bitsandbytes quantizes a weight when it is first moved
-        self.sliced = SlicedTables(self.task, self.model, ctx.facts.sharding.sliced_tables, init)
+        self.sliced = SlicedTables(self.task, self.model, ctx.facts.model.build.sliced_tables, init)
         self.first_names = first_names(self.model)
         trained = {*trainable(self.model), *self.sliced.shapes}
         self.params = {name: p for name, p in self.model.named_parameters() if name in trained}

@@ -20,7 +20,7 @@ from weft.utils.manual_pages import with_page
 
 
 def max_state_bytes(facts: Facts) -> int:
-    return 4 * facts.param_bytes + (1 << 30)
+    return 4 * facts.model.param_bytes + (1 << 30)
 
 
 def pack_state(ctx: Context, entry: Any) -> bytes:

@@ -167,13 +167,13 @@ def bytes_of(tensor: Tensor) -> memoryview:
 
 def shard_layouts(pattern: ParameterServer, facts: Facts) -> list[ShardLayout]:
     """Return the layout of each shard. The first shard also holds the running buffers."""
-    dtypes = {p.name: getattr(torch, p.dtype) for p in facts.params}
-    widths = {p.name: math.prod(p.shape[1:]) for p in facts.params if p.sparse}
+    dtypes = {p.name: getattr(torch, p.dtype) for p in facts.model.params}
+    widths = {p.name: math.prod(p.shape[1:]) for p in facts.model.params if p.sparse}
     result = []
     for k, pieces in enumerate(pattern.pieces(facts)):
         tables = [SparseTable(p, widths[p.name], dtypes[p.name]) for p in pieces if p.name in widths]
         dense = [p for p in pieces if p.name not in widths]
-        result.append(ShardLayout(dense, dtypes, [] if k else facts.running, tables))
+        result.append(ShardLayout(dense, dtypes, [] if k else facts.model.running, tables))
     return result
 
 

@@ -138,7 +138,7 @@ class WorkerReplica(Replica):
     def __init__(self, ctx: Context, connection: ServerConnection) -> None:
         self.connection = connection
         self.tables: list[PulledRows] = []
-        self.sums_rows_in_order = ctx.facts.spreads_tables
+        self.sums_rows_in_order = ctx.config.spreads_tables
         pattern = cast(ParameterServer, ctx.pattern)
         # Start with any valid local batch index. Each order sets the actual one.
         index = ctx.rank % pattern.workload.num_local_batches(ctx.world)
@@ -199,7 +199,7 @@ class WorkerReplica(Replica):
     def _make_model(self) -> ModelState:
         ctx = self.ctx
         model, _ = build_model(ctx)
-        for name in [p.name for p in ctx.facts.params if p.sparse]:
+        for name in [p.name for p in ctx.facts.model.params if p.sparse]:
             check_no_max_norm(model, name)
             table = dict(model.named_parameters())[name]
             initial = table.data
@@ -207,7 +207,7 @@ class WorkerReplica(Replica):
             replace_in_model(model, name, RemoteTable(pulled))
             pulled.keep_if_aliased(initial)
             self.tables.append(pulled)
-        place_model(model, ctx.device, ctx.facts.casting)
+        place_model(model, ctx.device, ctx.facts.model.casting)
         convert_batch_norms(self.task, model, ctx.facts.global_batch)
         self.split_check.measure_reference(model)
         self.set_model(model, type(self.task).__name__)

@@ -29,7 +29,7 @@ def compare(handle: ProcessHandle) -> None:
     """Repeat the workers' recorded steps in this process, and send the result of the comparison."""
     request = msgspec.convert(handle.spec.payload, EquivalenceRequest, strict=False)
     torch.set_num_threads(request.config.threads)
-    with autocasting_grouped_products(request.facts.casts_grouped_products):
+    with autocasting_grouped_products(request.facts.model.casts_grouped_products):
         equivalence = compare_steps(request)
     handle.send({"found": msgspec.to_builtins(with_preflight_finding(equivalence, request))})
 
@@ -105,7 +105,7 @@ def compare_steps(request: EquivalenceRequest) -> Equivalence:
 def with_preflight_finding(equivalence: Equivalence, request: EquivalenceRequest) -> Equivalence:
     """Fail a check whose reference shares an error that the preflight has found, unless the user set a tolerance."""
     if equivalence.holds and equivalence.is_divided and request.config.tolerance is None:
-        return msgspec.structs.replace(equivalence, about_loss=request.facts.about_loss)
+        return msgspec.structs.replace(equivalence, about_loss=request.facts.findings.about_loss)
     return equivalence
 
 
@@ -126,7 +126,7 @@ def measure_tolerance(request: EquivalenceRequest, reference: ReferenceLoop, rer
         return ratio(math.sqrt(sum(errors.values())), norm)
 
     # A difference that the preflight has already explained is not attributed to rounding.
-    return rounding_tolerance(difference_of_rerun, request.base_tolerance, widen=not request.facts.about_loss)
+    return rounding_tolerance(difference_of_rerun, request.base_tolerance, widen=not request.facts.findings.about_loss)
 
 
 def squared_errors(expected: Mapping[str, Tensor], actual: Iterable[tuple[str, Tensor]]) -> dict[str, float]:

@@ -40,6 +40,7 @@ from weft.engine.step.training_data import split_microbatches
 from weft.job.equivalence_plan import EquivalenceRequest
 from weft.patterns import registry
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel
+from weft.patterns.model_parallel.planning.facts import PipelineFacts
 from weft.task import Parameters, Task
 from weft.task_support.members import find_hook
 from weft.task_support.progress import set_progress
@@ -52,21 +53,21 @@ class ReferenceLoop:
         config = request.config
         self.loop = request.loop
         self.task = task
-        self.device = worker_device(request.facts, 0)
+        self.device = worker_device(request.facts.machines, 0)
         assign_device(task, self.device)
-        workload = registry.build(config.pattern, config.pattern_options).workload
-        total_epochs = workload.total_epochs(request.total_steps, request.facts.train_examples, config)
+        workload = registry.pattern_of(config).workload
+        total_epochs = workload.total_epochs(request.total_steps, request.facts.data.train_examples, config)
         set_progress(task, total_steps=request.total_steps, total_epochs=total_epochs)
-        self.after_update = find_hook(task, "after_update") if "after_update" in request.facts.hooks else None
+        self.after_update = find_hook(task, "after_update") if "after_update" in request.facts.task.hooks else None
         seed_everything(key_int(config.seed, "data"))
         train, _ = task.data()
         seed_everything(key_int(config.seed, "init"))
-        self.model = build_model(task, self.device, request.facts.casting)
+        self.model = build_model(task, self.device, request.facts.model.casting)
         convert_batch_norms(task, self.model, request.facts.global_batch)
         self.params = trainable(self.model)
         self.optimizer = build_optimizer(task, Parameters(self.params))
         self.schedule = make_schedule(
-            task, self.optimizer, request.total_steps, request.facts.schedule_metric, lambda: self.completed_epochs
+            task, self.optimizer, request.total_steps, request.facts.task.schedule_metric, lambda: self.completed_epochs
         )
         self.attributes = AttributeState(task, self.model)
         self.world = workload.num_local_batches(config.workers)
@@ -76,9 +77,9 @@ class ReferenceLoop:
         self.loss_scale = 1.0  # the workers'
         self.path_length = 0.0  # the sum of the norms of all updates
         self.is_batch_random = request.facts.loading.is_batch_random
-        self.least = request.facts.least_examples
-        self.least_in_piece = 2 if request.facts.running else self.least
-        self.pipeline = request.facts.pipeline
+        self.least = request.facts.findings.least_examples
+        self.least_in_piece = 2 if request.facts.model.running else self.least
+        self.pipeline = PipelineFacts.find(request.facts)
         self.seed = config.seed
         self.step_draws = request.facts.optimizer.is_random
         # If each worker samples only from its own examples, the global batches depend on the partition.
@@ -152,7 +153,8 @@ class ReferenceLoop:
     def _microbatches(self, rank: int) -> list[Indices]:
         if self.facts.grouping is None or not len(self.shares[rank]):
             return split_microbatches(self.shares[rank], self.loop.accumulate, self.least_in_piece)
-        grouper = Grouper(self.task, self.facts, rank, self.world)
+        lockstep = self.pipeline.microbatches if self.pipeline else None
+        grouper = Grouper(self.task, self.facts.grouping, rank, self.world, lockstep)
         pool = [self.shares[each] for each in grouper.ranks]
         return [np.array(indices) for indices, _ in grouper.load(pool, self.feeds[0].examples, lambda *_: None)]
 

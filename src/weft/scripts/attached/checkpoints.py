@@ -188,7 +188,7 @@ def load(training: Training, prepared: Sequence[Any], path: Path) -> dict[str, A
     recorder = training.recorder
     manifest = checkpoint.read_manifest(path)
     before = saving_pattern(path, manifest.meta)
-    now = registry.build(config.pattern, config.pattern_options)
+    now = registry.pattern_of(config)
     lost = {kept.kind: kept.otherwise for kept in dropped_state(before, manifest.world, now, link.world)}
     alike = manifest.world == link.world
     parts = checkpoint.load(path, only=(COMMON_PART, part_of(link.rank)) if alike and not lost else None).parts

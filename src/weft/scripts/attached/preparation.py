@@ -48,7 +48,7 @@ def start_training(
         sums: Whether the loss is a sum over examples rather than a mean.
     """
     config = recorder.config
-    for feature in (ATTACHED, *registry.build(config.pattern, config.pattern_options).torch_features(config.workers)):
+    for feature in (ATTACHED, *registry.pattern_of(config).torch_features(config.workers)):
         feature.require()
     model = modules[0] if len(modules) == 1 else nn.ModuleList(modules)
     if not any(p.requires_grad for p in model.parameters()):

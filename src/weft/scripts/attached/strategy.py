@@ -46,7 +46,7 @@ class PatternState:
         return {name: p.grad.to_dense() for name, p in self.params.items() if p.grad is not None}
 
     def load_gradients(self, gradients: Mapping[str, Tensor]) -> None:
-        sparse = {each.name for each in self.setup.facts.params if each.sparse}
+        sparse = {each.name for each in self.setup.facts.model.params if each.sparse}
         for name, gradient in gradients.items():
             p = self.params[name]
             if name in sparse:

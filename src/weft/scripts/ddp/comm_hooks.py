@@ -6,7 +6,6 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
-import msgspec
 import torch
 from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
@@ -74,9 +73,9 @@ class CommHook:
         ignored = {n for n, p in ddp.module.named_parameters() if p.requires_grad and id(p) not in self.parameters}
         averaged = ddp.named_module_buffers if self.averages_buffers and self._syncs_buffers else {}
         ignored |= {name for name, _ in ddp.module.named_buffers() if name not in averaged}
-        params = [each for each in facts.params if each.name not in ignored]
-        buffers = [each for each in facts.buffers if each.name not in ignored]
-        facts = msgspec.structs.replace(facts, params=params, buffers=buffers)
+        params = [each for each in facts.model.params if each.name not in ignored]
+        buffers = [each for each in facts.model.buffers if each.name not in ignored]
+        facts = facts.with_model(params=params, buffers=buffers)
         self.replica = ScriptModel(ddp.module, recorder.config, facts, link, recorder.emit, ignored)
         self.start(ddp, facts)
         self.watcher = GradientWatcher(ddp, self._on_gradients, is_intercepted)

@@ -109,7 +109,7 @@ class DDPRun:
             self._use_timeout_of(ddp)
         is_best_left_to_torch = keeps_reducer or ddp.device.type != "cpu" or self.rendezvous.uses_only_torch
         if why or self.world == 1 or (is_best_left_to_torch and not self.has_settings):
-            self._unmanaged[ddp] = 0 if why else ring_all_reduce_bytes(facts.trainable_bytes, self.world)
+            self._unmanaged[ddp] = 0 if why else ring_all_reduce_bytes(facts.model.trainable_bytes, self.world)
             return
         self._retire_hooks(ddp)
         link = open_model_link(self.rendezvous, config, facts, ddp.device)
@@ -341,7 +341,7 @@ class DDPRun:
             facts = self._facts or facts_of(parameters_as_module(optimizer), self.recorder.config, [], checks=False)
             self.recorder.prepared(facts, report.examples, self._transport, start="unknown")
             if self.hooks:
-                reuse_memory_between_steps(facts.device, self.recorder.config.pattern)
+                reuse_memory_between_steps(facts.machines.device, self.recorder.config.pattern)
         self.recorder.add(self.recorder.step + 1, report)
 
     def _may_attach_later(self) -> bool:

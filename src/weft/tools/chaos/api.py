@@ -144,7 +144,7 @@ def _link_for_resets(link: str) -> str:
 
 def _check_recovers(config: Config, kinds: Sequence[str]) -> None:
     """Reject the kinds of faults that start no recovery under the run's pattern."""
-    recovery = registry.build(config.pattern, config.pattern_options).recovery
+    recovery = registry.pattern_of(config).recovery
     for kind in kinds:
         if kind in recovery.absorbed_faults or (kind == "corrupt" and not recovery.replays_bad_steps):
             raise ConfigError(
@@ -238,12 +238,12 @@ def script_spec(
 
 def guarantees_of(config: Config, session: Session) -> tuple[Guarantee, Guarantee]:
     """Return how close to its twin a run must end, at the same world size and after a resize."""
-    if not registry.build(config.pattern, config.pattern_options).recovery.is_reproducible:
+    if not registry.pattern_of(config).recovery.is_reproducible:
         return "metric", "metric"
     prepared = prepare(config, session, SilentObserver(), None)
     pattern = prepared.pattern
     facts = prepared.facts
     # BatchNorm's statistics depend on the size of the local batches.
-    is_equivalent = not (pattern.why_not_equivalent(facts, prepared.total_steps) or facts.running)
-    is_float64 = all(p.dtype == "float64" for p in facts.params if p.trainable)
+    is_equivalent = not (pattern.why_not_equivalent(facts, prepared.total_steps) or facts.model.running)
+    is_float64 = all(p.dtype == "float64" for p in facts.model.params if p.trainable)
     return "exact", "rounding" if is_equivalent and is_float64 else "metric"

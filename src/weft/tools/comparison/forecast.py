@@ -80,8 +80,10 @@ class Forecast:
 
         Tensor and pipeline splits are valid only for the number of workers that was measured.
         """
-        if self.facts.tensor is not None or self.facts.pipeline is not None:
-            return workers == self.config.workers
+        workload = self.pattern.workload
+        measured = self.config.workers
+        if workload.splits_layers(measured) or workload.num_stages(measured) > 1:
+            return workers == measured
         try:
             self.pattern.check(self.facts, msgspec.structs.replace(self.config, workers=workers))
         except ConfigError:

@@ -79,8 +79,8 @@ class TaskTrials(Trials):
             entry = entry._replace(options={name: str(x) for name, x in fitting.items()})
             prepared = self._prepare(entry)
         self.prepared[entry.text] = prepared
-        self.validation_examples = prepared.facts.test_examples
-        self.warnings += [text for text in dict.fromkeys(prepared.facts.warnings) if text not in self.warnings]
+        self.validation_examples = prepared.facts.data.test_examples
+        self.warnings += [text for text in dict.fromkeys(prepared.facts.findings.warnings) if text not in self.warnings]
         return entry
 
     def _prepare(self, entry: Entry) -> Prepared:
@@ -143,7 +143,8 @@ class TaskTrials(Trials):
         """Return the examples per second in the first steps of a run, which is then ended without an evaluation."""
         prepared = self.prepared[entry.text]
         path = self.folder / "trying"
-        period = prepared.plan.period if prepared.facts.between_hosts else 1  # on one host, a round costs little
+        # On one host, a round costs little.
+        period = prepared.plan.period if prepared.facts.machines.between_hosts else 1
         try:
             with Calibration(budget_s, period, self.interrupts) as watch:
                 self.place.run(entry.pattern, *self._arguments(entry, save_every=0), path, watch, self.interrupts)

@@ -45,7 +45,7 @@ class Resources:
         ``taken`` holds the allocations of the running trials. A trial that needs more cores than the machine has is
         given all of them.
         """
-        pattern = registry.build(config.pattern, config.pattern_options)
+        pattern = registry.pattern_of(config)
         cores = min(self.cores, config.threads * sum(role.count for role in pattern.roles(config.workers)))
         on_gpus = config.device != "cpu" and pattern.capabilities.supports_gpus and config.workers <= len(self.gpus)
         users = Counter(gpu for each in taken for gpu in each.gpus)

@@ -2,10 +2,10 @@
 
 import pytest
 from msgspec.structs import replace
-from tests.support.facts import MB, facts_of
+from tests.support.facts import MB, changed, facts_of
 
 import weft
-from weft import cost
+from weft import AllReduce, cost
 from weft.config import Config, TaskRef
 from weft.driver.planning.auto.forecast import job_seconds
 from weft.driver.planning.auto.ranking import Forecast, close_ones, ranked, why_batches_matter, why_worse
@@ -123,21 +123,21 @@ CONFIG = Config(task=TaskRef(name="t"), pattern="allreduce", workers=2, batch=32
     ],
 )
 def test_some_tasks_keep_the_local_batches_of_allreduce(changes, words):
-    why = why_batches_matter(replace(facts_of(is_divisible=True), **changes), CONFIG)
+    why = why_batches_matter(changed(facts_of(is_divisible=True), **changes), CONFIG)
     assert words in why
     assert bool(why) == bool(words)
 
 
 def test_a_layout_may_lose_no_state_and_add_no_warning():
     plain = facts_of(warnings=["Known."])
-    assert not why_worse(plain, plain)
-    assert "lose state" in why_worse(replace(plain, unsaved="self.calls is not saved."), plain)
-    assert why_worse(replace(plain, warnings=["Known.", "New. Do this."]), plain) == "New."
+    assert not why_worse(AllReduce(), plain, plain)
+    assert "lose state" in why_worse(AllReduce(), changed(plain, unsaved="self.calls is not saved."), plain)
+    assert why_worse(AllReduce(), changed(plain, warnings=["Known.", "New. Do this."]), plain) == "New."
 
 
 def two_hosts(bytes_per_s, **changes):
     speed = cost.LinkSpeed(0.0, bytes_per_s)
-    return replace(facts_of(), hosts=[[0], [1]], between_hosts=True, speed=speed, cores=8, **changes)
+    return changed(facts_of(), hosts=[[0], [1]], between_hosts=True, link=speed, cores=8, **changes)
 
 
 def test_a_job_includes_validations_and_the_saves_of_a_split_model():

@@ -91,6 +91,7 @@ class Contrastive(Tokens):
 
 
 def recorded(count: int) -> Measurements:
+    """Return the choice as Weft 0.7 stored it."""
     key = f"pipeline=2, 5 parts, {count} micro-batches by size, schedule=auto, stages_per_worker=0, chunks=1"
     choice = PipelineChoice(of=key, schedule="1f1b", stages_per_worker=1, items=[2, 3], why="")
     return Measurements(world=2, transport="tcp", pipeline=choice)

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-import msgspec
 import pytest
-from tests.support.facts import MB, NUM_BLOCKS, facts_of
+from tests.support.facts import MB, NUM_BLOCKS, changed, facts_of
 from tests.support.tiers import rest_full
 
 from weft import AllReduce
@@ -14,10 +13,11 @@ from weft.clusters.base import LinkSpec
 from weft.config import Config, TaskRef
 from weft.cost import UNMEASURED, LinkSpeed, StepCost, all_gather_bytes, all_reduce_bytes, reduce_scatter_bytes
 from weft.driver.planning.plan_builder import make_plan
-from weft.engine.aspects import tail_numel
+from weft.engine.aspects import LOOP_S, tail_numel
 from weft.engine.facts import Facts
 from weft.engine.pattern import Pattern
 from weft.job.saving import Saving
+from weft.patterns import registry
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.pattern import Mesh, Pipeline, Sharded, Tensor
 from weft.patterns.model_parallel.planning.schedule.choose import best, rank_schedules
@@ -28,7 +28,7 @@ from weft.patterns.model_parallel.planning.schedule_choice import (
     pair_name,
     pairs_of,
 )
-from weft.plan import StepPlan
+from weft.plan import Plan, StepPlan
 
 pytestmark = pytest.mark.usefixtures("split_finely")
 
@@ -41,10 +41,7 @@ SHARDING_S = (3 * NUM_BLOCKS + 2) * 0.5e-3  # CPU seconds per step
 
 def on_link(speed: LinkSpeed, **known: Any) -> Facts:
     """Return facts in which every link was measured at ``speed``."""
-    facts = facts_of(speed=speed, **known)
-    if facts.pipeline is None:
-        return facts
-    return msgspec.structs.replace(facts, pipeline=msgspec.structs.replace(facts.pipeline, speeds={"0-1": speed}))
+    return facts_of(link=speed, named_links={"0-1": speed}, **known)
 
 
 def ring(nbytes: int, world: int) -> int:
@@ -52,19 +49,26 @@ def ring(nbytes: int, world: int) -> int:
 
 
 def config_of(pattern: Pattern, workers: int) -> Config:
-    return Config(task=TaskRef("none"), pattern=pattern.name, workers=workers, batch=24, steps=20)
+    options = registry.options_of(pattern)
+    return Config(
+        task=TaskRef("none"), pattern=pattern.name, pattern_options=options, workers=workers, batch=24, steps=20
+    )
+
+
+def planned(pattern: Pattern, workers: int, facts: Facts, tried_s: float = 0.0) -> Plan:
+    links = [LinkSpec("shm", workers, 60.0)]
+    return make_plan(config_of(pattern, workers), facts, pattern, links, 20, Saving(), "auto", tried_s=tried_s)
 
 
 def predicted(pattern: Pattern, workers: int, facts: Facts) -> StepPlan:
-    step = pattern.costs.step_time(facts, config_of(pattern, workers), ring, "shm")
+    step = planned(pattern, workers, facts).step
     assert step is not None
     assert step.whole_s == sum(step.seconds.values())
     return step
 
 
 def advised(pattern: Pattern, workers: int, facts: Facts, tried_s: float = 0.0) -> str:
-    links = [LinkSpec("shm", workers, 60.0)]
-    return make_plan(config_of(pattern, workers), facts, pattern, links, 20, Saving(), "auto", tried_s=tried_s).advice
+    return planned(pattern, workers, facts, tried_s).advice
 
 
 def takes_s(exchanges: int, nbytes: float, speed: LinkSpeed = SPEED) -> float:
@@ -80,11 +84,11 @@ def sync_s(workers: int) -> float:
 
 
 def test_tensor_parallel_step_time_is_partial_compute_plus_communication() -> None:
-    facts = facts_of(tensor=2, speed=SPEED)
+    facts = facts_of(tensor=2, link=SPEED)
     step = predicted(Tensor(), 2, facts)
     assert step.seconds == pytest.approx(
         {
-            "computing": 0.8,
+            "computing": 0.8 + LOOP_S,
             "optimizer": 0.05,
             "exchanging": takes_s(2 * NUM_BLOCKS, ring(8 * MB, 2)) + sync_s(2),
         }
@@ -95,25 +99,25 @@ def test_tensor_parallel_step_time_is_partial_compute_plus_communication() -> No
 
 def test_sharded_gathers_twice_and_scatters_once() -> None:
     gathered, reduced = all_gather_bytes("shm", 2 * WHOLE // 4, 4), reduce_scatter_bytes("shm", WHOLE, 4, ring)
-    step = predicted(Sharded(), 4, facts_of(speed=SPEED))
+    step = predicted(Sharded(), 4, facts_of(link=SPEED))
     exchanging = takes_s(3 * NUM_BLOCKS + 2, gathered + reduced) + sync_s(4) + SHARDING_S
-    assert step.seconds == pytest.approx({"computing": 1.6, "optimizer": 0.025, "exchanging": exchanging})
+    assert step.seconds == pytest.approx({"computing": 1.6 + LOOP_S, "optimizer": 0.025, "exchanging": exchanging})
 
 
 def test_data_parallel_replicas_all_reduce_only_their_shard() -> None:
-    step = predicted(Mesh(data=2, tensor=2), 4, facts_of(tensor=2, speed=SPEED))
+    step = predicted(Mesh(data=2, tensor=2), 4, facts_of(tensor=2, link=SPEED))
     exchanging = takes_s(2 * NUM_BLOCKS, ring(8 * MB, 2)) + sync_s(4) + takes_s(1, ring(WHOLE // 2, 2))
-    assert step.seconds == pytest.approx({"computing": 0.8, "optimizer": 0.05, "exchanging": exchanging})
+    assert step.seconds == pytest.approx({"computing": 0.8 + LOOP_S, "optimizer": 0.05, "exchanging": exchanging})
 
 
 def test_pipeline_replicas_all_reduce_only_their_stage() -> None:
-    facts = facts_of(microbatches=8, speed=SPEED)
+    facts = facts_of(microbatches=8, link=SPEED)
     step = predicted(Mesh(data=2, pipeline=2), 4, facts)
     costs = ScheduleInputs(facts, PipelineOptions()).costs
     flow = best(rank_schedules(costs, 2, 8, UNMEASURED, stages_per_rank=(1, 2), action_s=ACTION_S, cores=4.0)).predicted
     assert step.seconds == pytest.approx(
         {
-            "computing": max(flow.busy_s),
+            "computing": max(flow.busy_s) + LOOP_S,
             "waiting for stages": flow.step_s - max(flow.busy_s),
             "optimizer": 0.05,
             "exchanging": sync_s(4) + takes_s(1, ring(WHOLE // 2, 2)),
@@ -133,8 +137,8 @@ def test_workers_that_share_cores_take_longer() -> None:
 
 def test_tensor_parallelism_within_a_host_ignores_the_inter_host_link() -> None:
     """Ranks of a host are consecutive, and tensor is the innermost axis."""
-    inside = predicted(Mesh(data=2, tensor=2), 4, facts_of(tensor=2, between_hosts=True, per_host=2, speed=SPEED))
-    across = predicted(Mesh(data=2, tensor=2), 4, facts_of(tensor=2, between_hosts=True, per_host=1, speed=SPEED))
+    inside = predicted(Mesh(data=2, tensor=2), 4, facts_of(tensor=2, between_hosts=True, per_host=2, link=SPEED))
+    across = predicted(Mesh(data=2, tensor=2), 4, facts_of(tensor=2, between_hosts=True, per_host=1, link=SPEED))
     saved = takes_s(2 * NUM_BLOCKS, ring(8 * MB, 2)) - takes_s(2 * NUM_BLOCKS, ring(8 * MB, 2), UNMEASURED)
     assert across.seconds["exchanging"] - inside.seconds["exchanging"] == pytest.approx(saved)
 
@@ -183,7 +187,7 @@ def test_one_worker_is_advised_only_on_a_slow_link_and_with_enough_memory(
     # A single worker needs 320 MB for parameters, gradients and optimizer state, however the batch is split.
     tight = on_link(SNAIL, memory_left=310 * MB, per_host=1, between_hosts=True, **known)
     assert "One worker is" not in advised(pattern, workers, tight)
-    assert "One worker is" in advised(pattern, workers, msgspec.structs.replace(tight, memory_left=4 * GB))
+    assert "One worker is" in advised(pattern, workers, changed(tight, memory_left=4 * GB))
 
 
 def test_a_measured_step_time_overrides_the_prediction() -> None:
@@ -192,13 +196,13 @@ def test_a_measured_step_time_overrides_the_prediction() -> None:
 
 def test_one_worker_pays_the_fixed_step_cost_once() -> None:
     facts = facts_of(step_cost=StepCost(1.0, 0.05, 0.1))
-    assert predicted(Sharded(), 2, facts).alternatives[0].step_s == pytest.approx(1.0 + 2 * 0.6 + 0.1)
+    assert predicted(Sharded(), 2, facts).alternatives[0].step_s == pytest.approx(1.0 + 24 * 0.05 + 0.1 + LOOP_S)
 
 
 @pytest.mark.parametrize("pattern", [Sharded(), Sharded(accumulate=4)])
 def test_single_worker_advice_adds_accumulation_to_fit_memory(pattern: SplitPattern) -> None:
     """320 MB of state and 320 MB of activations of both local batches fit in 420 MB as four 80 MB micro-batches."""
-    facts = facts_of(speed=SNAIL, memory_left=420 * MB)
+    facts = facts_of(link=SNAIL, memory_left=420 * MB)
     advice = advised(pattern, 2, facts)
     assert predicted(pattern, 2, facts).alternatives[0].bytes_on_host == 400 * MB
     assert "--pattern allreduce --workers 1 -o accumulate=4" in advice
@@ -206,15 +210,15 @@ def test_single_worker_advice_adds_accumulation_to_fit_memory(pattern: SplitPatt
 
 def test_single_worker_advice_counts_unsharded_activations() -> None:
     """Unsharded, 320 + 160 MB do not fit in 450 MB."""
-    facts = facts_of(speed=SNAIL, tensor=2, memory_left=450 * MB)
+    facts = facts_of(link=SNAIL, tensor=2, memory_left=450 * MB)
     assert "-o accumulate=2" in advised(Tensor(), 2, facts)
 
 
 def test_half_the_workers_may_be_advised() -> None:
     """The four workers would share two cores."""
-    facts = facts_of(tensor=4, speed=SPEED, cores=2.0)
+    facts = facts_of(tensor=4, link=SPEED, cores=2.0)
     step = predicted(Tensor(), 4, facts)
-    halves = 0.8 + 0.05 + takes_s(2 * NUM_BLOCKS, ring(8 * MB, 2)) + sync_s(2)
+    halves = 0.8 + LOOP_S + 0.05 + takes_s(2 * NUM_BLOCKS, ring(8 * MB, 2)) + sync_s(2)
     assert (step.alternatives[1].workers, step.alternatives[1].step_s) == (2, pytest.approx(halves))
     assert advised(Tensor(), 4, facts) == "", "it is close"
     assert "For a faster run, use --workers 2" in advised(Tensor(), 4, facts, tried_s=1.5)
@@ -223,23 +227,22 @@ def test_half_the_workers_may_be_advised() -> None:
 def test_a_shorter_pipeline_assumes_the_slowest_link_for_unmeasured_pairs() -> None:
     """The first and last stage communicate, and they are a different pair of ranks with four stages than with eight."""
     speeds = dict.fromkeys((pair_name(a, b) for a, b in pairs_of(8)), SNAIL)
-    facts = facts_of(speed=SNAIL, microbatches=8)
-    assert facts.pipeline is not None
-    facts = msgspec.structs.replace(facts, pipeline=msgspec.structs.replace(facts.pipeline, speeds=speeds))
+    facts = facts_of(link=SNAIL, named_links=speeds, microbatches=8)
     assert "One worker is" in advised(Pipeline(), 8, facts)
 
 
 def test_data_parallelism_with_the_same_workers_may_be_advised() -> None:
-    facts = facts_of(tensor=2, speed=LinkSpeed(0.08, 1e9))
+    """The alternative has the time that the plan of ``allreduce`` itself would show."""
+    facts = facts_of(tensor=2, link=LinkSpeed(0.08, 1e9))
     advice = advised(Tensor(), 2, facts)
-    copies = 0.8 + 0.1 + takes_s(2, ring(WHOLE, 2) + ring(8 * tail_numel(2, NUM_BLOCKS), 2), LinkSpeed(0.08, 1e9))
-    assert advice.endswith(f"or --pattern allreduce --workers 2 ({copies:.3g} s).")
-    tight = msgspec.structs.replace(facts, memory_left=500 * MB)  # enough for one of them
+    own = predicted(AllReduce(), 2, facts_of(share_s=0.8, link=facts.machines.link))
+    assert advice.endswith(f"or --pattern allreduce --workers 2 ({1000 * own.whole_s:.3g} ms).")
+    tight = changed(facts, memory_left=500 * MB)  # enough for one of them
     assert "workers 2" not in advised(Tensor(), 2, tight)
 
 
 def test_one_worker_gets_no_advice() -> None:
-    assert advised(Sharded(), 1, facts_of(speed=SNAIL)) == ""
+    assert advised(Sharded(), 1, facts_of(link=SNAIL)) == ""
 
 
 @pytest.mark.parametrize(("pattern", "is_noted"), [(Pipeline(microbatches=4), True), (Pipeline(), False)])

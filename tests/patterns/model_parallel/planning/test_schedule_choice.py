@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from tests.support.facts import MB, NUM_BLOCKS, facts_of
+from tests.support.facts import MB, NUM_BLOCKS, changed, facts_of
 from tests.support.tiers import rest_full
 
 from weft.clusters.base import LinkSpec
@@ -20,11 +20,13 @@ from weft.engine.facts import Facts
 from weft.job.measurements import MeasureRequest
 from weft.patterns import registry
 from weft.patterns.model_parallel.pattern import Mesh, Pipeline
+from weft.patterns.model_parallel.planning.facts import PipelineFacts
 from weft.patterns.model_parallel.planning.schedule.choose import best, rank_schedules
 from weft.patterns.model_parallel.planning.schedule_choice import (
+    ChosenPipeline,
     PipelineOptions,
+    PipelinePlanner,
     ScheduleInputs,
-    choose,
     worthwhile_microbatches,
 )
 from weft.report.exporters import SilentObserver
@@ -91,9 +93,7 @@ def test_links_are_measured_only_if_the_choice_depends_on_them() -> None:
     near, far = msgspec.structs.replace(config_of(2), faults=[]), config_of(2)
     assert Pipeline().placement.links_to_measure(facts, near) == {}
     assert Pipeline().placement.links_to_measure(facts, far) == {"0-1": [(0, 1)]}
-    assert Pipeline().placement.links_to_measure(msgspec.structs.replace(facts, between_hosts=True), near) == {
-        "0-1": [(0, 1)]
-    }
+    assert Pipeline().placement.links_to_measure(changed(facts, between_hosts=True), near) == {"0-1": [(0, 1)]}
     assert Pipeline(schedule="1f1b").placement.links_to_measure(facts, far) == {}, "there is nothing to choose"
     copies = Mesh(data=2, pipeline=2).placement.links_to_measure(facts, config_of(4))
     assert copies == {"0-1": [(0, 1), (2, 3)]}
@@ -163,10 +163,9 @@ def test_resume_keeps_the_pipeline_despite_new_link_and_block_timings(
     before = resolved(monkeypatch, config_of(2), facts_of(microbatches=8), Measuring(SLOW))
     config = msgspec.json.decode(msgspec.json.encode(before.config), type=Config)
     slower = facts_of(microbatches=8)
-    assert slower.pipeline is not None
-    first, *rest = slower.pipeline.items
+    first, *rest = PipelineFacts.of(slower).items
     items = [msgspec.structs.replace(first, forward_s=1.0), *rest]
-    uneven = msgspec.structs.replace(slower, pipeline=msgspec.structs.replace(slower.pipeline, items=items))
+    uneven = slower.with_family(msgspec.structs.replace(PipelineFacts.of(slower), items=items))
     measuring = Measuring(QUICK)
     again = resolved(monkeypatch, config, uneven, measuring)
     assert not measuring.orders
@@ -200,11 +199,10 @@ def test_another_layout_of_the_same_world_size_is_measured_again(
 
 
 def test_microbatches_grow_with_the_size_up_to_four_per_worker() -> None:
-    facts = facts_of(activation_bytes=NUM_BLOCKS * 10 * MB)
-    size = 2 * facts.activation_bytes  # including the parameters
+    size = 160 * MB
     for grain, chunks, expected in [(2 * size, 1, 1), (size // 4, 1, 4), (size // 4, 2, 2), (1, 1, 8), (0, 3, 3)]:
         config = msgspec.structs.replace(config_of(2), grain_bytes=grain)
-        assert worthwhile_microbatches(facts, config, Pipeline().layout(2), chunks) == expected
+        assert worthwhile_microbatches(size, config, Pipeline().layout(2), chunks) == expected
 
 
 @pytest.mark.parametrize(
@@ -213,14 +211,13 @@ def test_microbatches_grow_with_the_size_up_to_four_per_worker() -> None:
 )
 def test_few_rows_get_fewer_microbatches(rows: float, workers: int, expected: int) -> None:
     config = msgspec.structs.replace(config_of(workers), grain_bytes=1)
-    assert worthwhile_microbatches(facts_of(), config, Pipeline().layout(workers), 1, rows) == expected
+    assert worthwhile_microbatches(240 * MB, config, Pipeline().layout(workers), 1, rows) == expected
 
 
 def test_microbatches_fill_their_rounds_unless_their_number_may_change_the_loss() -> None:
-    facts = facts_of()
-    config = msgspec.structs.replace(config_of(4), grain_bytes=(facts.activation_bytes + facts.param_bytes) // 5 + 1)
-    assert worthwhile_microbatches(facts, config, Pipeline().layout(4), 1, rows=8192) == 8
-    assert worthwhile_microbatches(facts, config, Pipeline().layout(4), 1) == 5
+    config = msgspec.structs.replace(config_of(4), grain_bytes=48 * MB + 1)
+    assert worthwhile_microbatches(240 * MB, config, Pipeline().layout(4), 1, rows=8192) == 8
+    assert worthwhile_microbatches(240 * MB, config, Pipeline().layout(4), 1) == 5
 
 
 def test_another_transport_triggers_a_new_choice(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -271,6 +268,11 @@ def test_a_pattern_without_a_pipeline_records_no_choice(monkeypatch: pytest.Monk
 # -- within memory
 
 
+def choose(facts: Facts, asked: PipelineOptions, workers: int) -> ChosenPipeline:
+    planner = PipelinePlanner(facts, asked, workers)
+    return planner.expand(planner.best())
+
+
 def taken_bytes(facts: Facts, workers: int) -> float:
     """Return the largest memory use of any worker: parameters, gradients, AdamW's two moments and peak activations."""
     chosen = choose(facts, PipelineOptions(), workers)
@@ -285,10 +287,10 @@ def test_the_choice_respects_the_memory_of_a_host(per_host: int) -> None:
     slow = {"between_hosts": True, "output_bytes": 8 * MB}  # where it is better to send less, and hold more
     free = facts_of(microbatches=8, per_host=per_host, activation_bytes=1600 * MB, **slow)
     most = taken_bytes(free, 2)
-    tight = msgspec.structs.replace(free, memory_left=int(per_host * 0.9 * most))
+    tight = changed(free, memory_left=int(per_host * 0.9 * most))
     assert taken_bytes(tight, 2) <= 0.9 * most
     assert choose(tight, PipelineOptions(), 2).program.schedule != choose(free, PipelineOptions(), 2).program.schedule
-    assert taken_bytes(msgspec.structs.replace(free, memory_left=int(per_host * 1.01 * most)), 2) == most
+    assert taken_bytes(changed(free, memory_left=int(per_host * 1.01 * most)), 2) == most
 
 
 def test_workers_that_share_a_core_have_no_bubbles_to_fill() -> None:
@@ -313,17 +315,15 @@ def test_if_nothing_fits_the_closest_schedule_is_chosen_and_reported() -> None:
 def test_between_hosts_a_slower_link_is_assumed() -> None:
     facts = facts_of(microbatches=8)
     assert ScheduleInputs(facts, PipelineOptions()).speed == UNMEASURED
-    assert ScheduleInputs(msgspec.structs.replace(facts, between_hosts=True), PipelineOptions()).speed == GIGABIT
+    assert ScheduleInputs(changed(facts, between_hosts=True), PipelineOptions()).speed == GIGABIT
 
 
 def test_the_choice_survives_serialization_of_the_facts() -> None:
     """The driver and every worker make the same choice from equal facts, however they received them."""
     facts = facts_of(microbatches=8)
     sent = msgspec.convert(msgspec.to_builtins(facts), Facts, strict=False)
-    settled = Pipeline().placement.choose(facts, 2, None)
-    back = msgspec.convert(msgspec.to_builtins(settled), Facts, strict=False)
     assert choose(sent, PipelineOptions(), 2) == choose(facts, PipelineOptions(), 2)
-    assert choose(back, PipelineOptions(), 2) == choose(settled, PipelineOptions(), 2)
+    assert PipelineFacts.of(sent) == PipelineFacts.of(facts)
 
 
 def test_tensor_parallelism_reduces_the_time_and_memory_of_a_stage() -> None:

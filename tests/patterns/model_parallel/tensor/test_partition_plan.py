@@ -17,9 +17,10 @@ from torch.distributed.tensor import DTensor, Replicate, Shard
 
 import weft
 from weft.comm.process_group_backend import process_groups
-from weft.engine.facts import Casting, TensorFacts
+from weft.engine.facts import Casting
 from weft.engine.feed.batches import BatchLoader
 from weft.engine.model.blocks import find_blocks
+from weft.patterns.model_parallel.planning.facts import TensorFacts
 from weft.patterns.model_parallel.simulated_peers import SimulatedPeers
 from weft.patterns.model_parallel.tensor.parallelize import tensor_parallel_context
 from weft.patterns.model_parallel.tensor.partition_plan import SequenceParallelRequest, learn

@@ -10,9 +10,9 @@ from weft.clusters.base import all_reduce_bytes_fn
 from weft.config import Config
 from weft.driver.planning.auto.ranking import Forecast
 from weft.driver.planning.choices import Choices
-from weft.driver.planning.fitting.situation import pattern_of
 from weft.driver.planning.memory import memory_of
 from weft.engine.facts import Facts
+from weft.patterns.registry import pattern_of
 
 FORWARD_SHARE = 1 / 3  # of a training step, in computing and in a split model's traffic
 SPLIT_CHECK_STEPS = 2  # the time that a split model takes to start, beyond that of a whole one
@@ -27,7 +27,7 @@ def forecast_of(choices: Choices, done: int, tried_s: float = 0.0) -> Forecast:
     resolved = choices.resolved
     config, facts, pattern = resolved.config, resolved.facts, resolved.pattern
     transport = choices.transport.name
-    links = choices.transport.links(pattern, facts, resolved.speed)
+    links = choices.transport.links(pattern, facts)
     step = pattern.costs.step_time(facts, config, all_reduce_bytes_fn(links), transport)
     assert step is not None
     step_s = tried_s or step.whole_s
@@ -49,12 +49,12 @@ def bound_of(config: Config, reference: Choices, done: int, preflight_s: float) 
     """Return lower bounds for the layout of ``config``, from the preflight of another layout."""
     facts = reference.resolved.facts
     if config.is_on_one_host:
-        facts = replace(facts, hosts=[list(range(config.workers))], between_hosts=False, speed=None)
+        facts = replace(facts, machines=facts.machines.on_one_host(config.workers))
     step_s = perfect_step_s(reference, config.workers, facts)
-    if facts.speed:
+    if facts.machines.link:
         nbytes = pattern_of(config).costs.least_network_bytes(facts, config.workers)
-        sending_s = nbytes / facts.speed.bytes_per_s
-        step_s = max(step_s + min(sending_s, facts.socket_s(nbytes)), sending_s)
+        sending_s = nbytes / facts.machines.link.bytes_per_s
+        step_s = max(step_s + min(sending_s, facts.machines.socket_s(nbytes)), sending_s)
 
     steps = reference.total_steps - done
     return Forecast(step_s, preflight_s + job_seconds(facts, config, steps, step_s, step_s))
@@ -64,16 +64,15 @@ def perfect_step_s(reference: Choices, workers: int, facts: Facts) -> float:
     """Return the step time if ``workers`` on the hosts of ``facts`` divided one worker's step evenly among them."""
     resolved = reference.resolved
     local_batches = resolved.pattern.workload.num_local_batches(resolved.config.workers)
-    passes_s = facts.step_s - facts.optimizer_s
-    fixed_s = min(passes_s, facts.step_cost.fixed_s) if facts.step_cost else 0.0
-    alone_s = facts.step_s + (local_batches - 1) * (passes_s - fixed_s) + local_batches * facts.exposed_loading_s
-    return alone_s / workers * facts.crowding(workers)
+    alone = replace(facts, profile=facts.profile.scaled(local_batches))
+    alone_s = alone.profile.step_s + alone.exposed_loading_s
+    return alone_s / workers * facts.machines.slowdown(workers)
 
 
 def job_seconds(facts: Facts, config: Config, steps: int, step_s: float, passes_s: float) -> float:
     """Return the time of ``steps`` steps with their validations and saves. The passes take ``passes_s`` of a step."""
     validations = math.ceil(steps / config.eval_every) if config.eval_every else 1
-    seconds = steps * step_s + validations * facts.test_examples / config.batch * FORWARD_SHARE * passes_s
+    seconds = steps * step_s + validations * facts.data.test_examples / config.batch * FORWARD_SHARE * passes_s
     if pattern_of(config).capabilities.splits_model:
         seconds += SPLIT_CHECK_STEPS * step_s + saves_s(facts, config, steps)
     return seconds
@@ -81,8 +80,13 @@ def job_seconds(facts: Facts, config: Config, steps: int, step_s: float, passes_
 
 def saves_s(facts: Facts, config: Config, steps: int) -> float:
     """Return the time for which the saves of a split model wait for the parts of the other hosts."""
-    if not (facts.between_hosts and facts.speed):
+    if not (facts.machines.between_hosts and facts.machines.link):
         return 0.0
     count = math.ceil(steps / config.save_every) if config.save_every else 1
-    remote_share = 1 - 1 / len(facts.local_groups)
-    return count * remote_share * (facts.trainable_bytes + facts.optimizer.state_bytes) / facts.speed.bytes_per_s
+    remote_share = 1 - 1 / len(facts.machines.local_groups)
+    return (
+        count
+        * remote_share
+        * (facts.model.trainable_bytes + facts.optimizer.state_bytes)
+        / facts.machines.link.bytes_per_s
+    )

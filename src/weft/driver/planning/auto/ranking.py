@@ -9,6 +9,7 @@ from weft.config import Config
 from weft.data.partition import parse as parse_partitioner
 from weft.driver.planning.fitting.situation import why_coupled
 from weft.engine.facts import Facts
+from weft.engine.pattern import Pattern
 from weft.job.layouts import ALLREDUCE
 from weft.utils.manual_pages import first_sentences
 from weft.verification import Check, short_reason
@@ -65,19 +66,23 @@ def why_batches_matter(facts: Facts, config: Config) -> str:
     """Return why other local batches than those of ``allreduce`` could change the model, or ""."""
     if coupled := why_coupled(facts):
         return first_sentences(coupled, 1).replace("each micro-batch", "other parts of a batch")
-    if facts.running:
-        return f"The buffer {facts.running[0].name} depends on how a batch is divided."
-    if facts.loading.is_stream or "training" in facts.indexes or parse_partitioner(config.partition).fixed:
+    if facts.model.running:
+        return f"The buffer {facts.model.running[0].name} depends on how a batch is divided."
+    if facts.loading.is_stream or "training" in facts.data.indexes or parse_partitioner(config.partition).fixed:
         return "The examples of a step depend on the number of workers that read the data."
-    if why := facts.unchecked.get(Check.DIVIDED_BATCH, "" if facts.is_divisible else "It did not run."):
+    if why := facts.findings.unchecked.get(
+        Check.DIVIDED_BATCH, "" if facts.findings.is_divisible else "It did not run."
+    ):
         return f"The check of a divided batch could not decide, because {short_reason(why)}."
     return ""
 
 
-def why_worse(facts: Facts, reference: Facts) -> str:
+def why_worse(pattern: Pattern, facts: Facts, reference: Facts) -> str:
     """Return what a layout's preflight has found that ``allreduce`` does not have, or ""."""
-    if facts.unsaved and facts.unsaved != reference.unsaved:
-        return f"A resume would lose state. {first_sentences(facts.unsaved, 1)}"
-    if facts.pipeline and facts.pipeline.why_not_staged and facts.between_hosts:
-        return "Each forward pass of its validation would send the whole model over the network."
-    return next((first_sentences(text, 1) for text in facts.warnings if text not in reference.warnings), "")
+    if facts.findings.unsaved and facts.findings.unsaved != reference.findings.unsaved:
+        return f"A resume would lose state. {first_sentences(facts.findings.unsaved, 1)}"
+    if drawback := pattern.costs.drawback(facts):
+        return drawback
+    return next(
+        (first_sentences(text, 1) for text in facts.findings.warnings if text not in reference.findings.warnings), ""
+    )

@@ -219,7 +219,7 @@ class Search:
         is_divided = resolved.pattern.workload.splits_batches(resolved.config.workers)
         if not layout.keeps_batches and is_divided and (why := ranking.why_batches_matter(facts, resolved.config)):
             return why
-        return ranking.why_worse(facts, reference.resolved.facts)
+        return ranking.why_worse(resolved.pattern, facts, reference.resolved.facts)
 
     def _bound_others(self) -> None:
         """Use the first preflight to drop other layouts, or to bound their times."""
@@ -294,7 +294,7 @@ class Search:
         return dataclasses.replace(
             choices,
             resolved=dataclasses.replace(resolved, config=config),
-            decision=self._decision(best, config, resolved.facts.device),
+            decision=self._decision(best, config, resolved.facts.machines.device),
             early_facts=self.reference.resolved.facts,
         )
 

@@ -26,6 +26,7 @@ from weft.driver.planning.memory import lean_step_advice
 from weft.engine.pattern import dropped_state
 from weft.errors import ConfigError, DataError, MemberFailed, TaskError, WeftError
 from weft.job.fitted_settings import as_arguments, fitted_values
+from weft.patterns.registry import pattern_of
 from weft.report.exporters import SilentObserver
 from weft.resilience.failure_policy import Failure
 from weft.utils.manual_pages import first_sentences, with_page
@@ -143,7 +144,7 @@ class Fitter:
 
     def _measure(self, config: Config, failure: Failure) -> Shortfall:
         """Measure a task whose preflight did not fit, with a few examples and without its repeated blocks."""
-        workload = situation.pattern_of(config).workload
+        workload = pattern_of(config).workload
         facts = None
         if not (failure.phase == "data" or workload.has_private_data or workload.has_remote_data):
             with contextlib.suppress(ConfigError, DataError, TaskError, MemberFailed):
@@ -158,7 +159,7 @@ class Fitter:
         config = current.config
         try:
             config = situation.with_values(config, change.values)
-            if change.remedy == "divide" and situation.pattern_of(config).workload.num_stages(config.workers) > 1:
+            if change.remedy == "divide" and pattern_of(config).workload.num_stages(config.workers) > 1:
                 config = situation.with_1f1b_schedule(config)
             choices = choose(config)
         except (ConfigError, TaskError, MemberFailed) as error:
@@ -179,13 +180,13 @@ class Fitter:
         """Return the remedy that would change the result although its preflight has passed, with the reason."""
         resolved = choices.resolved
         facts = resolved.facts
-        if "divide" in remedies and (situation.why_coupled(facts) or not facts.is_divisible):
+        if "divide" in remedies and (situation.why_coupled(facts) or not facts.findings.is_divisible):
             return {"divide": situation.why_coupled(facts) or situation.why_unverified(facts)}
         if "shard" in remedies and checkpoint and checkpoint.has_attributes:
             return {"shard": "It would reset the attributes of the task or the model that training has changed."}
         if checkpoint:
             workers = resolved.config.workers
-            for state in dropped_state(situation.pattern_of(first.config), workers, resolved.pattern, workers):
+            for state in dropped_state(pattern_of(first.config), workers, resolved.pattern, workers):
                 if state.otherwise:
                     return {remedies[-1]: f"The run would lose state ({state.otherwise})."}
         return {}
@@ -211,7 +212,7 @@ class Fitter:
 
         if growth_per_step(failure.held_bytes):
             lines.append(diagnosis.describe_growth(failure))
-        elif situation.pattern_of(config).workload.has_remote_data:
+        elif pattern_of(config).workload.has_remote_data:
             lines.append("Give the server more memory, or train fewer parameters.")
         elif failure.role == "server":
             lines.append("Use more servers (-o servers=N), each with its own memory.")
@@ -243,9 +244,9 @@ class Fitter:
         if not is_training:
             return [*lines, diagnosis.LAST_RESORTS[failure.phase]]
 
-        pattern = situation.pattern_of(config)
+        pattern = pattern_of(config)
         shards = config.workers if pattern.capabilities.splits_model else 1
-        max_shards = 0 if pattern.workload.is_federated else config.batch
+        max_shards = 0 if pattern.workload.trains_copies else config.batch
         return [*lines, diagnosis.advise(failure.phase, plan, shards, max_shards)]
 
 
@@ -255,7 +256,7 @@ def shortfall_of(choices: Choices) -> Shortfall:
 
 def why_off(config: Config) -> str:
     """Return why the run never changes its settings, or ""."""
-    workload = situation.pattern_of(config).workload
+    workload = pattern_of(config).workload
     if workload.has_remote_data:
         return "The server trains nothing, and each site sets its own options."
     if workload.has_private_data:
@@ -268,7 +269,7 @@ def has_remedies(shortfall: Shortfall) -> bool:
     _, facts, failure = shortfall
     if failure.role != "worker":
         return failure.member < 0
-    return facts is None or facts.device == "cpu" or failure.is_out_of_gpu_memory or failure.phase != "passes"
+    return facts is None or facts.machines.device == "cpu" or failure.is_out_of_gpu_memory or failure.phase != "passes"
 
 
 def flags_of(config: Config, values: Mapping[str, Any]) -> str:

@@ -13,12 +13,12 @@ from weft.driver.planning.fitting.policy import MemoryPlan, Remedy, Settings
 from weft.driver.planning.memory import step_bytes, worker_room
 from weft.driver.resume_request import changed
 from weft.engine.facts import Facts
-from weft.engine.pattern import Pattern
 from weft.engine.step_options import validation_batch_size
 from weft.errors import ConfigError
 from weft.job import validation
 from weft.job.fitted_settings import ISLAND, as_arguments, fitted_values, is_set_by_user
 from weft.patterns import registry
+from weft.patterns.registry import pattern_of
 from weft.resilience.failure_policy import Failure
 from weft.verification import Check, short_reason
 
@@ -39,10 +39,6 @@ class Fit(NamedTuple):
     step: int
 
 
-def pattern_of(config: Config) -> Pattern:
-    return registry.build(config.pattern, config.pattern_options)
-
-
 def local_batch_of(config: Config) -> int:
     return config.batch // pattern_of(config).workload.num_local_batches(config.workers)
 
@@ -55,13 +51,14 @@ def settings_of(config: Config, facts: Facts | None) -> Settings:
     workload = pattern.workload
     local_batch = local_batch_of(config)
     stages = workload.num_stages(config.workers)
-    count = workload.planned_microbatches(facts.param_bytes, config)
-    if facts.pipeline:
-        is_chosen = workload.chooses_microbatches(config.workers)
-        count = facts.pipeline.microbatches if is_chosen else max(count, facts.pipeline.microbatches)
+    count = workload.planned_microbatches(facts.model.param_bytes, config)
+    if staged := workload.stage_microbatches(facts):
+        count = staged if workload.chooses_microbatches(config.workers) else max(count, staged)
 
-    parts = config.workers if workload.is_federated else workload.num_local_batches(config.workers)
-    own_examples = facts.test_examples if config.fixes_validation_batches else math.ceil(facts.test_examples / parts)
+    parts = config.workers if workload.forms_own_batches else workload.num_local_batches(config.workers)
+    own_examples = (
+        facts.data.test_examples if config.fixes_validation_batches else math.ceil(facts.data.test_examples / parts)
+    )
     eval_batch = min(own_examples, validation_batch_size(config.fixed_eval_batch, math.ceil(local_batch / count)))
 
     divider = "microbatches" if stages > 1 else "accumulate"
@@ -86,28 +83,23 @@ def plan_of(shortfall: Shortfall, settings: Settings) -> MemoryPlan:
     config, facts, failure = shortfall
     if facts is None:
         return MemoryPlan()
-    transport = "nccl" if facts.device == "cuda" else "tcp"
-    pattern = pattern_of(config)
-    if settings.stages > 1 and facts.pipeline is None:  # the preflight has not reached the stages
-        pattern = registry.build("sharded", {})
-    state = pattern.costs.worker_memory(facts, config.workers, transport)
-    state.pop("activations", 0)
-    if not facts.sharding.block_bytes:  # only the preflight of a sharded run finds the blocks
-        state.pop("gathered", 0)
-    activations = facts.tensor.activation_bytes if facts.tensor else facts.activation_bytes
+    transport = "nccl" if facts.machines.device == "cuda" else "tcp"
+    costs = pattern_of(config).costs
+    state = costs.state_memory(facts, config.workers, transport)
+    activations = costs.activation_bytes(facts)
     free, limit = worker_room(facts, config)
     if failure.gpu_memory:
         free, limit = failure.gpu_memory.room, f"on {failure.gpu_memory.name}"
     return MemoryPlan(
         state=state,
-        activations=(activations + facts.recomputed_bytes) // settings.microbatches,
+        activations=(activations + facts.profile.recomputed_bytes) // settings.microbatches,
         step=step_bytes(state, facts),
         lean_option=facts.optimizer.temporaries.lean_option,
         model_state=facts.training_state_bytes,
-        largest_parameter=max(p.nbytes for p in facts.params),
+        largest_parameter=max(p.nbytes for p in facts.model.params),
         free=free,
         limit=limit,
-        is_cpu=facts.device == "cpu",
+        is_cpu=facts.machines.device == "cpu",
     )
 
 
@@ -129,7 +121,7 @@ def why_unavailable(config: Config, facts: Facts | None, divider: str) -> dict[R
         "eval_batch": bool(facts and facts.global_batch.gathers),
         "divide": registry.built_in_parent(pattern) is None or bool(facts and facts.global_batch.is_used),
         "recompute": not hasattr(island, "recompute") or pattern.step_options.recompute,
-        "shard": config.workers == 1 or pattern.capabilities.splits_model or pattern.workload.is_federated,
+        "shard": config.workers == 1 or pattern.capabilities.splits_model or pattern.workload.trains_copies,
     }
     return reasons | {remedy: "" for remedy, holds in is_impossible.items() if holds}
 
@@ -138,13 +130,13 @@ def why_coupled(facts: Facts) -> str:
     """Return why more micro-batches would change the result, or "" if nothing shows that."""
     if facts.global_batch.gathers:
         return "weft.gather needs the whole batch at once."
-    if facts.has_batch_norm or facts.least_examples > 1:
+    if facts.model.has_batch_norm or facts.findings.least_examples > 1:
         return "BatchNorm would normalize each micro-batch separately."
-    return facts.about_loss or facts.about_microbatches
+    return facts.findings.about_loss or facts.findings.about_microbatches
 
 
 def why_unverified(facts: Facts) -> str:
-    why = facts.unchecked.get(Check.DIVIDED_BATCH, "The check did not run.")
+    why = facts.findings.unchecked.get(Check.DIVIDED_BATCH, "The check did not run.")
     return (
         f"Weft could not verify the division, because {short_reason(why)}. Set the option yourself if the "
         "loss is a mean over examples."

@@ -10,7 +10,7 @@ import numpy as np
 
 from weft.data.length_groups import deal, group, pool_of
 from weft.data.partition import Indices
-from weft.engine.facts import Facts
+from weft.engine.facts import GroupingFacts
 from weft.errors import TaskError
 from weft.task import Task
 
@@ -39,14 +39,13 @@ def lengths_of(task: Task, examples: Sequence[Any]) -> Indices:
 class Grouper:
     """Forms the micro-batches of local batch number ``part`` of ``parts``."""
 
-    def __init__(self, task: Task, facts: Facts, part: int, parts: int) -> None:
-        assert facts.grouping is not None
+    def __init__(self, task: Task, grouping: GroupingFacts, part: int, parts: int, lockstep: int | None) -> None:
         self.task = task
         self.part = part
-        self.ranks = range(part, part + 1) if facts.grouping.why_local else pool_of(part, parts)
-        self.limits = facts.grouping.limits
-        if facts.pipeline is not None:
-            self.limits = self.limits._replace(fewest=1, lockstep=facts.pipeline.microbatches)
+        self.ranks = range(part, part + 1) if grouping.why_local else pool_of(part, parts)
+        self.limits = grouping.limits
+        if lockstep is not None:  # the number of micro-batches in a pipeline's schedule
+            self.limits = self.limits._replace(fewest=1, lockstep=lockstep)
 
     def pool(self, own: Indices, source: Any) -> list[Indices]:
         """Return the local batches whose examples this rank may get. ``source.local_batch`` provides the others."""

@@ -27,7 +27,7 @@ class KeyedBatchLoader(BatchLoader):
     """
 
     def __init__(self, dataset: Any, ctx: Context, name: str) -> None:
-        super().__init__(dataset, ctx.task, ctx.device, ctx.facts.casting)
+        super().__init__(dataset, ctx.task, ctx.device, ctx.facts.model.casting)
         self.seed = ctx.config.seed
         self.name = name
         self.seeding = ctx.facts.loading.seeding
@@ -120,10 +120,10 @@ class PrivateBatchLoader(BatchLoader):
 def make_batch_loader(dataset: Any, ctx: Context, name: str) -> BatchLoader:
     """Create the loader of the "training" or "validation" set."""
     workload = ctx.pattern.workload
-    if ctx.config.keys_examples and not workload.is_federated:  # clients are seeded by round and client
+    if ctx.config.keys_examples and not workload.forms_own_batches:
         return KeyedBatchLoader(dataset, ctx, name)
     kind = PrivateBatchLoader if workload.has_private_data else BatchLoader
-    return kind(dataset, ctx.task, ctx.device, ctx.facts.casting)
+    return kind(dataset, ctx.task, ctx.device, ctx.facts.model.casting)
 
 
 @contextmanager

@@ -277,8 +277,12 @@ class Loaders:
         ctx = self.ctx
         assert ctx is not None
         other_s = time.perf_counter() - self._measured_from - self._waited_s
-        workers = ctx.facts.per_host or ctx.world
-        cores = max(1.0, ctx.facts.cores / workers) if ctx.device.type == "cpu" else 1 + ctx.facts.cores / workers
+        workers = ctx.facts.machines.per_host or ctx.world
+        cores = (
+            max(1.0, ctx.facts.machines.cores / workers)
+            if ctx.device.type == "cpu"
+            else 1 + ctx.facts.machines.cores / workers
+        )
         needed = int(min(self.lanes, loaders_needed(self._load_s, self._cpu_s, other_s, cores)))
 
         if needed <= self.count or self._waited_s <= MIN_GAIN * other_s:

@@ -9,7 +9,6 @@ import numpy as np
 
 from weft.config import Config
 from weft.engine.aspects import Workload
-from weft.engine.facts import summarize_names
 from weft.engine.feed.batches import has_rows
 from weft.engine.model.batch_placement import tensors_in
 from weft.engine.pattern import Pattern
@@ -20,6 +19,7 @@ from weft.engine.preflight.probes.global_batch import microbatch_flag, why_no_gl
 from weft.engine.preflight.request import RequestedRun
 from weft.engine.preflight.tried_task import TriedTask
 from weft.utils.manual_pages import with_page
+from weft.utils.name_lists import summarize_names
 
 TOLERANCE = 0.01  # of a part's share in a mean
 #: A finding with this clause has two sentences, so that ``coupling_warning`` can add a third.
@@ -180,7 +180,7 @@ def coupling_warning(about_loss: str, run: RequestedRun) -> str:
         return f"{about_loss} {remedy}."
     if workload.chooses_microbatches(config.workers):
         return f"{run.name}.loss depends on which examples are together in a batch. {UNDIVIDED_PIPELINE}"
-    return about_loss if workload.is_federated else ""
+    return about_loss if workload.forms_own_batches else ""
 
 
 def slowdown_warnings(workload: Workload[Pattern], config: Config) -> Iterator[str]:

@@ -111,7 +111,7 @@ class DivisionCheck:
             reason = f"the losses agree, but the gradients were not compared because {self.why_no_gradient}"
             outcome = worst_outcome([outcome, kind(reason)])
         run_cuts_rows = is_division_fitted(trial.config) and not (
-            trial.pattern.workload.is_federated or trial.is_grouped
+            trial.pattern.workload.forms_own_batches or trial.is_grouped
         )
         if self.pool.is_sliced and not run_cuts_rows:
             outcome = worst_outcome([outcome, Partial(RANDOM_COLLATE.reason)])

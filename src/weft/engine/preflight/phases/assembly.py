@@ -12,7 +12,18 @@ from weft.config import Config
 from weft.engine.attributes.state_warnings import iterator_warning
 from weft.engine.checks.host_loss import loss_rounding
 from weft.engine.checks.trial_pass import passes_for, trial_pass
-from weft.engine.facts import BufferFact, Facts, FederatedFacts, OptimizerFacts, ParamFact
+from weft.engine.facts import (
+    BufferFact,
+    DataFacts,
+    Facts,
+    Findings,
+    ModelFacts,
+    OptimizerFacts,
+    ParamFact,
+    StepProfile,
+    TaskFacts,
+)
+from weft.engine.machines import Machines
 from weft.engine.model.devices import DeviceChoice, fallback_warning
 from weft.engine.model.running_buffers import has_batch_norm
 from weft.engine.optimizers.elementwise_optimizers import ELEMENTWISE
@@ -21,7 +32,7 @@ from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.learning_rates import DryRun, RunLength, forecast_rates, lr_at
 from weft.engine.preflight.optimizer import has_momentum, momentum_before
 from weft.engine.preflight.phases.batch_division import DivisionFindings
-from weft.engine.preflight.phases.setup import ModelSetup, OptimizerSetup, Setup, Workspace
+from weft.engine.preflight.phases.setup import DataSetup, ModelSetup, OptimizerSetup, Setup, Workspace
 from weft.engine.preflight.phases.training import TrainingFindings
 from weft.engine.preflight.tried_task import TriedTask
 from weft.machine.linux import processor_name
@@ -57,78 +68,104 @@ def assemble_facts(
     carries_data: str,
 ) -> Facts:
     """Return the Facts that all patterns share, without timings. This runs no pass."""
-    data = trial.batches.data
     model = setup.model
     optimizer = setup.optimizer
     step = trial.step
     evaluation = trial.evaluation
-    unsaved = [step.unsaved, training.unsaved_by_hook, trial.loading.unsaved, iterator_warning(trial.task)]
     state_bytes = round(model.trainable_ratio * training.stepper.state_bytes)
-    fallback = fallback_warning(trial.config, DeviceChoice(workspace.worker_device, workspace.why_device))
-    return Facts(
-        params=param_facts(model, step.sparse),
-        buffers=buffer_facts(trial),
-        train_examples=data.num_train,
-        test_examples=data.num_test,
-        indexes=data.indexes,
-        about_data=[*data.notes, *validation_notes(trial.config, division)],
-        hooks=setup.data.hooks,
-        initial_state=optimizer.initial_state,
-        global_batch=trial.global_batch,
-        owned=data.owned,
-        sampling=trial.config.sampling,
-        sampled=data.some_indices(trial.local_batch).tolist() if data.sampled else [],
-        least_examples=division.min_batch,
-        probes=division.probes if division.probes.key else None,
-        samples=setup.data.samples,
-        validation_sets=setup.data.validation_facts,
-        initial_values=model.initial_values,
-        layers=model.layers,
-        activation_bytes=step.activation_bytes * trial.local_batch // trial.microbatch,
-        recomputed_bytes=training.recomputed_bytes * trial.local_batch // trial.microbatch,
-        unsaved=" ".join(filter(None, dict.fromkeys(unsaved))),
-        loading=trial.loading,
-        sums=evaluation.shapes,
-        metric_goals=evaluation.goals,
-        evaluates_with_state=evaluation.has_state,
-        evaluates_with_gradients=evaluation.with_gradients,
-        notes=trial.task.notes(),
-        warnings=[*filter(None, [fallback]), *training.warnings, *division.warnings],
-        about_loss=division.about_loss,
-        warns_of_loss=division.warns_of_loss,
-        couples_examples=division.probes.couples_examples
-        or (trial.global_batch.gathers and trial.num_local_batches == 1),
-        needs_fixed_validation=division.needs_fixed_validation,
-        has_batch_norm=has_batch_norm(trial.model),
-        is_divisible=division.probes.is_divisible,
-        division=division.probes.division,
-        unchecked=dict(division.probes.unchecked or {}),
-        config_changes=training.config_changes,
-        casting=model.casting,
-        record=optimizer.record,
-        device=workspace.worker_device.type,
-        why_device=workspace.why_device,
-        gpus=torch.cuda.device_count() if workspace.worker_device.type == "cuda" else 0,
-        first_loss=0.0 if trial.is_private else step.loss,
-        loss_examples=0 if trial.is_private else trial.first_examples,
-        loss_rounding=measured.loss_rounding,
-        processor=torch.cuda.get_device_name() if workspace.device.type == "cuda" else processor_name(),
-        cores=trial.threads.cores,
-        memory_left=workspace.free_bytes,
-        limits=setup.data.limits,
-        federated=FederatedFacts(
-            client_examples=data.clients,
-            evaluated_clients=data.evaluated_clients,
-            is_tensor_dataset=trial.batches.train.tensors is not None,
+    facts = Facts(
+        model=model_facts(trial, model),
+        machines=machine_facts(trial, workspace, setup.data),
+        data=data_facts(trial, setup.data),
+        task=TaskFacts(
+            hooks=setup.data.hooks,
+            initial_state=optimizer.initial_state,
+            notes=trial.task.notes(),
+            record=optimizer.record,
+            sums=evaluation.shapes,
+            metric_goals=evaluation.goals,
+            evaluates_with_state=evaluation.has_state,
+            evaluates_with_gradients=evaluation.with_gradients,
+            config_changes=training.config_changes,
         ),
         optimizer=optimizer_facts(trial, optimizer, state_bytes, measured.momentum, workspace.worker_device),
+        profile=StepProfile(
+            activation_bytes=step.activation_bytes * trial.local_batch // trial.microbatch,
+            recomputed_bytes=training.recomputed_bytes * trial.local_batch // trial.microbatch,
+            first_loss=0.0 if trial.is_private else step.loss,
+            loss_examples=0 if trial.is_private else trial.first_examples,
+            loss_rounding=measured.loss_rounding,
+        ),
+        findings=findings_of(trial, workspace, training, division),
         side_effects=replace(
             step.side_effects,
             writes_parameter=trial.parameter_write,
             moves_parameter=optimizer.moves_parameter,
             carries_data=carries_data,
         ),
-        sharding=model.sharding,
+        global_batch=trial.global_batch,
+        loading=trial.loading,
+    )
+    return facts.with_family(*trial.batches.data.family, *workspace.builder.family_facts())
+
+
+def model_facts(trial: TriedTask, setup: ModelSetup) -> ModelFacts:
+    return ModelFacts(
+        params=param_facts(setup, trial.step.sparse),
+        buffers=buffer_facts(trial),
+        casting=setup.casting,
+        has_batch_norm=has_batch_norm(trial.model),
+        initial_values=setup.initial_values,
+        layers=setup.layers,
+        build=setup.build,
+    )
+
+
+def machine_facts(trial: TriedTask, workspace: Workspace, setup: DataSetup) -> Machines:
+    return Machines(
+        device=workspace.worker_device.type,
+        why_device=workspace.why_device,
+        processor=torch.cuda.get_device_name() if workspace.device.type == "cuda" else processor_name(),
+        gpus=torch.cuda.device_count() if workspace.worker_device.type == "cuda" else 0,
+        cores=trial.threads.cores,
+        memory_left=workspace.free_bytes,
+        limits=setup.limits,
+    )
+
+
+def data_facts(trial: TriedTask, setup: DataSetup) -> DataFacts:
+    data = trial.batches.data
+    return DataFacts(
+        train_examples=data.num_train,
+        test_examples=data.num_test,
+        indexes=data.indexes,
+        samples=setup.samples,
+        validation_sets=setup.validation_facts,
+        sampling=trial.config.sampling,
+        sampled=data.some_indices(trial.local_batch).tolist() if data.sampled else [],
+        owned=data.owned,
+    )
+
+
+def findings_of(
+    trial: TriedTask, workspace: Workspace, training: TrainingFindings, division: DivisionFindings
+) -> Findings:
+    probes = division.probes
+    unsaved = [trial.step.unsaved, training.unsaved_by_hook, trial.loading.unsaved, iterator_warning(trial.task)]
+    fallback = fallback_warning(trial.config, DeviceChoice(workspace.worker_device, workspace.why_device))
+    return Findings(
+        warnings=[*filter(None, [fallback]), *training.warnings, *division.warnings],
+        about_data=[*trial.batches.data.notes, *validation_notes(trial.config, division)],
+        unsaved=" ".join(filter(None, dict.fromkeys(unsaved))),
+        unchecked=dict(probes.unchecked or {}),
+        is_divisible=probes.is_divisible,
+        division=probes.division,
+        about_loss=division.about_loss,
+        warns_of_loss=division.warns_of_loss,
+        couples_examples=probes.couples_examples or (trial.global_batch.gathers and trial.num_local_batches == 1),
+        needs_fixed_validation=division.needs_fixed_validation,
+        least_examples=division.min_batch,
+        probes=probes if probes.key else None,
     )
 
 
@@ -180,7 +217,7 @@ def optimizer_facts(
 
 
 def final_length(trial: TriedTask, setup: Setup, facts: Facts) -> RunLength:
-    """Return the run's length. The number of federated rounds may depend on the facts."""
+    """Return the run's length. The number of rounds may depend on the facts."""
     return setup.data.length._replace(steps=trial.pattern.workload.total_updates(facts, trial.config))
 
 
@@ -190,8 +227,8 @@ def add_learning_rate(trial: TriedTask, setup: Setup, facts: Facts) -> Facts:
     largest_lr = setup.optimizer.largest_lr
     text, warning = forecast_rates(trial.task, Parameters(trial.params), length, trial.schedule, largest_lr)
     if warning:
-        facts.warnings.append(with_page(warning, "recipes"))
-    return replace(facts, learning_rate=text)
+        facts = facts.with_warnings(with_page(warning, "recipes"))
+    return facts.with_task(learning_rate=text)
 
 
 def add_resumed_lr(trial: TriedTask, setup: Setup, facts: Facts, resume_step: int) -> Facts:

@@ -125,7 +125,7 @@ def batch_norm_warnings(trial: TriedTask, min_batch: int) -> list[str]:
         )
     may_join = config.max_workers if pattern.capabilities.is_elastic else 0  # a resize has its own preflight
     max_workers = pattern.workload.num_local_batches(max(config.workers, may_join))
-    if not pattern.workload.is_federated and config.batch < min_batch * max_workers:
+    if not pattern.workload.forms_own_batches and config.batch < min_batch * max_workers:
         warnings.append(
             f"batch={config.batch} leaves some of {max_workers} workers a single example, which BatchNorm cannot "
             f"normalize. They compute it together with a second example. Use --batch {min_batch * max_workers} or more "

@@ -94,7 +94,7 @@ class CheckRunner:
         self.new_model = new_model
         self.asking_at_build = asking_at_build
         self.asking_in_training = asking_in_training
-        self.is_split = trial.is_grouped or workload.splits_batches(config.workers) or workload.is_federated
+        self.is_split = trial.is_grouped or workload.splits_batches(config.workers) or workload.forms_own_batches
         self.chooses_sizes = workload.chooses_microbatches(config.workers) or config.balance == "auto"
         self.chooses_sizes |= is_division_fitted(config)
         self.whole_size = whole_batch_size(trial, self.chooses_sizes or trial.is_grouped)

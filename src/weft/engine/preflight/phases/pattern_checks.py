@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 import importlib
 
-from msgspec.structs import replace
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from weft.engine.checks.trial_pass import passes_for
@@ -37,7 +36,7 @@ def check_pattern(trial: TriedTask, runner: CheckRunner, facts: Facts) -> Facts:
             facts = importlib.import_module(pattern.preflight).learn(pattern, trial, facts)
     if pattern.workload.has_microbatches(facts):
         findings = runner.run(trial, MICROBATCH_CHECKS)
-        facts = replace(facts, warnings=[*facts.warnings, *findings], about_microbatches=" ".join(findings))
+        facts = facts.with_warnings(*findings).with_findings(about_microbatches=" ".join(findings))
     pattern.check(facts, trial.config)
     return facts
 
@@ -46,11 +45,11 @@ def check_schedule_metric(trial: TriedTask, facts: Facts) -> Facts:
     """Add the metric that a ReduceLROnPlateau monitors, which must be one that the pattern reports."""
     task = trial.task
     mode = trial.schedule.mode if isinstance(trial.schedule, ReduceLROnPlateau) else ""
-    facts = replace(facts, schedule_metric=monitored_metric(task, mode, trial.pattern.metric_goals(facts)))
+    facts = facts.with_task(schedule_metric=monitored_metric(task, mode, trial.pattern.metric_goals(facts)))
     if task.schedule_metric and not mode:
         text = (
             f"schedule_metric={task.schedule_metric!r} has no effect, because the task's schedule() does not return a "
             "ReduceLROnPlateau."
         )
-        facts.warnings.append(with_page(text, "best_and_early"))
+        facts = facts.with_warnings(with_page(text, "best_and_early"))
     return facts

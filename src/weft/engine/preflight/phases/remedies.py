@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from functools import partial
 
-from msgspec.structs import replace
-
 from weft.engine.checks.divided_loss import within_free_memory
 from weft.engine.checks.trial_pass import passes_for
 from weft.engine.facts import Facts
@@ -30,18 +28,18 @@ def check_remedies(trial: TriedTask, facts: Facts) -> Facts:
     readers = metric_readers(trial, facts)
     if not (is_smaller and readers):
         return facts
-    before = config.batch if facts.needs_fixed_validation else EVAL_BATCH_FACTOR * trial.local_batch
+    before = config.batch if facts.findings.needs_fixed_validation else EVAL_BATCH_FACTOR * trial.local_batch
     now = validation_batch_size(config.eval_batch, trial.microbatch)
     with within_free_memory(config, trial.loader.place.device.type):
         outcome = attempt(partial(probe_validation_batches, trial, readers, before, now), trial.is_private)
     if isinstance(outcome, Inconclusive):
-        facts.unchecked[Check.VALIDATION_BATCHES.value] = outcome.sentence
-    return replace(facts, about_validation=outcome.finding) if isinstance(outcome, Failed) else facts
+        return facts.with_unchecked({Check.VALIDATION_BATCHES.value: outcome.sentence})
+    return facts.with_findings(about_validation=outcome.finding) if isinstance(outcome, Failed) else facts
 
 
 def metric_readers(trial: TriedTask, facts: Facts) -> dict[str, str]:
     """Return the validation metrics that affect the result, each with the name of what reads it."""
-    readers = {facts.schedule_metric: "the scheduler"} if facts.schedule_metric else {}
+    readers = {facts.task.schedule_metric: "the scheduler"} if facts.task.schedule_metric else {}
     for flag, text in ((STOP_EARLY, trial.config.stop_early), (KEEP_BEST, trial.config.keep_best)):
         if criterion := parse_criterion(flag, text):
             readers[criterion.metric] = flag

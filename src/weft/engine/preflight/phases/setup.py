@@ -13,7 +13,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import IterableDataset
 
 from weft.config import Config
-from weft.engine.facts import Casting, DataCost, DatasetFact, GlobalBatchFacts, ShardingFacts
+from weft.engine.facts import BuildFacts, Casting, DataCost, DatasetFact, GlobalBatchFacts
 from weft.engine.feed.loading.epochs import has_set_epoch, parts_of
 from weft.engine.feed.validation_sets import index_key
 from weft.engine.inspection.fingerprints import initial_fingerprints, layers_digest
@@ -96,7 +96,7 @@ class ModelSetup(NamedTuple):
     initial_values: dict[str, str]
     layers: str
     global_batch: GlobalBatchFacts
-    sharding: ShardingFacts
+    build: BuildFacts
     trainable_ratio: float  # see ``Abridgement``
     group_queries: set[str]  # the packages that ask whether torch.distributed is initialized
     warnings: list[str]
@@ -174,7 +174,7 @@ def prepare_data(request: PreflightRequest, workspace: Workspace) -> DataSetup:
 
     total_steps = config.total_steps(data.num_train)
     updates = workload.fixed_updates or total_steps
-    length = RunLength(updates, ROUNDS if workload.is_federated else config.epoch_lengths(data.num_train))
+    length = RunLength(updates, ROUNDS if workload.has_rounds else config.epoch_lengths(data.num_train))
     steps_per_epoch = config.steps_per_epoch(data.num_train) if data.num_train else 0
     set_progress(task, total_steps=updates, total_epochs=length.epochs)
     return DataSetup(
@@ -187,7 +187,7 @@ def prepare_data(request: PreflightRequest, workspace: Workspace) -> DataSetup:
         validation_facts=validation_facts,
         total_steps=total_steps,
         length=length,
-        timeline=Timeline(updates, 1 if workload.is_federated else steps_per_epoch),
+        timeline=Timeline(updates, 1 if workload.has_rounds else steps_per_epoch),
         limits=memory_limits(),
         cost=cost,
     )
@@ -218,7 +218,7 @@ def prepare_model(request: PreflightRequest, workspace: Workspace, data: Data) -
         model = adapt_model(task, model, None, casting, global_batch)
         configs = ConfigChanges(model)
         initial_values = {} if request.is_private else initial_fingerprints(model)
-        sharding = workspace.builder.sharding_facts(task, model, casting)
+        build = workspace.builder.build_facts(task, model, casting)
         apply_step_options(request, workspace, model)
     params = trainable(model, request.name)
     check_master_weights(request.name, params, request.pattern.step_options.autocast_dtype)
@@ -230,7 +230,7 @@ def prepare_model(request: PreflightRequest, workspace: Workspace, data: Data) -
         initial_values=initial_values,
         layers=layers_digest(model),
         global_batch=global_batch,
-        sharding=sharding,
+        build=build,
         trainable_ratio=Abridgement.of(model).trainable_ratio,
         group_queries=group_queries,
         warnings=[with_page(precision_warning, "data"), norm_warning],
@@ -263,7 +263,7 @@ def prepare_optimizer(request: PreflightRequest, data: DataSetup, model: ModelSe
     check_optimizer(optimizer, params, request.name)
     copied_model = find_copied_model(task, model.model, held, has_hook)
 
-    # A federated run may have more rounds than total_steps.
+    # A run may have more rounds than total_steps.
     schedule = declared_schedule(task, optimizer, max(data.total_steps, 100))
     check_schedule(schedule, request.name)
     if isinstance(schedule, PerEpoch):

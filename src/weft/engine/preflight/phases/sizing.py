@@ -10,7 +10,8 @@ import torch
 from torch import nn
 
 from weft.engine.checks.trial_pass import trial_pass
-from weft.engine.facts import Facts, FederatedFacts, GlobalBatchFacts, OptimizerFacts
+from weft.engine.facts import DataFacts, Facts, GlobalBatchFacts, ModelFacts, OptimizerFacts, StepProfile
+from weft.engine.machines import Machines
 from weft.engine.model.running_buffers import has_batch_norm
 from weft.engine.optimizers.step_memory import step_temporaries
 from weft.engine.preflight.abridgement import Abridgement
@@ -51,25 +52,24 @@ def measure_sizes(request: PreflightRequest, workspace: Workspace) -> Facts:
     params = param_facts(model, sparse=())
     state_bytes = state_ratio(model.model, optimizer.optimizer) * sum(p.nbytes for p in params if p.trainable)
     temporaries = step_temporaries(optimizer.optimizer, workspace.worker_device)
-    return Facts(
-        params=params,
-        buffers=[],
-        train_examples=plan.batches.data.num_train,
-        test_examples=plan.batches.data.num_test,
-        activation_bytes=round(bytes_per_example(saved) * request.local_batch),
-        sums={},
-        notes={},
-        device=workspace.worker_device.type,
-        gpus=request.per_host,
-        sampling=request.config.sampling,
-        has_batch_norm=has_batch_norm(model.model),
-        memory_left=workspace.free_bytes,
-        limits=data.limits,
+    examples = plan.batches.data
+    facts = Facts(
+        model=ModelFacts(params=params, has_batch_norm=has_batch_norm(model.model)),
+        machines=Machines(
+            device=workspace.worker_device.type,
+            gpus=request.per_host,
+            memory_left=workspace.free_bytes,
+            limits=data.limits,
+        ),
+        data=DataFacts(
+            train_examples=examples.num_train, test_examples=examples.num_test, sampling=request.config.sampling
+        ),
+        optimizer=OptimizerFacts(state_bytes=round(state_bytes), temporaries=temporaries),
+        profile=StepProfile(activation_bytes=round(bytes_per_example(saved) * request.local_batch)),
         global_batch=GlobalBatchFacts(gathers=bool(gathered), batch_norm=model.global_batch.batch_norm),
         grouping=plan.grouping.grouping,
-        optimizer=OptimizerFacts(state_bytes=round(state_bytes), temporaries=temporaries),
-        federated=FederatedFacts(client_examples=plan.batches.data.clients, why_not_vectorized="it was not checked"),
     )
+    return facts.with_family(*examples.family)
 
 
 def activation_bytes(task: Task, model: nn.Module, batch: Any) -> int:

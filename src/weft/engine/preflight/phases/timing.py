@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections import defaultdict
 
-from msgspec.structs import replace
-
 from weft.codecs.spec import AUTO
 from weft.cost import StepCost
 from weft.engine.checks.trial_pass import passes_for, trial_pass
@@ -39,7 +37,7 @@ def add_timings(trial: TriedTask, stepper: TrialOptimizer, facts: Facts) -> Fact
     # A small model is also timed on the global batch, because its time does not scale with its examples.
     sizes = [trial.microbatch]
     if needs_cost and is_light(facts, trial.num_local_batches):
-        sizes += [min(size, facts.train_examples or size) for size in (trial.local_batch, trial.config.batch)]
+        sizes += [min(size, facts.data.train_examples or size) for size in (trial.local_batch, trial.config.batch)]
     timer = StepTimer(trial, stepper, is_required=needs_time)
     timer.measure(sizes)
 
@@ -47,11 +45,11 @@ def add_timings(trial: TriedTask, stepper: TrialOptimizer, facts: Facts) -> Fact
         cost = timer.cost({size: seconds for size, seconds in timer.passes.items() if size <= trial.microbatch})
         gradient_s = cost.fixed_s + trial.microbatch * cost.example_s
         step_s = gradient_s * trial.local_batch / trial.microbatch + cost.optimizer_s
-        facts = replace(
-            facts, step_s=step_s, optimizer_s=cost.optimizer_s, loading_s=timer.loading_s(trial.local_batch)
+        facts = facts.with_profile(
+            step_s=step_s, optimizer_s=cost.optimizer_s, loading_s=timer.loading_s(trial.local_batch)
         )
     if needs_cost and timer.rejected.isdisjoint(sizes):
-        facts = replace(facts, step_cost=timer.cost(timer.with_loading))
+        facts = facts.with_profile(step_cost=timer.cost(timer.with_loading))
     return facts
 
 

@@ -16,7 +16,7 @@ from weft.engine.model.parameters import gradient_hook_warning, max_norm_warning
 from weft.engine.model.running_buffers import BufferWriteDetector
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.block_options import recomputed_bytes
-from weft.engine.preflight.data import describe_stream, drop_small_clients
+from weft.engine.preflight.data import assign_examples, describe_stream
 from weft.engine.preflight.few_examples import SOME, activation_bytes
 from weft.engine.preflight.loading import probe_loading
 from weft.engine.preflight.mixed_precision import half_precision_warnings
@@ -80,9 +80,9 @@ def plan_batches(request: PreflightRequest, workspace: Workspace, setup: Setup) 
     limits = BatchLimits.of(request, model)
     batches = TrialBatches(request, setup.data.data, limits, workspace.device, setup.model.casting)
     min_batch = 0
-    if 1 in batches.data.clients:  # BatchNorm may reject a client with one example
+    if batches.data.has_lone_examples:  # BatchNorm may reject them
         min_batch = min_batch_size(task, model, batches.train)
-        batches.data = drop_small_clients(batches.data, task, request.config, request.pattern, min_batch)
+        batches.data = assign_examples(batches.data, task, request.pattern, request.config, min_batch)
     grouping = GroupingProbe(task, model, batches.data, batches.train, request.pattern, request.config)
     microbatch = grouping.trial_size(limits.microbatch, setup.data.hooks, workspace.worker_device.type)
     return BatchPlan(batches, grouping, microbatch, min_batch)

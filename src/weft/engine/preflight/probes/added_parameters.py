@@ -34,9 +34,9 @@ def why_not(
     Return "" otherwise.
     """
     is_settled = pattern.capabilities.splits_model or not pattern.capabilities.workers_run_optimizer
-    has_clients = pattern.workload.is_federated
+    trains_copies = pattern.workload.trains_copies
     held = {id(p) for group in optimizer.param_groups for p in group["params"]}
-    if not (is_settled or has_clients) or all(id(p) in held for p in params.values()):
+    if not (is_settled or trains_copies) or all(id(p) in held for p in params.values()):
         return ""
     name = type(task).__name__
     names = names_in(task, "loss")

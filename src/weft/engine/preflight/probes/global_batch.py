@@ -20,7 +20,7 @@ def plan_batch_norm(task: Task, model: nn.Module, pattern: Pattern, config: Conf
     """Return how the run treats ``SyncBatchNorm``, and a warning if that differs from a single process."""
     name = type(task).__name__
     workload = pattern.workload
-    is_divided = workload.splits_batches(config.workers) or workload.is_federated
+    is_divided = workload.splits_batches(config.workers) or workload.forms_own_batches
     facts = partial(GlobalBatchFacts, is_divided=is_divided)
     if not config.task_hooks:
         return facts(), sync_batch_norm_warning(model, name, config.workers, pattern.capabilities.splits_model)
@@ -42,7 +42,7 @@ def plan_batch_norm(task: Task, model: nn.Module, pattern: Pattern, config: Conf
 def why_no_global_batch(pattern: Pattern, config: Config) -> str:
     """Return why the workers cannot communicate within a forward pass, or "" if they can or need not."""
     workload = pattern.workload
-    if workload.is_federated:
+    if workload.forms_own_batches:
         return "each client keeps its examples to itself"
     may_join = config.max_workers if pattern.capabilities.is_elastic else 0
     if workload.num_local_batches(max(config.workers, may_join)) == 1:

@@ -129,9 +129,9 @@ class GroupingProbe:
     def complete(self, facts: Facts) -> Facts:
         """Return ``facts`` with the grouping, or with the advice to use it. Raise Incompatible if it is not exact."""
         if self.warning:
-            return replace(facts, warnings=[*facts.warnings, with_page(self.warning, "lengths")])
+            return facts.with_warnings(with_page(self.warning, "lengths"))
         if self.grouping is None:
-            return replace(facts, about_data=[*facts.about_data, *self._advice(facts)])
+            return facts.with_findings(about_data=[*facts.findings.about_data, *self._advice(facts)])
         if why := self._why_coupled(facts):
             raise Incompatible(
                 f"{self.name}.{HOOK} would change the result, because {why}. Remove {HOOK}, or make each example's "
@@ -147,12 +147,13 @@ class GroupingProbe:
         elif self.parts > 1:
             note += " Workers trade examples to balance their work."
         global_batch = replace(facts.global_batch, is_divided=True)
-        return replace(facts, grouping=grouping, global_batch=global_batch, about_data=[*facts.about_data, note])
+        facts = replace(facts, grouping=grouping, global_batch=global_batch)
+        return facts.with_findings(about_data=[*facts.findings.about_data, note])
 
     def _why_coupled(self, facts: Facts) -> str:
         if facts.global_batch.gathers:
             return "weft.gather needs the whole global batch at once"
-        if has_batch_norm(self.model) or facts.least_examples > 1 or facts.global_batch.is_used:
+        if has_batch_norm(self.model) or facts.findings.least_examples > 1 or facts.global_batch.is_used:
             return "BatchNorm would take its statistics from examples of similar length"
         return ""
 
@@ -162,7 +163,7 @@ class GroupingProbe:
             return "they train separate replicas"
         if config.attackers or self.pattern.common_options.aggregates_robustly:
             return "robust aggregation compares their gradients"
-        if "training" in facts.indexes or config.partition == DIVIDED or parse_partitioner(config.partition).fixed:
+        if "training" in facts.data.indexes or config.partition == DIVIDED or parse_partitioner(config.partition).fixed:
             return "each reads only its own shards"
         if facts.loading.is_unrepeatable:
             return "their copies of the stream differ"
@@ -193,17 +194,17 @@ class GroupingProbe:
             )
         grouping = replace(
             grouping,
-            computes_gradients=gradients.seen or facts.evaluates_with_gradients,
+            computes_gradients=gradients.seen or facts.task.evaluates_with_gradients,
             has_dropout=generators != random_state(model.parameters()),
             dtype=max(dtypes.names.intersection(DTYPES), key=DTYPES.index, default="float32"),
         )
 
-        if facts.about_loss:
+        if facts.findings.about_loss:
             raise Incompatible(
-                f"Grouping by {HOOK} would change the result. {facts.about_loss} "
+                f"Grouping by {HOOK} would change the result. {facts.findings.about_loss} "
                 f"To train without grouping, remove {HOOK}."
             )
-        why_not = facts.unchecked.get(Check.DIVIDED_BATCH, "")
+        why_not = facts.findings.unchecked.get(Check.DIVIDED_BATCH, "")
         if facts.loading.is_batch_random:
             why_not = RANDOM_COLLATE.sentence
         is_random = why_not in (RANDOM_LOSS.sentence, RANDOM_COLLATE.sentence)
@@ -212,7 +213,7 @@ class GroupingProbe:
     @preserve_cpu_rng()
     def _advice(self, facts: Facts) -> list[str]:
         is_possible = self.config.groups_lengths and self.pattern.capabilities.groups_by_length
-        if not is_possible or self.task.collate is None or facts.about_loss or self._why_coupled(facts):
+        if not is_possible or self.task.collate is None or facts.findings.about_loss or self._why_coupled(facts):
             return []
         with suppress(Exception):  # the task need not accept batches that the run never produces
             sample = self._sample(min(PADDING_SAMPLE, self.local_batch // self.pattern.step_options.accumulate))

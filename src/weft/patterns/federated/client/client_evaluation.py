@@ -51,7 +51,7 @@ class ClientEvaluation:
         self.clients = clients
         self.personal = personal
         self.training = clients[0].training
-        self.shapes = of_first_set(replica.ctx.facts.sums, replica.ctx.facts.sums)
+        self.shapes = of_first_set(replica.ctx.facts.task.sums, replica.ctx.facts.task.sums)
 
     @preserve_host_rng()
     @torch.no_grad()
@@ -64,8 +64,8 @@ class ClientEvaluation:
         personalized models are evaluated.
         """
         facts = self.replica.ctx.facts
-        names = list(of_first_set(dict.fromkeys(names), facts.sums))
-        goals = of_first_set(facts.metric_goals, facts.sums)
+        names = list(of_first_set(dict.fromkeys(names), facts.task.sums))
+        goals = of_first_set(facts.task.metric_goals, facts.task.sums)
         ranked_by = ranking_metric(goals)
         clients = self._chosen()
         of_global, of_personal, personal_totals = self._evaluate_clients(clients, names)
@@ -188,9 +188,12 @@ def evaluate_examples(
     eval_batch: int = 0,
 ) -> Iterator[tuple[MetricSums, Indices]]:
     """Yield the sums and indices of each batch of ``examples``, without changing the model's ``buffers``."""
-    size = max(facts.least_examples, validation_batch_size(eval_batch, math.ceil(training.batch / training.accumulate)))
-    batches = np.split(examples, range(size, len(examples) - facts.least_examples + 1, size))
-    with discard_writes(buffers.running_places), evaluating(training.model, facts.evaluates_with_gradients):
+    size = max(
+        facts.findings.least_examples,
+        validation_batch_size(eval_batch, math.ceil(training.batch / training.accumulate)),
+    )
+    batches = np.split(examples, range(size, len(examples) - facts.findings.least_examples + 1, size))
+    with discard_writes(buffers.running_places), evaluating(training.model, facts.task.evaluates_with_gradients):
         for indices in batches:
             batch = load(indices)
             with training.precision():

@@ -12,6 +12,7 @@ from weft.errors import Incompatible
 from weft.patterns.federated.client.client import Client
 from weft.patterns.federated.client_state import ClientState
 from weft.patterns.federated.client_updates import ClientUpdates
+from weft.patterns.federated.facts import FederatedFacts
 from weft.patterns.federated.global_model import GlobalModel
 from weft.patterns.federated.pattern import Federated
 from weft.patterns.federated.rounds import RoundRequest
@@ -56,7 +57,9 @@ class PersonalModels:
         self.global_model = global_model
         self.pull = pattern.personal.pull
         places = {name: k for k, name in enumerate(replica.params)}
-        names = list(places) if pattern.personal.rule == "ditto" else replica.ctx.facts.federated.personal_params
+        names = (
+            list(places) if pattern.personal.rule == "ditto" else FederatedFacts.of(replica.ctx.facts).personal_params
+        )
         like: dict[str, Tensor] = {name: replica.params[name] for name in names}
         self.places = [places[name] for name in names]  # indices into the list of all parameters
         self.start = [self.global_model.start[place] for place in self.places]

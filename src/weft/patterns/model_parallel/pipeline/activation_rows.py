@@ -20,8 +20,13 @@ from weft.engine.preflight.tried_task import TriedTask
 
 def is_division_neutral(facts: Facts) -> bool:
     """Return True if the number of micro-batches is known to affect only rounding and random numbers."""
-    sees_batch = facts.has_batch_norm or facts.running or facts.couples_examples or facts.global_batch.is_used
-    return facts.is_divisible and not sees_batch
+    sees_batch = (
+        facts.model.has_batch_norm
+        or facts.model.running
+        or facts.findings.couples_examples
+        or facts.global_batch.is_used
+    )
+    return facts.findings.is_divisible and not sees_batch
 
 
 def activation_rows(tried: TriedTask, share: int, few: int) -> float:

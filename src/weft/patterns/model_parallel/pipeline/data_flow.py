@@ -16,7 +16,6 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 from torch.utils.weak import WeakIdKeyDictionary
 
 from weft.engine.evaluation.metrics import evaluating
-from weft.engine.facts import DataFlow
 from weft.engine.inspection.object_parts import PLAIN
 from weft.engine.model.activation_memory import version_of
 from weft.engine.model.blocks import kind_of
@@ -26,6 +25,7 @@ from weft.errors import TaskError
 from weft.patterns.model_parallel.pipeline.indirect_inputs import IndirectInputs
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel
 from weft.patterns.model_parallel.pipeline.tape import BLOCK, Boundary, Tape
+from weft.patterns.model_parallel.planning.facts import DataFlow
 from weft.patterns.model_parallel.torch_functions import value_inputs
 from weft.task import Task
 from weft.user_code.patching import Patches

@@ -31,6 +31,7 @@ from weft.patterns.model_parallel.pipeline.stage_dry_run import meta_parameters
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel, ignore
 from weft.patterns.model_parallel.pipeline.tape import Boundary
 from weft.patterns.model_parallel.pipeline.time_chunks import Wave
+from weft.patterns.model_parallel.planning.facts import PipelineFacts
 from weft.patterns.model_parallel.planning.schedule.channels import Transfer, channel_order, issue_order
 from weft.patterns.model_parallel.planning.schedule.schedules import Action, Input, forward_only
 from weft.patterns.model_parallel.planning.schedule_choice import ChosenPipeline, channel_name
@@ -84,7 +85,7 @@ class PipelineExecutor:
         running: Collection[str],
     ) -> None:
         task = ctx.task
-        facts = ctx.facts.pipeline
+        facts = PipelineFacts.find(ctx.facts)
         groups = ctx.groups
         deadline_s = ctx.link.deadline_s
         assert facts is not None

@@ -9,7 +9,6 @@ from typing import Any
 
 from torch import nn
 
-from weft.engine.facts import PipelineFacts, TensorFacts
 from weft.engine.model.blocks import find_blocks
 from weft.engine.preflight.abridgement import Abridgement
 from weft.errors import Incompatible, TaskError
@@ -17,6 +16,7 @@ from weft.patterns.model_parallel.pipeline.data_flow import TaskCall, extend_to_
 from weft.patterns.model_parallel.pipeline.stage_dry_run import DryRun
 from weft.patterns.model_parallel.pipeline.stage_profiler import profile
 from weft.patterns.model_parallel.pipeline.stage_runner import OutOfOrder, StagedModel
+from weft.patterns.model_parallel.planning.facts import PipelineFacts, TensorFacts
 from weft.task import Task
 
 

@@ -13,7 +13,6 @@ from msgspec.structs import replace
 from torch import Tensor, nn
 
 from weft.engine.checks.trial_pass import trial_pass
-from weft.engine.facts import ItemFact
 from weft.engine.model.activation_memory import SavedBytes
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.step.step_timer import synchronized_time
@@ -26,6 +25,7 @@ from weft.patterns.model_parallel.pipeline.backward import (
 )
 from weft.patterns.model_parallel.pipeline.stage_runner import REST, StagedModel
 from weft.patterns.model_parallel.pipeline.tape import Boundary
+from weft.patterns.model_parallel.planning.facts import ItemFact
 
 T = TypeVar("T")
 

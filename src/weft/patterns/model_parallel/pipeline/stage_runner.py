@@ -17,13 +17,13 @@ from typing import Any
 import torch
 from torch import nn
 
-from weft.engine.facts import DataFlow
 from weft.engine.model.blocks import kind_of
 from weft.engine.model.deferred_init import tensors_of
 from weft.engine.model.precision import without_compilation
 from weft.engine.model.running_buffers import BufferSlot, buffer_slots, discard_writes
 from weft.errors import TaskError
 from weft.patterns.model_parallel.pipeline.tape import LEARNED, STATE, Boundary, Tape
+from weft.patterns.model_parallel.planning.facts import DataFlow
 from weft.task import Task
 
 REST = "the rest"  # the item after the last block

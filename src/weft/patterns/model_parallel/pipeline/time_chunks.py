@@ -20,13 +20,13 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_map_only
 
 from weft.engine.checks.trial_pass import trial_pass
-from weft.engine.facts import PipelineFacts
 from weft.engine.model.deferred_init import tensors_of
 from weft.engine.model.precision import full_precision
 from weft.errors import Incompatible, TaskError
 from weft.patterns.model_parallel.pipeline.backward import full_backward, needing_gradients, take_grad
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel
 from weft.patterns.model_parallel.pipeline.tape import Boundary
+from weft.patterns.model_parallel.planning.facts import PipelineFacts
 from weft.task import Task
 
 #: The tolerance between chunked and unchunked results, relative to the largest value. It exceeds float32 rounding from

@@ -1,10 +1,11 @@
-"""Checks that the task, options and cluster support model parallelism. This module does not import torch."""
+"""Checks that the task, options and cluster support model parallelism."""
 
 from __future__ import annotations
 
 from weft.config import Config
-from weft.engine.option_checks import OTHER_WRITES, USE_SCHEDULE, WRITE_IN_PLACE, check_accumulate, check_autocast
+from weft.engine.option_checks import OTHER_WRITES, WRITE_IN_PLACE, check_accumulate, check_autocast
 from weft.errors import Incompatible
+from weft.patterns.model_parallel.planning.forecast import axes_of
 from weft.patterns.model_parallel.planning.model_split import ModelSplit
 
 
@@ -18,7 +19,7 @@ def check(split: ModelSplit, config: Config, pattern: str, autocast: str) -> Non
             f"--pattern {pattern} needs one process per worker, but --cluster inprocess runs all workers in a single "
             "process. Use --cluster local."
         )
-    if sparse := [p.name for p in facts.params if p.sparse]:
+    if sparse := [p.name for p in facts.model.params if p.sparse]:
         raise Incompatible(
             f"{pattern} does not support the sparse gradients of {', '.join(sparse)}. Make them dense (sparse=False), "
             "or use --pattern allreduce."
@@ -33,16 +34,8 @@ def check(split: ModelSplit, config: Config, pattern: str, autocast: str) -> Non
             f"{facts.side_effects.writes_parameter}, but here each worker holds only a shard or one of several copies "
             f"of it. Do the write in a custom optimizer step. {OTHER_WRITES}"
         )
-    if facts.side_effects.sets_optimizer_option and layout.pipeline > 1:
-        raise Incompatible(
-            f"{facts.side_effects.sets_optimizer_option}, but each pipeline stage calls loss several times per step: "
-            f"{USE_SCHEDULE}"
-        )
-    if facts.side_effects.freezes_parameter and layout.pipeline > 1:
-        raise Incompatible(
-            f"{facts.side_effects.freezes_parameter}, but each pipeline stage calls loss several times per step. "
-            "Freeze it in model() for the whole run, or use --pattern allreduce."
-        )
+    for axis in axes_of(split):
+        axis.check()
     if facts.optimizer.is_random and layout.sharded < config.workers:
         raise Incompatible(
             f"{facts.optimizer.name} samples random numbers in each step. The layout {layout} keeps copies of some "

@@ -1,19 +1,21 @@
-"""Describes how a model is divided among the workers of a run. This module does not import torch."""
+"""Describes how a model is divided among the workers of a run."""
 
 from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 
 import msgspec
 
 from weft.codecs.spec import NONE
+from weft.config import PipelineChoice
 from weft.engine.facts import Facts, ParamFact
 from weft.patterns.model_parallel.layout import DATA, SHARDED, MeshLayout
-from weft.patterns.model_parallel.planning.schedule_choice import ChosenPipeline, PipelineOptions, choose
+from weft.patterns.model_parallel.planning.facts import PipelineFacts, TensorFacts
+from weft.patterns.model_parallel.planning.schedule_choice import ChosenPipeline, PipelineOptions, PipelinePlanner
 
 DEFAULT_PIPELINE_OPTIONS = PipelineOptions()
 #: The most bytes of blocks whose all-gathers are in flight together, and likewise for their reduce-scatters.
@@ -29,6 +31,8 @@ class ModelSplit:
         codec: The codec for the gradients that data-parallel replicas exchange.
         reshard_after_forward: Whether a block's parameters are freed between its forward and backward passes.
         accumulate: Number of micro-batches per step.
+        choice: The run's schedule and stages. Without one, those that are predicted to be fastest are assumed.
+        reduces_chunks: See ``COMPATIBILITY_FLAGS``.
     """
 
     facts: Facts
@@ -37,38 +41,44 @@ class ModelSplit:
     codec: str = NONE
     reshard_after_forward: bool = True
     accumulate: int = 1
+    choice: PipelineChoice | None = None
+    reduces_chunks: bool = False
+
+    @cached_property
+    def planner(self) -> PipelinePlanner:
+        return PipelinePlanner(self.facts, self.pipelined, self.layout.pipeline)
 
     @cached_property
     def chosen(self) -> ChosenPipeline | None:
-        """The chosen pipeline schedule and stages, or None if the run has no pipeline.
+        """The pipeline's schedule and stages, or None if the run has no pipeline.
 
         Raises ConfigError if no schedule supports the model and options.
         """
-        size = self.layout.pipeline
-        return choose(self.facts, self.pipelined, size) if size > 1 else None
+        if self.layout.pipeline == 1:
+            return None
+        return self.planner.expand(self.choice or self.planner.best())
 
     @cached_property
-    def params_by_pipeline_rank(self) -> list[list[ParamFact]]:
+    def params_by_pipeline_rank(self) -> list[Sequence[ParamFact]]:
         """The parameters on each pipeline rank. Without a pipeline, there is a single list."""
-        facts = self.facts
-        chosen = self.chosen
-        if chosen is None:
-            return [facts.params]
-        assert facts.pipeline is not None
-        places = {p.name: chosen.workers_of(facts.pipeline.uses[p.name]) for p in facts.params}
-        return [[p for p in facts.params if place in places[p.name]] for place in range(self.layout.pipeline)]
+        params = self.facts.model.params
+        if self.chosen is None:
+            return [params]
+        uses = PipelineFacts.of(self.facts).uses
+        holders = {p.name: self.chosen.workers_of(uses[p.name]) for p in params}
+        return [[p for p in params if rank in holders[p.name]] for rank in range(self.layout.pipeline)]
 
     @cached_property
     def replica_hosts(self) -> list[list[int]]:
         """The workers that hold the same part as worker 0, by host."""
         group = set(self.layout.groups(DATA)[0])
-        return [sorted(group.intersection(ranks)) for ranks in self.facts.hosts if not group.isdisjoint(ranks)]
+        return [sorted(group.intersection(ranks)) for ranks in self.facts.machines.hosts if not group.isdisjoint(ranks)]
 
     @cached_property
     def tied_params(self) -> list[ParamFact]:
         """The parameters that stages on several workers use. Those workers sum their gradients in every step."""
         holders = Counter(p.name for params in self.params_by_pipeline_rank for p in params)
-        return [p for p in self.facts.params if holders[p.name] > 1]
+        return [p for p in self.facts.model.params if holders[p.name] > 1]
 
     @cached_property
     def duplicated_params(self) -> set[str]:
@@ -77,61 +87,67 @@ class ModelSplit:
         This applies to parameters used by stages on different workers, and to those that tensor parallelism does not
         split.
         """
-        facts = self.facts
-        cut = facts.tensor.parameters if facts.tensor else ()
-        tied = {p.name for p in self.tied_params}
-        return tied | {p.name for p in facts.params if self.layout.tensor > 1 and p.name not in cut}
+        names = {p.name for p in self.tied_params}
+        if self.layout.tensor > 1:
+            names |= {p.name for p in self.facts.model.params} - self._tensor_dims.keys()
+        return names
 
     def spans_hosts(self, axis: str) -> bool:
         """Return True if some workers along ``axis`` communicate over the network."""
-        return bool(self.layout.crossing(axis, self.facts.local_groups))
+        return bool(self.layout.crossing(axis, self.facts.machines.local_groups))
 
     @property
     def overlaps_on_cpu(self) -> bool:
         """Whether FSDP's collectives run on a thread. Within a host, it would take its time from the computing."""
-        facts = self.facts
-        is_remote = facts.between_hosts and bool(self.layout.crossing(SHARDED, facts.local_groups))
-        return facts.device == "cpu" and is_remote
+        machines = self.facts.machines
+        return machines.device == "cpu" and machines.between_hosts and self.spans_hosts(SHARDED)
 
     def sums_in_place(self, transport: str) -> bool:
         """Return True if there are several replicas, and they sum their gradients without a second copy."""
         return self.layout.data > 1 and transport == "nccl" and self.codec == NONE
 
-    def held_bytes(self, params: Sequence[ParamFact], in_blocks: bool = False) -> int:
-        """Return how many bytes of ``params`` one worker holds on average, after sharding and tensor parallelism.
+    # One worker's part of a parameter
 
-        If ``in_blocks`` is true, parameters outside the model's blocks are not counted.
-        """
-        cut = self.facts.tensor.parameters if self.facts.tensor else ()
-        total = 0.0
-        for p in params:
-            if in_blocks and not any(p.name.startswith(f"{block}.") for block in self.facts.sharding.block_bytes):
-                continue
-            total += p.nbytes / self.layout.sharded / (self.layout.tensor if p.name in cut else 1)
-        return int(total)
+    @cached_property
+    def _tensor_dims(self) -> dict[str, int]:
+        """The dimension along which each tensor-parallel parameter is split."""
+        tensor = TensorFacts.find(self.facts)
+        if tensor is None:
+            return {}
+        dims = {
+            f"{module}.{path}".lstrip("."): dim for module, paths in tensor.dims.items() for path, dim in paths.items()
+        }
+        return {name: dims.get(name, 0) for name in tensor.parameters}
+
+    def _divisions(self, p: ParamFact) -> Iterator[tuple[int, int]]:
+        """Yield the dimension and the number of parts, for each axis that divides ``p``."""
+        yield 0, self.layout.sharded
+        if p.name in self._tensor_dims:
+            yield self._tensor_dims[p.name], self.layout.tensor
+
+    def held_bytes(self, params: Sequence[ParamFact]) -> int:
+        """Return how many bytes of ``params`` one worker holds on average."""
+        return int(sum(p.nbytes / math.prod(parts for _, parts in self._divisions(p)) for p in params))
+
+    def held_part(self, p: ParamFact) -> ParamFact:
+        """Return a copy of ``p`` with the shape and size of one worker's shard (the largest, if they differ)."""
+        if not p.shape:
+            return p
+        shape = list(p.shape)
+        for dim, parts in self._divisions(p):
+            shape[dim] = -(-shape[dim] // parts)
+        nbytes = p.nbytes * math.prod(shape) // max(1, math.prod(p.shape))
+        return msgspec.structs.replace(p, shape=tuple(shape), nbytes=nbytes)
 
     @property
     def held_share(self) -> float:
         """The fraction of the model's parameter bytes that the fullest worker holds."""
-        return max(map(self.held_bytes, self.params_by_pipeline_rank)) / sum(p.nbytes for p in self.facts.params)
+        return max(map(self.held_bytes, self.params_by_pipeline_rank)) / self.facts.model.param_bytes
 
-    @cached_property
-    def _tensor_dims(self) -> dict[str, int]:
-        dims = self.facts.tensor.dims if self.facts.tensor else {}
-        return {f"{module}.{path}".lstrip("."): dim for module in dims for path, dim in dims[module].items()}
-
-    def held_part(self, p: ParamFact) -> ParamFact:
-        """Return a copy of ``p`` with the shape and size of one worker's shard (the largest, if they differ)."""
-        facts = self.facts
-        layout = self.layout
-        shape = list(p.shape)
-        if facts.tensor and layout.tensor > 1 and p.name in facts.tensor.parameters:
-            dim = self._tensor_dims.get(p.name, 0)
-            shape[dim] = -(-shape[dim] // layout.tensor)
-        if layout.sharded > 1 and shape:
-            shape[0] = -(-shape[0] // layout.sharded)
-        nbytes = p.nbytes * math.prod(shape) // max(1, math.prod(p.shape))
-        return msgspec.structs.replace(p, shape=tuple(shape), nbytes=nbytes)
+    @property
+    def held_trainable_bytes(self) -> int:
+        """The most bytes of trainable parameters that a worker holds."""
+        return max(self.held_bytes(trainable(params)) for params in self.params_by_pipeline_rank)
 
 
 def trainable(params: Sequence[ParamFact]) -> list[ParamFact]:

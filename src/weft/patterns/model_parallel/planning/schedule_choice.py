@@ -1,6 +1,6 @@
 """Chooses a pipeline's schedule and stage boundaries from the preflight's measurements.
 
-The choice is deterministic, so the launcher and all workers agree on it. This module does not import torch.
+The choice is deterministic, so the launcher and all workers agree on it.
 """
 
 from __future__ import annotations
@@ -8,23 +8,17 @@ from __future__ import annotations
 import functools
 import itertools
 import math
-import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from weft.codecs.selection import format_size
 from weft.config import Config, PipelineChoice
 from weft.cost import GIGABIT, UNMEASURED, LinkSpeed
-from weft.engine.facts import Facts, ItemFact, PipelineFacts
+from weft.engine.facts import Facts
 from weft.errors import ConfigError
 from weft.patterns.model_parallel.layout import MeshLayout
-from weft.patterns.model_parallel.planning.scaled_facts import (
-    activation_bytes,
-    assumed_speed,
-    compute_s,
-    describe_slowest_link,
-)
-from weft.patterns.model_parallel.planning.schedule.channels import Channel, channel_order
+from weft.patterns.model_parallel.planning.facts import ItemFact, PipelineFacts, TensorFacts
+from weft.patterns.model_parallel.planning.schedule.channels import Channel
 from weft.patterns.model_parallel.planning.schedule.choose import (
     RankedSchedule,
     best,
@@ -106,19 +100,6 @@ def channel_name(sender: int, receiver: int) -> str:
     return f"{CHANNEL}{sender}>{receiver}"
 
 
-def sent_bytes(chosen: ChosenPipeline, facts: PipelineFacts) -> list[int]:
-    """Return the bytes that each pipeline rank sends per step."""
-    result = [0.0] * chosen.program.ranks
-    shares = facts.shares
-    for (sender, _), actions in channel_order(chosen.program).items():
-        for action in actions:
-            cut = action.stage if action.kind == "F" else action.stage - 1
-            item = chosen.stages[cut].stop - 1
-            chunk = action.microbatch % chosen.program.chunks
-            result[sender] += facts.items[item].output_bytes * (shares[item][chunk] if shares else 1.0)
-    return [round(nbytes) for nbytes in result]
-
-
 def min_step_s(facts: PipelineFacts) -> float:
     """Return a lower bound on the compute time of a recurrent model's step, regardless of the number of workers.
 
@@ -128,20 +109,20 @@ def min_step_s(facts: PipelineFacts) -> float:
     return sequential_s(costs, facts.microbatches) if facts.recurrent else 0.0
 
 
-def cost_of(item: ItemFact, state_bytes: float = 0.0, computed: float = 1.0, kept: float = 1.0) -> Cost:
+def cost_of(item: ItemFact, state_bytes: float = 0.0, time_share: float = 1.0, activation_share: float = 1.0) -> Cost:
     """Convert the measurements in ``item`` to a ``Cost``.
 
     Args:
-        computed: The factor by which to scale the times.
-        kept: The factor by which to scale the activation memory.
+        time_share: The factor by which to scale the times.
+        activation_share: The factor by which to scale the activation memory.
     """
     return Cost(
-        forward_s=computed * item.forward_s,
-        input_gradient_s=computed * item.input_gradient_s,
-        weight_gradient_s=computed * item.weight_gradient_s,
-        split_s=computed * item.split_s,
+        forward_s=time_share * item.forward_s,
+        input_gradient_s=time_share * item.input_gradient_s,
+        weight_gradient_s=time_share * item.weight_gradient_s,
+        split_s=time_share * item.split_s,
         output_bytes=item.output_bytes,
-        activation_bytes=kept * item.activation_bytes,
+        activation_bytes=activation_share * item.activation_bytes,
         state_bytes=state_bytes,
     )
 
@@ -162,7 +143,7 @@ def check_pipeline_options(asked: PipelineOptions, accumulate: int) -> None:
 
 
 def worthwhile_microbatches(
-    facts: Facts, config: Config, layout: MeshLayout, chunks: int, rows: float = math.inf
+    nbytes: int, config: Config, layout: MeshLayout, chunks: int, rows: float = math.inf
 ) -> int:
     """Return the default number of micro-batches.
 
@@ -170,14 +151,16 @@ def worthwhile_microbatches(
     ``config.grain_bytes``, four per worker, and as many as the ``rows`` of a local batch's activations justify. The
     work is estimated from sizes instead of times, because the number affects the result. A resumed run keeps its
     number, even if its activations measure differently. Each time chunk counts as a micro-batch.
+
+    Args:
+        nbytes: The size of the parameters and of a local batch's activations.
     """
     most = math.ceil(MICROBATCHES_PER_WORKER * layout.pipeline / chunks)
     if not config.grain_bytes:
         return most
-    key = config.measured.pipeline.of if config.measured and config.measured.pipeline else ""  # SplitPlacement.key
-    if recorded := re.fullmatch(rf"{layout}, .* (\d+) micro-batches by size, .* chunks={chunks}", key):
-        return int(recorded[1])
-    nbytes = facts.activation_bytes + facts.param_bytes
+    key = config.pipeline_choice.key if config.pipeline_choice else None
+    if key and key.is_by_size and (key.layout, key.chunks) == (str(layout), chunks):
+        return key.microbatches
     pieces = min(nbytes / config.grain_bytes, fastest_microbatches(rows, layout.pipeline))
     if rows < math.inf and pieces > layout.pipeline:  # interleaved schedules need full rounds
         pieces = layout.pipeline * math.ceil(pieces / layout.pipeline)
@@ -213,63 +196,90 @@ def num_microbatches(asked: PipelineOptions, default: int, share: int, least: in
     return asked.microbatches or min(default, max(1, share // least))
 
 
-def choose(facts: Facts, asked: PipelineOptions, workers: int) -> ChosenPipeline:
-    """Return the schedule and stages for a pipeline of ``workers`` workers.
+class PipelinePlanner:
+    """Ranks the schedules of a pipeline of ``workers`` workers, and simulates them.
 
-    An earlier choice recorded in ``facts`` is reused. Otherwise, the best predicted schedule is chosen. Raise
-    ConfigError if no schedule supports the model and options.
+    Its methods raise ConfigError if no schedule supports the model and options.
     """
-    assert facts.pipeline is not None
-    known = ScheduleInputs(facts, asked)
-    if (kept := facts.pipeline.settled) is not None:
-        schedule = find(kept.schedule)
-        lists = program(schedule, workers, facts.pipeline.microbatches, kept.stages_per_worker, asked.chunks)
-        ends = itertools.accumulate(kept.items, initial=0)
+
+    def __init__(self, facts: Facts, asked: PipelineOptions, workers: int) -> None:
+        self.facts = facts
+        self.asked = asked
+        self.workers = workers
+        self.inputs = ScheduleInputs(facts, asked)
+
+    def best(self) -> PipelineChoice:
+        """Return the schedule and stages that are predicted to be fastest."""
+        ranked = _rank(self.inputs, self.asked, self.workers)
+        return _choice_of(_best(ranked), f"{_why(ranked)}; {self.facts.machines.describe_named_links()}")
+
+    def contenders(self) -> list[PipelineChoice]:
+        """Return the schedules that a trial run should time, or an empty list if no schedule fits in memory.
+
+        The predicted best comes first, followed by the fastest alternatives. The simplest competitive schedule is
+        always included, because predictions tend to underrate simple schedules.
+        """
+        ranked = _rank(self.inputs, self.asked, self.workers)
+        chosen = _best(ranked)
+        if not chosen.fits:
+            return []
+        near = [one for one in ranked if one.fits and one.step_s <= (1 + MAX_SLOWDOWN) * chosen.step_s]
+        distinct: dict[Any, RankedSchedule] = {}
+        for one in (chosen, *near):
+            distinct.setdefault((one.predicted.program.actions, one.partition), one)
+        near = list(distinct.values())
+        simplest = min(near, key=lambda one: one.simplicity)
+        among = near[:MAX_CANDIDATES]
+        if all(one is not simplest for one in among):
+            among[-1] = simplest
+        return [_choice_of(one, self.facts.machines.describe_named_links()) for one in among]
+
+    def expand(self, choice: PipelineChoice) -> ChosenPipeline:
+        """Return the actions and stages that ``choice`` stands for."""
+        schedule = find(choice.schedule)
+        microbatches = self.inputs.pipeline.microbatches
+        actions = program(schedule, self.workers, microbatches, choice.stages_per_worker, self.asked.chunks)
+        ends = itertools.accumulate(choice.items, initial=0)
         stages = tuple(itertools.starmap(range, itertools.pairwise(ends)))
-        held = peak_activations(lists, known.costs_of(stages))
-        return ChosenPipeline(lists, stages, describe_schedule(schedule, kept.stages_per_worker), held, kept.why)
-    ranked = _rank(known, asked, workers)
-    one = _best(ranked)
-    stages = one.partition
-    held = peak_activations(one.predicted.program, known.costs_of(stages))
-    why = "; ".join([_why(ranked), describe_slowest_link(known.measured.values(), known.speed)])
-    return ChosenPipeline(one.predicted.program, stages, one.words, held, why)
-
-
-def contenders(facts: Facts, asked: PipelineOptions, workers: int, of: str) -> list[PipelineChoice]:
-    """Return the schedules that a trial run should time, or an empty list if no schedule fits in memory.
-
-    The predicted best comes first, followed by the fastest alternatives. The simplest competitive schedule is always
-    included, because predictions tend to underrate simple schedules.
-
-    Args:
-        of: A key that identifies the run's layout and options. It is stored in each result.
-    """
-    known = ScheduleInputs(facts, asked)
-    ranked = _rank(known, asked, workers)
-    chosen = _best(ranked)
-    if not chosen.fits:
-        return []
-    near = [one for one in ranked if one.fits and one.step_s <= (1 + MAX_SLOWDOWN) * chosen.step_s]
-    unlike: dict[Any, RankedSchedule] = {}
-    for one in (chosen, *near):
-        unlike.setdefault((one.predicted.program.actions, one.partition), one)
-    near = list(unlike.values())
-    simplest = min(near, key=lambda one: one.simplicity)
-    among = near[:MAX_CANDIDATES]
-    if all(one is not simplest for one in among):
-        among[-1] = simplest
-    speed = describe_slowest_link(known.measured.values(), known.speed)
-    return [
-        PipelineChoice(
-            of=of,
-            schedule=one.schedule.name,
-            stages_per_worker=one.stages_per_rank,
-            items=[len(items) for items in one.partition],
-            why=speed,
+        return ChosenPipeline(
+            program=actions,
+            stages=stages,
+            words=describe_schedule(schedule, choice.stages_per_worker),
+            activation_bytes=peak_activations(actions, self.inputs.costs_of(stages)),
+            why=choice.why,
         )
-        for one in among
-    ]
+
+    def simulate(self, chosen: ChosenPipeline) -> Simulation:
+        inputs = self.inputs
+        costs = inputs.costs_of(chosen.stages)
+        links = inputs.links(self.workers)
+        return simulate(chosen.program, costs, links, action_s=ACTION_S, cores=inputs.cores_of(self.workers))
+
+    def depends_on_link(self, may_be_slow: bool) -> bool:
+        """Return whether the choice of schedule depends on the link speed, so that the links are worth measuring.
+
+        This is the case if the best schedule at the assumed speed is more than ``MIN_GAIN`` slower than the best
+        schedule at another plausible speed.
+
+        Args:
+            may_be_slow: Whether the links may be slower than those within a host.
+        """
+        assumed = _best(self._rank_at(self.inputs.speed))
+        same = (assumed.schedule, assumed.stages_per_rank)
+        for speed in ANYWHERE if may_be_slow else IN_HOST:
+            ranked = self._rank_at(speed)
+            as_assumed = next(one for one in ranked if (one.schedule, one.stages_per_rank) == same)
+            if as_assumed.step_s > (1 + MIN_GAIN) * _best(ranked).step_s:
+                return True
+        return False
+
+    def _rank_at(self, speed: LinkSpeed) -> list[RankedSchedule]:
+        return _rank(ScheduleInputs(self.facts, self.asked, speed), self.asked, self.workers)
+
+
+def _choice_of(ranked: RankedSchedule, why: str) -> PipelineChoice:
+    items = [len(stage) for stage in ranked.partition]
+    return PipelineChoice(schedule=ranked.schedule.name, stages_per_worker=ranked.stages_per_rank, items=items, why=why)
 
 
 def _best(ranked: Sequence[RankedSchedule]) -> RankedSchedule:
@@ -287,27 +297,6 @@ def _why(ranked: Sequence[RankedSchedule]) -> str:
     return (
         f"closest to the limit of {format_size(one.allowed_bytes)} per worker, at {format_size(max(one.memory_bytes))}"
     )
-
-
-def goes_by_link(facts: Facts, asked: PipelineOptions, workers: int, far: bool) -> bool:
-    """Return whether the choice of schedule depends on the link speed, so that the links are worth measuring.
-
-    This is the case if the best schedule at the assumed speed is more than ``MIN_GAIN`` slower than the best schedule
-    at another plausible speed.
-
-    Args:
-        far: Whether the links may be slower than those within a host.
-    """
-    known = ScheduleInputs(facts, asked)
-    assumed = _best(_rank(ScheduleInputs(facts, asked, known.speed), asked, workers))
-    speeds = ANYWHERE if far else IN_HOST
-    for speed in speeds:
-        ranked = _rank(ScheduleInputs(facts, asked, speed), asked, workers)
-        same = (assumed.schedule, assumed.stages_per_rank)
-        as_assumed = next(one for one in ranked if (one.schedule, one.stages_per_rank) == same)
-        if as_assumed.step_s > (1 + MIN_GAIN) * _best(ranked).step_s:
-            return True
-    return False
 
 
 def pairs_of(workers: int) -> list[tuple[int, int]]:
@@ -330,30 +319,38 @@ class ScheduleInputs:
     """
 
     def __init__(self, facts: Facts, asked: PipelineOptions, speed: LinkSpeed | None = None) -> None:
-        assert facts.pipeline is not None
-        self.pipeline: PipelineFacts = facts.pipeline
-        self.measured = {} if speed else facts.pipeline.speeds
-        self.speed = speed or assumed_speed(facts)
-        self.cores = facts.cores
-        self.per_host = facts.per_host
-        self.memory_bytes = facts.room_for(here := max(1, facts.per_host)) / here or math.inf
-        ratio = 1 + 1 + facts.optimizer.state_bytes / max(1, facts.trainable_bytes)
-        self.state = [0.0] * len(self.pipeline.items)
-        cut = facts.tensor.parameters if facts.tensor and asked.tensor > 1 else ()
-        for p in facts.params:
-            held = p.nbytes / (asked.tensor if p.name in cut else 1)
-            for k in self.pipeline.uses[p.name]:
-                self.state[k] += held * (ratio if p.trainable else 1)
+        machines = facts.machines
+        self.pipeline = PipelineFacts.of(facts)
+        self.measured = {} if speed else machines.named_links
+        self.speed = speed or machines.assumed_link
+        self.cores = machines.cores
+        self.per_host = machines.per_host
+        self.memory_bytes = machines.worker_bytes or math.inf
+
         #: The fractions of the measured time and activations that remain on one tensor-parallel worker.
-        self.computed = _part(compute_s(facts, asked.tensor), compute_s(facts, 1))
-        self.kept = _part(activation_bytes(facts, asked.tensor), facts.activation_bytes)
+        self.time_share = 1.0
+        self.activation_share = 1.0
+        sharded: Collection[str] = ()
+        if tensor := TensorFacts.find(facts):
+            profile = facts.profile
+            sharded = set(tensor.parameters)
+            self.time_share = tensor.compute_share(profile, asked.tensor)
+            if profile.activation_bytes:
+                self.activation_share = tensor.worker_activation_bytes(profile, asked.tensor) / profile.activation_bytes
+
+        copies = 2 + facts.optimizer.state_bytes / max(1, facts.model.trainable_bytes)  # with the gradient
+        self.state = [0.0] * len(self.pipeline.items)
+        for p in facts.model.params:
+            held = p.nbytes / (asked.tensor if p.name in sharded else 1)
+            for k in self.pipeline.uses[p.name]:
+                self.state[k] += held * (copies if p.trainable else 1)
         self._key = (
             tuple(map(str, self.pipeline.items)),
             self.pipeline.microbatches,
             tuple(map(tuple, self.pipeline.shares)),
             self.pipeline.unsplit,
             tuple(self.state),
-            (self.computed, self.kept),
+            (self.time_share, self.activation_share),
             self.speed,
             tuple(sorted(self.measured.items())),
             (self.cores, self.per_host, self.memory_bytes),
@@ -362,7 +359,7 @@ class ScheduleInputs:
     @property
     def costs(self) -> list[Cost]:
         states = zip(self.pipeline.items, self.state, strict=True)
-        return [cost_of(item, state, self.computed, self.kept) for item, state in states]
+        return [cost_of(item, state, self.time_share, self.activation_share) for item, state in states]
 
     def costs_of(self, stages: Sequence[range]) -> list[list[Cost]]:
         """Return the cost of each stage in ``stages``, indexed as ``[chunk][stage]``."""
@@ -390,37 +387,26 @@ class ScheduleInputs:
         return isinstance(other, ScheduleInputs) and self._key == other._key
 
 
-def _part(of_one: float, whole: float) -> float:
-    return of_one / whole if whole else 1.0
-
-
 @functools.lru_cache(maxsize=16)
-def _rank(known: ScheduleInputs, asked: PipelineOptions, workers: int) -> list[RankedSchedule]:
+def _rank(inputs: ScheduleInputs, asked: PipelineOptions, workers: int) -> list[RankedSchedule]:
     among: tuple[str, ...] = () if asked.schedule == AUTO else (asked.schedule,)
-    if known.pipeline.unsplit:
+    if inputs.pipeline.unsplit:
         usable = tuple(name for name in names() if not find(name).splits_backward)
         if among and find(asked.schedule).splits_backward:
             raise ConfigError(
                 f"schedule={asked.schedule} computes input and weight gradients separately, which PyTorch cannot do "
-                f"for this model ({known.pipeline.unsplit}). Use -o schedule={AUTO}, or one of {', '.join(usable)}."
+                f"for this model ({inputs.pipeline.unsplit}). Use -o schedule={AUTO}, or one of {', '.join(usable)}."
             )
         among = among or usable
     return rank_schedules(
-        known.costs,
+        inputs.costs,
         workers,
-        known.pipeline.microbatches,
-        known.links(workers),
+        inputs.pipeline.microbatches,
+        inputs.links(workers),
         schedules=among,
         stages_per_rank=(asked.per_worker,) if asked.per_worker else (1, 2),
-        memory_bytes=known.memory_bytes,
+        memory_bytes=inputs.memory_bytes,
         action_s=ACTION_S,
-        cores=known.cores_of(workers),
-        shares=known.pipeline.shares,
+        cores=inputs.cores_of(workers),
+        shares=inputs.pipeline.shares,
     )
-
-
-def predicted(facts: Facts, asked: PipelineOptions, chosen: ChosenPipeline) -> Simulation:
-    known = ScheduleInputs(facts, asked)
-    workers = chosen.program.ranks
-    costs = known.costs_of(chosen.stages)
-    return simulate(chosen.program, costs, known.links(workers), action_s=ACTION_S, cores=known.cores_of(workers))

@@ -18,15 +18,16 @@ from weft.engine.optimizers.parameter_replacement import replaced_parameters
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.tried_task import TriedTask
 from weft.engine.side_effects import preserve_model_state
+from weft.patterns.model_parallel.planning.facts import ShardingFacts
 from weft.patterns.model_parallel.preflight.parameter_checks import check_results
 from weft.utils.manual_pages import with_page
 from weft.utils.tracebacks import one_line
 
 
 def with_half_gathers(
-    dtype_name: str, tried: TriedTask, facts: Facts, loss: Callable[[], Tensor], share: int, reshards: bool
+    dtype_name: str, tried: TriedTask, facts: Facts, loss: Callable[[], Tensor], reshards: bool
 ) -> Facts:
-    """Add the parameters to gather in 16 bits to ``facts``, and update the activation size for ``share`` examples.
+    """Add the parameters to gather in 16 bits to ``facts``, and update the activation size of a local batch.
 
     Args:
         dtype_name: The name of the autocast dtype in ``torch``, such as "bfloat16".
@@ -75,11 +76,8 @@ def with_half_gathers(
             f"Parameters are gathered in float32, which doubles that traffic, because a trial with {dtype_name} failed "
             f"({one_line(error)}). The result is not affected."
         )
-        facts.warnings.append(with_page(text, "mixed_precision"))
-        return facts
-    return replace(
-        facts,
-        gather_dtype=dtype_name,
-        gathered_in_half=abridgement.extend(params),
-        activation_bytes=saved.total * share // tried.microbatch,
+        return facts.with_warnings(with_page(text, "mixed_precision"))
+    sharding = replace(ShardingFacts.of(facts), gather_dtype=dtype_name, gathered_in_half=abridgement.extend(params))
+    return facts.with_family(sharding).with_profile(
+        activation_bytes=saved.total * tried.local_batch // tried.microbatch
     )

@@ -18,7 +18,7 @@ from torch.nn.utils.parametrize import type_before_parametrizations
 
 from weft.codecs.selection import format_size
 from weft.config import Config
-from weft.engine.facts import LARGE_BYTES, Casting, ShardingFacts, summarize_names
+from weft.engine.facts import LARGE_BYTES, BuildFacts, Casting
 from weft.engine.inspection.object_parts import PLAIN, hooks_of
 from weft.engine.inspection.rng_state import preserve_host_rng
 from weft.engine.model import deferred_init
@@ -43,6 +43,7 @@ from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.preflight.parameter_checks import check_hooks
 from weft.task import Task
 from weft.user_code.patching import wrapped
+from weft.utils.name_lists import summarize_names
 from weft.utils.tracebacks import one_line
 
 MAX_WHOLE_BYTES = 64 << 20  # the preflight abridges a model with more bytes of parameters
@@ -67,7 +68,7 @@ class SplitModelBuilder(ModelBuilder):
         self._memory_error = ""  # the error that moved the preflight to the CPU
 
     def build(self, task: Task) -> Any:
-        if self.layout.world == self.layout.data:
+        if not self.layout.splits_model:
             return task.model()
         code = getattr(inspect.unwrap(task.model), "__code__", None)
         if code is not None:
@@ -100,7 +101,7 @@ class SplitModelBuilder(ModelBuilder):
         if self._deferred is not None:
             self._deferred.check_source(model)
             if hooked_parameter(model):  # materializing would drop the hook
-                check_hooks(task, model, in_parts=self.layout.tensor * self.layout.sharded > 1)
+                check_hooks(task, model, in_parts=self.layout.shards_parameters)
         if self.is_large and not self.why_not_abridged and self.pattern.pipelined.chunks == 1:
             self._abridge(task, model)
         if self._deferred is not None:
@@ -124,7 +125,7 @@ class SplitModelBuilder(ModelBuilder):
             if not abridgement.count(name) and tensor.nbytes >= LARGE_BYTES and id(tensor) not in needed:
                 swap_values(tensor, torch.empty(0, *tensor.shape[1:], dtype=tensor.dtype, device="cpu"))
 
-    def sharding_facts(self, task: Task, model: nn.Module, casting: Casting) -> ShardingFacts:
+    def build_facts(self, task: Task, model: nn.Module, casting: Casting) -> BuildFacts:
         if not self.is_large:
             with preserve_host_rng(), torch.random.fork_rng(devices=[]):
                 seed_model(self.config.seed)
@@ -132,7 +133,7 @@ class SplitModelBuilder(ModelBuilder):
                 self.why_not_deferred = deferred_init.why_not(
                     lambda: place_model(twin.model(), None, casting), model, self._definition
                 )
-        return ShardingFacts(
+        return BuildFacts(
             why_not_deferred=self.why_not_deferred,
             why_not_abridged=self.why_not_abridged,
             skipped_blocks=len(Abridgement.of(model).representatives),

@@ -136,7 +136,7 @@ class SplitMean(GradientAllReduce):
         position = self.replica.mesh_position
         stage_gradients = dict(dense_tensors(update))
         row = position.link_on(PIPELINE)
-        facts = {p.name: p for p in replica.ctx.facts.params}
+        facts = {p.name: p for p in replica.ctx.facts.model.params}
         known = all_gather_object(row, list(stage_gradients))
         for name in replica.names:
             holder = position.holders(name)[0]

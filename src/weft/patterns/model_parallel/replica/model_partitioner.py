@@ -20,11 +20,11 @@ from torch.distributed.tensor import DTensor
 
 from weft.comm.nccl_groups import make_mesh, nccl_groups
 from weft.comm.process_group_backend import process_groups
-from weft.engine.facts import TensorFacts
 from weft.engine.model.deferred_init import all_tensors, normalized_weights
 from weft.patterns.model_parallel.layout import DATA, SHARDED, TENSOR
 from weft.patterns.model_parallel.mesh_position import MeshPosition
 from weft.patterns.model_parallel.pipeline.executor import drop_unused_parameters
+from weft.patterns.model_parallel.planning.facts import TensorFacts
 from weft.patterns.model_parallel.replica.initial_weights import InitialWeights
 from weft.patterns.model_parallel.sharding.fsdp_hooks import (
     GatherLog,

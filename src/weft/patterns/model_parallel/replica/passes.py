@@ -21,6 +21,7 @@ from weft.patterns.model_parallel.dtensors import full_tensor, local, placed_lik
 from weft.patterns.model_parallel.layout import PIPELINE
 from weft.patterns.model_parallel.mesh_position import MeshPosition
 from weft.patterns.model_parallel.pipeline.executor import PipelineExecutor, SeededCall
+from weft.patterns.model_parallel.planning.facts import PipelineFacts, ShardingFacts, TensorFacts
 from weft.patterns.model_parallel.sharding.fsdp_hooks import GatherLog
 from weft.patterns.model_parallel.sharding.live_sharding import forget_forward
 from weft.patterns.model_parallel.sharding.random_skips import block_lists
@@ -41,7 +42,7 @@ class SplitPasses(ForwardBackward):
         self.position = position
         self.gather_log = gather_log
         self._skippable = []
-        if names := self.worker.ctx.facts.sharding.skippable_lists:
+        if names := ShardingFacts.of(self.worker.ctx.facts).skippable_lists:
             lists = block_lists(self.worker.model, find_blocks(self.task, self.worker.model))
             self._skippable = [lists[name] for name in names]
             # The stand-in for a last block precedes the root's backward pass, which would prefetch that block again.
@@ -126,8 +127,8 @@ class PipelinePasses(SplitPasses):
 
         # Run the schedule, and repeat it if micro_tokens has made more micro-batches than it has.
         pipeline = self.pipeline
-        assert worker.ctx.facts.pipeline is not None
-        size = worker.ctx.facts.pipeline.microbatches
+        assert PipelineFacts.find(worker.ctx.facts) is not None
+        size = PipelineFacts.of(worker.ctx.facts).microbatches
         seed = key_int(worker.seed, "step", data.local_batch, worker.step) >> 1
         shares = [worker.scaler.scale * weight / worker.divisor for weight in weights]
         losses = []
@@ -190,4 +191,4 @@ def tensor_parallel(position: MeshPosition, ctx: Context) -> AbstractContextMana
     """Return the context for the forward and backward passes of a tensor-parallel model."""
     if position.layout.tensor == 1:
         return nullcontext()
-    return tensor_parallel_context(ctx.facts.tensor)
+    return tensor_parallel_context(TensorFacts.find(ctx.facts))

@@ -33,9 +33,10 @@ from weft.patterns.model_parallel.dtensors import local, placed_like
 from weft.patterns.model_parallel.layout import DATA, PIPELINE, SHARDED, TENSOR
 from weft.patterns.model_parallel.mesh_position import MeshPosition
 from weft.patterns.model_parallel.pipeline.executor import PipelineExecutor
+from weft.patterns.model_parallel.planning.facts import PipelineFacts, ShardingFacts, TensorFacts
 from weft.patterns.model_parallel.planning.schedule.schedules import find
 from weft.patterns.model_parallel.planning.schedule_choice import AUTO, CHANNEL, ChosenPipeline
-from weft.patterns.model_parallel.planning.worker_groups import BLOCKS
+from weft.patterns.model_parallel.planning.sharding_axis import BLOCKS
 from weft.patterns.model_parallel.replica.initial_weights import InitialWeights
 from weft.patterns.model_parallel.replica.model_partitioner import ModelPartitioner, device_mesh
 from weft.patterns.model_parallel.replica.optimizer_step import OptimizerShards, make_optimizer
@@ -78,7 +79,7 @@ class SplitReplica(Replica):
             self.split.sums_in_place(ctx.link.transport) and self.layout.sharded > 1 and not self.has_own_optimizer
         )
         self.mesh_position = MeshPosition(ctx, self.layout, self.split.chosen, is_hybrid)
-        self.sliced_state = SlicedState(self.mesh_position, ctx.facts.params)
+        self.sliced_state = SlicedState(self.mesh_position, ctx.facts.model.params)
         self.gather_log = GatherLog()
         self.pipeline: PipelineExecutor | None = None
         self.cleanup = ExitStack()
@@ -91,8 +92,8 @@ class SplitReplica(Replica):
         release_large_blocks(self.release_bytes)
 
         if ctx.world > 1 and self.split.chosen is not None:
-            assert ctx.facts.pipeline is not None
-            settings["accumulate"] = ctx.facts.pipeline.microbatches
+            assert PipelineFacts.find(ctx.facts) is not None
+            settings["accumulate"] = PipelineFacts.of(ctx.facts).microbatches
 
         # Build the model and the optimizer. If that fails, close the process groups and channels that were opened.
         with ExitStack() as on_error, explain_mismatch(self.layout):
@@ -133,19 +134,23 @@ class SplitReplica(Replica):
 
         # Defer the initialization if possible, so that no worker ever holds the full model.
         deferred = DeferredInit()
-        with nullcontext() if ctx.facts.sharding.why_not_deferred else deferred:
-            model = place_model(self.task.model(), None, ctx.facts.casting)
+        with nullcontext() if ctx.facts.model.build.why_not_deferred else deferred:
+            model = place_model(self.task.model(), None, ctx.facts.model.casting)
         convert_batch_norms(self.task, model, ctx.facts.global_batch)
         names = first_names(model)
         release_large_blocks(128 << 10)  # or the freed full tensors would leave holes between the shards in the heap
-        weights = InitialWeights(position, model, deferred, ctx.facts.per_host or ctx.world, ctx.facts.between_hosts)
+        weights = InitialWeights(
+            position, model, deferred, ctx.facts.machines.per_host or ctx.world, ctx.facts.machines.between_hosts
+        )
 
         # Compute the loss that splitting must preserve.
         check = self.split_check
         if check.is_due:
             weights.read_ahead()
         check.measure_reference(model, partial(block_by_block, ctx, model, weights.borrow, check.seed), weights.lend)
-        gathers_remotely = ctx.facts.between_hosts and self.layout.crossing(SHARDED, ctx.facts.local_groups)
+        gathers_remotely = ctx.facts.machines.between_hosts and self.layout.crossing(
+            SHARDED, ctx.facts.machines.local_groups
+        )
         originals = weights.originals() if check.is_due and gathers_remotely else None
 
         # Keep only this worker's stages and shards.
@@ -165,11 +170,11 @@ class SplitReplica(Replica):
             names,
             resumes=ctx.resume is not None and not (check.is_due or ctx.facts.optimizer.copied_model),
         )
-        tensor = ctx.facts.tensor if self.layout.tensor > 1 else None
+        tensor = TensorFacts.find(ctx.facts) if self.layout.tensor > 1 else None
         if tensor is not None:
             self.cleanup.enter_context(accepting_unused_outputs(mesh[TENSOR]))
         blocks = {}
-        if self.layout.sharded > 1 and not ctx.facts.sharding.is_small:
+        if self.layout.sharded > 1 and not ShardingFacts.of(ctx.facts).is_small:
             blocks = find_blocks(self.task, model)
         with keeping_attributes(model):
             partitioner.partition(
@@ -179,7 +184,7 @@ class SplitReplica(Replica):
                 reshard=self.split.reshard_after_forward,
                 log=self.gather_log,
             )
-        gather_in(ctx.facts.gather_dtype, model, ctx.facts.gathered_in_half)
+        gather_in(ShardingFacts.of(ctx.facts).gather_dtype, model, ShardingFacts.of(ctx.facts).gathered_in_half)
         if originals is not None:
             self.gather_log.substitute = LocalGather(position.link_on(SHARDED), model, originals)
         release_large_blocks(self.release_bytes)
@@ -197,7 +202,7 @@ class SplitReplica(Replica):
             chosen,
             pipeline_rank=self.mesh_position.pipeline_rank,
             pipeline_group=next(ranks for ranks in self.layout.groups(PIPELINE) if ctx.rank in ranks),
-            running={b.name for b in ctx.facts.running},
+            running={b.name for b in ctx.facts.model.running},
         )
         self.cleanup.callback(self.pipeline.close)
         self.background_groups = [name for name in ctx.groups if name.startswith(CHANNEL)]
@@ -205,7 +210,7 @@ class SplitReplica(Replica):
 
     def _report_split_backward(self, chosen: ChosenPipeline) -> None:
         """Report the preflight's comparison of a split backward pass with an unsplit one, if it affects the run."""
-        facts = self.ctx.facts.pipeline
+        facts = PipelineFacts.find(self.ctx.facts)
         assert facts is not None
         if facts.is_split_wrong and self.split.pipelined.schedule == AUTO:
             self.ctx.verifier.repaired(

@@ -14,6 +14,7 @@ from torch.utils._python_dispatch import _disable_current_modes
 from weft.engine.context import Context
 from weft.engine.inspection.rng_state import seed_everything
 from weft.engine.model.blocks import find_blocks
+from weft.patterns.model_parallel.planning.facts import PipelineFacts
 
 
 @contextmanager
@@ -28,7 +29,7 @@ def block_by_block(
     """
     blocks = find_blocks(ctx.task, model, disjoint=False).values()
     in_blocks = {module for block in blocks for module in block.modules()}
-    running = {id(model.get_buffer(buffer.name)) for buffer in ctx.facts.running}
+    running = {id(model.get_buffer(buffer.name)) for buffer in ctx.facts.model.running}
     held = {block: ExitStack() for block in blocks}
     hold = partial(holding_values, partial(borrow, notify), ctx.device)
 
@@ -50,7 +51,7 @@ def block_by_block(
             stack.enter_context(block.register_forward_hook(leave))
 
         # A pipeline seeds the generators after each block that can end a stage.
-        items = ctx.facts.pipeline.items[:-1] if ctx.facts.pipeline is not None else []
+        items = PipelineFacts.of(ctx.facts).items[:-1] if PipelineFacts.find(ctx.facts) is not None else []
         for next_seed, item in enumerate(items, seed + 1):
             block = model.get_submodule(item.name)
             stack.enter_context(block.register_forward_hook(lambda *_, seed=next_seed: seed_everything(seed)))

@@ -18,6 +18,7 @@ from weft.patterns.model_parallel.layout import SHARDED
 from weft.patterns.model_parallel.mesh_position import MeshPosition
 from weft.patterns.model_parallel.pipeline.borrowed_parameters import BorrowedParameters
 from weft.patterns.model_parallel.pipeline.executor import PipelineExecutor, SeededCall
+from weft.patterns.model_parallel.planning.facts import PipelineFacts, ShardingFacts
 from weft.patterns.model_parallel.replica.passes import tensor_parallel
 from weft.patterns.model_parallel.sharding.fsdp_evaluation import GatherOnDemand
 from weft.utils.tracebacks import one_line
@@ -33,7 +34,7 @@ class SplitValidation(Validation):
         super().__init__(*args)
         self.position = position
         self.pipeline = pipeline
-        facts = self.ctx.facts.pipeline
+        facts = PipelineFacts.find(self.ctx.facts)
         self.is_staged = pipeline is not None and facts is not None and not facts.why_not_staged
 
     def run(self) -> dict[str, float]:
@@ -46,7 +47,7 @@ class SplitValidation(Validation):
     @preserve_host_rng()
     def check(self) -> None:
         """Evaluate one batch of each set on the split model, so that a failure does not wait for the last step."""
-        if self.ctx.facts.evaluates_with_state:  # the batch would remain in a running metric
+        if self.ctx.facts.task.evaluates_with_state:  # the batch would remain in a running metric
             return
         for data in self.sets:
             self._check_set(data)
@@ -80,7 +81,7 @@ class SplitValidation(Validation):
     def evaluate_batch(self, batch: Any) -> MetricSums:
         if self.position.layout.sharded > 1:
             gathers = GatherOnDemand(self.worker.model, self.position.link_on(SHARDED))
-            with gathers.serving(self.ctx.facts.sharding.evaluates_outside_blocks):
+            with gathers.serving(ShardingFacts.of(self.ctx.facts).evaluates_outside_blocks):
                 parts = super().evaluate_batch(batch)
         elif self.pipeline is None:
             parts = super().evaluate_batch(batch)
@@ -100,7 +101,7 @@ class SplitValidation(Validation):
     def _evaluate_in_stages(self, batches: Iterator[Any], count: int) -> Iterator[MetricSums]:
         """Evaluate the next ``count`` batches through the pipeline. Only the last stage yields their results."""
         task = self.ctx.task
-        facts = self.ctx.facts.pipeline
+        facts = PipelineFacts.find(self.ctx.facts)
         assert facts is not None
         assert self.pipeline is not None
 

@@ -20,13 +20,13 @@ from torch.utils._pytree import tree_flatten
 from weft.comm.process_group_backend import process_groups
 from weft.engine.checks.trial_pass import trial_pass
 from weft.engine.evaluation.metrics import evaluating
-from weft.engine.facts import TensorFacts
 from weft.engine.model.activation_memory import SavedBytes
 from weft.engine.model.blocks import find_blocks
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.state.model_state import first_names
 from weft.engine.step.step_timer import synchronized_time
 from weft.errors import CommError, Incompatible
+from weft.patterns.model_parallel.planning.facts import TensorFacts
 from weft.patterns.model_parallel.simulated_peers import SimulatedPeers
 from weft.patterns.model_parallel.tensor.dtensor_patches import ForbidWritesToCopies
 from weft.patterns.model_parallel.tensor.parallelize import (

@@ -18,7 +18,7 @@ from torch.distributed.tensor import DTensor, Placement, Replicate, Shard, distr
 from torch.distributed.tensor.experimental import implicit_replication
 from torch.distributed.tensor.parallel import loss_parallel
 
-from weft.engine.facts import TensorFacts
+from weft.patterns.model_parallel.planning.facts import TensorFacts
 from weft.patterns.model_parallel.tensor import dtensor_patches  # importing it patches DTensor
 from weft.patterns.model_parallel.tensor.external_kernels import explaining_kernel_errors, guard_addresses
 from weft.patterns.model_parallel.tensor.sequence_parallel import as_replicated, install_sequence_hooks

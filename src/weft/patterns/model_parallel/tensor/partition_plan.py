@@ -20,10 +20,10 @@ from msgspec.structs import replace
 from torch import nn
 
 from weft.engine.checks.trial_pass import trial_pass
-from weft.engine.facts import TensorFacts
 from weft.engine.model.blocks import find_blocks, kind_of
 from weft.engine.preflight.abridgement import Abridgement
 from weft.errors import Incompatible, TaskError, WeftError
+from weft.patterns.model_parallel.planning.facts import TensorFacts
 from weft.patterns.model_parallel.tensor.dry_run import BufferLost, dry_run
 from weft.patterns.model_parallel.tensor.dtensor_patches import as_another_rank
 from weft.patterns.model_parallel.tensor.external_kernels import failed_kernel

@@ -28,7 +28,7 @@ class CheckpointBuilder:
         self.seed = ctx.config.seed
         self.feed = make_feed(full_model.train, dataclasses.replace(ctx, rank=0))
         self.position = full_model.version  # the index of the feed's next batch
-        changes = ctx.facts.config_changes  # a server never runs the loss
+        changes = ctx.facts.task.config_changes  # a server never runs the loss
         if ctx.resume is not None:
             changes = merged(changes, saved_changes(ctx.resume.meta))
             self.feed.load_state_dict(ctx.resume.meta["sampler"])

@@ -56,7 +56,7 @@ class Coordinator:
         patience = Patience(self.pattern.patience)
         self.presence = WorkerPresence(ctx.world, config.min_workers, is_open, patience, self.endpoint.deadline_s)
         self.applied: deque[tuple[int, StepReport]] = deque()  # updates that have not been reported yet
-        self.evaluation = DistributedEvaluation(MetricTotals(ctx.task, ctx.facts.sums))
+        self.evaluation = DistributedEvaluation(MetricTotals(ctx.task, ctx.facts.task.sums))
         self.states: dict[int, dict[str, Any]] = {}  # by shard, for a checkpoint
         self.written: dict[int, m.TablesWritten] = {}  # by server, for a checkpoint
         self.task_states = TaskStates()
@@ -322,7 +322,7 @@ class Coordinator:
 
     def evaluate(self) -> dict[str, float]:
         """Distribute the validation set among the workers, and return the metrics."""
-        if not self.ctx.facts.sums:  # the task has no validation set
+        if not self.ctx.facts.task.sums:  # the task has no validation set
             return {}
         self.evaluation.begin(self.pattern.workload.num_local_batches(self.ctx.world))
         self.assign_work()
@@ -351,7 +351,7 @@ class Coordinator:
         while len(self.states) < len(server.layouts):
             self.serve_as_coordinator()
         parts = self.checkpoint.parts([self.states[shard] for shard in sorted(self.states)], server.version)
-        if self.ctx.facts.saves_task_state:
+        if self.ctx.facts.task.saves_state:
             self.add_task_states(parts)
         if server.full_model.sliced:
             parts[DELEGATED] = self.write_tables

@@ -48,10 +48,10 @@ class MessageValidator:
         self.servers = range(ctx.world, ctx.world + len(layouts))
         self.total_steps = ctx.total_steps
         self.shares = cast(ParameterServer, ctx.pattern).workload.num_local_batches(ctx.world)
-        held = ctx.facts.param_bytes + ctx.facts.optimizer.state_bytes + ctx.facts.running_bytes
+        held = ctx.facts.model.param_bytes + ctx.facts.optimizer.state_bytes + ctx.facts.model.running_bytes
         self.most_state_bytes = 2 * held + (1 << 20)
-        self.max_task_bytes = max_state_bytes(ctx.facts) if ctx.facts.saves_task_state else 0
-        totals = MetricTotals(ctx.task, ctx.facts.sums)
+        self.max_task_bytes = max_state_bytes(ctx.facts) if ctx.facts.task.saves_state else 0
+        totals = MetricTotals(ctx.task, ctx.facts.task.sums)
         self.metrics_bytes = totals.flat.nbytes
         self.max_collected_bytes = 2 * MAX_COLLECTED_BYTES if totals.collected else 0  # with room for the framing
 

@@ -51,7 +51,7 @@ class ShardServer:
         self.voter = Voter(first_view(self.servers, self.pattern.replicas))
         self.outbox = Outbox(ctx)
         held = self.voter.view.held_by(self.rank) if ctx.elastic.remembered is None else []
-        with self.busy() if held and ctx.facts.sharding.sliced_tables else nullcontext():
+        with self.busy() if held and ctx.facts.model.build.sliced_tables else nullcontext():
             self.full_model = FullModel(ctx)
             self.shards = {n: ServedShard(n, ShardStore(self.full_model, layouts[n], self.pattern)) for n in held}
         self.full_model.finish_restore()

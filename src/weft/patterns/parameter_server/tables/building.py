@@ -15,6 +15,7 @@ from weft.engine.model.batch_placement import place_model
 from weft.engine.model.deferred_rows import RowwiseInit
 from weft.engine.state.model_state import first_names
 from weft.errors import TaskError
+from weft.patterns.parameter_server.facts import TableFacts
 
 
 class KeptView(TaskError):
@@ -23,11 +24,11 @@ class KeptView(TaskError):
 
 def build_model(ctx: Context) -> tuple[nn.Module, RowwiseInit]:
     """Return the cast model, and its recorded initialization. Only the sliced tables may lack values."""
-    sharding = ctx.facts.sharding
-    init = RowwiseInit(sharding.max_table_bytes or math.inf)
-    with init if sharding.sliced_tables and not sharding.why_not_deferred else nullcontext():
-        model = place_model(ctx.task.model(), None, ctx.facts.casting)
-    init.materialize_model(model, skip=sharding.sliced_tables)
+    build = ctx.facts.model.build
+    init = RowwiseInit(TableFacts.of(ctx.facts).max_table_bytes or math.inf)
+    with init if build.sliced_tables and not build.why_not_deferred else nullcontext():
+        model = place_model(ctx.task.model(), None, ctx.facts.model.casting)
+    init.materialize_model(model, skip=build.sliced_tables)
     return model, init
 
 

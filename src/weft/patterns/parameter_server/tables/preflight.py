@@ -16,7 +16,7 @@ from torch import nn
 
 from weft.codecs.selection import format_size
 from weft.config import Config
-from weft.engine.facts import Casting, Facts, ShardingFacts
+from weft.engine.facts import BuildFacts, Casting, Facts, FamilyFacts
 from weft.engine.model.deferred_init import RecordingBudget, describe_failure
 from weft.engine.model.deferred_rows import RowwiseInit
 from weft.engine.optimizers.combined_optimizer import parts_of
@@ -29,6 +29,7 @@ from weft.engine.task_setup import seed_model
 from weft.errors import Incompatible, TaskError, WeftError
 from weft.machine.out_of_memory import is_out_of_memory
 from weft.machine.resource_limits import free_bytes
+from weft.patterns.parameter_server.facts import TableFacts
 from weft.patterns.parameter_server.pattern import ParameterServer
 from weft.patterns.parameter_server.tables.building import KeptView
 from weft.patterns.parameter_server.tables.pulled_rows import whole_table_error
@@ -106,15 +107,15 @@ class TableModelBuilder(ModelBuilder):
         init.check_complete()
         self._init = None
 
-    def sharding_facts(self, task: Task, model: nn.Module, casting: Casting) -> ShardingFacts:
+    def build_facts(self, task: Task, model: nn.Module, casting: Casting) -> BuildFacts:
         if not self.slices_tables:
-            return ShardingFacts(why_not_abridged=self.why_not_sliced)
-        return ShardingFacts(
-            why_not_deferred=self.why_not_deferred,
-            sliced_tables=list(sparse_tables(model)),
-            read_tables=self.read_tables,
-            max_table_bytes=self.max_bytes,
-        )
+            return BuildFacts()
+        return BuildFacts(why_not_deferred=self.why_not_deferred, sliced_tables=list(sparse_tables(model)))
+
+    def family_facts(self) -> list[FamilyFacts]:
+        if not self.slices_tables:
+            return [TableFacts(why_not_sliced=self.why_not_sliced)]
+        return [TableFacts(read_tables=self.read_tables, max_table_bytes=self.max_bytes)]
 
     def fall_back(self, error: Exception) -> bool:
         stand_ins = self._stand_ins
@@ -177,9 +178,10 @@ def learn(pattern: Pattern, tried: TriedTask, facts: Facts) -> Facts:
     tables = {name: p for name, p in tried.model.named_parameters() if isinstance(p, StandIn)}
     for table in tables.values():
         table.check_sufficient()  # the task may have caught the error
+    model = facts.model
     stand_ins = {name: table for name, table in tables.items() if table.is_partial}
-    params = [replace(p, sparse=p.sparse or p.name in stand_ins) for p in facts.params]  # a batch may not use them all
-    sliced = [p.name for p in params if p.sparse and p.name in facts.sharding.sliced_tables]
+    params = [replace(p, sparse=p.sparse or p.name in stand_ins) for p in model.params]  # a batch may not use them all
+    sliced = [p.name for p in params if p.sparse and p.name in model.build.sliced_tables]
     if sliced:
         check_rowwise(tried.optimizer)
 
@@ -189,13 +191,13 @@ def learn(pattern: Pattern, tried: TriedTask, facts: Facts) -> Facts:
         row_bytes = sum(value[0].nbytes for key, value in state.items() if is_per_element(key, value))
         state_bytes += row_bytes * (table.full_rows - TRIAL_ROWS)
     names = first_names(tried.model)
-    return replace(
-        facts,
-        params=params,
-        optimizer=replace(facts.optimizer, state_bytes=state_bytes),
-        sharding=replace(facts.sharding, sliced_tables=sliced),
-        initial_values={name: each for name, each in facts.initial_values.items() if names.get(name) not in stand_ins},
+    initial_values = {name: each for name, each in model.initial_values.items() if names.get(name) not in stand_ins}
+    model = replace(
+        model, params=params, initial_values=initial_values, build=replace(model.build, sliced_tables=sliced)
     )
+    facts = replace(facts, model=model, optimizer=replace(facts.optimizer, state_bytes=state_bytes))
+    spread = [p.name for p in params if p.sparse and p.trainable] if tried.config.spreads_tables else []
+    return facts.with_family(replace(TableFacts.of(facts), spread_tables=spread))
 
 
 def check_rowwise(optimizer: torch.optim.Optimizer) -> None:

@@ -18,6 +18,7 @@ from weft.engine.inspection.fingerprints import checksum
 from weft.engine.model.deferred_init import current_line
 from weft.engine.update import SparseEntry
 from weft.errors import TaskError
+from weft.patterns.parameter_server.facts import TableFacts
 from weft.patterns.parameter_server.pattern import LOST_CHANGE
 from weft.patterns.parameter_server.server_connection import ServerConnection, ViewChanged
 from weft.patterns.parameter_server.tensor_layout import IndexedRows
@@ -38,7 +39,7 @@ class PulledRows:
         self.dtype = table.dtype
         self.nbytes = table.nbytes
         self.device = ctx.device
-        self.max_bytes = ctx.facts.sharding.max_table_bytes or math.inf
+        self.max_bytes = TableFacts.of(ctx.facts).max_table_bytes or math.inf
         self.connection = connection
         self.places = [
             (shard, number, each.piece)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -25,7 +25,7 @@ from weft.task import Task
 class SlicedTables:
     """Moves the tables ``names`` of a server's model to the meta device, and keeps track of where their values are."""
 
-    def __init__(self, task: Task, model: nn.Module, names: list[str], init: RowwiseInit) -> None:
+    def __init__(self, task: Task, model: nn.Module, names: Sequence[str], init: RowwiseInit) -> None:
         self.shapes = {name: model.get_parameter(name).shape for name in names}
         self._readers: dict[str, Callable[[int, int], Tensor]] = {}
         self._saved_state: Mapping[str, Any] = {}

@@ -1,0 +1,145 @@
+"""Adds up the communication groups, traffic, memory and time of a layout's axes."""
+
+from __future__ import annotations
+
+from weft.comm.link import WORLD
+from weft.config import Config
+from weft.cost import BytesFor
+from weft.engine.aspects import tail_numel
+from weft.engine.pattern import CommGroup
+from weft.patterns.model_parallel.planning.axis_plan import AxisPlan, bookkeeping_bytes
+from weft.patterns.model_parallel.planning.data_axis import ReplicaPlan
+from weft.patterns.model_parallel.planning.facts import PipelineFacts, TensorFacts
+from weft.patterns.model_parallel.planning.model_split import ModelSplit, trainable
+from weft.patterns.model_parallel.planning.pipeline_axis import PipelinePlan
+from weft.patterns.model_parallel.planning.sharding_axis import ShardingPlan
+from weft.patterns.model_parallel.planning.tensor_axis import TensorPlan
+from weft.plan import LinkPlan
+
+AXIS_PLANS: tuple[type[AxisPlan], ...] = (TensorPlan, ShardingPlan, PipelinePlan, ReplicaPlan)  # innermost first
+#: The most that a CPU worker with sharded parameters holds besides its tensors. It is fitted to a 30M Llama.
+OVERHEAD_BYTES = 32 << 20
+#: Pipelines between hosts with CPUs took 1.1 to 1.5 times their simulated step, for an MLP and a small BERT.
+PIPELINE_SLOWDOWN = 1.3
+
+
+def axes_of(split: ModelSplit) -> list[AxisPlan]:
+    """Return the plan of each axis that has several workers."""
+    return [plan(split) for plan in AXIS_PLANS if split.layout.sizes[plan.name] > 1]
+
+
+def groups(split: ModelSplit) -> list[CommGroup]:
+    """Return the communication groups. The first one contains all workers."""
+    layout = split.layout
+    nbytes = bookkeeping_bytes(split)
+    if not layout.splits_model:
+        nbytes += split.held_trainable_bytes
+    axes = axes_of(split)
+    return [
+        CommGroup(WORLD, tuple(range(layout.world)), nbytes),
+        *(group for axis in reversed(axes) for group in axis.groups()),
+        *(group for axis in axes for group in axis.background_groups()),
+    ]
+
+
+# Traffic
+
+
+def link_plans(split: ModelSplit, config: Config, bytes_for: BytesFor, transport: str) -> list[LinkPlan]:
+    """Return the plan's description of each link: its members, payload and bytes per step."""
+    if config.workers == 1:
+        return []
+    among_all = LinkPlan(
+        members=f"{config.workers} workers",
+        transport=transport,
+        bytes_per_step=_bytes_among_all(split, bytes_for),
+        what="weights, losses, stop flags" + (", running buffers" if split.facts.model.running else ""),
+    )
+    return [among_all, *(link for axis in axes_of(split) for link in axis.links(config, bytes_for, transport))]
+
+
+def _bytes_among_all(split: ModelSplit, bytes_for: BytesFor) -> int:
+    model = split.facts.model
+    workers = split.layout.world
+    return bytes_for(8 * tail_numel(workers, len(trainable(model.params))) + model.running_bytes, workers)
+
+
+def network_bytes(split: ModelSplit) -> int:
+    """Estimate what one worker sends per step along the axes that span hosts, without a transport's overhead."""
+    return sum(axis.payload_bytes() for axis in axes_of(split) if split.spans_hosts(axis.name))
+
+
+# Memory
+
+
+def worker_memory(split: ModelSplit, transport: str) -> dict[str, int]:
+    """Predict the memory of the worker that needs the most, in bytes per purpose."""
+    workers = (_memory_at(split, pipeline_rank, transport) for pipeline_rank in range(split.layout.pipeline))
+    return max(workers, key=lambda memory: sum(memory.values()))
+
+
+def _memory_at(split: ModelSplit, pipeline_rank: int, transport: str) -> dict[str, int]:
+    model = split.facts.model
+    params = split.params_by_pipeline_rank[pipeline_rank]
+    trained = split.held_bytes(trainable(params))
+    overhead = 0
+    if split.facts.machines.device == "cpu" and split.layout.shards_parameters:
+        overhead = min(OVERHEAD_BYTES, model.param_bytes // 4 - model.trainable_bytes // 8)  # frozen models need more
+    memory = {
+        "parameters": split.held_bytes(params),
+        "gathered": 0,
+        "gradients": trained,
+        "optimizer": split.facts.optimizer.state_bytes * trained // model.trainable_bytes,
+        "activations": _activation_bytes(split, pipeline_rank),
+        "temporaries": overhead,
+        "buffers": model.buffer_bytes,
+    }
+    for axis in axes_of(split):
+        for purpose, nbytes in axis.memory(params, transport).items():
+            if purpose not in memory:
+                memory = {purpose: 0} | memory  # the plan lists it first
+            memory[purpose] += nbytes
+    return memory
+
+
+def _activation_bytes(split: ModelSplit, pipeline_rank: int) -> int:
+    facts = split.facts
+    profile = facts.profile
+    pipeline = PipelineFacts.find(facts)
+    tensor = TensorFacts.find(facts)
+    if split.chosen is not None:
+        nbytes = split.chosen.activation_bytes[pipeline_rank]
+    elif tensor is not None:
+        nbytes = tensor.worker_activation_bytes(profile, split.layout.tensor)
+    else:
+        nbytes = profile.activation_bytes
+    if pipeline is not None:
+        return int(nbytes + profile.recomputed_bytes / pipeline.microbatches)
+    return int(nbytes + profile.recomputed_bytes) // facts.memory_parts(split.accumulate)
+
+
+# Time
+
+
+def pass_seconds(split: ModelSplit, unsplit_s: float) -> dict[str, float]:
+    """Return the time of a worker's passes by activity, given that of the unsplit model on the same local batch."""
+    facts = split.facts
+    if split.chosen is None:
+        tensor = TensorFacts.find(facts)
+        share = tensor.compute_share(facts.profile, split.layout.tensor) if tensor else 1.0
+        return {"computing": share * unsplit_s}
+
+    simulation = split.planner.simulate(split.chosen)
+    factor = 1 / facts.machines.slowest_speed
+    if facts.machines.between_hosts and facts.machines.device == "cpu":
+        factor *= PIPELINE_SLOWDOWN
+    busy_s = max(simulation.busy_s)
+    return {"computing": factor * busy_s, "waiting for stages": factor * (simulation.step_s - busy_s)}
+
+
+def exchange_s(split: ModelSplit, bytes_for: BytesFor, transport: str, computing_s: float) -> float:
+    """Return the time by which the collectives delay a step. Each one costs its latency and its transfer time."""
+    seconds = split.facts.machines.expected_link.seconds(_bytes_among_all(split, bytes_for), messages=1)
+    for axis in axes_of(split):
+        seconds += axis.exposed_s(axis.most_traffic(bytes_for, transport), computing_s)
+    return seconds

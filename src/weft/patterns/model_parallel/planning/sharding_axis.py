@@ -1,0 +1,118 @@
+"""The plan of the ``sharded`` axis, whose workers gather each block's parameters and scatter its gradients."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from msgspec.structs import replace
+
+from weft.config import Config
+from weft.cost import BytesFor, all_gather_bytes, pipelined_transport, reduce_scatter_bytes
+from weft.engine.facts import ParamFact
+from weft.engine.pattern import CommGroup
+from weft.patterns.model_parallel.layout import SHARDED
+from weft.patterns.model_parallel.planning.axis_plan import AxisPlan, Traffic, bypassing_link
+from weft.patterns.model_parallel.planning.facts import ShardingFacts
+from weft.patterns.model_parallel.planning.model_split import IN_FLIGHT_BYTES, trainable
+from weft.plan import LinkPlan
+
+BLOCKS = "blocks"  # the group on which FSDP's collectives overlap with computing
+COLLECTIVE_S = 0.5e-3  # CPU time of FSDP's hooks and copies per collective, regardless of its size
+
+
+class ShardingPlan(AxisPlan):
+    name = SHARDED
+
+    @property
+    def sharding(self) -> ShardingFacts:
+        return ShardingFacts.of(self.facts)
+
+    def _by_block(self, params: Sequence[ParamFact]) -> list[list[ParamFact]]:
+        """Return ``params`` for each block that has some of them."""
+        blocks = ([p for p in params if p.name.startswith(f"{name}.")] for name in self.sharding.block_bytes)
+        return [block for block in blocks if block]
+
+    def _sizes(self, params: Sequence[ParamFact]) -> tuple[int, int, int]:
+        """Return the bytes of ``params`` in all blocks, in the largest block, and outside any block."""
+        blocks = [sum(p.nbytes for p in block) for block in self._by_block(params)]
+        return sum(blocks), max(blocks, default=0), sum(p.nbytes for p in params) - sum(blocks)
+
+    def memory(self, params: Sequence[ParamFact], transport: str) -> dict[str, int]:
+        """Estimate the peak of gathered parameters and their gradients during the backward pass.
+
+        The estimate covers the largest block, the parameters outside any block, and the communication buffer. Without
+        resharding, it includes the parameters of all blocks, because they stay gathered. On GPUs, the next block's
+        all-gather and the previous block's reduce-scatter are in flight at the same time. Between hosts, CPUs have the
+        next all-gather in flight, and several small blocks in each direction.
+        """
+        split = self.split
+        in_blocks, largest, rest = self._sizes(self.sharding.as_gathered(params))
+        all_gradients, block_gradients, rest_gradients = self._sizes(trainable(params))
+        gathered = largest if split.reshard_after_forward else in_blocks
+        if self.facts.machines.device != "cpu":
+            gathered += largest + block_gradients
+        buffer = max(rest, largest, rest_gradients, block_gradients)
+        nbytes = (rest + gathered + rest_gradients + block_gradients + buffer) // split.layout.tensor
+        if split.overlaps_on_cpu:
+            nbytes += max(largest // split.layout.tensor, min(IN_FLIGHT_BYTES, in_blocks))
+            nbytes += min(IN_FLIGHT_BYTES, all_gradients + rest_gradients)
+        return {"gathered": nbytes}
+
+    def traffic(self, params: Sequence[ParamFact], bytes_for: BytesFor, transport: str) -> Traffic:
+        bytes_for, transport = bypassing_link(bytes_for, transport)
+        split = self.split
+        gathered = self.sharding.as_gathered(params)
+        shard_bytes = split.held_bytes(gathered)
+        gathers = 1
+        if split.reshard_after_forward:  # parameters outside any block are kept until the backward pass ends
+            shard_bytes += split.held_bytes([p for block in self._by_block(gathered) for p in block])
+            gathers = 2
+        nbytes = all_gather_bytes(transport, shard_bytes, self.size)
+        nbytes += reduce_scatter_bytes(transport, split.held_bytes(trainable(params)) * self.size, self.size, bytes_for)
+        exchanges = (gathers + 1) * len(self.sharding.block_bytes) + 2
+        passes = self.facts.passes_per_step(split.accumulate)
+        return Traffic(nbytes * passes, exchanges * passes)
+
+    def exposed_s(self, sent: Traffic, computing_s: float) -> float:
+        machines = self.facts.machines
+        sending_s = self.speed.seconds(*sent)
+        hooks_s = sent.exchanges * COLLECTIVE_S * machines.slowdown(self.split.layout.world)
+        hidden_s = 0.0
+        if self.sharding.block_bytes and (self.split.overlaps_on_cpu or machines.device != "cpu"):
+            hidden_s = max(0.0, min(sending_s, computing_s) - machines.socket_s(sent.nbytes))
+        return sending_s + hooks_s - hidden_s
+
+    def background_groups(self) -> Iterator[CommGroup]:
+        if self.split.overlaps_on_cpu:
+            for ranks in self.split.layout.groups(SHARDED):
+                yield CommGroup(BLOCKS, ranks, self.buffer_bytes, is_pipelined=True)
+
+    def links(self, config: Config, bytes_for: BytesFor, transport: str) -> Iterator[LinkPlan]:
+        if self.split.overlaps_on_cpu:
+            transport = pipelined_transport(transport, config.link)
+        is_twice = self.split.reshard_after_forward and self.sharding.block_bytes
+        when = "before forward and again before backward" if is_twice else "once"
+        dtypes = ", ".join(sorted({p.dtype for p in self.sharding.as_gathered(self.facts.model.params)}))
+        link = self.link_plan(
+            members=f"{self.size} workers that shard one replica",
+            what=f"parameters ({dtypes}), gathered {when}; gradients",
+            nbytes=self.most_traffic(bytes_for, transport).nbytes,
+            transport=transport,
+        )
+        yield replace(link, group=BLOCKS) if self.split.overlaps_on_cpu else link
+
+    def notes(self) -> Iterator[str]:
+        names = list(self.sharding.block_bytes)
+        if self.sharding.is_small:
+            yield (
+                "The model is small, so it is gathered at once and stays gathered until its backward pass, regardless "
+                "of reshard. To gather it block by block, define blocks(model) on the task."
+            )
+        elif names:
+            shown = ", ".join(names[:3]) + (f", ... {names[-1]}" if len(names) > 3 else "")
+            yield (
+                f"Parameters are gathered block by block: {len(names)} blocks ({shown}). Parameters outside them are "
+                "gathered once per step."
+            )
+        else:
+            yield "The model has no blocks, so it is gathered in full at every step. Define blocks(model) on the task."
