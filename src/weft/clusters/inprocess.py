@@ -10,7 +10,6 @@ import contextlib
 import math
 import os
 import queue
-import random
 import sys
 import threading
 import time
@@ -18,7 +17,7 @@ import traceback
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from weft.clusters.agents.keeper import KeeperProcess
 from weft.clusters.agents.session import SnapshotHandler
@@ -43,6 +42,9 @@ from weft.comm.link import WORLD, Link
 from weft.errors import CommError, Incompatible, to_wire
 from weft.storage.run_folder import RunFolder
 from weft.utils.run_origin import HASH_SEED, ProcessEnvironment
+
+if TYPE_CHECKING:
+    from weft.engine.inspection.rng_state import SavedCpuRng
 
 GIVE_UP_S = 5.0  # how long to wait for a thread that was told to stop
 TRANSPORTS = ("inproc", "none")
@@ -97,30 +99,20 @@ class Baton:
         if self._local.holds:
             self.holder = self._local.member
             if (state := getattr(self._local, "state", None)) is not None:
-                _set_random_state(state)
+                state.restore()
         return bool(self._local.holds)
 
     def release(self) -> None:
         if self._local.holds:
-            self._local.state = _random_state()
+            self._local.state = _save_rng()
             self._local.holds = False
             self._lock.release()
 
 
-def _random_state() -> tuple[Any, Any, Any]:
-    import numpy as np
-    import torch
+def _save_rng() -> SavedCpuRng:
+    from weft.engine.inspection.rng_state import SavedCpuRng  # it imports torch
 
-    return torch.get_rng_state(), np.random.get_state(), random.getstate()
-
-
-def _set_random_state(state: tuple[Any, Any, Any]) -> None:
-    import numpy as np
-    import torch
-
-    torch.set_rng_state(state[0])
-    np.random.set_state(state[1])
-    random.setstate(state[2])
+    return SavedCpuRng()
 
 
 def _num_threads() -> int:
@@ -173,7 +165,7 @@ class InProcessSession(Session):
         self._links: list[dict[str, Link | Endpoint]] = []
         given = os.environ.get(HASH_SEED, "")
         self.hash_seed = int(given) if given.isdecimal() and not sys.flags.ignore_environment else None
-        self._before: tuple[Any, int] | None = (_random_state(), _num_threads())  # restored on close
+        self._before: tuple[SavedCpuRng, int] | None = (_save_rng(), _num_threads())  # restored on close
         self.own_host = 0
         self.connected_hosts = [0]
         self._gateway = ""
@@ -306,7 +298,7 @@ class InProcessSession(Session):
             thread.join(timeout=10)
         if self._before is not None:
             state, threads = self._before
-            _set_random_state(state)
+            state.restore()
             _set_num_threads(threads)
             self._before = None
 

@@ -59,16 +59,38 @@ def set_host_rng_state(saved: torch.Tensor) -> None:
     np.random.set_state(("MT19937", np.frombuffer(key, np.uint32), pos, has_gauss, gauss))
 
 
+class SavedHostRng:
+    """A copy of the current state of Python's and NumPy's global generators, to restore in the same process."""
+
+    def __init__(self) -> None:
+        self.python = random.getstate()
+        self.numpy = np.random.get_state(legacy=False)
+
+    def restore(self) -> None:
+        random.setstate(self.python)
+        np.random.set_state(self.numpy)
+
+
+class SavedCpuRng:
+    """A copy of the current state of the generators that ``seed_cpu`` seeds, to restore in the same process."""
+
+    def __init__(self) -> None:
+        self.host = SavedHostRng()
+        self.torch = torch.get_rng_state()
+
+    def restore(self) -> None:
+        self.host.restore()
+        torch.set_rng_state(self.torch)
+
+
 @contextmanager
 def preserve_host_rng() -> Iterator[None]:
     """Restore Python's and NumPy's global generators on exit."""
-    python = random.getstate()
-    numpys = np.random.get_state(legacy=False)
+    saved = SavedHostRng()
     try:
         yield
     finally:
-        random.setstate(python)
-        np.random.set_state(numpys)
+        saved.restore()
 
 
 def cpu_rng_state() -> tuple[Any, ...]:
@@ -80,12 +102,11 @@ def cpu_rng_state() -> tuple[Any, ...]:
 @contextmanager
 def preserve_cpu_rng() -> Iterator[None]:
     """Restore the generators that ``seed_cpu`` seeds on exit."""
-    state = torch.get_rng_state()
+    saved = SavedCpuRng()
     try:
-        with preserve_host_rng():
-            yield
+        yield
     finally:
-        torch.set_rng_state(state)
+        saved.restore()
 
 
 @contextmanager

@@ -6,20 +6,18 @@ The modules stay in place, so parameter names do not change. A block's own hooks
 from __future__ import annotations
 
 import copy
-import random
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 from torch.utils.checkpoint import checkpoint
 
 from weft.engine.inspection.object_parts import PLAIN
-from weft.engine.inspection.rng_state import preserve_host_rng
+from weft.engine.inspection.rng_state import SavedHostRng, preserve_host_rng
 from weft.engine.model.blocks import find_blocks
 from weft.internals.versions import is_older
 from weft.task import Task
@@ -86,8 +84,7 @@ def repeatable(block: nn.Module, forward: Any, args: Any, kwargs: Any) -> Callab
     first = [partial(forward, *args, **kwargs)]
     copies: dict[int, Any] = {}
     arguments = tree_map(partial(copy_object, copies), (args, kwargs))
-    python_rng = random.getstate()
-    numpy_rng = np.random.get_state(legacy=False)
+    host_rng = SavedHostRng()
     states = {}
     for module in block.modules():
         state = {key: value for key, value in vars(module).items() if issubclass(type(value), (Tensor, *PLAIN))}
@@ -99,8 +96,7 @@ def repeatable(block: nn.Module, forward: Any, args: Any, kwargs: Any) -> Callab
         if first:
             return first.pop()()
         with preserve_host_rng(), ExitStack() as stack:
-            random.setstate(python_rng)
-            np.random.set_state(numpy_rng)
+            host_rng.restore()
             for module, state in states.items():
                 stack.enter_context(overriding(vars(module), cloned(state)))
             args, kwargs = tree_map(partial(copy_object, {}), arguments)

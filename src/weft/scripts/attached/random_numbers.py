@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor
 
@@ -17,6 +16,7 @@ from weft.engine.inspection.rng_state import (
     host_rng_state,
     preserve_cpu_rng,
     seed_cpu,
+    seed_generator,
     seed_torch,
     set_generator_state,
     set_host_rng_state,
@@ -52,13 +52,7 @@ def seed_all(seed: int, generators: Sequence[Any] = ()) -> None:
     """Seed the global CPU generators of torch, NumPy and Python, and each generator in ``generators``."""
     seed_cpu(seed)
     for place, generator in enumerate(generators):
-        own_seed = key_int(seed, "generator", place)
-        if isinstance(generator, torch.Generator):
-            generator.manual_seed(own_seed)
-        elif isinstance(generator, np.random.Generator):
-            generator.bit_generator.state = type(generator.bit_generator)(own_seed).state
-        else:
-            generator.seed(own_seed % 2**32)
+        seed_generator(generator, key_int(seed, "generator", place))
 
 
 @contextmanager
