@@ -184,10 +184,9 @@ def run_attempts(run: SupervisedRun, checkpoint: NewestCheckpoint | None) -> Sup
         planned = run.prepared
         if run.resizer is not None:
             run = dataclasses.replace(run, prepared=run.resizer.resized(run.prepared, checkpoint, run.interrupts))
-        if checkpoint and checkpoint.path == SNAPSHOT and run.prepared is not planned:
-            run.saver.begin_restart()  # again, because waiting for hosts and planning can take long
-            if checkpoint != run.saver.newest():
-                checkpoint = roll_back(run, "another host was lost with its part of the snapshot")
+        may_be_lost = checkpoint and checkpoint.path == SNAPSHOT and run.prepared is not planned
+        if may_be_lost and checkpoint != find_restart_point(run):  # waiting for hosts and planning can take long
+            checkpoint = roll_back(run, "another host was lost with its part of the snapshot")
 
         # Start the processes, and wait until they have exited.
         if number and checkpoint and run.prepared.facts.unsaved:
@@ -213,8 +212,7 @@ def run_attempts(run: SupervisedRun, checkpoint: NewestCheckpoint | None) -> Sup
         elif failed is not None:
             run, checkpoint = restart_after(run, failed, checkpoint)
         elif attempt.is_restarting and not run.is_over:
-            run.saver.begin_restart()
-            checkpoint = run.saver.newest()
+            checkpoint = find_restart_point(run)
         else:
             break
     return run
@@ -245,14 +243,9 @@ def is_new_layout(run: SupervisedRun, checkpoint: NewestCheckpoint | None) -> bo
 
 
 def restart_in_next_layout(run: SupervisedRun, failure: Failure) -> tuple[SupervisedRun, NewestCheckpoint | None]:
-    run.saver.begin_restart()
-    run = dataclasses.replace(run, prepared=in_next_layout(run, failure, run.saver.newest()))
+    prepared = in_next_layout(run, failure, find_restart_point(run))
     run.broken_checks.clear()
-    if run.resizer is not None:
-        run.resizer.adopt(run.prepared)
-    run.saver.begin_restart()  # again, because planning can take long
-    checkpoint = roll_back(run, "the chosen layout failed before its first step")
-    log_preflight_checks(run.prepared, run.log)
+    run, checkpoint = restart_with_plan(run, prepared, "the chosen layout failed before its first step")
 
     # The injected faults are still to come, unless one was due in the step that has failed.
     failed_step = checkpoint.step + 1 if checkpoint else 1
@@ -293,14 +286,12 @@ def restart_fitted(run: SupervisedRun, failed: FailedAttempt) -> tuple[Supervise
     if run.interrupts.count:
         return None
     if is_caused_by_fit(run.prepared, failure) and not run.replays.bad_step:
-        run.saver.begin_restart()
-        prepared = run.refitter.replace_remedy(run.prepared, failure, run.saver.newest())
+        prepared = run.refitter.replace_remedy(run.prepared, failure, find_restart_point(run))
         if prepared is None:
             return None
         reason = f"{failure.process_name} failed with the settings that were chosen to save memory"
     elif run.refitter.has_remedy(run.prepared, failure):
-        run.saver.begin_restart()
-        prepared = run.refitter.refit(run.prepared, failure, run.saver.newest())
+        prepared = run.refitter.refit(run.prepared, failure, find_restart_point(run))
         if prepared is None and not run.prepared.pattern.capabilities.is_elastic:
             return None  # an elastic run would otherwise have continued without the worker
         run.limit.restarted += 1
@@ -309,11 +300,19 @@ def restart_fitted(run: SupervisedRun, failed: FailedAttempt) -> tuple[Supervise
         return None
 
     if prepared is not None:
-        run = dataclasses.replace(run, prepared=prepared)
         run.broken_checks.pop(Check.DIVIDED_BATCH, None)  # it may have met the same lack of memory
+    return restart_with_plan(run, prepared, reason)
+
+
+def restart_with_plan(
+    run: SupervisedRun, prepared: Prepared | None, reason: str
+) -> tuple[SupervisedRun, NewestCheckpoint | None]:
+    """Adopt the new plan, if there is one, and roll back. Return the run and the checkpoint for the next attempt."""
+    if prepared is not None:
+        run = dataclasses.replace(run, prepared=prepared)
         if run.resizer is not None:
             run.resizer.adopt(prepared)
-    run.saver.begin_restart()  # again, because planning can take long
+    run.saver.begin_restart()  # a host may have been lost during planning, which can take long
     checkpoint = roll_back(run, reason)
     log_preflight_checks(run.prepared, run.log)
     return run, checkpoint
@@ -364,6 +363,12 @@ def prepare_restart(run: SupervisedRun, failed: FailedAttempt) -> NewestCheckpoi
 
     run.saver.failures += 1
     return roll_back(run, decision.reason)
+
+
+def find_restart_point(run: SupervisedRun) -> NewestCheckpoint | None:
+    """Begin a restart, and return the newest snapshot or checkpoint that has not been lost with a host."""
+    run.saver.begin_restart()
+    return run.saver.newest()
 
 
 def roll_back(run: SupervisedRun, reason: str) -> NewestCheckpoint | None:
