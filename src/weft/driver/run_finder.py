@@ -124,31 +124,44 @@ class RunFinder:
 
         They are states of one run, unless the job has once started over, or repeats a command with equal content.
         """
+        own, earlier, later = self._candidates(runs)
+        candidates = [*own, *earlier, *later]
+
+        # A single unfinished run is continued whatever its content, which the run's own preflight then compares.
+        is_single = len({run.origin.id for run in candidates}) <= 1
+        has_result = any(map(_has_result, candidates))
+        if is_single and not has_result and not later:
+            return candidates
+
+        decisions = self._decide([(run.origin, _has_result(run)) for run in candidates])
+        by_rank: dict[tuple[Outcome, bool], list[StoredRun]] = {}
+        for run, decision in zip(candidates, decisions, strict=True):
+            worst_accepted = Outcome.MATCHES if run in later else Outcome.CHANGED
+            if decision.outcome <= worst_accepted:
+                rank = (decision.outcome, run not in own)  # the command's own runs win a tie
+                by_rank.setdefault(rank, []).append(run)
+        if not by_rank:
+            return []
+        return by_rank[min(by_rank)]
+
+    def _candidates(self, runs: Sequence[StoredRun]) -> tuple[list[StoredRun], list[StoredRun], list[StoredRun]]:
+        """Return the command's own runs, and two more kinds that count if they fit better.
+
+        Those are the finished runs that the command repeats, and the unfinished runs that came later in its program.
+        """
         job = self.job
-        runs = [run for run in runs if not run.is_detached and not job.differences(run.origin, [TASK_OPTIONS])]
+        runs = [run for run in runs if not run.is_detached]
+        runs = [run for run in runs if not job.differences(run.origin, [TASK_OPTIONS])]
         self._name_foreign(runs)
         runs = [run for run in runs if not why_foreign(job.origin, run.origin)]
         own = [run for run in runs if job.has_started(run.origin, run.is_finished)]
         others = [run for run in runs if run not in own]
 
-        # Two more kinds of runs count if they fit better. An unfinished run shows that the job is a restart.
-        is_restart = any(not run.is_finished for run in own)
-        earlier = [run for run in others if is_restart and run.is_finished and job.repeats(run.origin)]
+        earlier = []
+        if any(not run.is_finished for run in own):  # this shows that the job is a restart
+            earlier = [run for run in others if run.is_finished and job.repeats(run.origin)]
         later = [run for run in others if not run.is_finished and job.has_started_later(run.origin, False)]
-        candidates = [*own, *earlier, *later]
-        states = [(run.origin, run.is_finished or run.origin.first_result is not None) for run in candidates]
-
-        # A single unfinished run is continued whatever its content, which the run's own preflight then compares.
-        if not later and len({origin.id for origin, _ in states}) <= 1 and not any(done for _, done in states):
-            return candidates
-
-        ranks = [
-            ((decision.outcome, run not in own), run)
-            for run, decision in zip(candidates, self._decide(states), strict=True)
-            if decision.outcome <= (Outcome.MATCHES if run in later else Outcome.CHANGED)
-        ]
-        best = min((rank for rank, _ in ranks), default=None)
-        return [run for rank, run in ranks if rank == best]
+        return own, earlier, later
 
     def _decide(self, runs: Sequence[tuple[Origin, bool]], is_bucket: bool = False) -> list[Decision]:
         """Apply the rule to each run, given its origin and whether it has finished."""
@@ -224,6 +237,11 @@ def _local_run_for(chosen: Sequence[StoredRun], local: Sequence[StoredRun]) -> S
     ids = {run.origin.id for run in chosen}
     own = [run for run in local if run in chosen] or [run for run in local if run.origin.id in ids]
     return max(own, key=lambda run: (run.origin.id == newest_id, _progress(run)), default=None)
+
+
+def _has_result(run: StoredRun) -> bool:
+    """Return True if the run has finished, or had finished before it was extended with other task options."""
+    return run.is_finished or run.origin.first_result is not None
 
 
 def _progress(run: StoredRun) -> tuple[bool, int]:

@@ -21,6 +21,7 @@ NOISE_S = 0.4
 MIN_NOTABLE_RATIO = 1.15  # a smaller ratio is not reported as a reason for winning
 NO_QUALITY = "Model quality was not compared, because the script reports no metric. Add --metric to compare it."
 NOT_VALIDATED = "Model quality was not compared, because the task has no validation set."
+GAIN_IS_NOISE = "Any gain is within the noise."
 
 
 class Contender(NamedTuple):
@@ -169,54 +170,78 @@ def against_baseline(
         baseline: The results of training in one process.
         goal: The goal whose time is compared, or None to compare throughput.
     """
-    winner = next((row for row in rows if row.entry == advice.winner), None)
-    if baseline is None or not baseline.trials or (goal is not None and is_meaningless(rows, goal)):
+    if baseline is None or not baseline.trials:
         return advice
+    winner = next((row for row in rows if row.entry == advice.winner), None)
     if goal is None:
         if winner is None:
             return advice
-        speedup = throughput(winner) / max(throughput(baseline), 1e-9)
-        noise = SINGLE_RUN_NOISE
-        pays = max(throughput(row) for row in rows if row.trials) > (1 + noise) * throughput(baseline)
-        baseline_rate, winner_rate = (
-            f"trains on {format_count(throughput(row))} examples/s" for row in (baseline, winner)
-        )
-        facts = f"it {baseline_rate}, and the best pattern, {winner.entry}, {winner_rate}"
-        caveat = f" {NO_QUALITY if is_script else NOT_VALIDATED}"
-    else:
-        margin = metric_noise([*rows, baseline], goal) if winner else 0.0
-        alone = contender(baseline, goal, margin)
-        caveat = ""
-        if not math.isfinite(alone.seconds.high):
-            more = " One process does not reach that goal within the budget." if winner else ""
-            return msgspec.structs.replace(advice, text=advice.text + more)
-        speedup = 0.0
-        pays = False
-        noise = alone.noise
-        facts = f"it {alone.arrival(goal)}, and "
-        if winner is None:
-            facts += "no pattern reaches that goal within the budget"
-        else:
-            leaders = [contender(row, goal, margin) for row in rows if row.entry in advice.leaders]
-            paying = [leader for leader in leaders if not is_tied(leader, alone, SINGLE_RUN_NOISE)]
-            pays = bool(paying)
-            fastest = min(paying or leaders, key=lambda leader: (leader.has_missed, leader.seconds.middle))
-            best = next((leader for leader in paying if leader.row is winner), fastest)
-            if pays and best.row is not winner:  # the winner of the tie gains nothing over one process
-                text = f"Use {best.row.entry}: it {best.arrival(goal)}. Its lead over {winner.entry} may be noise."
-                advice = Advice(winner=best.row.entry, text=text, runner_up=winner.entry, is_close=True)
-            winner = best.row
-            speedup = speedup_over(best, alone)
-            noise = max(noise, best.noise)
-            facts += f"the best pattern, {winner.entry}, {best.arrival(goal)}"
-            if speedup > 1 and (evidence := contradiction(winner, baseline, goal)):
-                return msgspec.structs.replace(advice, text=f"Use one process: it {evidence}.", use_one_process=True)
+        return _compare_throughput(advice, rows, winner, baseline, is_script)
+    if is_meaningless(rows, goal):
+        return advice
+    if winner is not None:
+        return _compare_time_to_goal(advice, rows, winner, baseline, goal)
+    alone = contender(baseline, goal)
+    if not math.isfinite(alone.seconds.high):
+        return advice
+    return _use_one_process(advice, f"it {alone.arrival(goal)}, and no pattern reaches that goal within the budget.")
+
+
+def _compare_throughput(advice: Advice, rows: Sequence[Row], winner: Row, baseline: Row, is_script: bool) -> Advice:
+    speedup = ratio(throughput(winner), throughput(baseline))
+    highest = max(throughput(row) for row in rows if row.trials)
+    pays = highest > (1 + SINGLE_RUN_NOISE) * throughput(baseline)
     if pays and speedup > 1:
-        doubt = ", which these runs are too short or too noisy to confirm" if speedup <= 1 + noise else ""
-        text = f"{advice.text} The speedup over one process is {speedup:.3g}x{doubt}."
+        return _with_speedup(advice, speedup, SINGLE_RUN_NOISE)
+
+    why = (
+        f"it trains on {format_count(throughput(baseline))} examples/s, and the best pattern, {winner.entry}, "
+        f"trains on {format_count(throughput(winner))} examples/s."
+    )
+    if pays or speedup > 1:
+        why += f" {GAIN_IS_NOISE}"
+    caveat = NO_QUALITY if is_script else NOT_VALIDATED
+    return _use_one_process(advice, f"{why} {caveat}")
+
+
+def _compare_time_to_goal(advice: Advice, rows: Sequence[Row], winner: Row, baseline: Row, goal: Goal) -> Advice:
+    margin = metric_noise([*rows, baseline], goal)
+    alone = contender(baseline, goal, margin)
+    if not math.isfinite(alone.seconds.high):
+        text = f"{advice.text} One process does not reach that goal within the budget."
         return msgspec.structs.replace(advice, text=text)
-    doubt = " Any gain is within the noise." if pays or speedup > 1 else ""
-    return msgspec.structs.replace(advice, text=f"Use one process: {facts}.{doubt}{caveat}", use_one_process=True)
+
+    # Prefer the leaders that are clearly faster than one process, and among those the winner.
+    leaders = [contender(row, goal, margin) for row in rows if row.entry in advice.leaders]
+    paying = [leader for leader in leaders if not is_tied(leader, alone, SINGLE_RUN_NOISE)]
+    fastest = min(paying or leaders, key=lambda leader: (leader.has_missed, leader.seconds.middle))
+    best = next((leader for leader in paying if leader.row is winner), fastest)
+    if paying and best.row is not winner:  # the winner of the tie gains nothing over one process
+        text = f"Use {best.row.entry}: it {best.arrival(goal)}. Its lead over {winner.entry} may be noise."
+        advice = Advice(winner=best.row.entry, text=text, runner_up=winner.entry, is_close=True)
+
+    speedup = speedup_over(best, alone)
+    if speedup > 1:
+        if evidence := contradiction(best.row, baseline, goal):
+            return _use_one_process(advice, f"it {evidence}.")
+        if paying:
+            return _with_speedup(advice, speedup, noise=max(alone.noise, best.noise))
+
+    why = f"it {alone.arrival(goal)}, and the best pattern, {best.row.entry}, {best.arrival(goal)}."
+    if paying or speedup > 1:
+        why += f" {GAIN_IS_NOISE}"
+    return _use_one_process(advice, why)
+
+
+def _with_speedup(advice: Advice, speedup: float, noise: float) -> Advice:
+    text = f"{advice.text} The speedup over one process is {speedup:.3g}x"
+    if speedup <= 1 + noise:
+        text += ", which these runs are too short or too noisy to confirm"
+    return msgspec.structs.replace(advice, text=f"{text}.")
+
+
+def _use_one_process(advice: Advice, why: str) -> Advice:
+    return msgspec.structs.replace(advice, text=f"Use one process: {why}", use_one_process=True)
 
 
 def with_shortfall(advice: Advice, rows: Sequence[Row], goal: Goal | None) -> Advice:
