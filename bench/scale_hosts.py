@@ -34,7 +34,7 @@ class StandInAgent:
 
     def __init__(self, port: int, key: str, inbox: Inbox[Any], hello: Hello) -> None:
         self.host = hello.group
-        self.keeper = storage.StandInKeeper(storage.Layout({}, 0))
+        self.keeper = storage.StandInKeeper(storage.CheckpointLayout({}, 0))
         self.running: list[int] = []
         until = time.monotonic() + WAIT_S
         while True:
@@ -129,7 +129,7 @@ class StandInCluster:
     def start(self, world: int, step: int) -> None:
         """Wait for the launcher to start ``world`` workers, which then connect, and load the state of ``step``."""
         self.agent_of: dict[int, StandInAgent] = {}
-        self.layout = storage.Layout(storage.llama_shapes(), world)
+        self.layout = storage.CheckpointLayout(storage.llama_shapes(), world)
         while len(self.agent_of) < world:
             agent, command = self._starts.get(timeout=WAIT_S)
             assert command["do"] == "start", command

@@ -3,7 +3,7 @@
 The state is that of `sharded` with Adam in float32. The hosts must share the launcher's file system, on which they
 write sparse files of zeros. In the functions, ``call(op, **args)`` calls the launcher as a worker does.
 
-    layout = Layout(llama_shapes(), world)
+    layout = CheckpointLayout(llama_shapes(), world)
     keeper = StandInKeeper(layout)                 # on each host, keeper(**args) answers a "keeper" call
     sequence = begin(call, to_disk)                # on rank 0, which gets 0 if the snapshot is skipped
     write(call, layout, sequence, rank)            # then on every rank
@@ -56,7 +56,7 @@ def llama_shapes(layers: int = 80, width: int = 8192) -> Shapes:
     return shapes | {"model.norm.weight": (width,), "lm_head.weight": (32000, width)}
 
 
-class Layout:
+class CheckpointLayout:
     """The files that ``world`` ranks write for parameters with the given ``shapes``."""
 
     def __init__(self, shapes: Shapes, world: int, per_host: int = 8) -> None:
@@ -132,7 +132,7 @@ def _checksums_of_zeros(nbytes: int) -> str:
 class StandInKeeper:
     """Answers the launcher as a ``KeeperProcess`` does, but keeps only the names of its files."""
 
-    def __init__(self, layout: Layout) -> None:
+    def __init__(self, layout: CheckpointLayout) -> None:
         self.layout = layout
         self.names: set[str] = set()
 
@@ -184,12 +184,14 @@ def begin(call: Call, to_disk: bool) -> int:
     return int(call("begin", may_skip=not to_disk, is_single=False))
 
 
-def write(call: Call, layout: Layout, sequence: int, rank: int) -> None:
+def write(call: Call, layout: CheckpointLayout, sequence: int, rank: int) -> None:
     for name in layout.names_of(rank):
         call("create", sequence=sequence, member=rank, file=f"{name}.safetensors")
 
 
-def commit(call: Call, layout: Layout, sequence: int, step: int, to_disk: bool, **meta: Any) -> dict[str, Any] | None:
+def commit(
+    call: Call, layout: CheckpointLayout, sequence: int, step: int, to_disk: bool, **meta: Any
+) -> dict[str, Any] | None:
     """Commit with any further ``meta``, such as ``sampler``. With ``to_disk``, return the "saved" event's values."""
     meta = {"step": step, "pattern": "sharded", "pattern_options": {}, "seed": 0, "events": events.VERSION} | meta
     manifest = msgspec.json.encode(Manifest(step=step, world=layout.world, meta=meta, parts=layout.parts))

@@ -45,7 +45,7 @@ def catalog_of(folder, hosts, call_keeper, own_host=0, port=0):
 @pytest.mark.parametrize("hosts", [3, 40])
 def test_all_hosts_copy_at_once_and_a_restart_takes_a_few_calls_per_host(tmp_path, hosts):
     ranks = list(range(hosts * PER_HOST))
-    layout = scale_storage.Layout(scale_storage.llama_shapes(layers=1, width=8), len(ranks), PER_HOST)
+    layout = scale_storage.CheckpointLayout(scale_storage.llama_shapes(layers=1, width=8), len(ranks), PER_HOST)
     keepers = [scale_storage.StandInKeeper(layout) for _ in range(hosts)]
     barriers = {"write": threading.Barrier(hosts), "mirror": threading.Barrier(hosts - 1)}
     calls = []

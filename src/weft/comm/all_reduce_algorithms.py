@@ -51,7 +51,7 @@ class ScheduleStep(NamedTuple):
         return both and max(self.gives[0], self.takes[0]) < min(self.gives[1], self.takes[1])
 
 
-Schedule = Callable[[int, int, int], Iterator[ScheduleStep]]  # (rank, world, nbytes)
+AllReduceSchedule = Callable[[int, int, int], Iterator[ScheduleStep]]  # (rank, world, nbytes)
 
 
 def chunk_bounds(nbytes: int, world: int) -> list[int]:
@@ -117,7 +117,7 @@ def _doubling(rank: int, world: int, nbytes: int) -> Iterator[ScheduleStep]:
         distance *= 2
 
 
-def _folded(rank: int, world: int, nbytes: int, within: Schedule) -> Iterator[ScheduleStep]:
+def _folded(rank: int, world: int, nbytes: int, within: AllReduceSchedule) -> Iterator[ScheduleStep]:
     """Adapt the schedule ``within``, which requires a power-of-two world size, to any world size.
 
     Each extra rank sends its data to the preceding rank, skips the schedule, and then receives the result (Thakur et
@@ -145,7 +145,7 @@ def _span(bounds: list[int], chunks: tuple[int, int]) -> Span:
     return bounds[chunks[0]], bounds[chunks[1]]
 
 
-SCHEDULES: dict[str, Schedule] = {"ring": ring, "halving": halving, "tree": tree}
+SCHEDULES: dict[str, AllReduceSchedule] = {"ring": ring, "halving": halving, "tree": tree}
 
 
 def bytes_sent(algorithm: str, rank: int, world: int, nbytes: int) -> int:

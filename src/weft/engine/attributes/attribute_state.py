@@ -15,7 +15,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from weft.engine.attributes.changes import ChangeCodec
-from weft.engine.attributes.snapshots import NO_STATE, Snapshot, take_snapshots
+from weft.engine.attributes.snapshots import NO_STATE, ValueSnapshot, take_snapshots
 from weft.engine.inspection.fingerprints import class_name, fingerprint, short_digest
 from weft.engine.inspection.object_parts import children_of, hooks_of
 from weft.engine.inspection.traversal import Node, is_opaque, path_of
@@ -63,13 +63,13 @@ class AttributeState:
         self._declared = task if has_declared_state and not isinstance(task, nn.Module) else object()
         self.baseline = self._snapshots()
 
-    def _snapshots(self) -> dict[str, Snapshot]:
-        def skip_declared(node: Node) -> Snapshot | None:
-            return Snapshot(NO_STATE) if node.value is self._declared else None
+    def _snapshots(self) -> dict[str, ValueSnapshot]:
+        def skip_declared(node: Node) -> ValueSnapshot | None:
+            return ValueSnapshot(NO_STATE) if node.value is self._declared else None
 
         snapshots = take_snapshots(self.roots, self.codec.tensor_names, self.optimizer, self.schedule, skip_declared)
         frozen = [name for name, p in self.params.items() if not p.requires_grad]
-        return snapshots | {FROZEN: Snapshot(list, frozen)}
+        return snapshots | {FROZEN: ValueSnapshot(list, frozen)}
 
     def _initial_digests(self, paths: Iterable[str]) -> dict[str, str]:
         """Return a digest of these values after construction, by path. For a container, it covers only the type."""
@@ -169,7 +169,7 @@ def _roots(task: Task, model: nn.Module, optimizer: Optimizer | None) -> dict[st
     return roots
 
 
-def _changed_locations(was: Snapshot | None, now: Snapshot, at: Location) -> Iterator[Location]:
+def _changed_locations(was: ValueSnapshot | None, now: ValueSnapshot, at: Location) -> Iterator[Location]:
     """Yield the locations of the values that changed between two snapshots of the object ``at``.
 
     For a container, the changed items are yielded instead of the container itself.
@@ -186,7 +186,7 @@ def _changed_locations(was: Snapshot | None, now: Snapshot, at: Location) -> Ite
         yield from _changed_locations(before.get(key), snapshot, child)
 
 
-def _tensor_paths(snapshot: Snapshot, *keys: Any) -> Iterator[str]:
+def _tensor_paths(snapshot: ValueSnapshot, *keys: Any) -> Iterator[str]:
     if snapshot.kind is Tensor:
         yield path_of(keys)
     for key, part in (snapshot.parts or {}).items():

@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from weft.engine.attributes.snapshots import NO_STATE, SAVED, STATE_DICT, UNSEEN, Snapshot
+from weft.engine.attributes.snapshots import NO_STATE, SAVED, STATE_DICT, UNSEEN, ValueSnapshot
 from weft.engine.inspection.fingerprints import fingerprint
 from weft.engine.inspection.object_parts import (
     CONTAINERS,
@@ -43,7 +43,7 @@ class ChangeCodec:
         self.device = device
         self.tensor_names = {id(tensor): name for name, tensor in tensors.items()}
 
-    def encode_root(self, root: Any, was: Snapshot, now: Snapshot, name: str) -> tuple[list[Any], list[str]]:
+    def encode_root(self, root: Any, was: ValueSnapshot, now: ValueSnapshot, name: str) -> tuple[list[Any], list[str]]:
         """Return a key and a change for each changed child of ``root``, and a description of those that are lost.
 
         Args:
@@ -74,7 +74,7 @@ class ChangeCodec:
                     changes.append([key, change])
         return changes, lost
 
-    def encode(self, value: Any, was: Snapshot | None, now: Snapshot, path: str) -> Any:
+    def encode(self, value: Any, was: ValueSnapshot | None, now: ValueSnapshot, path: str) -> Any:
         """Encode how ``value`` changed between two snapshots, or return None if there is nothing to save."""
         if was == now or now.kind == NO_STATE:
             return None
@@ -97,7 +97,7 @@ class ChangeCodec:
             return ["plain", value]
         return self._encode_object(value, was, now, path)
 
-    def _encode_object(self, value: Any, was: Snapshot | None, now: Snapshot, path: str) -> list[Any]:
+    def _encode_object(self, value: Any, was: ValueSnapshot | None, now: ValueSnapshot, path: str) -> list[Any]:
         """Encode the change of a generator, a container, or another object that has parts."""
         # A resumed run can rebuild a container, but any other object must exist after construction.
         before = {}
@@ -207,7 +207,7 @@ class ChangeCodec:
         return value
 
 
-def _has_numeric_state(snapshot: Snapshot) -> bool:
+def _has_numeric_state(snapshot: ValueSnapshot) -> bool:
     if snapshot.kind in (Tensor, int, float, STATE_DICT, *GENERATORS):
         return True
     return any(map(_has_numeric_state, (snapshot.parts or {}).values()))

@@ -16,19 +16,19 @@ from weft.engine.inspection.rng_state import GENERATORS, generator_state
 from weft.engine.inspection.traversal import ATOMS, ATTRIBUTE_LIMITS, MAX_ITEMS, Node, Traversal, children, is_opaque
 from weft.engine.optimizers.combined_optimizer import CombinedOptimizer
 
-# Special values of ``Snapshot.kind``
+# Special values of ``ValueSnapshot.kind``
 SAVED = "saved"  # a tensor of the model, which is checkpointed separately
 NO_STATE = "no state"
 UNSEEN = "unseen"  # exceeds a limit, or raised an error when it was inspected
 STATE_DICT = "state_dict"
 
 
-class Snapshot(NamedTuple):
+class ValueSnapshot(NamedTuple):
     """A comparable summary of a value. Comparing two snapshots shows whether the value changed between them."""
 
     kind: Any
     content: Any = None
-    parts: dict[Any, Snapshot] | None = None
+    parts: dict[Any, ValueSnapshot] | None = None
 
 
 def take_snapshots(
@@ -36,8 +36,8 @@ def take_snapshots(
     tensor_names: Mapping[int, str],
     optimizer: Optimizer | None = None,
     schedule: Any = None,
-    inspect: Callable[[Node], Snapshot | Mapping[Any, Any] | None] = lambda node: None,
-) -> dict[str, Snapshot]:
+    inspect: Callable[[Node], ValueSnapshot | Mapping[Any, Any] | None] = lambda node: None,
+) -> dict[str, ValueSnapshot]:
     """Return a snapshot of each root. An object with several references belongs to the first one, depth first.
 
     Args:
@@ -47,7 +47,7 @@ def take_snapshots(
         inspect: Returns a value's snapshot or the children to search, or None for the default treatment.
     """
     search = _Search(roots, tensor_names, optimizer, schedule)
-    snapshots: dict[str, Snapshot] = {}
+    snapshots: dict[str, ValueSnapshot] = {}
     siblings: dict[int, Any] = {0: snapshots}  # by depth, along the current path
     for node in search.traversal:
         try:
@@ -55,7 +55,7 @@ def take_snapshots(
         except Exception:  # third-party objects may raise when they are inspected
             if node.depth == 0:
                 raise
-            snapshot = Snapshot(UNSEEN)
+            snapshot = ValueSnapshot(UNSEEN)
         siblings[node.depth][node.keys[-1]] = snapshot
         siblings[node.depth + 1] = snapshot.parts
     return snapshots
@@ -74,64 +74,64 @@ class _Search:
         if isinstance(optimizer, CombinedOptimizer):
             self.optimizer_ids.update(map(id, optimizer.parts))
 
-    def of_object(self, node: Node) -> Snapshot:
+    def of_object(self, node: Node) -> ValueSnapshot:
         value = node.value
         # The state_dicts of modules and of the run's optimizers omit plain attributes, so those are searched instead.
         is_searched = isinstance(value, nn.Module) or (node.depth == 0 and isinstance(value, Optimizer))
         if has_state_dict(value) and not is_searched:
             self.traversal.expand(node)
             state = type(value).__name__, value.state_dict()
-            return Snapshot(STATE_DICT, fingerprint(state, quick=True, default=repr))
+            return ValueSnapshot(STATE_DICT, fingerprint(state, quick=True, default=repr))
         parts = children(value)
         if id(value) in self.optimizer_ids:
             parts = (part for part in parts if part[1] != "param_groups")
         self.traversal.expand(node, parts)
-        return Snapshot(type(value), None, {})
+        return ValueSnapshot(type(value), None, {})
 
-    def of_attribute(self, node: Node) -> Snapshot:
+    def of_attribute(self, node: Node) -> ValueSnapshot:
         value = node.value
         if id(value) in self.tensor_names:
-            return Snapshot(SAVED, self.tensor_names[id(value)])
+            return ValueSnapshot(SAVED, self.tensor_names[id(value)])
         if isinstance(value, Enum):
-            return Snapshot(type(value), value.name)
+            return ValueSnapshot(type(value), value.name)
         if isinstance(value, ATOMS):
             return _of_atom(value)
         if self.traversal.has_seen(node) or is_opaque(value):
-            return Snapshot(NO_STATE)
+            return ValueSnapshot(NO_STATE)
         if self.traversal.exceeds_limits(node) or _holds_data(value):
-            return Snapshot(UNSEEN)
+            return ValueSnapshot(UNSEEN)
         if isinstance(value, GENERATORS):
             self.traversal.expand(node)
-            return Snapshot(type(value), generator_state(value))
+            return ValueSnapshot(type(value), generator_state(value))
         if _is_vocabulary(value):  # visiting each item would give the same snapshot, but far more slowly
             self.traversal.expand(node)
-            return Snapshot(type(value), None, {key: _of_word(item) for key, item in children_of(value).items()})
+            return ValueSnapshot(type(value), None, {key: _of_word(item) for key, item in children_of(value).items()})
         return self.of_object(node)
 
-    def of_node(self, node: Node, inspected: Snapshot | Mapping[Any, Any] | None) -> Snapshot:
+    def of_node(self, node: Node, inspected: ValueSnapshot | Mapping[Any, Any] | None) -> ValueSnapshot:
         """Return the snapshot of ``node``, given what the ``inspect`` callback has returned for it."""
         if inspected is None:
             return self.of_attribute(node) if node.depth else self.of_object(node)
-        if isinstance(inspected, Snapshot):
+        if isinstance(inspected, ValueSnapshot):
             return inspected
         if node.depth and self.traversal.has_seen(node) and not isinstance(node.value, tuple):
-            return Snapshot(NO_STATE)
+            return ValueSnapshot(NO_STATE)
         self.traversal.expand(node, ((node.value, key, part) for key, part in inspected.items()))
-        return Snapshot(type(node.value), None, {})
+        return ValueSnapshot(type(node.value), None, {})
 
 
-def _of_atom(value: Any) -> Snapshot:
+def _of_atom(value: Any) -> ValueSnapshot:
     kind = type(value)
     if isinstance(value, PLAIN):
-        return Snapshot(kind, repr(value) if kind is float else value)
+        return ValueSnapshot(kind, repr(value) if kind is float else value)
     if isinstance(value, Tensor):
         # A tensor in an autograd graph belongs to a single step.
         if value.grad_fn is not None or value.is_meta or value.is_nested or value.is_quantized:
-            return Snapshot(NO_STATE)
+            return ValueSnapshot(NO_STATE)
         kind = Tensor
     elif value.dtype.kind not in "biufc":
-        return Snapshot(NO_STATE)
-    return Snapshot(kind, fingerprint(value, quick=True))
+        return ValueSnapshot(NO_STATE)
+    return ValueSnapshot(kind, fingerprint(value, quick=True))
 
 
 def _is_vocabulary(value: Any) -> bool:
@@ -141,8 +141,8 @@ def _is_vocabulary(value: Any) -> bool:
 
 
 @lru_cache(maxsize=1 << 17)  # new objects would keep the garbage collector busy
-def _of_word(value: int | str) -> Snapshot:
-    return Snapshot(type(value), value)
+def _of_word(value: int | str) -> ValueSnapshot:
+    return ValueSnapshot(type(value), value)
 
 
 def _holds_data(value: Any) -> bool:

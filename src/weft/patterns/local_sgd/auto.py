@@ -45,7 +45,7 @@ CODECS = {
 }
 
 
-class Schedule(NamedTuple):
+class SyncSchedule(NamedTuple):
     options: dict[str, Any]
     round_s: float  # the time to average one fragment
     overhead_s: float  # per step, for waiting and encoding
@@ -120,7 +120,7 @@ def choose_outer(inner: OptimizerFacts, islands: int, steps: int, every: int, is
 
 def schedules(
     shortest: int, pause_every: int, given: Mapping[str, Any], facts: Facts, workers: int, speed: LinkSpeed
-) -> Iterator[Schedule]:
+) -> Iterator[SyncSchedule]:
     """Yield the candidates, mildest first."""
     codecs = [codec for codec in CODECS if facts.device == "cpu" or "topk" not in codec]  # it is packed on the CPU
     for every in sorted({shortest, max(shortest, PERIOD), max(shortest, LONG_PERIOD)}):
@@ -133,7 +133,7 @@ def schedules(
 
 def rate_schedule(
     every: int, codec: str, fragments: int, given: Mapping[str, Any], facts: Facts, workers: int, speed: LinkSpeed
-) -> Schedule:
+) -> SyncSchedule:
     """Choose a candidate's delay, and predict its cost.
 
     Args:
@@ -151,7 +151,7 @@ def rate_schedule(
     if facts.device == "cpu" and "compress" not in given:  # encoding competes with training for the cores
         period_overhead_s += CODECS[codec].s_per_byte * facts.trainable_bytes
     options = {"every": every, "fragments": fragments, "delay_steps": delay, "compress": codec}
-    return Schedule(options, round_s, period_overhead_s / every, speed)
+    return SyncSchedule(options, round_s, period_overhead_s / every, speed)
 
 
 def round_seconds(codec: str, fragments: int, facts: Facts, workers: int, speed: LinkSpeed) -> float:

@@ -22,7 +22,7 @@ from torch.optim import Optimizer
 from torch.utils._pytree import tree_map_only
 
 from weft.engine.attributes.changes import ChangeCodec, NotSaved
-from weft.engine.attributes.snapshots import NO_STATE, SAVED, STATE_DICT, UNSEEN, Snapshot, take_snapshots
+from weft.engine.attributes.snapshots import NO_STATE, SAVED, STATE_DICT, UNSEEN, ValueSnapshot, take_snapshots
 from weft.engine.checks.restored_state import verify_optimizer, verify_weights
 from weft.engine.inspection.fingerprints import LARGE, fingerprint, sampled, short_digest
 from weft.engine.inspection.object_parts import COLLECTIONS, CONTAINERS, PLAIN, assign, children_of, has_state_dict
@@ -41,7 +41,7 @@ MODEL = "model"
 GLOBALS = "globals of "
 #: The packages whose objects are searched only if the framework names them.
 FRAMEWORKS = frozenset({"torch", "transformers", "accelerate", "lightning", "pytorch_lightning", "lightning_fabric"})
-NOTHING = Snapshot(NO_STATE)
+NOTHING = ValueSnapshot(NO_STATE)
 TIMESTAMP = 1e9  # a larger number may be the current time
 
 
@@ -49,8 +49,8 @@ class Leaf(NamedTuple):
     path: str
     holder: Any
     key: Any
-    was: Snapshot
-    now: Snapshot
+    was: ValueSnapshot
+    now: ValueSnapshot
 
 
 class Survey:
@@ -81,7 +81,7 @@ class Survey:
         self._root = ""  # the one that is being inspected
         self.snapshots = self._take_snapshots()
 
-    def _take_snapshots(self) -> dict[str, Snapshot]:
+    def _take_snapshots(self) -> dict[str, ValueSnapshot]:
         """Start over without each root that raises an error, so that the others are still saved."""
         while True:
             try:
@@ -102,11 +102,11 @@ class Survey:
                 self.roots[f"{GLOBALS}{variables.get('__name__')}"] = variables
                 self._globals.setdefault(id(variables), set()).add(name)
 
-    def _inspect(self, node: Node) -> Snapshot | Mapping[Any, Any] | None:
+    def _inspect(self, node: Node) -> ValueSnapshot | Mapping[Any, Any] | None:
         value = node.value
         self._root = node.keys[0]
         if self._root in self._unreadable:
-            return Snapshot(UNSEEN)
+            return ValueSnapshot(UNSEEN)
         if isinstance(value, nn.Module) and value is self.framework.wrapper:
             self.wrappers.add(_readable(node.keys))
             return NOTHING
@@ -126,7 +126,7 @@ class Survey:
             return None
         return self._inspect_object(node)
 
-    def _inspect_object(self, node: Node) -> Snapshot | Mapping[Any, Any] | None:
+    def _inspect_object(self, node: Node) -> ValueSnapshot | Mapping[Any, Any] | None:
         """Return the parts of an object to search, ``NOTHING`` to skip it, or None for the default treatment."""
         value = node.value
         if (parts := self.framework.parts(value)) is not None:
@@ -142,18 +142,18 @@ class Survey:
         self.objects[node.path] = value
         return None if node.depth == 0 or self._is_searched(value) else NOTHING
 
-    def _inspect_tensor(self, node: Node) -> Snapshot:
+    def _inspect_tensor(self, node: Node) -> ValueSnapshot:
         tensor = node.value
         if id(tensor) not in self.names and node.keys[-2:-1] in (("_parameters",), ("_buffers",)):
             name = "/" + _readable(node.keys)
             self.tensors[name] = tensor
             self.names[id(tensor)] = name
         if id(tensor) in self.names:
-            return Snapshot(SAVED, self.names[id(tensor)])
+            return ValueSnapshot(SAVED, self.names[id(tensor)])
         if not is_storable(tensor):
             return NOTHING
         version = tensor._version if tensor.nbytes > LARGE and not tensor.is_inference() else 0
-        return Snapshot(Tensor, (fingerprint(sampled(tensor.detach())), version))
+        return ValueSnapshot(Tensor, (fingerprint(sampled(tensor.detach())), version))
 
     def _is_searched(self, value: Any) -> bool:
         kind = type(value)
@@ -170,7 +170,9 @@ class Survey:
     def leaves(self, baseline: Survey) -> Iterator[Leaf]:
         """Yield the values that have no searched parts, each with its snapshot in ``baseline``."""
 
-        def walk(holder: Any, keys: tuple[Any, ...], value: Any, was: Snapshot, now: Snapshot) -> Iterator[Leaf]:
+        def walk(
+            holder: Any, keys: tuple[Any, ...], value: Any, was: ValueSnapshot, now: ValueSnapshot
+        ) -> Iterator[Leaf]:
             if now.kind == UNSEEN and not (issubclass(type(value), COLLECTIONS) and len(value) > MAX_ITEMS):
                 self.inspection.fail(_readable(keys), "it raises an error or exceeds the limits of the search")
             if now.parts is None and now.kind not in (NO_STATE, SAVED):
@@ -205,10 +207,10 @@ class LateObjects(ChangeCodec):
     def _decode_key(self, kind: str, key: Any) -> Any:
         return self.objects[key] if kind == "object" else super()._decode_key(kind, key)
 
-    def encode(self, value: Any, was: Snapshot | None, now: Snapshot, path: str) -> Any:
+    def encode(self, value: Any, was: ValueSnapshot | None, now: ValueSnapshot, path: str) -> Any:
         is_new = was is None or was.kind != now.kind
         if is_new and now.kind != UNSEEN and type(value) not in CONTAINERS.values():
-            was = Snapshot(now.kind, None, {})
+            was = ValueSnapshot(now.kind, None, {})
         try:
             change = super().encode(value, was, now, path)
         except NotSaved:
@@ -433,7 +435,7 @@ def _without_numpy(state: Any) -> Any:
     return tree_map_only(np.generic, lambda number: number.item(), state)
 
 
-def _plain_value(snapshot: Snapshot) -> Any:
+def _plain_value(snapshot: ValueSnapshot) -> Any:
     return float(snapshot.content) if snapshot.kind is float else snapshot.content
 
 
