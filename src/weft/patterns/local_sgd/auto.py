@@ -50,7 +50,7 @@ CODECS = {
 }
 
 
-class Schedule(NamedTuple):
+class SyncSchedule(NamedTuple):
     options: dict[str, Any]
     round_s: float  # the time to average one fragment
     overhead_s: float  # per step, for waiting and encoding
@@ -133,7 +133,7 @@ def choose_outer(inner: OptimizerFacts, islands: int, steps: int, every: int, is
 
 def schedules(
     shortest: int, pause_every: int, given: Mapping[str, Any], facts: Facts, time_round: TimeRound, speed: LinkSpeed
-) -> Iterator[Schedule]:
+) -> Iterator[SyncSchedule]:
     """Yield the candidates, mildest first."""
     # Top-k is packed on the CPU.
     codecs = [codec for codec in CODECS if facts.machines.device == "cpu" or "topk" not in codec]
@@ -153,7 +153,7 @@ def rate_schedule(
     facts: Facts,
     time_round: TimeRound,
     speed: LinkSpeed,
-) -> Schedule:
+) -> SyncSchedule:
     """Choose a candidate's delay, and predict its cost.
 
     Args:
@@ -171,7 +171,7 @@ def rate_schedule(
     if facts.machines.device == "cpu" and "compress" not in given:  # encoding competes with training for the cores
         period_overhead_s += CODECS[codec].s_per_byte * facts.model.trainable_bytes
     options = {"every": every, "fragments": fragments, "delay_steps": delay, "compress": codec}
-    return Schedule(options, round_s, period_overhead_s / every, speed)
+    return SyncSchedule(options, round_s, period_overhead_s / every, speed)
 
 
 def round_seconds(
