@@ -32,6 +32,7 @@ from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.dtensors import local, placed_like
 from weft.patterns.model_parallel.layout import DATA, PIPELINE, SHARDED, TENSOR
 from weft.patterns.model_parallel.mesh_position import MeshPosition
+from weft.patterns.model_parallel.passes import PipelinePasses, SplitPasses
 from weft.patterns.model_parallel.pipeline.executor import PipelineExecutor
 from weft.patterns.model_parallel.planning.schedule.schedules import find
 from weft.patterns.model_parallel.planning.schedule_choice import AUTO, CHANNEL, ChosenPipeline
@@ -39,7 +40,6 @@ from weft.patterns.model_parallel.planning.worker_groups import BLOCKS
 from weft.patterns.model_parallel.replica.initial_weights import InitialWeights
 from weft.patterns.model_parallel.replica.model_partitioner import ModelPartitioner, device_mesh
 from weft.patterns.model_parallel.replica.optimizer_step import OptimizerShards, make_optimizer
-from weft.patterns.model_parallel.replica.passes import PipelinePasses, SplitPasses
 from weft.patterns.model_parallel.replica.replaced_modules import forbid_replacement
 from weft.patterns.model_parallel.replica.sliced_state import SlicedState, SplitModelState
 from weft.patterns.model_parallel.replica.task_hooks import SplitTaskHooks

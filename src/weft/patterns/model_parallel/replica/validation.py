@@ -16,9 +16,9 @@ from weft.machine.out_of_memory import in_phase, is_out_of_memory
 from weft.patterns.model_parallel.dtensors import full_tensor
 from weft.patterns.model_parallel.layout import SHARDED
 from weft.patterns.model_parallel.mesh_position import MeshPosition
+from weft.patterns.model_parallel.passes import tensor_parallel
 from weft.patterns.model_parallel.pipeline.borrowed_parameters import BorrowedParameters
 from weft.patterns.model_parallel.pipeline.executor import PipelineExecutor, SeededCall
-from weft.patterns.model_parallel.replica.passes import tensor_parallel
 from weft.patterns.model_parallel.sharding.fsdp_evaluation import GatherOnDemand
 from weft.utils.tracebacks import one_line
 
