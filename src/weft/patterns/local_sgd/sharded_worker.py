@@ -21,7 +21,6 @@ from weft.engine.training.compressed_buffers import CompressedBuffers
 from weft.patterns.local_sgd.pattern import LocalSGD
 from weft.patterns.local_sgd.periodic_averaging import PeriodicAveraging, island_optimizer
 from weft.patterns.local_sgd.streaming import StreamingAveraging
-from weft.patterns.model_parallel import worker
 from weft.patterns.model_parallel.dtensors import cuts_of, local, region_of
 from weft.patterns.model_parallel.layout import DATA, SHARDED, MeshLayout
 from weft.patterns.model_parallel.mesh_position import MeshPosition
@@ -29,12 +28,11 @@ from weft.patterns.model_parallel.replica.gradient_exchange import SplitMean
 from weft.patterns.model_parallel.replica.replica import SplitReplica
 from weft.patterns.model_parallel.replica.sliced_state import SplitModelState
 from weft.patterns.model_parallel.replica.validation import SplitValidation
-from weft.patterns.model_parallel.sharding.fsdp_layout import fsdp_groups
 from weft.resilience.checkpoint import Slice
 
 
 def make_replica(ctx: Context, pattern: LocalSGD) -> SplitReplica:
-    return worker.make_replica(ctx, pattern.sharded(ctx.world), IslandReplica)
+    return IslandReplica(ctx, pattern.sharded(ctx.world))
 
 
 def make_exchange(replica: SplitReplica, pattern: LocalSGD) -> Exchange:
@@ -56,8 +54,8 @@ class IslandValidation(SplitValidation):
         with super().evaluation_mode():
             yield
         # FSDP would reuse the parameters that are still gathered, although the exchange may change their shards first.
-        for group in fsdp_groups(self.worker.model):
-            group.reshard()
+        for axis in self.axes:
+            axis.release()
 
 
 class IslandReplica(SplitReplica):

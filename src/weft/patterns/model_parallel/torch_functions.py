@@ -42,6 +42,8 @@ READS_METADATA = {
         )
     ),
 }
+#: Operations on the tensor object, and not on its values.
+FLAGS = {Tensor.requires_grad_, Tensor.requires_grad.__set__, Tensor.grad.__get__}  # type: ignore[attr-defined, union-attr]
 #: Operations that freeze or unfreeze a parameter.
 SETS_REQUIRES_GRAD = {Tensor.requires_grad_, cast(Any, Tensor.requires_grad).__set__}
 #: Operations that read a tensor's values into Python.

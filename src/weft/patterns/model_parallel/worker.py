@@ -8,17 +8,14 @@ from weft.engine.checks.finite_values import make_finite_check
 from weft.engine.context import Context
 from weft.engine.step.exchange import Exchange
 from weft.engine.training.gradient_all_reduce import StepChecks
-from weft.engine.update import gradient_transforms
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.layout import DATA
 from weft.patterns.model_parallel.replica.gradient_exchange import SplitMean
 from weft.patterns.model_parallel.replica.replica import SplitReplica
 
 
-def make_replica(ctx: Context, pattern: SplitPattern, kind: type[SplitReplica] = SplitReplica) -> SplitReplica:
-    options = pattern.step_options
-    chain = gradient_transforms(options)
-    return kind(ctx, pattern, accumulate=options.accumulate, autocast=options.autocast, chain=chain)
+def make_replica(ctx: Context, pattern: SplitPattern) -> SplitReplica:
+    return SplitReplica(ctx, pattern)
 
 
 def make_exchange(replica: SplitReplica, pattern: SplitPattern) -> Exchange:

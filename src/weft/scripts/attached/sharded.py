@@ -23,9 +23,10 @@ from weft.errors import Incompatible, Mismatch
 from weft.patterns.model_parallel.dtensors import distributed_like, full_tensor, local
 from weft.patterns.model_parallel.pattern import Sharded
 from weft.patterns.model_parallel.replica.optimizer_step import local_state
+from weft.patterns.model_parallel.sharding.fsdp_hooks import forget_forward
+from weft.patterns.model_parallel.sharding.gather_log import GatherLog
 from weft.patterns.model_parallel.sharding.live_sharding import (
-    WeightedGatherLog,
-    forget_forward,
+    WeightedSharder,
     patch_dtensor_for_scripts,
     shard,
 )
@@ -100,7 +101,7 @@ def open_process_groups(setup: Setup) -> None:
 class ShardedState(PatternState):
     """The shards of the accumulated gradients."""
 
-    def __init__(self, setup: Setup, log: WeightedGatherLog) -> None:
+    def __init__(self, setup: Setup, log: GatherLog) -> None:
         super().__init__(setup)
         self.log = log
         self._before_skip: dict[str, Tensor] | None = None
@@ -140,7 +141,6 @@ class ShardedStrategy(SynchronousStrategy):
         super().__post_init__()
         setup = self.setup
         link = setup.link
-        self.log = WeightedGatherLog()
         self._stepped_at = -1  # the batch count at the last step
         open_process_groups(setup)
 
@@ -152,7 +152,9 @@ class ShardedStrategy(SynchronousStrategy):
         # Replace each parameter with this worker's shard.
         pattern = cast(Sharded, self.replica.ctx.pattern)
         mesh = make_mesh(link, setup.device, {"sharded": link.world})
-        self.successors = shard(setup.modules, mesh, pattern.reshard, self.log)
+        self.sharder = WeightedSharder(mesh, pattern.reshard)
+        self.log = self.sharder.log
+        self.successors = shard(setup.modules, self.sharder)
         self.state_dicts = FullStateDicts(setup, layouts)
         self.state = ShardedState(setup, self.log)
 
@@ -180,7 +182,7 @@ class ShardedStrategy(SynchronousStrategy):
         self.state_dicts.add_optimizer(optimizer)
 
     def set_factor(self, factor: float) -> None:
-        self.log.weight = factor / self.setup.link.world
+        self.sharder.weight = factor / self.setup.link.world
 
     def before_forward(self, module: nn.Module) -> None:
         self.lockstep.skipping = False

@@ -17,7 +17,7 @@ from torch.utils._pytree import tree_map
 from weft.engine.model.memory_layout import in_layout_of
 from weft.patterns.model_parallel.dtensors import distributed_like, full_tensor
 from weft.patterns.model_parallel.replica.optimizer_step import local_state
-from weft.patterns.model_parallel.sharding.live_sharding import forget_forward
+from weft.patterns.model_parallel.sharding.fsdp_hooks import forget_forward
 from weft.scripts.attached.hooks import Hook
 from weft.scripts.attached.lockstep import Call
 from weft.scripts.attached.training_setup import Setup

@@ -1,4 +1,4 @@
-"""Pipeline evaluation for tasks that need more than one forward pass, such as text generation."""
+"""Access to the parameters of all stages, for a task's hooks and for evaluation that generates text."""
 
 from __future__ import annotations
 
@@ -9,10 +9,11 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_map_only
 
+from weft.errors import Incompatible
 from weft.patterns.model_parallel.dtensors import local, placed_like
 from weft.patterns.model_parallel.layout import PIPELINE
 from weft.patterns.model_parallel.mesh_position import MeshPosition
-from weft.patterns.model_parallel.torch_functions import value_inputs, with_stand_in
+from weft.patterns.model_parallel.torch_functions import FLAGS, value_inputs, with_stand_in
 
 
 class BorrowedParameters(TorchFunctionMode):
@@ -37,3 +38,28 @@ class BorrowedParameters(TorchFunctionMode):
         part = part.contiguous()
         self.link.broadcast([part], root=self.position.holders(self.names[tensor])[0])
         return placed_like(part, tensor)
+
+
+class WritableParameters(BorrowedParameters):
+    """A mode in which the stages that hold a parameter use it, and the other stages use a temporary copy."""
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func == Tensor.grad.__get__ and args[0] in self.names:  # type: ignore[union-attr]
+            raise Incompatible(
+                "A hook reads a parameter's grad, which only one stage of a pipeline has. Test requires_grad instead, "
+                "or use another pattern."
+            )
+        if func in FLAGS:
+            return func(*args, **(kwargs or {}))
+        self._originals: dict[Tensor, Tensor] = {}  # by their copies in this call
+        result = super().__torch_function__(func, types, args, kwargs)
+        # An in-place operation must return the parameter on every stage, so that all of them borrow it again.
+        return self._originals.get(result, result) if isinstance(result, Tensor) else result
+
+    def _borrow(self, tensor: Tensor) -> Tensor:
+        with torch._C.DisableTorchFunction():
+            copy = super()._borrow(tensor)
+        if not tensor.is_meta:
+            return tensor
+        self._originals[copy] = tensor
+        return copy

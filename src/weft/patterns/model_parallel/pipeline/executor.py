@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import sys
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 import torch
@@ -16,25 +16,25 @@ from torch import Tensor, nn
 
 from weft.comm.channel import NcclChannel, TensorChannel, close_all, fail_together
 from weft.engine.context import Context
+from weft.engine.facts import PipelineFacts
 from weft.engine.feed.batches import check_loss
 from weft.engine.inspection.rng_state import preserve_host_rng, seed_everything
 from weft.engine.model.precision import initial_gradient
 from weft.engine.model.running_buffers import discard_writes
-from weft.engine.optimizers.parameter_replacement import replace_parameters
 from weft.errors import CommError, PeerLost
+from weft.patterns.model_parallel.axis import nested
+from weft.patterns.model_parallel.passes import SplitPasses
 from weft.patterns.model_parallel.pipeline.backward import (
     full_backward,
     input_gradient,
     needing_gradients,
 )
-from weft.patterns.model_parallel.pipeline.stage_dry_run import meta_parameters
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel, ignore
 from weft.patterns.model_parallel.pipeline.tape import Boundary
 from weft.patterns.model_parallel.pipeline.time_chunks import Wave
 from weft.patterns.model_parallel.planning.schedule.channels import Transfer, channel_order, issue_order
 from weft.patterns.model_parallel.planning.schedule.schedules import Action, Input, forward_only
 from weft.patterns.model_parallel.planning.schedule_choice import ChosenPipeline, channel_name
-from weft.task_support.logged_values import TaskLog
 
 
 class ForwardResult(NamedTuple):
@@ -51,45 +51,25 @@ class SeededCall(NamedTuple):
     seed: int
 
 
-def drop_unused_parameters(
-    model: nn.Module, uses: Mapping[str, Sequence[int]], chosen: ChosenPipeline, pipeline_rank: int
-) -> None:
-    """Move the parameters that none of this worker's stages use to the meta device.
-
-    Args:
-        uses: The indices of the items that use each parameter, by parameter name.
-    """
-    away = [n for n, items in uses.items() if pipeline_rank not in chosen.workers_of(items)]
-    # The clones have their own storage, so deferred initialization does not materialize them.
-    clones = {key: nn.Parameter(p.data.clone(), p.requires_grad) for key, p in meta_parameters(model, away).items()}
-    replace_parameters(model, clones)
-
-
 class PipelineExecutor:
     """Runs the pipeline stages assigned to this worker, and exchanges activations and gradients with its neighbors.
 
     Args:
         pipeline_rank: This worker's pipeline rank.
         pipeline_group: The global rank of each worker in the pipeline.
-        running: The names of the buffers that a training step writes to.
     """
 
     def __init__(
         self,
         ctx: Context,
         model: nn.Module,
+        facts: PipelineFacts,
         chosen: ChosenPipeline,
         pipeline_rank: int,
         pipeline_group: Sequence[int],
-        running: Collection[str],
     ) -> None:
-        task = ctx.task
-        facts = ctx.facts.pipeline
         groups = ctx.groups
         deadline_s = ctx.link.deadline_s
-        assert facts is not None
-        self.task = task
-        self.model = model
         self.pipeline_rank = pipeline_rank
         self.through_time = facts.through_time
         self.num_items = len(facts.items)
@@ -98,14 +78,13 @@ class PipelineExecutor:
         self.weights = [[p for n, p in trained.items() if set(facts.uses[n]) & set(items)] for items in chosen.stages]
         self.program = chosen.program
         self.stages = chosen.stages
-        self.staged = StagedModel(task, model, [item.name for item in facts.items[:-1]], facts.flow)
+        self.staged = StagedModel(ctx.task, model, [item.name for item in facts.items[:-1]], facts.flow)
         self.staged.device = ctx.device  # this worker's stages may have no parameters
-        #: Called before each micro-batch, to check for side effects of the task's code.
-        self.before_forward: Callable[[], None] = lambda: None
-        self.staged.track_buffers(running, facts.uses)
+        self.staged.track_buffers({b.name for b in ctx.facts.running}, facts.uses)
         orders = channel_order(self.program)
         self.rank = pipeline_group[pipeline_rank]
         self.order = issue_order(self.program, pipeline_rank)
+        self.last_action = [each for each in self.order if not isinstance(each, Transfer)][-1]
         kind = NcclChannel if ctx.link.transport == "nccl" else TensorChannel
         self.outgoing: dict[int, TensorChannel] = {}  # by the peer's pipeline rank
         self.incoming: dict[int, TensorChannel] = {}
@@ -119,28 +98,23 @@ class PipelineExecutor:
         self.last = len(self.stages) - 1
 
     @property
-    def waited_s(self) -> float:
-        return sum(channel.waited_s for channel in self.channels)
-
-    @property
     def channels(self) -> list[TensorChannel]:
         return [*self.outgoing.values(), *self.incoming.values()]
 
     def step(
-        self,
-        batches: Sequence[Any],
-        shares: Sequence[float],
-        seed: int,
-        precision: Callable[[], AbstractContextManager[Any]],
-        log: TaskLog | None = None,
+        self, passes: SplitPasses, batches: Sequence[Any], shares: Sequence[float], seed: int, is_last: bool
     ) -> list[float]:
         """Run the forward and backward passes of all micro-batches, and return the loss of each.
 
-        ``shares`` holds each micro-batch's weight in the mean loss over the global batch. Only the worker with the last
-        stage computes the losses. The other workers return zeros. Each stage adds the values that its own part of the
-        code logs to ``log``.
+        Only the worker with the last stage computes the losses. The other workers return zeros. Each stage reports the
+        values that its own part of the code logs.
+
+        Args:
+            passes: Provides the loss, its precision, and the axes whose hooks run around each stage.
+            shares: Each micro-batch's weight in the mean loss over the global batch.
+            is_last: Whether these are the step's last micro-batches.
         """
-        run = PipelineStep(self, batches, shares, seed, precision, log or TaskLog())
+        run = PipelineStep(self, passes, batches, shares, seed, is_last)
         for at, channel in self.incoming.items():
             channel.expect(self.num_incoming[at])
         with self._seeded(run.seed_item):
@@ -197,7 +171,7 @@ class PipelineExecutor:
             inputs = Boundary.from_message(mailbox.take(needs), self.staged.device) if needs else None
             result = self._evaluate_stage(each.stage, taken[each.microbatch], inputs)
             if (gives := program.produces(each)) is not None:
-                mailbox.kept[gives] = result.to_message()
+                mailbox.results[gives] = result.to_message()
             else:
                 yield result
         for channel in self.channels:
@@ -219,18 +193,18 @@ class Mailbox:
 
     def __init__(self, executor: PipelineExecutor) -> None:
         self.executor = executor
-        self.kept: dict[Input, Sequence[Tensor]] = {}  # results that are yet to be sent, or used by this worker
+        self.results: dict[Input, Sequence[Tensor]] = {}  # that are yet to be sent, or used by this worker
 
     def transfer(self, transfer: Transfer) -> None:
         message, sender, receiver = transfer
         if sender == self.executor.pipeline_rank:
-            self.executor.outgoing[receiver].send(tuple(message), self.kept.pop(message))
+            self.executor.outgoing[receiver].send(tuple(message), self.results.pop(message))
         else:
             self.executor.incoming[sender].post(tuple(message))
 
     def take(self, needs: Input) -> Sequence[Tensor]:
-        if needs in self.kept:
-            return self.kept.pop(needs)
+        if needs in self.results:
+            return self.results.pop(needs)
         stages = self.executor.program.placement
         sender = stages[needs.stage - 1] if needs.forward else stages[needs.stage + 1]
         return self.executor.incoming[sender].take(tuple(needs))
@@ -242,18 +216,18 @@ class PipelineStep:
     def __init__(
         self,
         executor: PipelineExecutor,
+        passes: SplitPasses,
         batches: Sequence[Any],
         shares: Sequence[float],
         seed: int,
-        precision: Callable[[], AbstractContextManager[Any]],
-        log: TaskLog,
+        is_last: bool,
     ) -> None:
-        self.log = log
+        self.passes = passes
         self.executor = executor
         self.batches = batches
         self.shares = shares
         self.seed = seed
-        self.precision = precision
+        self.last_action = executor.last_action if is_last else None
         self.losses: list[Tensor | float] = [0.0] * len(batches)
         self.piece = 0  # the current piece: micro-batch * chunks + chunk
         self.ran: dict[tuple[int, int], ForwardResult] = {}
@@ -264,49 +238,55 @@ class PipelineStep:
     def execute(self, action: Action) -> None:
         needs = self.executor.program.needs(action)
         inputs = self.mailbox.take(needs) if needs is not None else None
-        key = (action.stage, action.microbatch)
-        output: Sequence[Tensor] = ()
         if action.kind == "F":
-            output = self._forward(*key, inputs)
-        elif self.executor.program.chunks > 1:
-            output = self._wave_backward(*key, inputs)
-        elif action.kind == "W":
-            self.later.pop(key, lambda: None)()
+            output = self._forward(action.stage, action.microbatch, inputs)
         else:
-            ran = self.ran.pop(key)
-            if inputs is None:
-                inputs = [initial_gradient(loss, self.shares[action.microbatch]) for loss in ran.output]
-            # PyTorch's split backward pass assumes a chain of blocks.
-            if action.kind == "B" or self.executor.staged.flow.has_side_gradients:
-                output = full_backward(ran.output, inputs, ran.inputs)
-            else:
-                weights = self.executor.weights[action.stage]
-                output, self.later[key] = input_gradient(ran.output, inputs, ran.inputs, weights)
+            has_examples = bool(self.shares[action.microbatch // self.executor.program.chunks])
+            with nested(axis.backward(action is self.last_action, has_examples) for axis in self.passes.axes):
+                output = self._backward(action, inputs)
         if (gives := self.executor.program.produces(action)) is not None:
-            self.mailbox.kept[gives] = output
+            self.mailbox.results[gives] = output
+
+    def _backward(self, action: Action, grads: Sequence[Tensor] | None) -> list[Tensor]:
+        key = (action.stage, action.microbatch)
+        if self.executor.program.chunks > 1:
+            return self._wave_backward(*key, grads)
+        if action.kind == "W":
+            self.later.pop(key, lambda: None)()
+            return []
+        ran = self.ran.pop(key)
+        if grads is None:
+            grads = [initial_gradient(loss, self.shares[action.microbatch]) for loss in ran.output]
+        # PyTorch's split backward pass assumes a chain of blocks.
+        if action.kind == "B" or self.executor.staged.flow.has_side_gradients:
+            return full_backward(ran.output, grads, ran.inputs)
+        output, self.later[key] = input_gradient(ran.output, grads, ran.inputs, self.executor.weights[action.stage])
+        return output
 
     def _forward(self, stage: int, piece: int, received: Sequence[Tensor] | None) -> list[Tensor]:
         executor = self.executor
         items = self.executor.stages[stage]
-        executor.before_forward()
+        passes = self.passes
+        for axis in passes.axes:
+            axis.before_forward()
         microbatch, chunk = divmod(piece, executor.program.chunks)
         inputs = Boundary.from_message(received, executor.staged.device) if received else None
         self.piece = piece
 
         def loss() -> Tensor:
-            with self.log.recording(self.shares[microbatch], self._is_computing):
-                return executor.task.loss(executor.model, self.batches[microbatch])
+            with passes.worker.report.logged.recording(self.shares[microbatch], self._is_computing):
+                return passes.task_loss(self.batches[microbatch])
 
         # A placeholder batch has zero weight and must not change running buffers.
         written = [] if self.shares[microbatch] else [slot for slot, _ in executor.staged.running]
-        with discard_writes(written), self.precision():
+        with discard_writes(written), passes.precision():
             if executor.program.chunks > 1:
                 output = self._wave(stage, microbatch).forward(chunk, inputs, loss)
             else:
                 output = executor.staged.run(loss, items, inputs)
                 self.ran[stage, microbatch] = ForwardResult(needing_gradients(inputs), needing_gradients(output))
         if stage == executor.last and chunk == executor.program.chunks - 1:
-            check_loss(output, executor.task)
+            check_loss(output, passes.task)
             self.losses[microbatch] = output.detach()
         return output.to_message() if isinstance(output, Boundary) else []
 

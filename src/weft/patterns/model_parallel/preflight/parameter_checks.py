@@ -241,7 +241,7 @@ def check_results(task: Task, model: nn.Module, loss: Callable[[], Tensor]) -> N
     FSDP triggers the gather from gradient hooks on the block's output tensors. These hooks miss tensors inside custom
     objects, and views that are later modified in place.
     """
-    from torch.distributed.fsdp._common_utils import collect_grad_tensors
+    from weft.patterns.model_parallel.sharding.fsdp_hooks import collect_grad_tensors
 
     task_name = type(task).__name__
     before = {p: p.grad for p in model.parameters()}

@@ -1,4 +1,4 @@
-"""Modes in which code that was written for the full model reads and writes a split one."""
+"""A mode in which code that was written for the full model reads and writes a split one."""
 
 from __future__ import annotations
 
@@ -16,11 +16,8 @@ from weft.engine.model.deferred_init import tensors_of
 from weft.engine.state.task_hooks import GET_DATA, SET_DATA
 from weft.errors import Incompatible
 from weft.patterns.model_parallel.dtensors import distributed_like, full_tensor
-from weft.patterns.model_parallel.pipeline.borrowed_parameters import BorrowedParameters
-from weft.patterns.model_parallel.torch_functions import READS_METADATA
+from weft.patterns.model_parallel.torch_functions import FLAGS, READS_METADATA
 
-#: Operations on the tensor object, and not on its values.
-FLAGS = {Tensor.requires_grad_, Tensor.requires_grad.__set__, Tensor.grad.__get__}  # type: ignore[attr-defined, union-attr]
 #: The operations that give the same result on shards, by their names without underscores and "foreach_".
 ELEMENTWISE = {
     *("add", "sub", "mul", "div", "truediv", "rsub", "pow", "neg", "abs", "square", "sqrt", "lerp", "addcmul"),
@@ -117,28 +114,3 @@ class FullTensorSemantics(TorchFunctionMode):
 def viewed_by(view: Tensor, source: Tensor) -> Tensor:
     """Return the full copy of ``source`` that ``view`` is a part of."""
     return view.new_empty(0, dtype=source.dtype).set_(view.untyped_storage()).view(source.shape)
-
-
-class WritableParameters(BorrowedParameters):
-    """A mode in which the stages that hold a parameter use it, and the other stages use a temporary copy."""
-
-    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        if func == Tensor.grad.__get__ and args[0] in self.names:  # type: ignore[union-attr]
-            raise Incompatible(
-                "A hook reads a parameter's grad, which only one stage of a pipeline has. Test requires_grad instead, "
-                "or use another pattern."
-            )
-        if func in FLAGS:
-            return func(*args, **(kwargs or {}))
-        self._originals: dict[Tensor, Tensor] = {}  # by their copies in this call
-        result = super().__torch_function__(func, types, args, kwargs)
-        # An in-place operation must return the parameter on every stage, so that all of them borrow it again.
-        return self._originals.get(result, result) if isinstance(result, Tensor) else result
-
-    def _borrow(self, tensor: Tensor) -> Tensor:
-        with torch._C.DisableTorchFunction():
-            copy = super()._borrow(tensor)
-        if not tensor.is_meta:
-            return tensor
-        self._originals[copy] = tensor
-        return copy

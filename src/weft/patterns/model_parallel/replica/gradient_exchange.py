@@ -22,7 +22,7 @@ from weft.patterns.model_parallel.layout import DATA, PIPELINE, SHARDED, TENSOR
 from weft.patterns.model_parallel.mesh_position import MeshPosition
 from weft.patterns.model_parallel.replica.optimizer_step import gradient_norm
 from weft.patterns.model_parallel.replica.replica import SplitReplica
-from weft.patterns.model_parallel.sharding.fsdp_hooks import SAME_BLOCKS, explain_mismatch
+from weft.patterns.model_parallel.sharding.gather_log import SAME_BLOCKS, explain_mismatch
 from weft.resilience.checkpoint import materialize
 from weft.utils.manual_pages import with_page
 
@@ -93,7 +93,7 @@ class SplitMean(GradientAllReduce):
         replica = self.replica
         layout = self.replica.mesh_position.layout
         order = torch.zeros(self.link.world, dtype=torch.float64)
-        order[self.link.rank] = replica.gather_log.order
+        order[self.link.rank] = sum(axis.gather_order for axis in replica.axes)
         with explain_mismatch(layout):
             self.link.all_reduce_on_stream([*beside, order])
         by_rank = order.tolist()

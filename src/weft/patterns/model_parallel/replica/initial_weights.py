@@ -22,7 +22,7 @@ from weft.engine.inspection.fingerprints import checksum, fingerprint
 from weft.engine.model.deferred_init import DeferredInit, all_tensors, swap_values
 from weft.errors import TaskError
 from weft.machine.resource_limits import memory_left, memory_limits
-from weft.patterns.model_parallel.layout import DATA, PIPELINE, SHARDED, TENSOR
+from weft.patterns.model_parallel.layout import AXES, PIPELINE
 from weft.patterns.model_parallel.mesh_position import MeshPosition
 
 MAX_HOST_FRACTION = 0.5  # of the free host memory, for values that are read ahead or kept
@@ -193,8 +193,9 @@ class InitialWeights:
         if not self._is_held(name):
             return None
         values = self._buffer(name)
-        for axis in (DATA, SHARDED, TENSOR):  # together, these reach all workers of the stage
-            position.link_on(axis).broadcast([values], position.layout.place(source)[axis])
+        for axis in AXES:
+            if axis != PIPELINE:  # together, the others reach all workers of the stage
+                position.link_on(axis).broadcast([values], position.layout.place(source)[axis])
         return values
 
     def _is_equal_everywhere(self, name: str) -> bool:

@@ -3,55 +3,49 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, closing, nullcontext
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
-from weft.comm.background_collectives import BackgroundCollectives
-from weft.comm.link import Link, all_gather_object
-from weft.engine.attributes.lost_state import DIGESTS
+from weft.comm.link import Link
 from weft.engine.evaluation.validation import Validation
 from weft.engine.feed.shared_batches import SharedBatches
 from weft.engine.model.batch_placement import place_model
-from weft.engine.model.blocks import find_blocks
 from weft.engine.model.deferred_init import DeferredInit
-from weft.engine.optimizers.parameter_replacement import keeping_attributes
 from weft.engine.state.model_state import ModelState, first_names
 from weft.engine.state.task_hooks import TaskHooks
 from weft.engine.step.forward_backward import ForwardBackward, Precision
 from weft.engine.step.global_batch.batch_norm import convert_batch_norms
 from weft.engine.training.hook_access import guarding_state
 from weft.engine.training.replica import Replica
-from weft.engine.update import Update
+from weft.engine.update import Update, gradient_transforms
 from weft.errors import TaskError
 from weft.machine.resource_usage import release_large_blocks, retain_freed_memory
+from weft.patterns.model_parallel.axis import Axis, AxisSetup, chained
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.dtensors import local, placed_like
 from weft.patterns.model_parallel.layout import DATA, PIPELINE, SHARDED, TENSOR
 from weft.patterns.model_parallel.mesh_position import MeshPosition
-from weft.patterns.model_parallel.passes import PipelinePasses, SplitPasses
-from weft.patterns.model_parallel.pipeline.executor import PipelineExecutor
-from weft.patterns.model_parallel.planning.schedule.schedules import find
-from weft.patterns.model_parallel.planning.schedule_choice import AUTO, CHANNEL, ChosenPipeline
-from weft.patterns.model_parallel.planning.worker_groups import BLOCKS
+from weft.patterns.model_parallel.passes import SplitPasses
+from weft.patterns.model_parallel.pipeline.axis import PipelineAxis
+from weft.patterns.model_parallel.pipeline.passes import PipelinePasses
 from weft.patterns.model_parallel.replica.initial_weights import InitialWeights
-from weft.patterns.model_parallel.replica.model_partitioner import ModelPartitioner, device_mesh
+from weft.patterns.model_parallel.replica.model_partitioner import (
+    ModelPartitioner,
+    device_mesh,
+    make_axes,
+    saved_frozen_parameters,
+)
 from weft.patterns.model_parallel.replica.optimizer_step import OptimizerShards, make_optimizer
 from weft.patterns.model_parallel.replica.replaced_modules import forbid_replacement
 from weft.patterns.model_parallel.replica.sliced_state import SlicedState, SplitModelState
 from weft.patterns.model_parallel.replica.task_hooks import SplitTaskHooks
 from weft.patterns.model_parallel.replica.unsplit_pass import block_by_block
 from weft.patterns.model_parallel.replica.validation import SplitValidation
-from weft.patterns.model_parallel.sharding.collective_order import CollectiveOrder
-from weft.patterns.model_parallel.sharding.fsdp_hooks import GatherLog, explain_mismatch
-from weft.patterns.model_parallel.sharding.fsdp_layout import gather_in
-from weft.patterns.model_parallel.sharding.fsdp_overlap import Overlap
-from weft.patterns.model_parallel.sharding.local_gather import LocalGather
-from weft.patterns.model_parallel.tensor.compiled_blocks import accepting_unused_outputs
-from weft.verification import Check
+from weft.patterns.model_parallel.sharding.gather_log import explain_mismatch
 
 if TYPE_CHECKING:
     from weft.engine.context import Context
@@ -66,12 +60,7 @@ class SplitReplica(Replica):
     model_state_class = SplitModelState
     validation_class = SplitValidation
 
-    def __init__(
-        self,
-        ctx: Context,
-        pattern: SplitPattern,
-        **settings: Any,
-    ) -> None:
+    def __init__(self, ctx: Context, pattern: SplitPattern) -> None:
         self.split = pattern.split(ctx.facts, ctx.world)
         self.layout = self.split.layout
         is_hybrid = (
@@ -79,8 +68,7 @@ class SplitReplica(Replica):
         )
         self.mesh_position = MeshPosition(ctx, self.layout, self.split.chosen, is_hybrid)
         self.sliced_state = SlicedState(self.mesh_position, ctx.facts.params)
-        self.gather_log = GatherLog()
-        self.pipeline: PipelineExecutor | None = None
+        self.axes: list[Axis] = []  # outermost first
         self.cleanup = ExitStack()
         #: A pipeline allocates new gradients for every micro-batch, and the kernel would zero that memory each time.
         #: The allocator is therefore told to keep freed memory, but only after the first step has made the last
@@ -90,14 +78,22 @@ class SplitReplica(Replica):
         self.release_bytes = threshold_mib << 20
         release_large_blocks(self.release_bytes)
 
+        options = pattern.step_options
+        accumulate = options.accumulate
         if ctx.world > 1 and self.split.chosen is not None:
             assert ctx.facts.pipeline is not None
-            settings["accumulate"] = ctx.facts.pipeline.microbatches
+            accumulate = ctx.facts.pipeline.microbatches
 
         # Build the model and the optimizer. If that fails, close the process groups and channels that were opened.
         with ExitStack() as on_error, explain_mismatch(self.layout):
             on_error.callback(self.cleanup.close)
-            super().__init__(ctx, saves_slices=True, **settings)
+            super().__init__(
+                ctx,
+                accumulate=accumulate,
+                autocast=options.autocast,
+                chain=gradient_transforms(options),
+                saves_slices=True,
+            )
             if self.link.world > 1:
                 self.cleanup.enter_context(forbid_replacement(self.model, type(self.task).__name__))
             on_error.pop_all()
@@ -116,6 +112,11 @@ class SplitReplica(Replica):
     @property
     def names(self) -> Sequence[str]:
         return self.sliced_state.trained
+
+    @property
+    def pipeline(self) -> PipelineAxis | None:
+        """The one axis that brings its own loops over the batches of training and validation."""
+        return next((axis for axis in self.axes if isinstance(axis, PipelineAxis)), None)
 
     # Model and optimizer
 
@@ -145,99 +146,41 @@ class SplitReplica(Replica):
         if check.is_due:
             weights.read_ahead()
         check.measure_reference(model, partial(block_by_block, ctx, model, weights.borrow, check.seed), weights.lend)
-        gathers_remotely = ctx.facts.between_hosts and self.layout.crossing(SHARDED, ctx.facts.local_groups)
-        originals = weights.originals() if check.is_due and gathers_remotely else None
 
         # Keep only this worker's stages and shards.
+        if ctx.resume is not None and not (check.is_due or ctx.facts.optimizer.copied_model):
+            # The checkpoint overwrites trainable parameters too, but Task.optimizer may copy their initial values.
+            weights.expect_checkpoint(saved_frozen_parameters(model))
         mesh = self.cleanup.enter_context(device_mesh(position))
-        if self.layout.sharded > 1 and self.link.transport == "nccl":
-            shards = position.link_on(SHARDED)
-            order = CollectiveOrder(shards, self.link if position.is_hybrid else shards)
-            self.gather_log.collectives = self.cleanup.enter_context(closing(order))
-        if BLOCKS in ctx.groups:
-            collectives = BackgroundCollectives(ctx.groups[BLOCKS], sums_like=self.link.transport)
-            self.gather_log.overlap = Overlap(self.cleanup.enter_context(closing(collectives)))
-            self.background_groups = [BLOCKS]
-        partitioner = ModelPartitioner(
-            position,
-            mesh,
-            weights,
-            names,
-            resumes=ctx.resume is not None and not (check.is_due or ctx.facts.optimizer.copied_model),
+        self.axes = make_axes(
+            AxisSetup(self, self.split, position, mesh, model, names, weights.originals, self.cleanup)
         )
-        tensor = ctx.facts.tensor if self.layout.tensor > 1 else None
-        if tensor is not None:
-            self.cleanup.enter_context(accepting_unused_outputs(mesh[TENSOR]))
-        blocks = {}
-        if self.layout.sharded > 1 and not ctx.facts.sharding.is_small:
-            blocks = find_blocks(self.task, model)
-        with keeping_attributes(model):
-            partitioner.partition(
-                model,
-                blocks,
-                tensor,
-                reshard=self.split.reshard_after_forward,
-                log=self.gather_log,
-            )
-        gather_in(ctx.facts.gather_dtype, model, ctx.facts.gathered_in_half)
-        if originals is not None:
-            self.gather_log.substitute = LocalGather(position.link_on(SHARDED), model, originals)
+        self.background_groups = [name for axis in self.axes for name in axis.background_groups]
+        ModelPartitioner(model, weights).partition(self.axes)
         release_large_blocks(self.release_bytes)
-        if position.chosen is not None:
-            self._make_pipeline(model, position.chosen)
         self.set_model(model, type(self.task).__name__)
         return names
-
-    def _make_pipeline(self, model: nn.Module, chosen: ChosenPipeline) -> None:
-        ctx = self.ctx
-        self.why_buffers_fixed = "the buffers that each stage writes to were determined before training"
-        self.pipeline = PipelineExecutor(
-            ctx,
-            model,
-            chosen,
-            pipeline_rank=self.mesh_position.pipeline_rank,
-            pipeline_group=next(ranks for ranks in self.layout.groups(PIPELINE) if ctx.rank in ranks),
-            running={b.name for b in ctx.facts.running},
-        )
-        self.cleanup.callback(self.pipeline.close)
-        self.background_groups = [name for name in ctx.groups if name.startswith(CHANNEL)]
-        self._report_split_backward(chosen)
-
-    def _report_split_backward(self, chosen: ChosenPipeline) -> None:
-        """Report the preflight's comparison of a split backward pass with an unsplit one, if it affects the run."""
-        facts = self.ctx.facts.pipeline
-        assert facts is not None
-        if facts.is_split_wrong and self.split.pipelined.schedule == AUTO:
-            self.ctx.verifier.repaired(
-                Check.SPLIT_BACKWARD,
-                f"Schedules that split the backward pass were excluded, because {facts.unsplit}. The result is not "
-                "affected.",
-            )
-        elif find(chosen.program.schedule).splits_backward and not facts.flow.has_side_gradients:
-            if facts.why_split_unchecked:
-                self.ctx.verifier.skipped(Check.SPLIT_BACKWARD, facts.why_split_unchecked)
-            else:
-                self.ctx.verifier.passed(Check.SPLIT_BACKWARD)
 
     def _batch_links(self) -> list[Link]:
         return [self.mesh_position.link_on(SHARDED), self.mesh_position.link_on(DATA)]
 
     def _make_hooks(self) -> TaskHooks:
-        return SplitTaskHooks(self, self.sliced_state, self.has_own_optimizer)
+        return SplitTaskHooks(self, self.axes, self.sliced_state, self.has_own_optimizer)
 
     def _make_optimizer(self) -> torch.optim.Optimizer:
-        self.gather_log.substitute = None  # the check of the split is over, and the optimizer may need its memory
+        for axis in self.axes:
+            axis.after_check()
         return make_optimizer(self.task, self.model, self.ctx.device)
 
     def _make_passes(self, precision: Precision) -> ForwardBackward:
-        arguments = (self.mesh_position, self.gather_log, self, precision)
         if self.pipeline is None:
-            return SplitPasses(*arguments)
-        return PipelinePasses(self.pipeline, *arguments)
+            return SplitPasses(self, precision, self.mesh_position, self.axes)
+        return PipelinePasses(self, precision, self.pipeline, self.axes)
 
     def _make_validation(self, dataset: Any, precision: Precision) -> Validation:
-        arguments = (self, dataset, precision, self.data.num_microbatches)
-        return self.validation_class(self.mesh_position, self.pipeline, *arguments)
+        return self.validation_class(
+            self, dataset, precision, self.data.num_microbatches, self.mesh_position, self.axes, self.pipeline
+        )
 
     def apply(self, update: Update) -> None:
         with self.optimizer_shards.reading():
@@ -256,22 +199,7 @@ class SplitReplica(Replica):
             )
 
     def state(self) -> dict[str, Any]:
-        configs = self.training_state.configs
-        if self.pipeline is not None and configs.configs:  # only the last stage runs the loss to its end
-            by_rank = all_gather_object(self.mesh_position.link_on(PIPELINE), configs.changes())
-            configs.elsewhere = [by_rank[rank] for rank in self.pipeline.program.placement]
-        state = super().state()
-        if self.pipeline is not None:
-            self._add_stage_digests(state)
-        return state
-
-    def _add_stage_digests(self, state: dict[str, Any]) -> None:
-        """Add a record for each stage of rank 0's pipeline, because a module changes only where it runs."""
-        if any(index for axis, index in self.mesh_position.place.items() if axis != PIPELINE):
-            return
-        own = state[DIGESTS] if self.saves_common_state else self.hooks.lost_state.record()
-        by_rank = all_gather_object(self.mesh_position.link_on(PIPELINE), own)
-        state[DIGESTS] = [record for records in by_rank for record in records]
+        return chained([axis.state for axis in self.axes], super().state)()
 
     # What after_update sees
 
@@ -298,18 +226,16 @@ class SplitReplica(Replica):
     def gradients(self) -> Update:
         """Compute this step's gradients, and subtract the time spent communicating from the reported compute time."""
         link_before = self._seconds_in_links()
-        background = self.pipeline or self.gather_log.overlap
-        wait_before = background.waited_s if background else 0.0
+        wait_before = sum(axis.waited_s for axis in self.axes)
         self.optimizer_shards.clear_gradients()
-        self.gather_log.begin()
+        for axis in self.axes:
+            axis.begin_step()
         with explain_mismatch(self.layout), self.passes.step_context():
             update = super().gradients()
 
-        communication_s = self._seconds_in_links() - link_before
-        if background:
-            wait_s = background.waited_s - wait_before
-            self.report.wait_s += wait_s
-            communication_s += wait_s
+        wait_s = sum(axis.waited_s for axis in self.axes) - wait_before
+        self.report.wait_s += wait_s
+        communication_s = self._seconds_in_links() - link_before + wait_s
         # On a GPU, the host may wait while the device computes.
         self.report.compute_s = max(0.0, self.report.compute_s - communication_s)
 
@@ -332,8 +258,9 @@ class SplitReplica(Replica):
 
     def touched(self, update: Update) -> Collection[str]:
         """Return the names of the parameters that received a gradient from this worker's local batch."""
-        if self.layout.sharded > 1:
-            return [n for n in update.entries if id(self.params[n]) in self.gather_log.used]
+        for axis in self.axes:
+            if (used := axis.used_params) is not None:
+                return [n for n in update.entries if id(self.params[n]) in used]
         if not (len(self.data.indices) if self.batch_group.communicates else self.local_weight):
             return ()
         return update.entries

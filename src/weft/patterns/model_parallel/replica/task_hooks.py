@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -12,31 +12,27 @@ from torch.utils._pytree import KeyPath, keystr, tree_leaves_with_path, tree_map
 
 from weft.engine.state.task_hooks import TaskHooks
 from weft.engine.step.exchange import WorkerModel
+from weft.patterns.model_parallel.axis import Axis, nested
 from weft.patterns.model_parallel.dtensors import full_tensor, placed_like, region_of
-from weft.patterns.model_parallel.replica.full_tensors import FullTensorSemantics, WritableParameters, layout_of
+from weft.patterns.model_parallel.replica.full_tensors import FullTensorSemantics, layout_of
 from weft.patterns.model_parallel.replica.sliced_state import SlicedState
-from weft.patterns.model_parallel.sharding.fsdp_layout import fsdp_groups
 from weft.resilience.checkpoint import StoredTensor
 
 
 class SplitTaskHooks(TaskHooks):
     """State that is sharded like a parameter, such as its average, is saved and loaded without gathering it."""
 
-    def __init__(self, worker: WorkerModel, slices: SlicedState, per_replica: bool) -> None:
+    def __init__(self, worker: WorkerModel, axes: Sequence[Axis], slices: SlicedState, per_replica: bool) -> None:
         super().__init__(worker)
+        self.axes = axes
         self.slices = slices
         self.per_replica = per_replica
 
     @contextmanager
     def accessing_model(self) -> Iterator[None]:
-        position = self.slices.position
-        if position.layout.sharded > 1:
-            for group in fsdp_groups(self.worker.model):  # a forward pass without backward leaves some gathered
-                group.reshard()
-        with ExitStack() as stack:
-            stack.enter_context(FullTensorSemantics())
-            if position.chosen is not None:
-                stack.enter_context(WritableParameters(self.worker.model, position))
+        for axis in self.axes:
+            axis.release()  # a forward pass without backward leaves some parameters gathered
+        with FullTensorSemantics(), nested(axis.accessing_model() for axis in self.axes):
             yield
 
     def saved_form(self) -> dict[str, Any]:

@@ -1,52 +1,36 @@
-"""Extensions to ``fully_shard``: a log of gathered blocks and, on CPUs, overlap or a shared scratch buffer."""
+"""Applies ``fully_shard`` with Weft's hooks, which log and check its collectives, and speed them up on CPUs."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, cast
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FSDPModule
 
 from weft.comm.link import Link
 from weft.cost import ring_all_reduce_bytes
-from weft.errors import Mismatch
-from weft.patterns.model_parallel.layout import MeshLayout
 from weft.patterns.model_parallel.sharding.collective_order import CollectiveOrder
-from weft.patterns.model_parallel.sharding.fsdp_layout import fsdp_groups
+from weft.patterns.model_parallel.sharding.fsdp_layout import fsdp_groups, shard_module
 from weft.patterns.model_parallel.sharding.fsdp_overlap import Overlap, OverlappedScatter
+from weft.patterns.model_parallel.sharding.gather_log import GatherLog
 
-SAME_BLOCKS = (
-    "Workers gather a block's parameters collectively, so all of them must run the same blocks in each step, in "
-    "every replica. Move random or data-dependent choices into the block's forward (return x + keep * f(x)), have "
-    "the task's blocks(model) return the modules that contain experts instead of the experts, or use --pattern "
-    "allreduce"
-)
+#: Receives the output of an all-gather, and each of its parameters' shard and gather dtype (None for the shard's own).
+#: Returns True if it has completed the output itself.
+Substitute = Callable[[Tensor, Sequence[tuple[Tensor, torch.dtype | None]]], bool]
 
 
-@contextmanager
-def explain_mismatch(layout: MeshLayout) -> Iterator[None]:
-    """Add a hint to any ``Mismatch`` raised in this context, if parameters are sharded.
-
-    The likely cause of such an error is that the workers ran different blocks.
-    """
-    try:
-        yield
-    except Mismatch as error:
-        if layout.sharded == 1:
-            raise
-        raise Mismatch(f"{SAME_BLOCKS}. Details: {error.message}", error.ranks) from error
-
-
-def gathered_gradient(param: Any) -> Tensor | None:
-    """Return the unsharded gradient of FSDP's parameter ``param``, or None if it has none or was never gathered."""
+def gathered_gradients(params: Sequence[Any]) -> dict[Tensor, Tensor]:
+    """Return the unsharded gradients of those of FSDP's parameters ``params`` that have one, by their shards."""
     # SHARDING has checked the name, so its absence only means that FSDP has not assigned it yet.
-    return param.unsharded_param.grad if hasattr(param, "_unsharded_param") else None
+    gathered = [p for p in params if hasattr(p, "_unsharded_param")]
+    return {p.sharded_param: p.unsharded_param.grad for p in gathered if p.unsharded_param.grad is not None}
 
 
 def is_reduced(param: Any) -> bool:
@@ -56,86 +40,102 @@ def is_reduced(param: Any) -> bool:
     return param.unsharded_param.requires_grad or param.unsharded_param.grad is not None
 
 
-class GatherLog:
-    """Records the order in which FSDP gathers blocks during a step, and which parameters receive a gradient."""
+@dataclass
+class Sharder:
+    """Shards a task's or a script's model over ``mesh``, and takes part in FSDP's collectives from then on.
 
-    def __init__(self) -> None:
-        self.counting = True  # False during a placeholder batch, which has no real examples
-        self.collectives: CollectiveOrder | None = None  # only with NCCL, because a link compares its calls itself
-        self.overlap: Overlap | None = None  # only on CPUs between hosts
-        #: Called with the output and the parameters of an all-gather, which is skipped if this returns True.
-        self.substitute: Callable[[Tensor, Sequence[Any]], bool] | None = None
-        self.begin()
+    Args:
+        reshard: Whether to free a block's parameters between its forward and backward passes.
+        replicas: The link along the mesh's outer axis, if FSDP also sums the gradients over replicas (HSDP).
+    """
 
-    def begin(self) -> None:
-        """Reset the log for a new step."""
-        self.order = 0  # hash of the sequence of gathered blocks, compared across workers
-        self.used: set[int] = set()  # parameter ids
+    mesh: DeviceMesh
+    reshard: bool
+    replicas: Link | None = None
+    log: GatherLog = field(default_factory=GatherLog)
+    order: CollectiveOrder | None = None  # only with NCCL, because a link compares its calls itself
+    overlap: Overlap | None = None  # only on CPUs between hosts
+    substitute: Substitute | None = None
 
-    def note(self, block: int) -> None:
-        self.order = (self.order * 1_000_003 + block + 1) % (2**31 - 1)
-        if self.collectives is not None:
-            self.collectives.check(block)
+    def apply(
+        self,
+        model: nn.Module,
+        blocks: Iterable[nn.Module],
+        prepare: Callable[[nn.Module], None] = lambda part: None,
+        reshard_root: bool | None = None,
+    ) -> None:
+        """Shard each of the ``blocks``, and then the rest of ``model``, in place.
 
-    def note_reduction(self, block: int, params: Sequence[Any]) -> None:
-        if self.counting:
-            self.used.update(id(p.sharded_param) for p in params if gathered_gradient(p) is not None)
-        if self.collectives is None:
-            return
-        reduced = [index for index, p in enumerate(params) if is_reduced(p)]
-        if reduced:
-            self.collectives.check(hash((block, *reduced)))
-
-    def watch(self, module: FSDPModule, block: int) -> None:
-        """Wrap FSDP's post-backward hook for ``module`` to record which parameters received a gradient.
-
-        This has to happen before the reduction, where FSDP replaces missing gradients with zeros.
-
-        The wrapper also resets the block's FSDP state to idle, which reentrant activation checkpointing needs. FSDP
-        prepares another backward pass only for an idle block, but normally resets the state only after the entire
-        backward pass. A checkpointed block that runs several times would then keep only its last gradient.
+        Args:
+            prepare: Receives each block and finally the model, just before it is sharded.
+            reshard_root: Like ``reshard``, for the parameters outside the blocks. None leaves it to FSDP.
         """
-        from torch.distributed.fsdp._fully_shard._fsdp_common import TrainingState
+        for block in blocks:
+            prepare(block)
+            shard_module(block, mesh=self.mesh, reshard_after_forward=self.reshard)
+        prepare(model)
+        shard_module(model, mesh=self.mesh, reshard_after_forward=reshard_root)
+        # Workers may use different parameters of a block, but all must reduce the same set of gradients.
+        cast(FSDPModule, model).set_reduce_scatter_unused_params(True)
+        if self.replicas is not None:
+            prepare_hybrid(model, self.replicas)
+        self._install_hooks(model)
 
-        state = module._get_fsdp_state()
-        for group in state._fsdp_param_groups:
-            reduce = group.post_backward
+    def before_gather(self, block: int) -> None:
+        self.log.note(block)
+        if self.order is not None:
+            self.order.check(block)
 
-            def note_used(*unused: Any, group: Any = group, reduce: Callable[..., None] = reduce) -> None:
-                self.note_reduction(block, group.fsdp_params)
-                reduce(*unused)
-                state._training_state = TrainingState.IDLE
+    def before_reduction(self, gradients: Mapping[Tensor, Tensor]) -> None:
+        """Record which parameters have received a gradient. ``gradients`` maps their shards to unsharded gradients."""
+        if self.log.counting:
+            self.log.used.update(map(id, gradients))
 
-            vars(group)["post_backward"] = note_used
-
-
-def install_hooks(model: nn.Module, log: GatherLog) -> None:
-    """Make all sharded blocks of ``model`` report to ``log``. On GPUs, FSDP keeps its own buffers and streams."""
-    is_cpu = all(p.is_cpu for p in model.parameters())
-    scratch = ScratchBuffer() if is_cpu and log.overlap is None else None
-    for k, module in enumerate(model.modules()):
-        if isinstance(module, FSDPModule):
-            log.watch(module, k)
-            groups = module._get_fsdp_state()._fsdp_param_groups
+    def _install_hooks(self, model: nn.Module) -> None:
+        """Hook all sharded blocks of ``model``. On GPUs, FSDP keeps its own buffers and streams."""
+        is_cpu = all(p.is_cpu for p in model.parameters())
+        scratch = ScratchBuffer() if is_cpu and self.overlap is None else None
+        for k, module in enumerate(model.modules()):
+            if not isinstance(module, FSDPModule):
+                continue
+            state = module._get_fsdp_state()
+            groups = state._fsdp_param_groups
+            for group in groups:
+                vars(group)["post_backward"] = partial(self._reduce, k, state, group.fsdp_params, group.post_backward)
             params = [param for group in groups for param in group.fsdp_params]
-            module.set_custom_all_gather(cast(Any, LoggedGather(scratch, log, k, params)))
+            module.set_custom_all_gather(cast(Any, LoggedGather(scratch, self, k, params)))
             # Each worker's gradient is already weighted by its examples, so the sum is the mean.
             module.set_gradient_divide_factor(1.0)
             module.set_force_sum_reduction_for_comms(True)
             if scratch is not None:
                 module.set_custom_reduce_scatter(cast(Any, ScatterThroughScratch(scratch)))
-            if log.overlap is not None and groups:
+            if self.overlap is not None and groups:
                 (group,) = groups  # there are several only if parameters have different meshes
-                log.overlap.watch(group, partial(log.note, k))
-                module.set_custom_reduce_scatter(cast(Any, OverlappedScatter(log.overlap, group)))
+                self.overlap.watch(group, partial(self.before_gather, k))
+                module.set_custom_reduce_scatter(cast(Any, OverlappedScatter(self.overlap, group)))
             if is_cpu:
                 # FSDP's own prefetching would hide nothing behind a synchronous collective, and Overlap looks further
                 # ahead. Telling a block to prefetch itself disables it.
                 module.set_modules_to_backward_prefetch([module])
 
+    def _reduce(self, block: int, state: Any, params: Sequence[Any], reduce: Callable[..., None], *unused: Any) -> None:
+        """Wrap ``reduce``, FSDP's post-backward hook, which replaces missing gradients with zeros.
+
+        This also resets the block's FSDP state to idle, which reentrant activation checkpointing needs. FSDP prepares
+        another backward pass only for an idle block, but normally resets the state only after the entire backward
+        pass. A checkpointed block that runs several times would then keep only its last gradient.
+        """
+        from torch.distributed.fsdp._fully_shard._fsdp_common import TrainingState
+
+        self.before_reduction(gathered_gradients(params))
+        if self.order is not None and (reduced := [index for index, p in enumerate(params) if is_reduced(p)]):
+            self.order.check(hash((block, *reduced)))
+        reduce(*unused)
+        state._training_state = TrainingState.IDLE
+
 
 def prepare_hybrid(model: nn.Module, replicas: Link) -> None:
-    """Prepare a model whose gradients FSDP also sums over ``replicas``. Call this before ``install_hooks``."""
+    """Prepare a model whose gradients FSDP also sums over ``replicas``. Call this before hooking it further."""
 
     def count_bytes(gradients: Tensor) -> None:
         replicas.traffic.sent(ring_all_reduce_bytes(gradients.nbytes, replicas.world))
@@ -155,14 +155,48 @@ def prepare_hybrid(model: nn.Module, replicas: Link) -> None:
         vars(group)["post_backward"] = partial(reduce_all, trained, group.post_backward)
 
 
-def keep_gathered_during_backward(model: FSDPModule) -> None:
+def keep_gathered_during_backward(model: nn.Module) -> None:
     """Make the root reduce its gradients and free its parameters only when the whole backward pass has ended.
 
     By default, FSDP does so once the gradient reaches the model's input. That is too early if the input was computed
     by one of the model's own layers.
     """
-    for group in model._get_fsdp_state()._fsdp_param_groups:
+    for group in cast(FSDPModule, model)._get_fsdp_state()._fsdp_param_groups:
         vars(group)["_register_post_backward_hook"] = lambda args, kwargs: (args, kwargs)
+
+
+def finalize_with_backward(model: nn.Module, loss: Tensor) -> None:
+    """Make FSDP finalize with the backward pass of ``loss``, and not with that of a reentrant checkpoint.
+
+    FSDP finalizes with the backward pass that first registers its callback.
+    """
+    root = cast(FSDPModule, model)._get_fsdp_state()
+    loss.register_hook(lambda grad: root._register_root_post_backward_final_callback())
+
+
+def forget_forward(model: nn.Module) -> None:
+    """Free the gathered parameters of ``model``. Call this after a forward pass that no backward pass will follow."""
+    for module in model.modules():
+        if isinstance(module, FSDPModule):
+            module.reshard()
+            # FSDP prefetches by the order of forward passes, which must stay the same on all workers.
+            for group in module._get_fsdp_state()._fsdp_param_groups:
+                group._post_forward_indices.clear()
+                getattr(group.comm_ctx, "post_forward_order", []).clear()  # absent until the first forward pass
+
+
+def pass_through_hooks(block: nn.Module, tensor: Tensor) -> Tensor:
+    """Return a copy of ``tensor`` that has caused the collectives of ``block``, as its backward pass also will."""
+    state = cast(FSDPModule, block)._get_fsdp_state()
+    args, _ = state._pre_forward(block, (tensor,), {})
+    return cast(Tensor, state._post_forward(block, args, args[0].clone()))
+
+
+def collect_grad_tensors(output: Any) -> Sequence[Tensor]:
+    """Return the tensors of a block's ``output`` whose gradients make FSDP gather that block again."""
+    from torch.distributed.fsdp import _common_utils
+
+    return _common_utils.collect_grad_tensors(output)
 
 
 class ScratchBuffer:
@@ -183,11 +217,11 @@ class ScratchBuffer:
 
 
 class LoggedGather:
-    """An all-gather that reports to ``log``. Its output is stored in the scratch buffer, if there is one."""
+    """An all-gather that reports to ``sharder``. Its output is stored in the scratch buffer, if there is one."""
 
-    def __init__(self, scratch: ScratchBuffer | None, log: GatherLog, block: int, params: Sequence[Any]) -> None:
+    def __init__(self, scratch: ScratchBuffer | None, sharder: Sharder, block: int, params: Sequence[Any]) -> None:
         self.scratch = scratch
-        self.log = log
+        self.sharder = sharder
         self.block = block
         self.params = params
 
@@ -195,11 +229,14 @@ class LoggedGather:
         return self.scratch.take(size, dtype) if self.scratch else torch.empty(*size, dtype=dtype, device=device)
 
     def __call__(self, output_tensor: Tensor, input_tensor: Tensor, group: Any, async_op: bool = False) -> Any:
-        self.log.note(self.block)
-        if self.log.substitute is not None and self.log.substitute(output_tensor, self.params):
-            return None
-        if self.log.overlap is not None and self.log.overlap.is_active:
-            return self.log.overlap.all_gather(output_tensor, input_tensor)
+        sharder = self.sharder
+        sharder.before_gather(self.block)
+        if sharder.substitute is not None:
+            shards = [(p.sharded_param, p.param_dtype) for p in self.params]
+            if sharder.substitute(output_tensor, shards):
+                return None
+        if sharder.overlap is not None and sharder.overlap.is_active:
+            return sharder.overlap.all_gather(output_tensor, input_tensor)
         return dist.all_gather_single(output_tensor, input_tensor, group=group, async_op=async_op)
 
 

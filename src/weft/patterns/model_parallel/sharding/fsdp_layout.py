@@ -54,6 +54,11 @@ def fsdp_groups(model: nn.Module) -> list[Any]:
     return [group for module in modules for group in module._get_fsdp_state()._fsdp_param_groups]
 
 
+def reshard_all(model: nn.Module) -> None:
+    for group in fsdp_groups(model):
+        group.reshard()
+
+
 def link_requires_grad(model: nn.Module) -> None:
     """Make freezing or unfreezing a parameter apply to both its shard and its gathered copy.
 

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
-from torch.distributed.device_mesh import DeviceMesh
-from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 from torch.nn.utils import clip_grad
 from torch.utils.weak import WeakIdKeyDictionary
@@ -19,8 +17,7 @@ from weft.engine.model.blocks import outermost, with_own_parameters
 from weft.engine.optimizers.parameter_replacement import keeping_attributes
 from weft.errors import Incompatible
 from weft.patterns.model_parallel.dtensors import full_tensor, local
-from weft.patterns.model_parallel.sharding.fsdp_hooks import GatherLog, gathered_gradient, install_hooks
-from weft.patterns.model_parallel.sharding.fsdp_layout import shard_module
+from weft.patterns.model_parallel.sharding.fsdp_hooks import Sharder
 from weft.user_code.patching import Patches
 
 
@@ -39,46 +36,32 @@ class ReplacedParameter(nn.Parameter):
         )
 
 
-class WeightedGatherLog(GatherLog):
-    """A ``GatherLog`` that also multiplies this worker's gradients by ``weight`` before FSDP sums them across workers.
+class WeightedSharder(Sharder):
+    """A ``Sharder`` that also multiplies this worker's gradients by ``weight`` before FSDP sums them across workers.
 
     This turns the sum into a weighted mean, since a training script does not scale its own loss.
     """
 
     weight = 1.0
 
-    def watch(self, module: FSDPModule, block: int) -> None:
-        super().watch(module, block)
-        for group in module._get_fsdp_state()._fsdp_param_groups:
-            vars(group)["post_backward"] = partial(self._weigh, group, group.post_backward)
-
-    def _weigh(self, group: Any, reduce: Callable[..., None], *unused: Any) -> None:
-        for p in group.fsdp_params:
-            if (gradient := gathered_gradient(p)) is not None:
-                gradient.mul_(self.weight) if self.weight else gradient.zero_()
-        reduce(*unused)
+    def before_reduction(self, gradients: Mapping[Tensor, Tensor]) -> None:
+        super().before_reduction(gradients)
+        for gradient in gradients.values():
+            gradient.mul_(self.weight) if self.weight else gradient.zero_()
 
 
-def shard(modules: Sequence[nn.Module], mesh: DeviceMesh, reshard: bool, log: WeightedGatherLog) -> WeakIdKeyDictionary:
-    """Shard ``modules`` in place over ``mesh``, and return a map from old to new parameters.
-
-    Args:
-        reshard: Whether FSDP frees the gathered parameters after the forward pass.
-    """
+def shard(modules: Sequence[nn.Module], sharder: Sharder) -> WeakIdKeyDictionary:
+    """Shard ``modules`` in place, and return a map from old to new parameters."""
     successors = WeakIdKeyDictionary()
     for model in modules:
         before = dict(model.named_parameters())
-        check(model, mesh.device_type)
+        check(model, sharder.mesh.device_type)
         names = {module: name for name, module in model.named_modules()}
         blocks = with_own_parameters(model, {names[block]: block for block in outermost(model)})
+        # A container is never called, so it would never be gathered.
+        called = [block for block in blocks.values() if type(block).forward is not nn.Module.forward]
         with keeping_attributes(model):
-            for block in blocks.values():
-                # a container is never called, so it would never be gathered
-                if type(block).forward is not nn.Module.forward:
-                    shard_module(block, mesh=mesh, reshard_after_forward=reshard)
-            shard_module(model, mesh=mesh, reshard_after_forward=reshard)
-        cast(FSDPModule, model).set_reduce_scatter_unused_params(True)
-        install_hooks(model, log)
+            sharder.apply(model, called, reshard_root=sharder.reshard)
         for name, new in model.named_parameters():
             old = before[name]
             successors[old] = new
@@ -86,17 +69,6 @@ def shard(modules: Sequence[nn.Module], mesh: DeviceMesh, reshard: bool, log: We
             old.data = old.new_empty(0)
             old.__class__ = ReplacedParameter
     return successors
-
-
-def forget_forward(model: nn.Module) -> None:
-    """Free the gathered parameters of ``model``. Call this after a forward pass that no backward pass will follow."""
-    for module in model.modules():
-        if isinstance(module, FSDPModule):
-            module.reshard()
-            # FSDP prefetches by the order of forward passes, which must stay the same on all workers.
-            for group in module._get_fsdp_state()._fsdp_param_groups:
-                group._post_forward_indices.clear()
-                getattr(group.comm_ctx, "post_forward_order", []).clear()  # absent until the first forward pass
 
 
 def check(model: nn.Module, device: str) -> None:

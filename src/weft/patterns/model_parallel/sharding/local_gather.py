@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -32,22 +31,22 @@ class LocalGather:
         self.link = link
         self._originals = {id(param): originals.get(name) for name, param in model.named_parameters()}
 
-    def __call__(self, output: Tensor, params: Sequence[Any]) -> bool:
-        """Complete ``output``, which has this rank's shards of FSDP's ``params``. Return False if any rank cannot."""
+    def __call__(self, output: Tensor, params: Sequence[tuple[Tensor, torch.dtype | None]]) -> bool:
+        """Complete ``output``, which has this rank's shards of ``params``. Return False if any rank cannot."""
         with _disable_current_modes(), torch.autocast("cpu", enabled=False), torch.no_grad():
             digest = self._fill(byte_view(output).view(self.link.world, -1), params)
             digests = set(all_gather_object(self.link, digest))
         return digests == {digest} and digest is not None
 
-    def _fill(self, rows: Tensor, params: Sequence[Any]) -> str | None:
+    def _fill(self, rows: Tensor, params: Sequence[tuple[Tensor, torch.dtype | None]]) -> str | None:
         """Write each rank's shards to its row and return their digest, or None if this rank's would change."""
         rank = self.link.rank
         checksums = []
-        for param in params:
-            compute = self._originals.get(id(param.sharded_param))
+        for param, dtype in params:
+            compute = self._originals.get(id(param))
             if compute is None:
                 return None
-            shards = self._shards(compute(), param)
+            shards = self._shards(compute(), param, dtype)
             checksums.append(checksum(shards))
             columns = rows[:, : shards.shape[1]]
             if not torch.equal(columns[rank].cpu(), shards[rank]):
@@ -56,13 +55,13 @@ class LocalGather:
             rows = rows[:, shards.shape[1] :]
         return None if rows.numel() else fingerprint(checksums)
 
-    def _shards(self, values: Tensor, param: Any) -> Tensor:
+    def _shards(self, values: Tensor, param: Tensor, dtype: torch.dtype | None) -> Tensor:
         """Return the bytes of all padded shards of a parameter, with one row for each rank."""
-        tensor_parallel_cuts = cuts_of(param.sharded_param)[:-1]
+        tensor_parallel_cuts = cuts_of(param)[:-1]
         for dim, (offset, size) in enumerate(zip(*apply_cuts(values.shape, tensor_parallel_cuts), strict=True)):
             values = values.narrow(dim, offset, size)
         world = self.link.world
         shape = (math.ceil(len(values) / world) * world, *values.shape[1:])
-        padded = torch.zeros(shape, dtype=param.param_dtype or values.dtype, device="cpu")
+        padded = torch.zeros(shape, dtype=dtype or values.dtype, device="cpu")
         padded[: len(values)] = values
         return byte_view(padded).view(world, padded.nbytes // world)

@@ -9,13 +9,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from typing import Any, cast
+from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.distributed.fsdp import FSDPModule
 from torch.utils._pytree import tree_flatten, tree_leaves
 
+from weft.patterns.model_parallel.sharding.fsdp_hooks import pass_through_hooks
 from weft.patterns.model_parallel.sharding.random_skips import BlockList
 
 
@@ -74,9 +74,7 @@ class StandIns:
         for block in self.blocks[self._next : stop]:
             self._has_gradient |= needs_gradient(list(block.parameters()))
             zero = torch.zeros((), device=self.device, requires_grad=self._has_gradient)
-            state = cast(FSDPModule, block)._get_fsdp_state()
-            args, _ = state._pre_forward(block, (zero,), {})
-            self.zeros.append(state._post_forward(block, args, args[0].clone()))
+            self.zeros.append(pass_through_hooks(block, zero))
 
 
 def needs_gradient(values: Sequence[Any]) -> bool:

@@ -1,0 +1,72 @@
+"""The forward and backward passes of a model whose stages are on different workers."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from weft.data.partition import Indices
+from weft.data.seeding import key_int
+from weft.engine.step.exchange import WorkerModel
+from weft.engine.step.forward_backward import LocalLoss, Precision
+from weft.engine.step.training_data import TrainingData
+from weft.patterns.model_parallel.axis import Axis, nested
+from weft.patterns.model_parallel.dtensors import full_tensor
+from weft.patterns.model_parallel.passes import SplitPasses
+from weft.patterns.model_parallel.pipeline.axis import PipelineAxis
+from weft.patterns.model_parallel.pipeline.executor import SeededCall
+
+
+class PipelinePasses(SplitPasses):
+    """The passes in the order of the pipeline's schedule, with the hooks of all ``axes`` around each stage."""
+
+    hides_draws = True
+
+    def __init__(self, worker: WorkerModel, precision: Precision, pipeline: PipelineAxis, axes: Sequence[Axis]) -> None:
+        super().__init__(worker, precision, pipeline.position, axes)
+        self.pipeline = pipeline
+
+    def run(self, data: TrainingData, indices: Indices) -> LocalLoss:
+        worker = self.worker
+        executor = self.pipeline.executor
+
+        # Load all micro-batches first, because the schedule interleaves them.
+        loaded = self.load_all(data, data.microbatches(indices))
+        batches = [batch for batch, _ in loaded]
+        weights = [weight for _, weight in loaded]
+
+        # Run the schedule, and repeat it if micro_tokens has made more micro-batches than it has.
+        size = self.pipeline.facts.microbatches
+        seed = key_int(worker.seed, "step", data.local_batch, worker.step) >> 1
+        shares = [worker.scaler.scale * weight / worker.divisor for weight in weights]
+        losses = []
+        with nested(axis.training() for axis in self.axes):
+            with worker.timer.phase("pipeline"):
+                for start in range(0, len(batches), size):
+                    losses += executor.step(
+                        self,
+                        batches[start : start + size],
+                        shares=shares[start : start + size],
+                        seed=seed + start * executor.program.chunks * executor.num_items,
+                        is_last=start + size >= len(batches),
+                    )
+            self.pipeline.check_frozen()
+            for loss, batch in zip(losses, batches, strict=True):
+                if not math.isfinite(loss):
+                    self.check_inputs(data, loss, batch)
+
+        self.check_overflow()
+        total = sum(loss * weight for loss, weight in zip(losses, weights, strict=True))
+        return LocalLoss(total, sum(weights))
+
+    def _trial_forward(self, batch: Any, seed: int) -> Tensor | None:
+        @torch.enable_grad()
+        def loss() -> Tensor:
+            return self.task_loss(batch)
+
+        results = [full_tensor(result) for result in self.pipeline.executor.evaluate(iter([SeededCall(loss, seed)]), 1)]
+        return results[0] if results else None

@@ -1,0 +1,46 @@
+"""The log of a step's gathers, and the errors for workers that have run different blocks."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from weft.errors import Mismatch
+from weft.patterns.model_parallel.layout import MeshLayout
+
+SAME_BLOCKS = (
+    "Workers gather a block's parameters collectively, so all of them must run the same blocks in each step, in "
+    "every replica. Move random or data-dependent choices into the block's forward (return x + keep * f(x)), have "
+    "the task's blocks(model) return the modules that contain experts instead of the experts, or use --pattern "
+    "allreduce"
+)
+
+
+class GatherLog:
+    """Records the order in which FSDP gathers blocks during a step, and which parameters receive a gradient."""
+
+    def __init__(self) -> None:
+        self.counting = True  # False during a placeholder batch, which has no real examples
+        self.begin()
+
+    def begin(self) -> None:
+        """Reset the log for a new step."""
+        self.order = 0  # hash of the sequence of gathered blocks, compared across workers
+        self.used: set[int] = set()  # parameter ids
+
+    def note(self, block: int) -> None:
+        self.order = (self.order * 1_000_003 + block + 1) % (2**31 - 1)
+
+
+@contextmanager
+def explain_mismatch(layout: MeshLayout) -> Iterator[None]:
+    """Add a hint to any ``Mismatch`` raised in this context, if parameters are sharded.
+
+    The likely cause of such an error is that the workers ran different blocks.
+    """
+    try:
+        yield
+    except Mismatch as error:
+        if layout.sharded == 1:
+            raise
+        raise Mismatch(f"{SAME_BLOCKS}. Details: {error.message}", error.ranks) from error
