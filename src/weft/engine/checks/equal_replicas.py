@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
-from weft.comm.link import Link, SoloLink
+from weft.comm.link import Link
 from weft.engine.checks.divergence import TOLERANCE_EPS
 from weft.engine.model.running_buffers import saved_buffers
 from weft.engine.step.exchange import WorkerModel
@@ -25,12 +26,11 @@ class ReplicaComparison:
     Each worker computes an interval around its checksum of each tensor. The copies are equal if the intervals overlap.
 
     Args:
-        shard_copies: For a split model, the link between the workers that hold the same shards.
+        shard_copies: For a split model, returns the link between the workers that hold the same shard of a tensor.
     """
 
-    def __init__(self, worker: WorkerModel, shard_copies: Link | None = None) -> None:
+    def __init__(self, worker: WorkerModel, shard_copies: Callable[[str], Link] | None = None) -> None:
         self.worker = worker
-        self.shard_copies = shard_copies or SoloLink()
         self.first_step = worker.step
         # A plain sum would miss changes that cancel out, such as those that balance a router's bias.
         self.weights = torch.arange(1, SAMPLES + 1, dtype=torch.float64, device="cpu").square().sin()
@@ -42,6 +42,7 @@ class ReplicaComparison:
         elif shard_copies is not None:
             names |= set(worker.names)  # DivergenceCheck does not sample a split model
         self.names = sorted(names) if worker.link.world > 1 else []
+        self.shard_links = [shard_copies(name) for name in self.names] if shard_copies else []
 
     def is_due(self, is_last: bool) -> bool:
         return bool(self.names) and (is_last or is_due(self.worker.step - self.first_step))
@@ -52,7 +53,11 @@ class ReplicaComparison:
         bounds = self._own_bounds()
         of_full_tensors, of_shards = bounds
         worker.link.all_reduce([of_full_tensors], op="max")
-        self.shard_copies.all_reduce([of_shards], op="max")
+        for link in dict.fromkeys(self.shard_links):
+            rows = torch.tensor([each is link for each in self.shard_links], device="cpu")
+            of_link = of_shards[rows]
+            link.all_reduce([of_link], op="max")
+            of_shards[rows] = of_link
 
         lower, negated_upper = bounds.unbind(-1)
         are_disjoint = (lower > -negated_upper).any(0).tolist()
@@ -61,6 +66,9 @@ class ReplicaComparison:
             worker.ctx.verifier.mismatch(Check.EQUAL_REPLICAS, describe_mismatch(differing, worker.step))
         elif of_full_tensors.isfinite().any() or of_shards.isfinite().any():
             worker.ctx.verifier.passed(Check.EQUAL_REPLICAS)
+
+    def _has_shard_copies(self, index: int) -> bool:
+        return bool(self.shard_links) and self.shard_links[index].world > 1
 
     def _own_bounds(self) -> Tensor:
         """Return each tensor's lower and negated upper bound, or -inf if this worker has nothing to compare."""
@@ -72,7 +80,7 @@ class ReplicaComparison:
         for index, name in enumerate(self.names):
             tensor = tensors.get(name)
             is_shard = not all(each.is_replicate() for each in getattr(tensor, "placements", ()))
-            if tensor is None or tensor.is_meta or (is_shard and self.shard_copies.world == 1):
+            if tensor is None or tensor.is_meta or (is_shard and not self._has_shard_copies(index)):
                 continue
             try:
                 samples[int(is_shard), index] = sample_of(getattr(tensor, "_local_tensor", tensor))

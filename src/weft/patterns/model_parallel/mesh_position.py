@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from weft.comm.link import Link, SoloLink
 from weft.engine.context import Context
-from weft.patterns.model_parallel.layout import PIPELINE, TENSOR, MeshLayout
+from weft.patterns.model_parallel.layout import DATA, PIPELINE, TENSOR, MeshLayout
 from weft.patterns.model_parallel.planning.schedule_choice import ChosenPipeline
 
 
@@ -27,6 +27,7 @@ class MeshPosition:
         self.pipeline_rank = self.place[PIPELINE]
         self.link = ctx.link
         self.groups = ctx.groups
+        self._solo = SoloLink()
         self.device = ctx.device
         self.uses = ctx.facts.pipeline.uses if ctx.facts.pipeline is not None else {}
 
@@ -44,10 +45,17 @@ class MeshPosition:
         """Return this worker's link along ``axis``."""
         size = getattr(self.layout, axis)
         if size == 1:
-            return SoloLink()
+            return self._solo
         if size == self.layout.world:
             return self.link
         return self.groups[axis]
+
+    def replicas_of(self, name: str) -> Link:
+        """Return the link to the other replicas of this worker's shard of the parameter or buffer ``name``.
+
+        A parameter's gradient is summed over this link. Tensors with the same replicas must get the same object.
+        """
+        return self.link_on(DATA)
 
     def holders(self, name: str) -> list[int]:
         """Return the pipeline ranks that hold the parameter or buffer ``name``, in ascending order."""

@@ -9,7 +9,6 @@ from weft.engine.context import Context
 from weft.engine.step.exchange import Exchange
 from weft.engine.training.gradient_all_reduce import StepChecks
 from weft.patterns.model_parallel.base import SplitPattern
-from weft.patterns.model_parallel.layout import DATA
 from weft.patterns.model_parallel.replica.gradient_exchange import SplitMean
 from weft.patterns.model_parallel.replica.replica import SplitReplica
 
@@ -23,6 +22,6 @@ def make_exchange(replica: SplitReplica, pattern: SplitPattern) -> Exchange:
     checks = StepChecks(
         finite=make_finite_check(replica, replica.data),
         divergence=DivergenceCheck(replica, has_copy=False),
-        comparison=ReplicaComparison(replica, shard_copies=position.link_on(DATA)),
+        comparison=ReplicaComparison(replica, shard_copies=position.replicas_of),
     )
     return SplitMean(replica, position, checks=checks)

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, cast
 
 import torch
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
-from weft.comm.link import all_gather_object
+from weft.comm.link import Link, SoloLink, all_gather_object
 from weft.comm.torch_distributed.stream_queue import bounded_groups
 from weft.config import COMMON_PART, part_of
 from weft.engine.gradients.flat_buffers import FlatBuffers
@@ -18,7 +18,7 @@ from weft.engine.training.gradient_all_reduce import NO_CHECKS, GradientAllReduc
 from weft.engine.update import ClipNorm, Dense, Update, multiply
 from weft.errors import Mismatch
 from weft.patterns.model_parallel.dtensors import full_tensor, local, placed_like
-from weft.patterns.model_parallel.layout import DATA, PIPELINE, SHARDED, TENSOR
+from weft.patterns.model_parallel.layout import PIPELINE, SHARDED, TENSOR
 from weft.patterns.model_parallel.mesh_position import MeshPosition
 from weft.patterns.model_parallel.replica.optimizer_step import gradient_norm
 from weft.patterns.model_parallel.replica.replica import SplitReplica
@@ -30,8 +30,30 @@ if TYPE_CHECKING:
     from weft.engine.context import Resume
 
 
+class GroupedBuffers(FlatBuffers):
+    """The buffers of several groups of parameters, each of which is summed over a link of its own."""
+
+    def __init__(self, by_link: Mapping[Link, FlatBuffers]) -> None:
+        super().__init__({}, SoloLink())
+        self.by_link = by_link
+        for link, flat in by_link.items():
+            self.views |= flat.views
+            self.sums += flat.sums
+            if isinstance(flat, CompressedBuffers):
+                self.queue = flat.queue = link.queue
+
+    def take_back(self, names: Iterable[str]) -> None:
+        skipped = list(names)
+        for flat in self.by_link.values():
+            flat.take_back(skipped)
+
+    def by_key(self) -> dict[str, FlatBuffers]:
+        """Return each group's buffers by the key of their state in a checkpoint."""
+        return {f"{STATE}-{k}" if k else STATE: flat for k, flat in enumerate(self.by_link.values())}
+
+
 class SplitMean(GradientAllReduce):
-    """Averages the gradient of each shard across the data-parallel replicas, once per step.
+    """Averages the gradient of each shard across its replicas (``MeshPosition.replicas_of``), once per step.
 
     It also all-reduces the losses, example counts and stop flags across all workers. Gradients within a replica need no
     exchange here, because the backward pass has already summed them. Under HSDP, it has summed the replicas too.
@@ -40,6 +62,7 @@ class SplitMean(GradientAllReduce):
     """
 
     replica: SplitReplica
+    flat: GroupedBuffers | None
 
     def __init__(
         self,
@@ -49,21 +72,27 @@ class SplitMean(GradientAllReduce):
         checks: StepChecks = NO_CHECKS,
     ) -> None:
         self.mesh_position = position
-        self.copies = position.link_on(DATA)
+        #: The parameters whose gradients are summed over each link. The links have the same order on all workers.
+        self.summed_over: dict[Link, set[str]] = {}
+        for name in replica.names:
+            self.summed_over.setdefault(position.replicas_of(name), set()).add(name)
         self.shard_groups = position.layout.groups(SHARDED)
         self.sums_in_place = replica.split.sums_in_place(position.link.transport)
         super().__init__(replica, position.link, ranks, compress=replica.split.codec, checks=checks)
 
-    def _make_buffers(self) -> FlatBuffers:
+    def _make_buffers(self) -> GroupedBuffers:
+        return GroupedBuffers({link: self._buffers_for(link, names) for link, names in self.summed_over.items()})
+
+    def _buffers_for(self, link: Link, names: Collection[str]) -> FlatBuffers:
         replica = self.replica
         held = {}
-        if self.copies.world > 1 and not self.sums_in_place:
-            held = {n: local(p.detach()) for n, p in replica.params.items()}
+        if link.world > 1 and not self.sums_in_place:
+            held = {n: local(p.detach()) for n, p in replica.params.items() if n in names}
         uncompressed = replica.split.duplicated_params
         steps = replica.ctx.total_steps
         return make_buffers(
             cast(Any, held),
-            self.copies,
+            link,
             self.compress,
             seed=replica.seed,
             steps=steps,
@@ -105,8 +134,9 @@ class SplitMean(GradientAllReduce):
                     f"{SAME_BLOCKS}.",
                     ranks,
                 )
-        if self.flat.views and not replica.scaler.has_overflow:
-            self.flat.all_reduce(self.copies, [], replica.step)
+        for link, flat in self.flat.by_link.items():
+            if flat.views and not replica.scaler.has_overflow:
+                flat.all_reduce(link, [], replica.step)
 
     def _combined(self, update: Update, correction: float, presence: list[float]) -> Update:
         assert self.flat is not None
@@ -118,12 +148,12 @@ class SplitMean(GradientAllReduce):
                 continue
             entry = update.entries.get(name)
             local_gradient = entry.tensor if isinstance(entry, Dense) else placed_like(torch.zeros_like(local(p)), p)
-            gradients[name] = placed_like(views[name], local_gradient) if views else local_gradient
+            gradients[name] = placed_like(views[name], local_gradient) if name in views else local_gradient
         if self.sums_in_place and not self.mesh_position.is_hybrid:
-            for bucket in bounded_groups([local(gradient) for gradient in gradients.values()]):
-                self.copies.all_reduce_on_stream(bucket)
-        if not views:
-            multiply([local(gradient) for gradient in gradients.values()], correction)
+            for link, names in self.summed_over.items():
+                for bucket in bounded_groups([local(gradient) for n, gradient in gradients.items() if n in names]):
+                    link.all_reduce_on_stream(bucket)
+        multiply([local(gradient) for n, gradient in gradients.items() if n not in views], correction)
         for clip in replica.chain:
             if isinstance(clip, ClipNorm):
                 clip.norm = gradient_norm(gradients, self.mesh_position)
@@ -137,10 +167,10 @@ class SplitMean(GradientAllReduce):
         stage_gradients = dict(dense_tensors(update))
         row = position.link_on(PIPELINE)
         facts = {p.name: p for p in replica.ctx.facts.params}
-        known = all_gather_object(row, list(stage_gradients))
+        names_by_stage = all_gather_object(row, list(stage_gradients))
         for name in replica.names:
             holder = position.holders(name)[0]
-            if name not in known[holder]:
+            if name not in names_by_stage[holder]:
                 continue
             tensor = torch.empty(facts[name].shape, dtype=getattr(torch, facts[name].dtype), device=position.device)
             if holder == position.pipeline_rank:
@@ -154,27 +184,33 @@ class SplitMean(GradientAllReduce):
     # Codec state belongs to a worker's shard, so each worker saves all of it, even the part that replicas have in
     # common.
 
+    def _compressed(self) -> dict[str, CompressedBuffers]:
+        by_key = self.flat.by_key() if self.flat is not None else {}
+        return {key: flat for key, flat in by_key.items() if isinstance(flat, CompressedBuffers)}
+
     def state(self) -> dict[str, Any]:
-        return {STATE: {"momentum": None}} if isinstance(self.flat, CompressedBuffers) else {}
+        return {STATE: {"momentum": None}} if self._compressed() else {}
 
     def own_state(self) -> dict[str, Any]:
         assert self.flat is not None
-        return {STATE: {"state": self.flat.state(), "own": self.flat.own_state()}}
+        return {key: {"state": flat.state(), "own": flat.own_state()} for key, flat in self.flat.by_key().items()}
 
     def load(self, resume: Resume) -> None:
-        if isinstance(self.flat, CompressedBuffers) and STATE in resume.parts[COMMON_PART]["exchange"]:
-            kept = materialize(resume.parts[part_of(self.link.rank)][STATE])
+        compressed = self._compressed()
+        if not compressed or STATE not in resume.parts[COMMON_PART]["exchange"]:
+            return
+        for key, flat in compressed.items():
+            saved = materialize(resume.parts[part_of(self.link.rank)][key])
             try:
-                self.flat.restore(kept["state"], kept["own"])
+                flat.restore(saved["state"], saved["own"])
             except (KeyError, ValueError, RuntimeError):
                 if self.replica.layout.tensor == 1:
                     raise
                 # The automatic plan depends on the batch size and on the version of Weft.
-                queue = self.flat.queue
                 self.flat = self._make_buffers()
-                self.flat.queue = queue
                 text = "The tensor-parallel plan has changed, so the state of gradient compression is reset."
                 self.replica.ctx.emit("warning", text=with_page(text, "compression"), once=True)
+                return
 
     def close(self) -> None:
         self.replica.cleanup.close()
