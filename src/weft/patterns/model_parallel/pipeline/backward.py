@@ -25,8 +25,8 @@ def needing_gradients(result: Any) -> list[Tensor]:
 
 def differentiable(outputs: Sequence[Tensor], grads: Sequence[Tensor]) -> tuple[list[Tensor], list[Tensor]]:
     """Drop the outputs that need no gradient or did not get one."""
-    kept = [(t, grad) for t, grad in zip(outputs, grads, strict=True) if t.requires_grad and grad.numel()]
-    return [t for t, _ in kept], [grad.to(t.device) for t, grad in kept]
+    pairs = [(t, grad) for t, grad in zip(outputs, grads, strict=True) if t.requires_grad and grad.numel()]
+    return [t for t, _ in pairs], [grad.to(t.device) for t, grad in pairs]
 
 
 def full_backward(outputs: Sequence[Tensor], grads: Sequence[Tensor], inputs: Sequence[Tensor]) -> list[Tensor]:

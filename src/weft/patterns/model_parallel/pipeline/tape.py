@@ -86,7 +86,7 @@ class Tape(TorchFunctionMode):
         self.device = device
         self.received = received
         self.calls: list[Any] = []
-        self.kept: dict[int, Tensor] = {}  # for the next stage
+        self.outgoing: dict[int, Tensor] = {}  # for the next stage
         self.side_tensors: dict[int, Tensor] = {}  # those that bypass a block
         self.item = 0
         self.in_module = False
@@ -142,15 +142,15 @@ class Tape(TorchFunctionMode):
 
     def end_item(self, output: Any) -> None:
         """Continue with the next item, which always receives the ``output`` of this item's block."""
-        earlier = self.kept
-        self.kept = {}
+        earlier = self.outgoing
+        self.outgoing = {}
         self._offer(f"{BLOCK}output", tensors_of(output), self.item + 1)
-        self.kept |= earlier
+        self.outgoing |= earlier
         self.item += 1
         self._counts.clear()
 
     def boundary(self) -> Boundary:
-        return Boundary(self.calls, {number: full_tensor(t) for number, t in self.kept.items()})
+        return Boundary(self.calls, {number: full_tensor(t) for number, t in self.outgoing.items()})
 
     def _watches(self, module: nn.Module, inputs: list[Tensor]) -> bool:
         """Return whether to intercept the module's operations. Some kernels silently accept meta tensors."""
@@ -196,7 +196,7 @@ class Tape(TorchFunctionMode):
         if key in self.live:
             self.side_tensors[number] = tensor
         if self.live.get(key, last_item) >= self.items.stop:
-            self.kept[number] = tensor
+            self.outgoing[number] = tensor
 
     def _owns(self, tensor: Tensor) -> bool:
         return getattr(tensor, LEARNED, STATE)[0] == self._number
@@ -205,35 +205,35 @@ class Tape(TorchFunctionMode):
         setattr(tensor, LEARNED, (self._number, number))
         return tensor
 
-    def _encode(self, value: Any, known: list[Tensor]) -> Any:
-        """Describe a result. ``known`` holds the call's inputs, and collects its new tensors."""
+    def _encode(self, value: Any, seen: list[Tensor]) -> Any:
+        """Describe a result. ``seen`` holds the call's inputs, and collects its new tensors."""
         if isinstance(value, Tensor) and not value.is_nested:
-            for index, each in enumerate(known):
+            for index, each in enumerate(seen):
                 if each is value:
                     return ["same", index]
-            known.append(self._adopt(value, next(self._tensor_numbers)))
+            seen.append(self._adopt(value, next(self._tensor_numbers)))
             return [str(value.dtype).removeprefix("torch."), value.requires_grad, *value.shape]
         kind = type(value)
         if CONTAINERS.get(kind.__name__) is kind:
-            return [kind.__name__, *(self._encode(each, known) for each in (value.items() if kind is dict else value))]
+            return [kind.__name__, *(self._encode(each, seen) for each in (value.items() if kind is dict else value))]
         if kind in PLAIN:
             return value
         self.is_complete = False
         return None
 
-    def _decode(self, description: Any, known: list[Tensor]) -> Any:
+    def _decode(self, description: Any, seen: list[Tensor]) -> Any:
         if not isinstance(description, list):
             return description
         kind, *rest = description
         if kind == "same":
-            return known[rest[0]]
+            return seen[rest[0]]
         if kind in CONTAINERS:
-            return CONTAINERS[kind]([self._decode(each, known) for each in rest])
+            return CONTAINERS[kind]([self._decode(each, seen) for each in rest])
         number = next(self._tensor_numbers)
         tensor = self.received.tensors.get(number)
         if tensor is None:
             tensor = torch.empty(rest[1:], dtype=getattr(torch, kind), device="meta", requires_grad=rest[0])
-        known.append(self._adopt(tensor, number))
+        seen.append(self._adopt(tensor, number))
         return tensor
 
     def _diverged(self, what: str) -> TaskError:

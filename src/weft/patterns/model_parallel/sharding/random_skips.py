@@ -30,15 +30,15 @@ class BlockList(NamedTuple):
 
 def block_lists(model: nn.Module, blocks: Mapping[str, nn.Module]) -> dict[str, BlockList]:
     """Group ``blocks`` by the name of their outermost container, or of their parent if that has its own code."""
-    lists: dict[str, BlockList] = {}
+    lists_by_name: dict[str, BlockList] = {}
     for name, block in blocks.items():
         path = list_name = name.rpartition(".")[0]
         while path and is_container(model.get_submodule(path)):
             list_name = path
             path = path.rpartition(".")[0]
         if not is_container(model.get_submodule(path)):
-            lists.setdefault(list_name, BlockList(model.get_submodule(path), [])).blocks.append(block)
-    return lists
+            lists_by_name.setdefault(list_name, BlockList(model.get_submodule(path), [])).blocks.append(block)
+    return lists_by_name
 
 
 def is_container(module: nn.Module) -> bool:
@@ -48,18 +48,20 @@ def is_container(module: nn.Module) -> bool:
 class ListTracer(TorchFunctionMode):
     """Runs a loss, and notes which blocks ran and which owners sampled a few random numbers in their own code."""
 
-    def __init__(self, model: nn.Module, lists: Mapping[str, BlockList]) -> None:
+    def __init__(self, model: nn.Module, lists_by_name: Mapping[str, BlockList]) -> None:
         super().__init__()
         self.model = model
-        self.lists = lists
+        self.lists_by_name = lists_by_name
         self.sampling: set[nn.Module | None] = set()
         self.calls: list[nn.Module] = []
         self._stack: list[nn.Module | None] = [None]
-        self._most_values = max(len(each.blocks) for each in lists.values())  # more of them are not decisions
+        self._most_values = max(len(each.blocks) for each in lists_by_name.values())  # more of them are not decisions
 
     def trace(self, loss: Callable[[], Tensor], seed: int) -> list[nn.Module]:
         """Return the watched modules in the order of their calls."""
-        watched = {module for owner, blocks in self.lists.values() for module in (owner, *owner.children(), *blocks)}
+        watched = {
+            module for owner, blocks in self.lists_by_name.values() for module in (owner, *owner.children(), *blocks)
+        }
         self.calls = []
         with preserve_model_state(self.model), without_compilation(), ExitStack() as hooks, self:
             for module in watched:
@@ -91,13 +93,13 @@ class ListTracer(TorchFunctionMode):
 
 def skippable_lists(model: nn.Module, blocks: Mapping[str, nn.Module], loss: Callable[[], Tensor]) -> list[str]:
     """Return the lists whose owner makes random decisions, and calls the blocks in their order."""
-    lists = block_lists(model, blocks)
-    if not lists:
+    lists_by_name = block_lists(model, blocks)
+    if not lists_by_name:
         return []
-    tracer = ListTracer(model, lists)
+    tracer = ListTracer(model, lists_by_name)
     calls = tracer.trace(loss, 0)
     skippable = []
-    for name, (owner, members) in lists.items():
+    for name, (owner, members) in lists_by_name.items():
         last = -1
         is_in_order = True
         for module in calls:
@@ -117,13 +119,13 @@ def check_fixed_blocks(who: str, model: nn.Module, blocks: Mapping[str, nn.Modul
     Args:
         who: The task's name, for the error message.
     """
-    lists = block_lists(model, blocks)
+    lists_by_name = block_lists(model, blocks)
     for name in skippable_lists(model, blocks, loss):
-        owner = lists[name].owner
+        owner = lists_by_name[name].owner
         rates = rates_in(owner) or rates_in(getattr(owner, "config", None))
         causes = [f"{key}={value}" for key, value in rates.items() if 0 < value < 1]
         if not rates:
-            tracer = ListTracer(model, {name: lists[name]})
+            tracer = ListTracer(model, {name: lists_by_name[name]})
             if len({tuple(tracer.trace(loss, seed)) for seed in range(NUM_SEEDS)}) > 1:
                 causes = ["stochastic depth"]
         if causes:

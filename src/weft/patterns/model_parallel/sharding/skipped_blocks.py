@@ -19,11 +19,11 @@ from weft.patterns.model_parallel.sharding.fsdp_hooks import pass_through_hooks
 from weft.patterns.model_parallel.sharding.random_skips import BlockList
 
 
-def loss_with_stand_ins(lists: Sequence[BlockList], device: torch.device, loss: Callable[[], Tensor]) -> Tensor:
-    """Compute ``loss``, and stand in for each block of ``lists`` that it skips."""
+def loss_with_stand_ins(skippable: Sequence[BlockList], device: torch.device, loss: Callable[[], Tensor]) -> Tensor:
+    """Compute ``loss``, and stand in for each block of ``skippable`` that it skips."""
     zeros: list[Tensor] = []
     with ExitStack() as hooks:
-        for owner, blocks in lists:
+        for owner, blocks in skippable:
             stand_ins = StandIns(blocks, device, zeros)
             hooks.enter_context(owner.register_forward_hook(stand_ins.after_owner, prepend=True))
             for block in blocks:

@@ -46,8 +46,8 @@ def _local_attention(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> 
         if isinstance(value, DTensor) and all(p.is_replicate() for p in value.placements):
             value = value.to_local()  # redistributing would copy a mask, and lose the alignment that GPU kernels need
         if isinstance(value, DTensor):
-            cut = [p if isinstance(p, Replicate) or varies_along(value, p.dim) else Replicate() for p in at]
-            return value.redistribute(mesh, cut).to_local()
+            placements = [p if isinstance(p, Replicate) or varies_along(value, p.dim) else Replicate() for p in at]
+            return value.redistribute(mesh, placements).to_local()
         for axis, p in enumerate(at):
             if not isinstance(p, Replicate) and varies_along(value, p.dim):
                 value = value.chunk(mesh.size(axis), p.dim)[mesh.get_local_rank(axis)]
@@ -189,9 +189,9 @@ SUM = 2
 
 def _mean_loss_backward(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     """Compute the gradient of a mean-reduced loss using the global element count. PyTorch would use the local count."""
-    known = op._schema.arguments
-    args = (*args, *(argument.default_value for argument in known[len(args) :]))
-    at = next(k for k, argument in enumerate(known) if argument.name == "reduction")
+    schema = op._schema.arguments
+    args = (*args, *(argument.default_value for argument in schema[len(args) :]))
+    at = next(k for k, argument in enumerate(schema) if argument.name == "reduction")
     if args[at] != MEAN:
         return _as_torch(op, args, kwargs)
     return _as_torch(op, (*args[:at], SUM, *args[at + 1 :]), kwargs) / args[1].numel()
@@ -265,9 +265,11 @@ def _cat(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     promotion.
     """
     tensors, *rest = args
-    kept = [t for t in tensors if t.shape != (0,)] or tensors
-    output = _as_torch(op, (kept, *rest), kwargs)
-    return output if len(kept) == len(tensors) else output.to(reduce(torch.promote_types, (t.dtype for t in tensors)))
+    nonempty = [t for t in tensors if t.shape != (0,)] or tensors
+    output = _as_torch(op, (nonempty, *rest), kwargs)
+    return (
+        output if len(nonempty) == len(tensors) else output.to(reduce(torch.promote_types, (t.dtype for t in tensors)))
+    )
 
 
 HANDLERS[aten.cat.default] = _cat

@@ -123,8 +123,8 @@ def replicate_parameters(
         if module not in inside:
             continue
         for name, p in list(module.named_parameters(recurse=False)):
-            known = first[f"{prefix}.{name}" if prefix else name]
-            if known in names and not isinstance(p, DTensor):
+            canonical = first[f"{prefix}.{name}" if prefix else name]
+            if canonical in names and not isinstance(p, DTensor):
                 replicated = DTensor.from_local(p.detach().contiguous(), mesh, [Replicate()], run_check=False)
                 module._parameters[name] = output.setdefault(
                     id(p), nn.Parameter(replicated, requires_grad=p.requires_grad)
