@@ -51,7 +51,8 @@ def block_by_block(
             stack.enter_context(block.register_forward_hook(leave))
 
         # A pipeline seeds the generators after each block that can end a stage.
-        items = PipelineFacts.of(ctx.facts).items[:-1] if PipelineFacts.find(ctx.facts) is not None else []
+        pipeline = PipelineFacts.find(ctx.facts)
+        items = pipeline.items[:-1] if pipeline else []
         for next_seed, item in enumerate(items, seed + 1):
             block = model.get_submodule(item.name)
             stack.enter_context(block.register_forward_hook(lambda *_, seed=next_seed: seed_everything(seed)))
