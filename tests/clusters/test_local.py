@@ -11,8 +11,10 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import msgspec
 import psutil
 import pytest
+from tests.support.facts import make_facts
 
 from weft.clusters import fork_server_client
 from weft.clusters.base import Exited, MemberSpec, Output, ProcessHandle
@@ -43,7 +45,8 @@ def send_gpu_variables(handle: ProcessHandle) -> None:
 def test_workers_detect_gpus_as_plain_torch_does_unless_they_use_the_cpu(asked: str, chosen: str, hidden: bool) -> None:
     """The NVML check reports GPUs that torch cannot use with an old driver, and then every Adam step fails."""
     with Local().open([]) as session:
-        payload = {"config": {"device": asked}, "facts": {"device": chosen} if chosen else None}
+        facts = msgspec.to_builtins(make_facts(device=chosen)) if chosen else None
+        payload = {"config": {"device": asked}, "facts": facts}
         reply = call(session, SilentObserver(), f"{__name__}:send_gpu_variables", payload)
     expected = {name: os.environ.get(name) for name in reply}
     assert reply == expected | ({"CUDA_VISIBLE_DEVICES": ""} if hidden else {})

@@ -129,7 +129,8 @@ class MemberSpec:
     @property
     def device(self) -> str:
         """The device type chosen by the preflight check, or the configured one if that check has not run yet."""
-        source = self.payload.get("facts") or self.payload.get("config") or {}
+        described = self.payload.get("facts") or self.payload
+        source = described.get("machines") or self.payload.get("config") or {}
         return str(source.get("device", "auto")) if self.uses_gpu else "cpu"
 
 

@@ -25,6 +25,7 @@ from weft.driver.run_content import content_of, without_random_parts
 from weft.errors import ConfigError, DataError, MemberFailed, RunFolderError, TaskError
 from weft.events import Event
 from weft.job.result import RunResult
+from weft.job.spec import Job
 from weft.report.exporters import Observer, SilentObserver
 from weft.storage.bucket_run import holds_run
 from weft.storage.run_folder import ORIGIN, RunFolder
@@ -191,9 +192,8 @@ class RunFinder:
         session.sources = read_run_sources(config)
         place_processes(config, session)
         try:
-            _, facts = learn_facts(
-                session, SilentObserver(), config, entry, run_dir="", is_checked=True, is_timed=False
-            )
+            job = Job(config=config, is_checked=True, is_timed=False)
+            _, facts = learn_facts(session, SilentObserver(), job, entry)
         except (ConfigError, DataError, TaskError, MemberFailed) as error:
             if isinstance(error, MemberFailed) and not (error.failure and error.failure.is_out_of_memory):
                 raise

@@ -17,7 +17,6 @@ class CommonOptions:
         compress: The codec for what workers send.
         compress_values: The codec for the parameters that a server sends.
         combine: The aggregation rule.
-        pipeline: The number of workers in each pipeline of a mesh.
         privacy: The options of differential privacy, which are truthy if it is on.
         secure: The options of secure aggregation, which are truthy if it is on.
         protection: Those of the last two that are on, as they are written on the command line.
@@ -26,7 +25,6 @@ class CommonOptions:
     compress: str = NONE
     compress_values: str = NONE
     combine: object = None
-    pipeline: int = 1
     privacy: object = None
     secure: object = None
     protection: str = ""

@@ -48,20 +48,6 @@ def of_first_set(metrics: Mapping[str, T], sums: Mapping[str, object]) -> dict[s
     return {name: value for name, value in metrics.items() if not name.startswith(others)}
 
 
-def ranking_metric(goals: Mapping[str, str]) -> str:
-    """Return the metric that identifies the worst clients: the loss, or else the first with a direction, or ""."""
-    return "loss" if "loss" in goals else next(filter(goals.get, goals), "")
-
-
-def describe_worst(goals: Mapping[str, str]) -> str:
-    """Return what the "worst_" metrics of a federation mean, or "" if there are none."""
-    metric = ranking_metric(goals)
-    if not metric:
-        return ""
-    end = "lowest" if metric != "loss" and goals[metric] == "max" else "highest"
-    return f"Each worst_ metric is the mean over the 10% of clients with the {end} {metric}."
-
-
 def goals_of(task: Task, metrics: Iterable[str], sets: Collection[str] = ()) -> dict[str, str]:
     """Map each name in ``metrics`` to the direction in which it improves ("min" or "max"), most important first.
 

@@ -31,7 +31,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     """The config and run state that every process receives when it starts."""
 
     config: Config
-    run_dir: str
+    run_dir: str = ""
     facts: Facts | None = None
     total_steps: int = 0
     saving: Saving = Saving()

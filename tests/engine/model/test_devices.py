@@ -24,6 +24,7 @@ from weft.engine.machines import Machines
 from weft.engine.model import devices
 from weft.engine.model.devices import choose_device, gpu_uuid, worker_device
 from weft.errors import ConfigError
+from weft.job.spec import Job
 from weft.patterns.registry import PATTERNS
 
 
@@ -164,9 +165,9 @@ def test_torchrun_workers_detect_whether_they_share_a_gpu(
     session: Any = SimpleNamespace(hosts=((0, 1),), gpus=(0, 1), setup_s=0.0, spans_hosts=True)
     if asked == "cuda" and not apart:
         with pytest.raises(ConfigError, match="torch sees 1 GPU here. Use --nproc-per-node 1"):
-            driver_facts.learn_facts(session, SimpleNamespace(), config)  # type: ignore[arg-type]
+            driver_facts.learn_facts(session, SimpleNamespace(), Job(config=config))  # type: ignore[arg-type]
         return
-    _, found = driver_facts.learn_facts(session, SimpleNamespace(), config)  # type: ignore[arg-type]
+    _, found = driver_facts.learn_facts(session, SimpleNamespace(), Job(config=config))  # type: ignore[arg-type]
     assert found.device == ("cuda" if apart else "cpu")
 
 
@@ -197,7 +198,7 @@ real = facts.call
 def call(session, observer, entry, job, **options):
     reply = real(session, observer, entry, job, **options)
     if not job["shares_gpus"]:  # as if that process saw one
-        reply["facts"] |= {"device": "cuda", "gpus": 1}
+        reply["facts"]["machines"] |= {"device": "cuda", "gpus": 1}
     return reply
 
 

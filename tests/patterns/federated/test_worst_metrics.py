@@ -3,7 +3,7 @@
 import pytest
 from tests.support.command_line import weft_command
 
-from weft.engine.metric_goals import describe_worst
+from weft.patterns.federated.worst_clients import describe_worst
 
 
 @pytest.mark.parametrize(

@@ -31,6 +31,7 @@ from weft.engine.machines import Machines
 from weft.engine.pattern import Pattern
 from weft.errors import ConfigError
 from weft.job.measurements import MeasureRequest, pair_name
+from weft.job.spec import Job
 from weft.patterns import registry
 from weft.report.exporters import Observer
 from weft.utils.start_timeline import mark_start
@@ -417,12 +418,12 @@ def survey(config: Config, session: Session, observer: Observer, progress: Calla
     place_processes(config, session)
     if config.task.target or config.task.pickled:
         progress("the task")
-        config, facts = learn_facts(session, observer, config, run_dir="")
+        config, facts = learn_facts(session, observer, Job(config=config))
         what = f"the gradients of {config.task.name}"
     else:
         progress("the device")
         entry = "weft.runtime.benchmark:report_default_facts"
-        config, facts = learn_facts(session, observer, config, entry, run_dir="")
+        config, facts = learn_facts(session, observer, Job(config=config), entry)
         config = replace(config, steps=1, batch=config.workers)
         what = "25 MB of matrices"
 

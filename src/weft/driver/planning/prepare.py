@@ -35,6 +35,7 @@ from weft.errors import MemberFailed
 from weft.events import Event
 from weft.job.equivalence_result import Equivalence
 from weft.job.saving import Saving, choose_saving
+from weft.job.spec import Job
 from weft.plan import Plan
 from weft.report.exporters import Observer, Observers, SilentObserver
 from weft.report.formatting import format_bytes
@@ -102,7 +103,7 @@ def prepare(
         parent=parent,
         checks_hosts=review is not None,
         resume_step=checkpoint.step if checkpoint and review else 0,
-        probes=msgspec.to_builtins(probes),
+        probes=probes,
     )
     with needing_all_hosts(session):
         if needs_layout(config, session):
@@ -152,9 +153,10 @@ def inspect_and_choose(
     checks_hosts: bool = False,
     speeds: MeasureResults | None = None,
     times_schedules: bool = True,
-    **job: Any,
+    resume_step: int = 0,
+    probes: ProbeResults | None = None,
 ) -> Choices:
-    """Run one step of the task in a temporary worker, and resolve the settings. That worker also receives ``job``.
+    """Run one step of the task in a temporary worker, and resolve the settings.
 
     With ``checks_hosts``, the other hosts run their checks in the meantime. ``speeds`` are earlier measurements.
     """
@@ -165,17 +167,16 @@ def inspect_and_choose(
         notes, warnings = place_processes(config, session)
         try:
             with EarlyChecks(session, config, checks_hosts) as early:
-                config, facts = learn_facts(
-                    session,
-                    observer,
-                    config,
+                job = Job(
+                    config=config,
                     run_dir=str(folder.path) if folder else "",
-                    saved=msgspec.to_builtins(saved),
+                    saved=saved,
                     is_checked=session.is_task_checked,
                     measures_rounding=bool(early.nodes),
-                    on_message=early.on_message,
-                    **job,
+                    resume_step=resume_step,
+                    probes=probes,
                 )
+                config, facts = learn_facts(session, observer, job, on_message=early.on_message)
             break
         except MemberFailed as error:
             if folder is None or session.change or not limit.recovers:

@@ -10,6 +10,7 @@ from weft.driver.planning.prepare import Prepared, prepare_again
 from weft.driver.planning.replanning import HostLost
 from weft.driver.supervision.attempt import SupervisedRun
 from weft.driver.supervision.refitting import is_task_error
+from weft.job.layouts import ALLREDUCE
 from weft.report.decision import decision_lines
 from weft.resilience.failure_policy import Failure
 from weft.storage.run_folder import PLAN
@@ -18,7 +19,7 @@ from weft.utils.manual_pages import first_sentences
 
 def may_be_layouts_fault(config: Config, failure: Failure) -> bool:
     """Return True if ``--pattern auto`` has split the model, and ``allreduce`` might not have failed."""
-    return config.auto is not None and config.pattern != "allreduce" and is_task_error(failure)
+    return config.auto is not None and config.pattern != ALLREDUCE and is_task_error(failure)
 
 
 def blame_layout(config: Config, failure: Failure) -> str:

@@ -111,7 +111,7 @@ class Replica(WorkerModel):
         self.scaler = LossScaler(ctx.link, enabled=autocast == "fp16")
         self.batch_group = BatchGroup(ctx.facts.global_batch, self._batch_links())
         self.epoch = 0  # the number of completed epochs
-        self._has_rounds = ctx.pattern.workload.has_rounds  # clients have no common epoch
+        self._has_rounds = ctx.pattern.workload.has_rounds
         self._local_update = Update()  # its entries alias the parameters' gradients
         if ctx.device.type == "cuda":
             self.timer = GpuStepTimer(ctx.spans, ctx.device, ctx.link)

@@ -48,7 +48,7 @@ from weft.engine.aspects import (
 )
 from weft.engine.facts import Facts
 from weft.engine.gradients.compression_plan import TOO_SMALL, CompressionPlan
-from weft.engine.metric_goals import by_set, describe_worst, of_first_set, ranking_metric
+from weft.engine.metric_goals import by_set, of_first_set
 from weft.engine.option_checks import USE_SCHEDULE, check_autocast
 from weft.engine.pattern import CommGroup, Role
 from weft.engine.report_sections import Section
@@ -59,6 +59,7 @@ from weft.patterns.federated.forecast import first_rounds, forecast
 from weft.patterns.federated.report import sections
 from weft.patterns.federated.rounds import client_traffic, mean_stragglers
 from weft.patterns.federated.settings import DEFAULT_CLIENTS, PRIVATE_EPOCHS, ROUNDS, FederatedOptions
+from weft.patterns.federated.worst_clients import describe_worst, ranking_metric
 from weft.plan import LinkPlan
 from weft.utils.name_lists import counted
 

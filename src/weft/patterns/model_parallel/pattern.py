@@ -323,7 +323,7 @@ class Mesh(SplitPattern):
             )
         if self.pipeline > 1 and self.sharded > 1:
             raise Incompatible(
-                f"pipeline={self.pipeline} is not supported with sharded={self.sharded}, because Weft does not yet "
+                f"pipeline={self.pipeline} is not supported with sharded={self.sharded}, because Weft does not "
                 "shard the parameters of a stage. Combine pipeline with the data axis, or "
                 "sharded with the tensor axis."
             )

@@ -10,7 +10,7 @@ import msgspec
 
 from weft.clusters.virtual_hosts import bits_per_s
 from weft.errors import Interrupted, WeftError
-from weft.tools.comparison.forecast import Forecast, forecasts
+from weft.tools.comparison.forecast import GoalForecast, forecasts
 from weft.tools.comparison.local import ThisMachine
 from weft.tools.comparison.results import Comparison
 from weft.tools.comparison.shaped_network import parse_rate
@@ -81,7 +81,7 @@ def _add_measurements(found: Comparison, mbit: float, measured: Mapping[str, flo
     return msgspec.structs.replace(found, predictions=predictions)
 
 
-def steps_of(forecast: Forecast) -> int:
+def steps_of(forecast: GoalForecast) -> int:
     """Return the number of steps for the short run that checks ``forecast``. It never exceeds a full trial."""
     plan = forecast.prepared.plan
     config = forecast.config

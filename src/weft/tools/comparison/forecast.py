@@ -31,7 +31,7 @@ LATENCIES_PER_DOUBLING = 3
 BYTES_PER_MBIT = 1e6 / 8
 
 
-class Forecast:
+class GoalForecast:
     """A model that predicts one pattern's time to the goal for other link speeds and worker counts.
 
     Args:
@@ -153,12 +153,12 @@ def examples_needed(rows: Sequence[Row], exact: Collection[str], goal: Goal) -> 
     return {} if len(needed) == 1 and len(rows) > 1 else needed
 
 
-def forecasts(rows: Sequence[Row], prepared: Mapping[str, Prepared], goal: Goal) -> dict[str, Forecast]:
-    """Return a ``Forecast`` for each entry for which the number of examples needed to reach the goal is known."""
+def forecasts(rows: Sequence[Row], prepared: Mapping[str, Prepared], goal: Goal) -> dict[str, GoalForecast]:
+    """Return a ``GoalForecast`` for each entry for which the number of examples needed to reach the goal is known."""
     rows = [row for row in rows if row.trials]
     exact = [entry for entry, run in prepared.items() if not run.pattern.why_not_equivalent(run.facts, run.total_steps)]
     needed = examples_needed(rows, exact, goal)
-    return {row.entry: Forecast(row, prepared[row.entry], needed[row.entry]) for row in rows if row.entry in needed}
+    return {row.entry: GoalForecast(row, prepared[row.entry], needed[row.entry]) for row in rows if row.entry in needed}
 
 
 def predict(rows: Sequence[Row], prepared: Mapping[str, Prepared], goal: Goal) -> list[Prediction]:

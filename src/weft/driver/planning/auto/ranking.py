@@ -64,8 +64,8 @@ def close_ones(forecasts: Mapping[str, Forecast]) -> list[str]:
 
 def why_batches_matter(facts: Facts, config: Config) -> str:
     """Return why other local batches than those of ``allreduce`` could change the model, or ""."""
-    if coupled := why_coupled(facts):
-        return first_sentences(coupled, 1).replace("each micro-batch", "other parts of a batch")
+    if coupled := why_coupled(facts, parts="other parts of a batch"):
+        return first_sentences(coupled, 1)
     if facts.model.running:
         return f"The buffer {facts.model.running[0].name} depends on how a batch is divided."
     if facts.loading.is_stream or "training" in facts.data.indexes or parse_partitioner(config.partition).fixed:

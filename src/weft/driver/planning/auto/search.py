@@ -30,6 +30,7 @@ from weft.driver.planning.fitting.situation import Fit
 from weft.driver.planning.placement import place_processes
 from weft.errors import ConfigError, DataError, DeadlineExceeded, MemberFailed, TaskError, WeftError
 from weft.job.layouts import ALLREDUCE, ONE_HOST, Layout, in_layout, layout_flags, layouts_for
+from weft.patterns.registry import pattern_of
 from weft.plan import Decision, LayoutPlan
 from weft.report.exporters import Observer, SilentObserver
 from weft.utils.manual_pages import first_sentences, with_page
@@ -130,7 +131,8 @@ class Search:
             )
         except ConfigError as error:
             return Candidate(layout, config, first_sentences(error.message, 1))
-        if layout.pattern != "allreduce" and self.checkpoint and self.checkpoint.has_attributes:
+        saves_attributes = pattern_of(candidate.config).capabilities.saves_attributes
+        if self.checkpoint and self.checkpoint.has_attributes and not saves_attributes:
             candidate.reason = "It would reset the attributes of the task or the model that training has changed."
         return candidate
 

@@ -26,6 +26,7 @@ from weft.driver.planning.memory import lean_step_advice
 from weft.engine.pattern import dropped_state
 from weft.errors import ConfigError, DataError, MemberFailed, TaskError, WeftError
 from weft.job.fitted_settings import as_arguments, fitted_values
+from weft.job.spec import Job
 from weft.patterns.registry import pattern_of
 from weft.report.exporters import SilentObserver
 from weft.resilience.failure_policy import Failure
@@ -149,7 +150,7 @@ class Fitter:
         if not (failure.phase == "data" or workload.has_private_data or workload.has_remote_data):
             with contextlib.suppress(ConfigError, DataError, TaskError, MemberFailed):
                 entry = "weft.runtime.memory_trial:measure_memory"
-                config, facts = learn_facts(self.session, SilentObserver(), config, entry, run_dir="")
+                config, facts = learn_facts(self.session, SilentObserver(), Job(config=config), entry)
         return Shortfall(config, facts, failure)
 
     def _try(

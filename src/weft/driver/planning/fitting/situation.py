@@ -126,12 +126,12 @@ def why_unavailable(config: Config, facts: Facts | None, divider: str) -> dict[R
     return reasons | {remedy: "" for remedy, holds in is_impossible.items() if holds}
 
 
-def why_coupled(facts: Facts) -> str:
-    """Return why more micro-batches would change the result, or "" if nothing shows that."""
+def why_coupled(facts: Facts, parts: str = "each micro-batch") -> str:
+    """Return why computing the loss on ``parts`` would change the result, or "" if nothing shows that."""
     if facts.global_batch.gathers:
         return "weft.gather needs the whole batch at once."
     if facts.model.has_batch_norm or facts.findings.least_examples > 1:
-        return "BatchNorm would normalize each micro-batch separately."
+        return f"BatchNorm would normalize {parts} separately."
     return facts.findings.about_loss or facts.findings.about_microbatches
 
 

@@ -49,7 +49,7 @@ def why_no_global_batch(pattern: Pattern, config: Config) -> str:
         return ""
     if not pattern.capabilities.is_synchronous:
         return f"the workers of pattern {pattern.name!r} compute independently"
-    if pattern.common_options.pipeline > 1:
+    if workload.num_stages(config.workers) > 1:
         return "the replicas of a pipeline compute independently"
     if config.attackers or pattern.common_options.aggregates_robustly:
         return "robust aggregation needs gradients that no other worker has influenced"

@@ -15,7 +15,7 @@ from weft.data.seeding import keyed
 from weft.engine.evaluation.metrics import MetricSums, MetricTotals, evaluate_batch, evaluating
 from weft.engine.facts import Facts
 from weft.engine.inspection.rng_state import preserve_host_rng
-from weft.engine.metric_goals import describe_worst, of_first_set, ranking_metric
+from weft.engine.metric_goals import of_first_set
 from weft.engine.model.running_buffers import ModelBuffers, discard_writes
 from weft.engine.optimizers.optimizer_state import options_of
 from weft.engine.step_options import validation_batch_size
@@ -25,6 +25,7 @@ from weft.patterns.federated.client.local_training import ClientTrainer
 from weft.patterns.federated.client.personalization import PersonalModels
 from weft.patterns.federated.pattern import Federated
 from weft.patterns.federated.rounds import RoundRequest
+from weft.patterns.federated.worst_clients import describe_worst, ranking_metric
 from weft.utils.manual_pages import with_page
 
 MAX_EVALUATED = 1000  # with more clients, a random sample of this size is evaluated

@@ -30,7 +30,7 @@ from typing import Literal, NamedTuple
 from weft.errors import ConfigError, UnknownName
 
 Kind = Literal["F", "B", "I", "W"]
-Placement = Literal["looped", "v"]
+StageOrder = Literal["looped", "v"]
 
 
 class Action(NamedTuple):
@@ -110,7 +110,7 @@ class Program:
         return self.placement[action.stage], self.placement[produced.stage]
 
 
-def place(placement: Placement, ranks: int, stages_per_rank: int) -> tuple[int, ...]:
+def place(placement: StageOrder, ranks: int, stages_per_rank: int) -> tuple[int, ...]:
     """Return the rank of each stage, for example 0 1 2 0 1 2 for "looped" and 0 1 2 2 1 0 for "v"."""
     if placement == "v":
         if stages_per_rank != 2:
@@ -343,7 +343,7 @@ class Schedule:
 
     name: str
     torch_name: str
-    placement: Placement
+    placement: StageOrder
     least_stages: int
     most_stages: int
     splits_backward: bool
