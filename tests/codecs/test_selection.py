@@ -115,7 +115,7 @@ def test_the_choice_for_a_medium_transformer(mbit, compute_s, link_cores, chosen
 @pytest.mark.parametrize(("name", "last"), [("SGD", "topk:0.01"), ("AdamW", "powersgd:4")])
 def test_the_least_preferred_codec_depends_on_the_optimizer(name, last):
     facts = changed(facts_of(), optimizer=OptimizerFacts(name=name, momentum=(0.9, name == "AdamW")))
-    assert candidates_of(AllReduce(), facts)[0][-1] == last
+    assert candidates_of(AllReduce(), facts.optimizer)[0][-1] == last
 
 
 def test_no_codec_if_compute_dominates_the_step() -> None:

@@ -17,7 +17,7 @@ DECLARED = {
     "sharded": {"compress"},
     "tensor": set(),
     "pipeline": set(),
-    "mesh": {"compress", "pipeline"},
+    "mesh": {"compress"},
     "ps": {"compress", "compress_values"},
     "federated": {"compress", "compress_values", "combine", "privacy", "secure", "protection"},
 }

@@ -13,7 +13,7 @@ from weft.config import TASK_SAMPLER, Config
 from weft.driver.finished_runs import check_longer
 from weft.driver.newest_checkpoint import NewestCheckpoint
 from weft.driver.run_content import compare, content_of
-from weft.engine.facts import Facts
+from weft.engine.facts import Facts, ModelFacts
 from weft.errors import Incompatible
 from weft.job.pattern_references import earlier_pattern
 from weft.storage.run_folder import RunFolder
@@ -129,14 +129,14 @@ def changes_since(
     if "state_dict" in facts.task.hooks and checkpoint.world != config.workers:
         changes.notes.append("All workers continue with the task state of worker 0.")
     if origin.record.task_version != new.task_version:
-        add_overridden_values(changes, origin.initial_values, facts)
+        add_overridden_values(changes, origin.initial_values, facts.model)
     return changes
 
 
-def add_overridden_values(changes: Changes, before: Mapping[str, str], facts: Facts) -> None:
+def add_overridden_values(changes: Changes, before: Mapping[str, str], model: ModelFacts) -> None:
     """Report the parts of the model that the changed task builds with other values, which the checkpoint replaces."""
-    changed = [name for name, digest in facts.model.initial_values.items() if before.get(name, digest) != digest]
-    trained = {param.name for param in facts.model.params if param.trainable}
+    changed = [name for name, digest in model.initial_values.items() if before.get(name, digest) != digest]
+    trained = {param.name for param in model.params if param.trainable}
     constants = [name for name in changed if name not in trained]
     if constants:
         changes.warnings.append(

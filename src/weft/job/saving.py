@@ -6,7 +6,7 @@ import math
 from dataclasses import dataclass
 
 from weft.config import Config
-from weft.engine.facts import Facts
+from weft.engine.facts import Facts, ModelFacts
 from weft.engine.pattern import Pattern
 from weft.report.formatting import format_bytes, format_seconds
 from weft.resilience.intervals import (
@@ -92,20 +92,20 @@ def worker_share(config: Config, facts: Facts, pattern: Pattern) -> float:
     return host_share(config, facts, pattern) / max(map(len, facts.machines.hosts), default=config.workers)
 
 
-def frozen_bytes(facts: Facts) -> int:
-    return sum(p.nbytes for p in facts.model.params if not p.trainable)
+def frozen_bytes(model: ModelFacts) -> int:
+    return sum(p.nbytes for p in model.params if not p.trainable)
 
 
 def bytes_per_worker(config: Config, facts: Facts, pattern: Pattern, nbytes: int, copies: int) -> int:
     """Return the most that one worker writes each time of ``nbytes``, which include ``copies`` optimizer states."""
     if not pattern.capabilities.splits_model:
         nbytes = facts.model.param_bytes + (nbytes - facts.model.param_bytes) // copies
-    return round((nbytes - frozen_bytes(facts)) * worker_share(config, facts, pattern))
+    return round((nbytes - frozen_bytes(facts.model)) * worker_share(config, facts, pattern))
 
 
 def snapshot_bytes(config: Config, facts: Facts, pattern: Pattern, nbytes: int) -> int:
     """Return the memory for the snapshots on one host, if a whole checkpoint has ``nbytes``."""
-    frozen = frozen_bytes(facts)  # all snapshots share one copy
+    frozen = frozen_bytes(facts.model)  # all snapshots share one copy
     if len(facts.machines.hosts) < 2:
         return frozen + 2 * (nbytes - frozen)
     share = host_share(config, facts, pattern)
@@ -127,7 +127,7 @@ def choose_saving(config: Config, facts: Facts, pattern: Pattern, total_steps: i
     in_memory = has_launcher and host_bytes <= room
     worker_bytes = bytes_per_worker(config, facts, pattern, nbytes, copies)
     hash_speed = GPU_HASH_SPEED if facts.machines.device == "cuda" else CPU_HASH_SPEED
-    hash_s = frozen_bytes(facts) * worker_share(config, facts, pattern) / hash_speed
+    hash_s = frozen_bytes(facts.model) * worker_share(config, facts, pattern) / hash_speed
     sizes = (nbytes, host_bytes, worker_bytes, hash_s)
     if config.save_every is not None:
         return Saving(config.save_every, False, in_memory, *sizes)

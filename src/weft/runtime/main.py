@@ -140,7 +140,7 @@ def inspect_task(job: Job, on_built: Callable[[DataCost], None] = lambda cost: N
         facts = preflight(request)
     except torch.OutOfMemoryError as error:
         raise ConfigError(f"The task does not fit on the GPU. {type(error).__name__}: {error}") from error
-    config = adopt_sampling(config, facts, job.config.batch)
+    config = adopt_sampling(config, facts.data, job.config.batch)
     facts = with_gpu_memory(facts)
     record = msgspec.structs.replace(facts.task.record, task_options=options, task_defaults=plain_value(task.defaults))
     facts = facts.with_task(record=record, unpinned_options=unpinned)

@@ -10,7 +10,7 @@ import torch
 
 from weft.comm.link import Link, all_gather_object
 from weft.config import Config
-from weft.engine.facts import Facts
+from weft.engine.facts import ModelFacts
 from weft.errors import ConfigError
 from weft.scripts.process import Process
 from weft.scripts.recorder import Recorder
@@ -70,11 +70,11 @@ def connect_later(process: Process) -> tuple[Rendezvous, Recorder]:
 EXTRA_BYTES = 1 << 20  # link capacity for data other than gradients
 
 
-def open_model_link(rendezvous: Rendezvous, config: Config, facts: Facts, device: torch.device) -> Link:
+def open_model_link(rendezvous: Rendezvous, config: Config, model: ModelFacts, device: torch.device) -> Link:
     """Open the link that carries a model's gradients or parameters."""
-    nbytes = sum(p.nbytes for p in facts.model.params if p.trainable and config.pattern != "sharded")
+    nbytes = sum(p.nbytes for p in model.params if p.trainable and config.pattern != "sharded")
     messages = config.pattern == "gossip" or config.pattern_options.get("overlap") == "on"
-    link = rendezvous.link(device, EXTRA_BYTES + facts.model.running_bytes + nbytes, messages)
+    link = rendezvous.link(device, EXTRA_BYTES + model.running_bytes + nbytes, messages)
     if link.queue is not None:
         with torch.cuda.device(device):
             link.queue.check()

@@ -43,7 +43,7 @@ def test_a_recorded_order_is_restored_and_the_other_parameters_follow(indices, u
     names = [p.name for p in facts.params]
     ready = [names[k] for k in indices[:used]]
     unused = [name for name in reversed(names) if name not in ready]
-    assert in_ready_order(names, facts, encode_order(ready, facts)) == ready + unused
+    assert in_ready_order(names, facts.model, encode_order(ready, facts.model)) == ready + unused
 
 
 def test_buckets_grow_and_shrink_in_the_recorded_order():

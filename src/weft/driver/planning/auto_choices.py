@@ -26,7 +26,7 @@ from weft.cost import HIERARCHICAL, SAME_MEMORY, LinkSpeed, background_transport
 from weft.driver.planning.facts import learn_facts
 from weft.driver.planning.placement import place_processes
 from weft.driver.planning.transport import pick_transport
-from weft.engine.facts import Facts
+from weft.engine.facts import Facts, OptimizerFacts
 from weft.engine.machines import Machines
 from weft.engine.pattern import Pattern
 from weft.errors import ConfigError
@@ -266,7 +266,7 @@ class Benchmark:
     ) -> tuple[Measurements, MeasureResults]:
         """Measure in temporary workers. Return the link speeds with the chosen codec, and all results."""
         link = self.link
-        candidates, exclusions = candidates_of(self.pattern, facts) if self.is_codec_auto else ([], [])
+        candidates, exclusions = candidates_of(self.pattern, facts.optimizer) if self.is_codec_auto else ([], [])
         request, links = self.plan(session, facts, candidates)
         results = early
         if results is None or request.codecs or not keys_of(links) <= results.keys:
@@ -387,17 +387,17 @@ def with_compress(config: Config, compress: str) -> Config:
     return replace(config, pattern_options={**config.pattern_options, "compress": compress})
 
 
-def candidates_of(pattern: Pattern, facts: Facts) -> tuple[list[str], list[str]]:
+def candidates_of(pattern: Pattern, optimizer: OptimizerFacts) -> tuple[list[str], list[str]]:
     """Return the codecs that "auto" may choose, in order of preference, and a note on those that are excluded."""
     codecs = list(pattern.capabilities.auto_codecs)
-    if facts.optimizer.name == "SGD":  # sparsifiers lose the most accuracy with SGD (bench/quality.py)
+    if optimizer.name == "SGD":  # sparsifiers lose the most accuracy with SGD (bench/quality.py)
         codecs.sort(key=lambda codec: parse(codec).takes_momentum)
     excluded = [codec for codec in codecs if parse(codec).takes_momentum]
-    if not excluded or facts.optimizer.momentum is not None:
+    if not excluded or optimizer.momentum is not None:
         return codecs, []
     note = (
-        f"{', '.join(excluded)} excluded: {facts.optimizer.name} has no momentum that can be applied before "
-        f"compression ({facts.optimizer.why_no_momentum})"
+        f"{', '.join(excluded)} excluded: {optimizer.name} has no momentum that can be applied before "
+        f"compression ({optimizer.why_no_momentum})"
     )
     return [codec for codec in codecs if codec not in excluded], [note]
 
@@ -432,7 +432,7 @@ def survey(config: Config, session: Session, observer: Observer, progress: Calla
     hosts = hosts_of(range(config.workers), session.hosts) if transport == HIERARCHICAL else ()
     link = LinkSpec(transport, config.workers, config.deadline_s, device=facts.machines.device, hosts=hosts)
     pattern = registry.pattern_of(config)
-    candidates, _ = candidates_of(pattern, facts)
+    candidates, _ = candidates_of(pattern, facts.optimizer)
     request = MeasureRequest(
         config=config,
         machines=facts.machines,

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from weft.clusters.base import Session
 from weft.config import Config
 from weft.engine.facts import Facts, ModelFacts
+from weft.engine.machines import Machines
 from weft.engine.pattern import Pattern, enumerate_processes
 from weft.report.formatting import format_bytes
 
@@ -47,7 +48,7 @@ def lean_step_advice(nbytes: int, option: str) -> str:
 
 def host_memory_of(pattern: Pattern, facts: Facts, config: Config, transport: str, session: Session) -> dict[str, int]:
     """Return the predicted bytes of main memory on the first host, by category and without snapshots."""
-    workers = _local_workers(facts, config)
+    workers = _local_workers(facts.machines, config)
     servers = [sum(each.values()) for each in _local_servers(pattern, facts, config, transport, session)]
     memory = {purpose: workers * nbytes for purpose, nbytes in _main_memory(pattern, facts, config, transport).items()}
     return memory | {"servers": sum(servers), "Python": LIBRARY_BYTES + (workers + len(servers)) * PROCESS_BYTES}
@@ -63,8 +64,8 @@ def _local_servers(
     ]
 
 
-def _local_workers(facts: Facts, config: Config) -> int:
-    return len(facts.machines.hosts[0]) if facts.machines.hosts else config.workers
+def _local_workers(machines: Machines, config: Config) -> int:
+    return len(machines.hosts[0]) if machines.hosts else config.workers
 
 
 def _staged_bytes(pattern: Pattern, model: ModelFacts) -> int:
@@ -94,7 +95,7 @@ def worker_room(facts: Facts, config: Config) -> tuple[int, str]:
     """Return the bytes that a worker has for its tensors, or 0 if that is unknown, and words that name the limit."""
     if facts.machines.device != "cpu":
         return facts.machines.gpu_memory_left, "free on its GPU"
-    workers = _local_workers(facts, config)
+    workers = _local_workers(facts.machines, config)
     rooms = [
         ((facts.machines.memory_left - LIBRARY_BYTES) // workers - PROCESS_BYTES, "of its machine's free memory"),
         (facts.machines.limits.process_bytes - facts.machines.limits.used_bytes, "left under ulimit -d"),
@@ -140,7 +141,7 @@ def shortage_of(pattern: Pattern, facts: Facts, config: Config, transport: str, 
     if shortage := _table_shortage(pattern, facts, config, transport, session):
         return shortage
     each = memory_of(pattern, facts, config, transport)
-    workers = _local_workers(facts, config)
+    workers = _local_workers(facts.machines, config)
 
     # Only lower bounds may reject a run.
     state = sum(each.get(purpose, 0) for purpose in ("parameters", "gradients", "optimizer"))

@@ -14,7 +14,7 @@ from weft.config import Config
 from weft.driver.planning.advice import advise
 from weft.driver.planning.alternatives import alternatives
 from weft.driver.planning.memory import memory_of
-from weft.engine.facts import Facts
+from weft.engine.facts import DataFacts, Facts, LoadingFacts
 from weft.engine.pattern import Pattern, enumerate_processes
 from weft.job.saving import Saving
 from weft.plan import MemberPlan, Plan
@@ -56,7 +56,7 @@ def make_plan(
     if config.balance == "auto":
         choices["balance"] = BALANCE_AUTO
     if config.loaders or facts.loading.why_in_worker:
-        choices["loaders"] = describe_loaders(config, facts)
+        choices["loaders"] = describe_loaders(config, facts.loading)
     if features := task_features(facts):
         choices["hooks"] = ", ".join(features)
     if config.max_workers:
@@ -110,8 +110,7 @@ def task_features(facts: Facts) -> list[str]:
     return features
 
 
-def describe_loaders(config: Config, facts: Facts) -> str:
-    loading = facts.loading
+def describe_loaders(config: Config, loading: LoadingFacts) -> str:
     if loading.why_in_worker:
         reason = loading.why_in_worker.partition(". ")[0]
         return f"0 ({reason}{', which is saved' if loading.saves_state and not loading.unsaved else ''})"
@@ -120,7 +119,7 @@ def describe_loaders(config: Config, facts: Facts) -> str:
 
 def plan_members(config: Config, facts: Facts, pattern: Pattern, transport: str) -> list[MemberPlan]:
     """Return the role, local batch size and predicted memory of each process."""
-    examples = examples_by_worker(config, facts, pattern)
+    examples = examples_by_worker(config, facts.data, pattern)
     memory = memory_of(pattern, facts, config, transport)
     return [
         MemberPlan(
@@ -137,10 +136,10 @@ def plan_members(config: Config, facts: Facts, pattern: Pattern, transport: str)
     ]
 
 
-def examples_by_worker(config: Config, facts: Facts, pattern: Pattern) -> list[int]:
+def examples_by_worker(config: Config, data: DataFacts, pattern: Pattern) -> list[int]:
     """Return each worker's local batch size, or an empty list if the pattern forms its own batches."""
-    if facts.data.owned:
-        return [round(config.batch * owned / sum(facts.data.owned)) for owned in facts.data.owned]
+    if data.owned:
+        return [round(config.batch * owned / sum(data.owned)) for owned in data.owned]
     if pattern.workload.forms_own_batches:
         return []
     num = pattern.workload.num_local_batches(config.workers)

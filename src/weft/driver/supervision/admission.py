@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable
 from typing import NamedTuple
 
-from weft.engine.facts import DatasetFact, Facts
+from weft.engine.facts import DataFacts, DatasetFact, Facts
 from weft.errors import DataError, Incompatible, TaskError, WeftError
 from weft.utils.manual_pages import with_page
 from weft.utils.name_lists import abbreviate_names
@@ -117,15 +117,15 @@ def _compare_losses(host: str, expected: Facts, found: Facts, noise: Noise, is_j
     return Verdict(Incompatible(text) if is_joiner else TaskError(text))
 
 
-def _datasets(facts: Facts) -> dict[str, DatasetFact]:
-    named = {f"validation set {name}".rstrip(): each for name, each in facts.data.validation_sets.items()}
-    return {TRAINING: DatasetFact(facts.data.train_examples, facts.data.samples), **named}
+def _datasets(data: DataFacts) -> dict[str, DatasetFact]:
+    named = {f"validation set {name}".rstrip(): each for name, each in data.validation_sets.items()}
+    return {TRAINING: DatasetFact(data.train_examples, data.samples), **named}
 
 
 def _data_differences(expected: Facts, found: Facts) -> dict[str, str]:
     """Describe each dataset that differs, by its name."""
-    theirs = _datasets(expected)
-    ours = _datasets(found)
+    theirs = _datasets(expected.data)
+    ours = _datasets(found.data)
     differences = {}
     for name in theirs | ours:
         if name not in ours:

@@ -10,7 +10,7 @@ import msgspec
 
 from weft.config import Config, Sampling
 from weft.data.partition import Indices
-from weft.engine.facts import Facts
+from weft.engine.facts import DataFacts
 from weft.engine.feed.loading.epochs import has_set_epoch, parts_of
 from weft.engine.feed.loading.task_sampler import TaskSampler
 from weft.engine.pattern import Pattern
@@ -161,9 +161,9 @@ def format_range(values: list[int]) -> str:
     return " to ".join(f"{value:,}" for value in sorted({min(values), max(values)}))
 
 
-def adopt_sampling(config: Config, facts: Facts, requested_batch: int) -> Config:
+def adopt_sampling(config: Config, data: DataFacts, requested_batch: int) -> Config:
     """Return the run's config with the preflight's findings. ``requested_batch`` is the user's --batch, or 0."""
-    sampling = facts.data.sampling
+    sampling = data.sampling
     if sampling is None:
         return msgspec.structs.replace(config, sampling=None)
     is_stored = config.sampling is not None and requested_batch == config.sampling.batch

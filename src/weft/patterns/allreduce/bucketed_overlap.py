@@ -179,7 +179,7 @@ class OverlappedAllReduce(GradientAllReduce):
         facts, config = replica.ctx.facts, replica.ctx.config
         self.buckets = assign_buckets(dense, facts, config, compress)
         super().__init__(replica, link, compress=compress, checks=checks)
-        self.sender = BucketSender(self.flat, replica, link, is_pipelined(facts, config, compress))
+        self.sender = BucketSender(self.flat, replica, link, is_pipelined(facts.machines, config, compress))
         self.sender.measures_buckets = self.is_on_stream and not replica.scaler.enabled
         replica.before_last_backward = self.sender.watch
         replica.before_overflow_check = self._send_rest

@@ -14,6 +14,7 @@ if TYPE_CHECKING:
 
     from weft.config import Config
     from weft.engine.facts import Facts, ModelFacts, ParamFact
+    from weft.engine.machines import Machines
 
 DDP_BUCKET_BYTES = 25 << 20  # the default of DistributedDataParallel
 DDP_FIRST_BUCKET_BYTES = 1 << 20  # so that sending starts early
@@ -21,9 +22,9 @@ PIPELINED_BUCKET_BYTES = 4 << 20
 TAPER = 8  # the size of a full bucket, over that of the first and last ones
 
 
-def encode_order(names: Sequence[str], facts: Facts) -> str:
+def encode_order(names: Sequence[str], model: ModelFacts) -> str:
     """Return the parameters ``names`` in the format of ``Config.gradient_order``."""
-    index_of = {p.name: k for k, p in enumerate(facts.model.params)}
+    index_of = {p.name: k for k, p in enumerate(model.params)}
     runs: list[list[int]] = []
     for index in (index_of[name] for name in names):
         if runs and runs[-1][-1] == index + 1:
@@ -33,19 +34,19 @@ def encode_order(names: Sequence[str], facts: Facts) -> str:
     return " ".join(f"{run[0]}-{run[-1]}" if len(run) > 1 else f"{run[0]}" for run in runs)
 
 
-def in_ready_order(names: Collection[str], facts: Facts, order: str) -> list[str]:
+def in_ready_order(names: Collection[str], model: ModelFacts, order: str) -> list[str]:
     """Sort ``names`` by the recorded ``order``. Those that it lacks follow, with the last layers first."""
     indices: list[int] = []
     for run in order.split():
         first, _, last = run.partition("-")
         indices += range(int(first), int(last or first) - 1, -1)
-    recorded = [facts.model.params[k].name for k in indices if k < len(facts.model.params)]
+    recorded = [model.params[k].name for k in indices if k < len(model.params)]
     return [name for name in dict.fromkeys([*recorded, *reversed(list(names))]) if name in names]
 
 
-def is_pipelined(facts: Facts, config: Config, compress: str) -> bool:
+def is_pipelined(machines: Machines, config: Config, compress: str) -> bool:
     """Return True if several buckets are in flight at once on a CPU, so that latency does not leave the link idle."""
-    return bool(config.gradient_order) and (facts.machines.device, compress, config.collective) == (
+    return bool(config.gradient_order) and (machines.device, compress, config.collective) == (
         "cpu",
         NONE,
         cost.AUTO,
@@ -100,7 +101,7 @@ def assign_buckets(
     """
     skipped = [name for name, p in params.items() if compress != NONE and not is_compressed(p.shape)]
     included = {name: p for name, p in params.items() if compress == NONE or is_compressed(p.shape)}
-    names = in_ready_order(included, facts, config.gradient_order or "")[::-1]
+    names = in_ready_order(included, facts.model, config.gradient_order or "")[::-1]
     nbytes = scale_for_codec(plain_bucket_bytes(config, facts.machines.device), facts.model, compress)
     sizes = [params[name].nbytes for name in names]
     parts = cost.split_buckets(sizes, nbytes)
@@ -108,7 +109,7 @@ def assign_buckets(
         first = cost.split_buckets(sizes, DDP_FIRST_BUCKET_BYTES)[0]
         parts = [first, *cost.split_buckets(sizes[: min(first)], nbytes)]
     elif facts.machines.device == "cpu" and config.gradient_order:
-        if is_pipelined(facts, config, compress):  # the buckets in flight hide each other's latency
+        if is_pipelined(facts.machines, config, compress):  # the buckets in flight hide each other's latency
             nbytes = min(nbytes, max(PIPELINED_BUCKET_BYTES, round(cost.LATENCY_FRACTION * nbytes)))
         parts = tapered_buckets(sizes, nbytes)
     *early, last = [[names[k] for k in part] for part in parts] or [[]]

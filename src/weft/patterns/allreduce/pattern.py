@@ -38,7 +38,7 @@ from weft.engine.aspects import (
     Recovery,
     tail_numel,
 )
-from weft.engine.facts import Facts
+from weft.engine.facts import Facts, ModelFacts
 from weft.engine.gradients.compression_plan import CompressionPlan
 from weft.engine.option_checks import (
     check_accumulate,
@@ -329,17 +329,15 @@ class AllReduce(Pattern):
             what += "; plus the touched rows of sparse parameters (not counted)"
         return LinkPlan(members=f"{workers} workers", transport=transport, bytes_per_step=nbytes, what=what)
 
-    def shared_link(self, facts: Facts, workers: int, bytes_for: BytesFor, transport: str) -> LinkPlan:
+    def shared_link(self, model: ModelFacts, workers: int, bytes_for: BytesFor, transport: str) -> LinkPlan:
         """Return the planned traffic per step when the workers share the optimizer step (``shared_step``).
 
         Each worker reads every worker's gradients for its own slice, and writes that slice of the parameters.
         """
-        (dtype, gradients), *_ = facts.model.gradient_bytes.items()
-        running = facts.model.running
+        (dtype, gradients), *_ = model.gradient_bytes.items()
+        running = model.running
         integers = sum(b.nbytes for b in running if not b.dtype.startswith(("float", "bfloat")))
-        extra_bytes = (
-            facts.model.running_bytes - integers + 8 * tail_numel(workers, sum(p.trainable for p in facts.model.params))
-        )
+        extra_bytes = model.running_bytes - integers + 8 * tail_numel(workers, sum(p.trainable for p in model.params))
         nbytes = gradients + bytes_for(extra_bytes, workers)
         nbytes += bytes_for(integers, workers) if integers else 0
         nbytes += bytes_for(8, workers) if self.clip_norm is not None else 0
@@ -414,10 +412,10 @@ class AllReduceCosts(CostModel[AllReduce]):
     def traffic(self, facts: Facts, config: Config, bytes_for: BytesFor, transport: str) -> list[LinkPlan]:
         pattern = self.pattern
         if not pattern.why_not_shared(facts, config.workers, transport):
-            return [pattern.shared_link(facts, config.workers, bytes_for, transport)]
+            return [pattern.shared_link(facts.model, config.workers, bytes_for, transport)]
         buckets = self.buckets(facts, config, transport)
         steps = config.total_steps(facts.data.train_examples)
-        pipelines = is_pipelined(facts, config, pattern.compress)
+        pipelines = is_pipelined(facts.machines, config, pattern.compress)
         plan = pattern.group_traffic(facts, config, config.workers, bytes_for, transport, steps, buckets, pipelines)
         return [plan] if plan else []
 
@@ -469,7 +467,7 @@ class AllReduceCosts(CostModel[AllReduce]):
         hidden_s = max(0.0, min(share * nbytes / speed.bytes_per_s, window_s) - machines.socket_s(nbytes))
 
         rings = len(self.buckets(facts, config, transport)) or 1
-        if is_pipelined(facts, config, self.pattern.compress):
+        if is_pipelined(facts.machines, config, self.pattern.compress):
             rings = 1
         return speed.seconds(nbytes, messages=2 * (ends - 1) * rings + 1) - hidden_s
 

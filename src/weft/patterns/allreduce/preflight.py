@@ -16,5 +16,5 @@ def learn(pattern: AllReduce, tried: TriedTask, facts: Facts) -> Facts:
     )
     if "after_update" in facts.task.hooks:
         reason = "after_update may write to the parameters"
-    order = encode_order(tried.step.gradient_order, facts)
+    order = encode_order(tried.step.gradient_order, facts.model)
     return facts.with_family(AllReduceFacts(why_not_shared_step=reason, gradient_order=order))

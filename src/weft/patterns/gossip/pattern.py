@@ -39,7 +39,7 @@ from weft.engine.aspects import (
     OptionResolver,
     Recovery,
 )
-from weft.engine.facts import Facts
+from weft.engine.facts import Facts, ModelFacts
 from weft.engine.gradients.compression_plan import CompressionPlan
 from weft.engine.optimizers.outer_optimizer import Outer, momentum_warnings
 from weft.engine.option_checks import check_accumulate, check_autocast, check_clip_norm
@@ -302,14 +302,14 @@ class Gossip(Pattern):
         )
 
     def groups(self, facts: Facts, workers: int) -> list[CommGroup]:
-        return [CommGroup(WORLD, tuple(range(workers)), self.mixed_bytes(facts), uses_endpoint=workers > 1)]
+        return [CommGroup(WORLD, tuple(range(workers)), self.mixed_bytes(facts.model), uses_endpoint=workers > 1)]
 
-    def mixed_bytes(self, facts: Facts) -> int:
+    def mixed_bytes(self, model: ModelFacts) -> int:
         """Return the bytes that a peer sends to one neighbor per round."""
-        trained = facts.model.trainable_bytes
+        trained = model.trainable_bytes
         if self.compress != NONE:
-            trained = CompressionPlan(self.compress, facts.model.params).payload_bytes()
-        return trained * (2 if self.rule == "tracking" else 1) + facts.model.running_bytes
+            trained = CompressionPlan(self.compress, model.params).payload_bytes()
+        return trained * (2 if self.rule == "tracking" else 1) + model.running_bytes
 
     def report_sections(self, events: Iterable[Event]) -> Sequence[Section]:
         return about_peers(self.chosen_graph, events)
@@ -318,7 +318,7 @@ class Gossip(Pattern):
         if config.workers == 1:
             return ["A single peer has no neighbors to mix with."]
         graph = self.graph_of(config.workers, config)
-        sent = graph.out_degree[0] * self.mixed_bytes(facts)
+        sent = graph.out_degree[0] * self.mixed_bytes(facts.model)
         if rounds := graph.rounds_to_exact_consensus:
             agree = (
                 f"Without training, the peers would reach exact consensus after {rounds} mixing "
@@ -385,7 +385,7 @@ class GossipCosts(CostModel[Gossip]):
         if workers == 1:
             return []
         graph = pattern.graph_of(workers, config)
-        nbytes = pattern.mixed_bytes(facts)
+        nbytes = pattern.mixed_bytes(facts.model)
         tail = 8 * (1 + graph.rounds_to_spread)
         mean, most = graph.out_degree
         partners = f"{most} neighbor{'s' if most > 1 else ''}" if mean == most else f"{mean:.2g} neighbors on average"

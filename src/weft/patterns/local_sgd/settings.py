@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Literal
 import msgspec
 
 from weft.codecs.spec import NONE, usages
-from weft.engine.facts import Facts
+from weft.engine.facts import Facts, ModelFacts
 from weft.engine.optimizers.outer_optimizer import Outer
 from weft.engine.pattern import Pattern
 from weft.engine.step_options import StepOptions
@@ -88,11 +88,11 @@ class LocalSGDOptions(Pattern):
         machines = msgspec.structs.replace(facts.machines, hosts=split.replica_hosts)
         return msgspec.structs.replace(facts.with_model(params=parts), machines=machines), split.layout.data
 
-    def fragment_names(self, facts: Facts) -> list[list[str]]:
+    def fragment_names(self, model: ModelFacts) -> list[list[str]]:
         """Deal the parameters, largest first, to the smallest fragment. That spreads each over the model's depth."""
         names: list[list[str]] = [[] for _ in range(self.fragments)]
         sizes = [0] * self.fragments
-        for param in sorted((p for p in facts.model.params if p.trainable), key=lambda p: -p.nbytes):
+        for param in sorted((p for p in model.params if p.trainable), key=lambda p: -p.nbytes):
             smallest = sizes.index(min(sizes))
             names[smallest].append(param.name)
             sizes[smallest] += max(1, param.nbytes)

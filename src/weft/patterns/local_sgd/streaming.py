@@ -60,7 +60,7 @@ class StreamingAveraging(PeriodicAveraging):
         link = replica.ctx.groups.get(ROUNDS, self.link)
         return [
             Fragment({name: self.params[name] for name in names}, link, compress, replica.seed + p, replica.ctx)
-            for p, names in enumerate(self.pattern.fragment_names(replica.ctx.facts))
+            for p, names in enumerate(self.pattern.fragment_names(replica.ctx.facts.model))
         ]
 
     def is_due(self, step: int) -> bool:

@@ -21,7 +21,7 @@ from weft.codecs.spec import NONE
 from weft.comm.link import WORLD
 from weft.cost import AUTO
 from weft.engine.aspects import Capabilities, CostModel, OptionResolver, Recovery, Workload
-from weft.engine.facts import Facts
+from weft.engine.facts import Facts, ModelFacts, SideEffects
 from weft.engine.option_checks import (
     OTHER_WRITES,
     USE_SCHEDULE,
@@ -178,22 +178,22 @@ class ParameterServer(ParameterServerOptions):
                     f"Pattern 'ps' cannot call after_update in this run, because {why}. Compute schedules from "
                     "self.progress, or use --pattern allreduce."
                 )
-        self._check_side_effects(facts)
+        self._check_side_effects(facts.side_effects)
         self._check_faults(config)
 
-    def _check_side_effects(self, facts: Facts) -> None:
+    def _check_side_effects(self, side_effects: SideEffects) -> None:
         """Reject a task whose changes to the parameters or the optimizer would not reach the servers."""
-        if facts.side_effects.moves_parameter:
+        if side_effects.moves_parameter:
             raise Incompatible(
-                f"{facts.side_effects.moves_parameter}, but the server keeps using the parameter's original storage: "
+                f"{side_effects.moves_parameter}, but the server keeps using the parameter's original storage: "
                 f"{WRITE_IN_PLACE}"
             )
-        if facts.side_effects.sets_optimizer_option:
+        if side_effects.sets_optimizer_option:
             raise Incompatible(
-                f"{facts.side_effects.sets_optimizer_option}, but the optimizer runs on the servers: {USE_SCHEDULE}"
+                f"{side_effects.sets_optimizer_option}, but the optimizer runs on the servers: {USE_SCHEDULE}"
             )
-        if facts.side_effects.changes_parameter:
-            raise Incompatible(f"{facts.side_effects.changes_parameter}, {LOST_CHANGE}")
+        if side_effects.changes_parameter:
+            raise Incompatible(f"{side_effects.changes_parameter}, {LOST_CHANGE}")
 
     def _check_faults(self, config: Config) -> None:
         wrong = [f["kind"] for f in config.faults if f["kind"] in ("corrupt", "skip")]
@@ -208,11 +208,11 @@ class ParameterServer(ParameterServerOptions):
                 "shared memory instead. Use --link tcp."
             )
 
-    def sizes(self, facts: Facts) -> dict[str, Size]:
+    def sizes(self, model: ModelFacts) -> dict[str, Size]:
         """Return the size of each trainable parameter, in rows if it is sparse and in elements otherwise."""
         return {
             p.name: Size(num := p.shape[0] if p.sparse else math.prod(p.shape), p.nbytes // num if num else 1)
-            for p in facts.model.params
+            for p in model.params
             if p.trainable
         }
 
@@ -227,7 +227,7 @@ class ParameterServer(ParameterServerOptions):
         """
         if not self.borrows(facts):
             return 0
-        sizes = self.sizes(facts)
+        sizes = self.sizes(facts.model)
         sparse = {p.name for p in facts.model.params if p.sparse}
         held = (piece for pieces in self.pieces(facts) for piece in pieces if piece.name not in sparse)
         return sum(sizes[p.name].nbytes for p in held if p.size == sizes[p.name].numel)
@@ -243,7 +243,7 @@ class ParameterServer(ParameterServerOptions):
 
         Raise ConfigError if there are too many servers for the model.
         """
-        sizes = self.sizes(facts)
+        sizes = self.sizes(facts.model)
         if not self.cuts(facts):
             return sharding.whole(sizes, self.servers)
         return sharding.cut(sizes, self.servers, TableFacts.of(facts).spread_tables)
@@ -259,7 +259,7 @@ class ParameterServer(ParameterServerOptions):
         The buffer must fit either a worker's pending gradients or all the parameter versions that a server is sending.
         The rows of sparse tables come on top, and their number is not known in advance.
         """
-        dense = dense_bytes(facts)
+        dense = dense_bytes(facts.model)
         versions = 2 + workers + (3 if self.predicts else 0)
         rows = SHM_ROW_BYTES + self.push_slots * dense // ROW_ROOM if any(p.sparse for p in facts.model.params) else 0
         return max(self.push_slots * dense, versions * -(-dense // self.servers)) + rows
@@ -351,7 +351,9 @@ class ParameterServerCosts(CostModel[ParameterServer]):
 
     def worker_memory(self, facts: Facts, workers: int, transport: str) -> dict[str, int]:
         pattern = self.pattern
-        dense = dense_bytes(facts) if facts.machines.device == "cpu" else 0  # the transfer buffers take no GPU memory
+        dense = (
+            dense_bytes(facts.model) if facts.machines.device == "cpu" else 0
+        )  # the transfer buffers take no GPU memory
         lent = transport == "shm"
         is_read_in_place = lent and pattern.compress_values == NONE
         comes_apart = pattern.servers > 1 and not is_read_in_place  # shards are then assembled in the model's memory
@@ -459,6 +461,6 @@ class ParameterServerResolver(OptionResolver[ParameterServer]):
         return {"correction": f"{', '.join([pattern.correction, *options])} (auto: {why})"}
 
 
-def dense_bytes(facts: Facts) -> int:
+def dense_bytes(model: ModelFacts) -> int:
     """Return the bytes of the dense parameters and running buffers, which are sent in full in both directions."""
-    return sum(p.nbytes for p in facts.model.params if p.trainable and not p.sparse) + facts.model.running_bytes
+    return sum(p.nbytes for p in model.params if p.trainable and not p.sparse) + model.running_bytes

@@ -11,7 +11,7 @@ import safetensors.torch
 from weft.config import COMMON_PART
 from weft.engine.attributes.lost_state import DIGESTS
 from weft.engine.context import Context
-from weft.engine.facts import Facts
+from weft.engine.facts import ModelFacts
 from weft.engine.state.task_hooks import OWNERS, TASK_STATE, digest_of, owners_of, state_part
 from weft.errors import CommError
 from weft.patterns.parameter_server import messages as m
@@ -19,15 +19,15 @@ from weft.resilience.checkpoint.state import decode, encode
 from weft.utils.manual_pages import with_page
 
 
-def max_state_bytes(facts: Facts) -> int:
-    return 4 * facts.model.param_bytes + (1 << 30)
+def max_state_bytes(model: ModelFacts) -> int:
+    return 4 * model.param_bytes + (1 << 30)
 
 
 def pack_state(ctx: Context, entry: Any) -> bytes:
     tree, tensors = encode(TASK_STATE, entry)
     data = safetensors.torch.save({name: each.detach().cpu().contiguous().clone() for name, each in tensors.items()})
     packed = msgspec.msgpack.encode([msgspec.json.encode(tree), data])
-    limit = max_state_bytes(ctx.facts)
+    limit = max_state_bytes(ctx.facts.model)
     if len(packed) <= limit:
         return packed
     text = f"The task's state_dict exceeds the {limit:,} bytes that a server accepts, so a resumed run resets it."

@@ -75,7 +75,7 @@ def start_training(
         return Training(setup, Strategy)
     check_same_models(model, lockstep.link)
     splits = config.pattern == "sharded"
-    link = open_model_link(rendezvous, config, facts, setup.device)
+    link = open_model_link(rendezvous, config, facts.model, setup.device)
     link.broadcast([each.detach() for each in (*model.parameters(), *model.buffers(), *scales_of(model))])
     lockstep.link.close()
     lockstep.use(link)

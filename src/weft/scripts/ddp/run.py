@@ -112,7 +112,7 @@ class DDPRun:
             self._unmanaged[ddp] = 0 if why else ring_all_reduce_bytes(facts.model.trainable_bytes, self.world)
             return
         self._retire_hooks(ddp)
-        link = open_model_link(self.rendezvous, config, facts, ddp.device)
+        link = open_model_link(self.rendezvous, config, facts.model, ddp.device)
         kind = LocalModel if self.is_local else AllReduceHook
         self.hooks.append(kind(ddp, facts, link, self.recorder, self._await_end_of_backward, lambda: self.in_backward))
         self._transport = link.transport

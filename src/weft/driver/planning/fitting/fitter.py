@@ -182,7 +182,7 @@ class Fitter:
         resolved = choices.resolved
         facts = resolved.facts
         if "divide" in remedies and (situation.why_coupled(facts) or not facts.findings.is_divisible):
-            return {"divide": situation.why_coupled(facts) or situation.why_unverified(facts)}
+            return {"divide": situation.why_coupled(facts) or situation.why_unverified(facts.findings)}
         if "shard" in remedies and checkpoint and checkpoint.has_attributes:
             return {"shard": "It would reset the attributes of the task or the model that training has changed."}
         if checkpoint:

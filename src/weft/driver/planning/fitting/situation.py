@@ -12,7 +12,7 @@ from weft.config import Config
 from weft.driver.planning.fitting.policy import MemoryPlan, Remedy, Settings
 from weft.driver.planning.memory import step_bytes, worker_room
 from weft.driver.resume_request import changed
-from weft.engine.facts import Facts
+from weft.engine.facts import Facts, Findings
 from weft.engine.step_options import validation_batch_size
 from weft.errors import ConfigError
 from weft.job import validation
@@ -135,8 +135,8 @@ def why_coupled(facts: Facts, parts: str = "each micro-batch") -> str:
     return facts.findings.about_loss or facts.findings.about_microbatches
 
 
-def why_unverified(facts: Facts) -> str:
-    why = facts.findings.unchecked.get(Check.DIVIDED_BATCH, "The check did not run.")
+def why_unverified(findings: Findings) -> str:
+    why = findings.unchecked.get(Check.DIVIDED_BATCH, "The check did not run.")
     return (
         f"Weft could not verify the division, because {short_reason(why)}. Set the option yourself if the "
         "loss is a mean over examples."

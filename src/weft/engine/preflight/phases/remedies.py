@@ -6,7 +6,7 @@ from functools import partial
 
 from weft.engine.checks.divided_loss import within_free_memory
 from weft.engine.checks.trial_pass import passes_for
-from weft.engine.facts import Facts
+from weft.engine.facts import Facts, TaskFacts
 from weft.engine.preflight.block_options import check_repeated_effects
 from weft.engine.preflight.outcome import Failed, Inconclusive, attempt
 from weft.engine.preflight.probes.validation_batches import probe_validation_batches
@@ -25,7 +25,7 @@ def check_remedies(trial: TriedTask, facts: Facts) -> Facts:
 
     # Smaller micro-batches also shrink the default validation batch.
     is_smaller = "eval_batch" in config.fitted or (is_division_fitted(config) and not config.fixed_eval_batch)
-    readers = metric_readers(trial, facts)
+    readers = metric_readers(trial, facts.task)
     if not (is_smaller and readers):
         return facts
     before = config.batch if facts.findings.needs_fixed_validation else EVAL_BATCH_FACTOR * trial.local_batch
@@ -37,9 +37,9 @@ def check_remedies(trial: TriedTask, facts: Facts) -> Facts:
     return facts.with_findings(about_validation=outcome.finding) if isinstance(outcome, Failed) else facts
 
 
-def metric_readers(trial: TriedTask, facts: Facts) -> dict[str, str]:
+def metric_readers(trial: TriedTask, task: TaskFacts) -> dict[str, str]:
     """Return the validation metrics that affect the result, each with the name of what reads it."""
-    readers = {facts.task.schedule_metric: "the scheduler"} if facts.task.schedule_metric else {}
+    readers = {task.schedule_metric: "the scheduler"} if task.schedule_metric else {}
     for flag, text in ((STOP_EARLY, trial.config.stop_early), (KEEP_BEST, trial.config.keep_best)):
         if criterion := parse_criterion(flag, text):
             readers[criterion.metric] = flag
